@@ -28,7 +28,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a request waits for records, and the collector for a commit.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an action waits for its record. An operator must be able to act on a node that cannot commit.
+/// How long an action waits for its record. An operator must be able to act on a node that cannot
+/// commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The approximate journal space for a record and the eviction that it causes.
 const RECORD_BYTES: usize = 512;
@@ -46,8 +47,8 @@ struct Outbox {
 pub fn append(node: &Node, shard: Option<&ShardDriver>, record: &Record) -> bool {
     let bytes = record.encode();
     let is_added = shard.is_some_and(|shard| {
-        shard.with_batch(node, |batch, touched| {
-            batch.add_audit_record(&bytes, touched)
+        shard.with_batch(node, |batch, flush_list| {
+            batch.add_audit_record(&bytes, flush_list)
         })
     });
     if !is_added {
@@ -95,7 +96,7 @@ fn has_current_catalog(node: &Node) -> bool {
 
 /// Waits briefly until the catalog has the records of all actions so far, from every node.
 pub async fn collect(node: &Arc<Node>) {
-    let others = async {
+    let collect_remote = async {
         if let Some(cluster) = &node.cluster
             && node.is_auditing()
         {
@@ -105,7 +106,7 @@ pub async fn collect(node: &Arc<Node>) {
                 .await;
         }
     };
-    let both = async { tokio::join!(collect_local(node), others) };
+    let both = async { tokio::join!(collect_local(node), collect_remote) };
     let _ = timeout(TIMEOUT, both).await;
 }
 
@@ -124,7 +125,8 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
         .await
         .is_some()
     {
-        // A single node's commit must end before its journal closes. A cluster's may never end.
+        // A stop interrupts the round only in a cluster, where a commit can wait indefinitely for a
+        // majority. A single node must finish its commit before the journal closes.
         let is_done = if node.cluster.is_some() {
             node.until_stopped(collect_local(&node)).await == Some(true)
         } else {
@@ -143,30 +145,35 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
 /// Moves this node's records to the catalog. Returns false if records remain. The work runs in a
 /// separate task, so it finishes even if the caller stops waiting.
 async fn collect_local(node: &Arc<Node>) -> bool {
-    let turn = Arc::clone(&node.audit.collect_lock).lock_owned().await;
+    let guard = Arc::clone(&node.audit.collect_lock).lock_owned().await;
     let node = Arc::clone(node);
     let round = tokio::spawn(async move {
-        let _turn = turn;
+        let _guard = guard;
         // The deferred records are taken first, so that no record of a later round is older.
-        let mut deferred = std::mem::take(&mut *node.audit.deferred.lock());
+        let deferred = std::mem::take(&mut *node.audit.deferred.lock());
         let (outboxes, is_complete) = committed_outboxes(&node).await;
         if outboxes.is_empty() && deferred.categories.is_empty() {
             return is_complete;
         }
-        let stored = tokio::task::spawn_blocking(move || {
-            let is_stored = store(&node, &outboxes, &deferred).is_ok();
-            if is_stored {
-                // Records that are still in `deferred` when it is dropped are logged as lost.
-                deferred.categories.clear();
-            } else {
-                let records_max = node.settings.audit_records_max;
-                node.audit.deferred.lock().restore(deferred, records_max);
-            }
-            is_stored
-        });
+        let stored =
+            tokio::task::spawn_blocking(move || store_or_defer_again(&node, &outboxes, deferred));
         stored.await.unwrap_or(false) && is_complete
     });
     round.await.unwrap_or(false)
+}
+
+/// Stores the records in the catalog, and returns whether that succeeded. After a failure, the
+/// deferred records return to the node for the next round.
+fn store_or_defer_again(node: &Node, outboxes: &[Outbox], mut deferred: DeferredRecords) -> bool {
+    let is_stored = store_in_catalog(node, outboxes, &deferred).is_ok();
+    if is_stored {
+        // Records that are still in `deferred` when it is dropped are logged as lost.
+        deferred.categories.clear();
+    } else {
+        let records_max = node.settings.audit_records_max;
+        node.audit.deferred.lock().restore(deferred, records_max);
+    }
+    is_stored
 }
 
 /// Waits for the commit of each outbox that has records. Returns the outboxes that were committed,
@@ -190,15 +197,12 @@ async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
 }
 
 /// Commits the records to the catalog, without using a full disk's reserve. Blocks the thread.
-fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result<(), ChangeError> {
-    let outbox_count: usize = outboxes.iter().map(|outbox| outbox.records.len()).sum();
-    let deferred_count: usize = deferred
-        .categories
-        .values()
-        .map(|waiting| waiting.records.len())
-        .sum();
-    let bytes = (outbox_count + deferred_count + SPARE_RECORDS) * RECORD_BYTES;
-    if !node.journal.make_room(bytes as u64) {
+fn store_in_catalog(
+    node: &Node,
+    outboxes: &[Outbox],
+    deferred: &DeferredRecords,
+) -> Result<(), ChangeError> {
+    if !node.journal.make_room(estimate_bytes(outboxes, deferred)) {
         return Err(ChangeError::DiskFull);
     }
 
@@ -207,41 +211,56 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
     lock.check_granted()?;
     let mut draft = lock.draft();
     let trail = &mut draft.catalog.audit;
-    let mut new = Vec::new();
+    let mut new_records = Vec::new();
 
     // A shard counts as deleted if its virtual host was deleted, which leaves no cursor, or if
     // another node now leads it and will collect its records.
     for outbox in outboxes.iter().filter(|outbox| !outbox.shard.is_deleted()) {
-        take_new_records(trail, outbox, &mut new);
+        take_new_records(trail, outbox, &mut new_records);
     }
 
     for (category, waiting) in &deferred.categories {
         trail.add_evictions(*category, waiting.lost);
-        new.extend(waiting.records.iter().cloned());
+        new_records.extend(waiting.records.iter().cloned());
     }
-    trail.merge(new);
+    trail.merge(new_records);
     if node.is_auditing() {
         trail.trim(node.settings.audit_records_max, usize::MAX);
     }
     lock.commit(draft)?;
     drop(lock);
-    // The catalog now has the records, so the outboxes can remove them.
-    for Outbox { shard, records } in outboxes.iter().filter(|outbox| !outbox.shard.is_deleted()) {
-        if let Some((last, _)) = records.last() {
-            shard.with_batch(node, |batch, touched| {
-                batch.remove_audit_records(*last, touched);
-            });
-        }
-    }
+
+    remove_from_outboxes(node, outboxes);
     Ok(())
 }
 
-/// Adds the records after the outbox's cursor to `new`, and advances the cursor.
-fn take_new_records(trail: &mut AuditTrail, outbox: &Outbox, new: &mut Vec<Record>) {
+/// Estimates the journal space that is needed to store the records in the catalog.
+fn estimate_bytes(outboxes: &[Outbox], deferred: &DeferredRecords) -> u64 {
+    let outbox_count: usize = outboxes.iter().map(|outbox| outbox.records.len()).sum();
+    let deferred_count: usize = deferred
+        .categories
+        .values()
+        .map(|category| category.records.len())
+        .sum();
+    ((outbox_count + deferred_count + SPARE_RECORDS) * RECORD_BYTES) as u64
+}
+
+fn remove_from_outboxes(node: &Node, outboxes: &[Outbox]) {
+    for Outbox { shard, records } in outboxes.iter().filter(|outbox| !outbox.shard.is_deleted()) {
+        if let Some((last_number, _)) = records.last() {
+            shard.with_batch(node, |batch, flush_list| {
+                batch.remove_audit_records(*last_number, flush_list);
+            });
+        }
+    }
+}
+
+/// Adds the records after the outbox's cursor to `new_records`, and advances the cursor.
+fn take_new_records(trail: &mut AuditTrail, outbox: &Outbox, new_records: &mut Vec<Record>) {
     let Outbox { shard, records } = outbox;
     let cursor = trail.cursors.get([&shard.name]).copied().unwrap_or(0);
     for (number, bytes) in records.iter().filter(|(number, _)| *number > cursor) {
-        new.extend(Record::decode(bytes));
+        new_records.extend(Record::decode(bytes));
         trail.cursors.set([shard.name.clone()], *number);
     }
 }

@@ -87,8 +87,8 @@ impl DeferredCategory {
     /// Adds a record. A request can be recorded when it begins and again when it ends, and the
     /// later record replaces the earlier one. If the request was withdrawn, both are removed.
     fn add(&mut self, record: Record) {
-        if record.revision.is_some()
-            && record.stage() != Stage::Begun
+        let ends_request = record.revision.is_some() && record.stage() != Stage::Begun;
+        if ends_request
             && let Some(position) = self
                 .records
                 .iter()

@@ -74,11 +74,11 @@ pub(crate) enum Credential<'a> {
 }
 
 /// The future result of a login at one backend.
-type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> + Send + 'a>>;
+type LoginFuture<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> + Send + 'a>>;
 
 trait Backend: Send + Sync {
     /// Verifies the credentials, and returns the user's identity.
-    fn identify<'a>(&'a self, clock: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a>;
+    fn identify<'a>(&'a self, clock: &'a Clock, request: LoginRequest<'a>) -> LoginFuture<'a>;
 
     /// The inverse of [`Authority::encode`]. `None` unless the backend grants that kind.
     fn restore(&self, _kind: AuthorityKind, _encoded: &[u8]) -> Option<Arc<dyn Authority>> {
@@ -156,50 +156,50 @@ impl Backends {
     pub(crate) async fn authenticate(
         &self,
         clock: &Clock,
-        claim: LoginRequest<'_>,
+        request: LoginRequest<'_>,
     ) -> Result<Identity, LoginRefused> {
-        let mut refused = LoginRefused::Credentials;
-        let is_separate = claim.protocol == Protocol::Http && !self.http_steps.is_empty();
-        let steps = if is_separate {
+        let mut refusal = LoginRefused::Credentials;
+        let uses_http_chain = request.protocol == Protocol::Http && !self.http_steps.is_empty();
+        let steps = if uses_http_chain {
             &self.http_steps
         } else {
             &self.steps
         };
 
         for step in steps {
-            match step.identify(clock, claim).await {
+            match step.identify(clock, request).await {
                 Ok(identity) => {
                     self.internal
                         .users
-                        .check_source_address(identity.name.as_bytes(), claim.peer)?;
+                        .check_source_address(identity.name.as_bytes(), request.peer)?;
                     return Ok(identity);
                 }
                 // `Credentials` is the generic refusal, which any other reason replaces.
-                Err(error) if refused == LoginRefused::Credentials || error.is_temporary() => {
-                    refused = error;
+                Err(error) if refusal == LoginRefused::Credentials || error.is_temporary() => {
+                    refusal = error;
                 }
                 Err(_) => {}
             }
         }
-        Err(refused)
+        Err(refusal)
     }
 }
 
 impl Step {
     fn new(entry: &str, settings: &Settings, internal: &InternalBackend) -> Result<Self, String> {
-        let (first, second) = match entry.split_once('+') {
+        let (authentication, authorization) = match entry.split_once('+') {
             Some((_, "oauth2")) => {
                 return Err(format!(
                     "auth_backends has {entry:?}: oauth2 takes permissions only from a token, so \
                      it cannot follow +"
                 ));
             }
-            Some((first, second)) => (first, Some(second)),
+            Some((authentication, authorization)) => (authentication, Some(authorization)),
             None => (entry, None),
         };
         Ok(Self {
-            authentication: new_backend(first, settings, internal)?,
-            authorization: second
+            authentication: new_backend(authentication, settings, internal)?,
+            authorization: authorization
                 .map(|name| new_backend(name, settings, internal))
                 .transpose()?,
         })
@@ -208,18 +208,18 @@ impl Step {
     async fn identify(
         &self,
         clock: &Clock,
-        claim: LoginRequest<'_>,
+        request: LoginRequest<'_>,
     ) -> Result<Identity, LoginRefused> {
-        let authenticated = self.authentication.identify(clock, claim).await?;
+        let authenticated = self.authentication.identify(clock, request).await?;
         let Some(authorization) = &self.authorization else {
             return Ok(authenticated);
         };
-        let claim = LoginRequest {
+        let request = LoginRequest {
             user: authenticated.name.as_bytes(),
             credential: Credential::Preauthenticated,
-            ..claim
+            ..request
         };
-        let mut identity = authorization.identify(clock, claim).await?;
+        let mut identity = authorization.identify(clock, request).await?;
         // The login still ends when its token expires or its password changes.
         identity.expires_at_ms = authenticated.expires_at_ms;
         identity.password_fingerprint = identity

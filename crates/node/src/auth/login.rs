@@ -22,20 +22,20 @@ pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginR
     login_to(node, attempt, None).await
 }
 
-/// Authenticates a client like [`login`]. `session` holds the client identifier and the virtual
+/// Authenticates a client like [`login`]. `mqtt` holds the client identifier and the virtual
 /// host of an MQTT client, which the HTTP backend passes on.
 pub async fn login_to(
     node: &Node,
     attempt: Attempt<'_>,
-    session: Option<MqttLoginContext<'_>>,
+    mqtt: Option<MqttLoginContext<'_>>,
 ) -> Result<Identity, LoginRefused> {
     let pending = PendingLogin::begin(node, &attempt)?;
-    let verdict = tokio::select! {
+    let result = tokio::select! {
         biased;
-        verdict = authenticate(node, attempt, session) => verdict,
+        result = authenticate(node, attempt, mqtt) => result,
         () = node.stopped() => Err(LoginRefused::Busy),
     };
-    pending.finish(verdict)
+    pending.finish(result)
 }
 
 /// Where browsers log in with OAuth 2, if that is configured.
@@ -57,16 +57,16 @@ pub fn add_signing_key(node: &Node, id: &str, text: &str) -> Result<(), &'static
 async fn authenticate(
     node: &Node,
     attempt: Attempt<'_>,
-    session: Option<MqttLoginContext<'_>>,
+    mqtt: Option<MqttLoginContext<'_>>,
 ) -> Result<Identity, LoginRefused> {
-    let claim = LoginRequest {
+    let request = LoginRequest {
         user: attempt.user,
         credential: Credential::Password(&attempt.password),
         peer: attempt.from,
         protocol: attempt.protocol,
-        mqtt: session,
+        mqtt,
     };
-    node.backends.authenticate(&node.clock, claim).await
+    node.backends.authenticate(&node.clock, request).await
 }
 
 /// Logs in a user who is already authenticated, and therefore needs no password.
@@ -76,33 +76,33 @@ pub async fn login_preauthenticated(
     from: IpAddr,
     protocol: Protocol,
 ) -> Result<Identity, LoginRefused> {
-    let claim = LoginRequest {
+    let request = LoginRequest {
         user,
         credential: Credential::Preauthenticated,
         peer: from,
         protocol,
         mqtt: None,
     };
-    let verdict = node.backends.authenticate(&node.clock, claim).await;
-    record(
+    let result = node.backends.authenticate(&node.clock, request).await;
+    record_result(
         node,
         &Name::truncated_from(user),
         from,
         protocol,
-        verdict.as_ref().err().copied(),
+        result.as_ref().err().copied(),
     );
-    verdict
+    result
 }
 
 /// Logs in under the first name in a verified certificate that a backend knows. If there is none
-/// and `any_user` is set, an MQTT client is accepted under the certificate's first name.
+/// and `accepts_any_user` is set, an MQTT client is accepted under the certificate's first name.
 pub async fn login_with_certificate(
     node: &Node,
     certificate: &Certificate,
     from: IpAddr,
     protocol: Protocol,
-    session: Option<MqttLoginContext<'_>>,
-    any_user: bool,
+    mqtt: Option<MqttLoginContext<'_>>,
+    accepts_any_user: bool,
 ) -> Result<Identity, LoginRefused> {
     let first = certificate
         .user_names
@@ -111,17 +111,17 @@ pub async fn login_with_certificate(
             "the client certificate has no name of at most 255 bytes in the field that \
          tls_login_from selects",
         ))?;
-    let mut verdict = Err(LoginRefused::Credentials);
+    let mut result = Err(LoginRefused::Credentials);
     for name in &certificate.user_names {
-        let claim = LoginRequest {
+        let request = LoginRequest {
             user: name.as_bytes(),
             credential: Credential::Preauthenticated,
             peer: from,
             protocol,
-            mqtt: session,
+            mqtt,
         };
-        verdict = node.backends.authenticate(&node.clock, claim).await;
-        if !matches!(verdict, Err(LoginRefused::Credentials)) {
+        result = node.backends.authenticate(&node.clock, request).await;
+        if !matches!(result, Err(LoginRefused::Credentials)) {
             break;
         }
     }
@@ -129,14 +129,15 @@ pub async fn login_with_certificate(
     // The owner of an MQTT session is stored as a marker byte and the name, so the name must leave
     // one byte free.
     let is_storable = first.as_bytes().len() < Name::BYTES_MAX;
-    let is_unknown = matches!(verdict, Err(LoginRefused::Credentials));
-    if is_unknown && any_user && protocol.is_mqtt() && is_storable {
+    let is_unknown = matches!(result, Err(LoginRefused::Credentials));
+    let needs_no_account = accepts_any_user && protocol.is_mqtt() && is_storable;
+    if is_unknown && needs_no_account {
         let allowed = node.users.check_source_address(first.as_bytes(), from);
-        verdict = allowed.map(|()| certificate_identity(&node.users, first));
+        result = allowed.map(|()| certificate_identity(&node.users, first));
     }
-    let user = verdict.as_ref().map_or(first, |identity| &identity.name);
-    record(node, user, from, protocol, verdict.as_ref().err().copied());
-    verdict
+    let user = result.as_ref().map_or(first, |identity| &identity.name);
+    record_result(node, user, from, protocol, result.as_ref().err().copied());
+    result
 }
 
 /// A login in progress. Its password counts as a guess until it is verified, so that neither
@@ -186,37 +187,40 @@ impl<'a> PendingLogin<'a> {
         Ok(pending)
     }
 
-    /// Records the verdict and returns it.
-    pub fn finish<T>(self, verdict: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
+    /// Records the result and returns it.
+    pub fn finish<T>(self, result: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
         if let Some(guesser) = self.guesser
-            && verdict.is_ok()
+            && result.is_ok()
         {
             self.node.logins.remove_guess(guesser, self.password);
         }
-        let refused = verdict.as_ref().err().copied();
-        record(self.node, &self.user, self.from, self.protocol, refused);
-        verdict
+        let refusal = result.as_ref().err().copied();
+        record_result(self.node, &self.user, self.from, self.protocol, refusal);
+        result
     }
 }
 
 /// Counts a login and raises its event, unless the server could not check it.
-fn record(
+fn record_result(
     node: &Node,
     user: &Name,
     from: IpAddr,
     protocol: Protocol,
-    refused: Option<LoginRefused>,
+    refusal: Option<LoginRefused>,
 ) {
-    if !matches!(
-        refused,
+    if matches!(
+        refusal,
         Some(LoginRefused::Busy | LoginRefused::Unreachable)
     ) {
-        node.logins.record_attempt(protocol, refused.is_none());
-        node.logins
-            .record_source(from, user, protocol, refused.is_none());
-        node.events
-            .raise_login_event(user, from, protocol, refused.is_none());
+        return;
     }
+
+    let has_succeeded = refusal.is_none();
+    node.logins.record_attempt(protocol, has_succeeded);
+    node.logins
+        .record_source(from, user, protocol, has_succeeded);
+    node.events
+        .raise_login_event(user, from, protocol, has_succeeded);
 }
 
 /// Whether a secret is long and has only the token characters of RFC 6750 §2.1. Length alone is not

@@ -73,51 +73,56 @@ pub fn denied_captures(node: &Node, vhost: &Name) -> Vec<(Name, Denial)> {
         .collect()
 }
 
-/// Applies a change of the catalog to the virtual hosts that it concerns. `changed` is the whole
-/// new catalog, whose sections list the entries that have changed.
-pub(crate) fn after_change(node: &Node, changed: &Catalog) {
-    apply_changed_rules(node, changed);
-    apply_changed_rights(node, changed);
+/// Applies a change of the catalog to the virtual hosts that it concerns. The sections of
+/// `new_catalog` list the entries that have changed.
+pub(crate) fn after_change(node: &Node, new_catalog: &Catalog) {
+    apply_changed_rules(node, new_catalog);
+    apply_changed_rights(node, new_catalog);
 }
 
-fn apply_changed_rules(node: &Node, changed: &Catalog) {
-    let mut vhosts: BTreeSet<&Name> = changed
+fn apply_changed_rules(node: &Node, new_catalog: &Catalog) {
+    let mut vhosts: BTreeSet<&Name> = new_catalog
         .links
         .changes()
         .map(|(key, _)| key)
-        .filter(|[_, component, _]| component.as_bytes() == INGEST_RULE.as_bytes())
+        .filter(|[_, kind, _]| kind.as_bytes() == INGEST_RULE.as_bytes())
         .map(|[vhost, ..]| vhost)
         .collect();
-    vhosts.extend(changed.ingest_rules.changes().map(|([vhost, _], _)| vhost));
+    vhosts.extend(
+        new_catalog
+            .ingest_rules
+            .changes()
+            .map(|([vhost, _], _)| vhost),
+    );
     for shard in vhosts
         .iter()
         .filter_map(|name| node.shards.get(name.as_bytes()))
     {
-        if !try_add_ingest_rule(node, &shard, changed) {
+        if !try_add_ingest_rule(node, &shard, new_catalog) {
             set_ingest_rules(node, &shard);
         }
     }
 
     // A rule in the configuration file can split JSON arrays into documents only at a sufficient
     // feature level, so a change of the cluster's state rebuilds the rules.
-    let splits = node
+    let has_splitting_rule = node
         .settings
         .ingest_rules
         .iter()
         .any(|rule| rule.split == Some(true));
-    if splits && changed.cluster.changes().next().is_some() {
+    if has_splitting_rule && new_catalog.cluster.changes().next().is_some() {
         for shard in node.shards.all() {
             set_ingest_rules(node, &shard);
         }
     }
-    if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
+    if !vhosts.is_empty() || new_catalog.deleted_collections.changes().next().is_some() {
         node.ingest_changed.notify_one();
     }
 }
 
 /// Reviews the definitions of the users whose tags or permissions have changed.
-fn apply_changed_rights(node: &Node, changed: &Catalog) {
-    let users = changed.users_with_changed_rights();
+fn apply_changed_rights(node: &Node, new_catalog: &Catalog) {
+    let users = new_catalog.users_with_changed_rights();
     if users.is_empty() {
         return;
     }
@@ -125,7 +130,7 @@ fn apply_changed_rights(node: &Node, changed: &Catalog) {
     for shard in node.shards.all() {
         traces::stop_recording(node, &shard);
     }
-    let vhosts: BTreeSet<&Name> = changed
+    let vhosts: BTreeSet<&Name> = new_catalog
         .links
         .iter()
         .filter(|(_, state)| {
@@ -148,6 +153,11 @@ fn apply_changed_rights(node: &Node, changed: &Catalog) {
 /// because every start and every new leader repeats it.
 pub(crate) fn review(node: &Node, shard: &ShardDriver) {
     traces::stop_recording(node, shard);
+    suspend_denied_ingest_rules(node, shard);
+    stop_denied_captures(node, shard);
+}
+
+fn suspend_denied_ingest_rules(node: &Node, shard: &ShardDriver) {
     let vhost = &shard.name;
     let has_rule_creators = node
         .catalog
@@ -169,12 +179,15 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
             ],
         );
     }
+}
 
+fn stop_denied_captures(node: &Node, shard: &ShardDriver) {
+    let vhost = &shard.name;
     for (exchange, denial) in denied_captures(node, vhost) {
         let policy = capture_name(&exchange);
-        let was_running = shard.with_batch(node, |batch, touched| {
+        let was_running = shard.with_batch(node, |batch, flush_list| {
             let is_operator_policy = false;
-            batch.clear_policy(&policy, is_operator_policy, touched)
+            batch.clear_policy(&policy, is_operator_policy, flush_list)
         });
         if was_running {
             // The exchange captures messages until its settings are recomputed.
@@ -193,18 +206,18 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
 
 /// Applies a change that only adds one permitted rule, without rebuilding the other rules. Returns
 /// false, and does nothing, for any other change.
-fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> bool {
-    let Some(([vhost, name], rule)) = changed.ingest_rules.single_addition() else {
+fn try_add_ingest_rule(node: &Node, shard: &ShardDriver, new_catalog: &Catalog) -> bool {
+    let Some(([vhost, name], rule)) = new_catalog.ingest_rules.single_addition() else {
         return false;
     };
     let key = [vhost.clone(), Name::from(INGEST_RULE), name.clone()];
-    let is_only_change = changed.links.changes().all(|(other, _)| *other == key);
+    let is_only_change = new_catalog.links.changes().all(|(other, _)| *other == key);
     if !is_only_change || rule.split == Some(true) || *vhost != shard.name {
         return false;
     }
 
     let _guard = RULES_LOCK.lock();
-    let owner = Owner::from_creator(&node.users, changed.creator(key));
+    let owner = Owner::from_creator(&node.users, new_catalog.creator(key));
     if rule_checker(node).check(&owner, vhost, rule).is_err() {
         return false;
     }

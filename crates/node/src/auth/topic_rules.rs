@@ -22,7 +22,7 @@ pub use access::TopicAccess;
 pub struct TopicRules {
     common: Option<RuleSet>,
     /// For the listeners with files of their own, by name.
-    scoped: BTreeMap<Vec<u8>, Option<RuleSet>>,
+    by_listener: BTreeMap<Vec<u8>, Option<RuleSet>>,
 }
 
 /// The rules of one listener, grouped by the clients that they apply to.
@@ -50,13 +50,15 @@ impl TopicRules {
     pub fn load(settings: &Settings) -> Result<Option<Self>, String> {
         let mut rules = Self {
             common: RuleSet::load(settings, settings)?,
-            scoped: BTreeMap::new(),
+            by_listener: BTreeMap::new(),
         };
         for listener in settings.scoped_listeners()? {
             let rule_set = RuleSet::load(settings, &listener.settings)?;
-            rules.scoped.insert(listener.scope.into_bytes(), rule_set);
+            rules
+                .by_listener
+                .insert(listener.scope.into_bytes(), rule_set);
         }
-        let has_any = rules.common.is_some() || rules.scoped.values().any(Option::is_some);
+        let has_any = rules.common.is_some() || rules.by_listener.values().any(Option::is_some);
         Ok(has_any.then_some(rules))
     }
 
@@ -70,7 +72,11 @@ impl TopicRules {
         user: &[u8],
         is_anonymous: bool,
     ) -> Option<TopicRights> {
-        let rules = self.scoped.get(scope).unwrap_or(&self.common).as_ref()?;
+        let rules = self
+            .by_listener
+            .get(scope)
+            .unwrap_or(&self.common)
+            .as_ref()?;
         Some(rules.rights_of(client_id, user, is_anonymous))
     }
 }
@@ -139,24 +145,30 @@ impl RuleSet {
             .chain(anonymous_rules)
             .chain(user_rules)
         {
-            // A filter is widened if a name cannot be substituted literally. It then matches more
-            // than intended, so it may deny access but never grant it.
-            match (rule.access, rule.pattern.substitute(client_id, name)) {
-                (Access::Deny, Substitution::Exact(filter) | Substitution::Widened(filter)) => {
-                    let code = rule
-                        .code
-                        .unwrap_or_else(|| ReasonCode::NotAuthorized.number());
-                    rights.denied.push((filter, code));
-                }
-                (Access::Read, Substitution::Exact(filter)) => rights.read.push(filter),
-                (Access::Write, Substitution::Exact(filter)) => rights.write.push(filter),
-                (Access::ReadWrite, Substitution::Exact(filter)) => {
-                    rights.read.push(filter.clone());
-                    rights.write.push(filter);
-                }
-                (_, Substitution::Widened(_) | Substitution::NoUser) => {}
-            }
+            rule.add_to(&mut rights, client_id, name);
         }
         rights
+    }
+}
+
+impl Rule {
+    fn add_to(&self, rights: &mut TopicRights, client_id: &[u8], user: Option<&[u8]>) {
+        // A filter is widened if a name cannot be substituted literally. It then matches more than
+        // intended, so it may deny access but never grant it.
+        match (self.access, self.pattern.substitute(client_id, user)) {
+            (Access::Deny, Substitution::Exact(filter) | Substitution::Widened(filter)) => {
+                let code = self
+                    .code
+                    .unwrap_or_else(|| ReasonCode::NotAuthorized.number());
+                rights.denied.push((filter, code));
+            }
+            (Access::Read, Substitution::Exact(filter)) => rights.read.push(filter),
+            (Access::Write, Substitution::Exact(filter)) => rights.write.push(filter),
+            (Access::ReadWrite, Substitution::Exact(filter)) => {
+                rights.read.push(filter.clone());
+                rights.write.push(filter);
+            }
+            (_, Substitution::Widened(_) | Substitution::NoUser) => {}
+        }
     }
 }

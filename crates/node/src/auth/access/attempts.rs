@@ -40,8 +40,8 @@ type Source = (IpAddr, String, Protocol);
 #[derive(Default)]
 struct Guesses {
     /// When the window ends, and the passwords are forgotten.
-    until_ms: u64,
-    passwords: Vec<u64>,
+    window_end_ms: u64,
+    password_hashes: Vec<u64>,
 }
 
 impl LoginTracker {
@@ -61,9 +61,9 @@ impl LoginTracker {
     }
 
     /// Starts or stops counting by source. Stopping discards those counts.
-    pub fn track_sources(&self, is_on: bool) {
+    pub fn track_sources(&self, is_enabled: bool) {
         let mut sources = self.sources.lock();
-        if is_on {
+        if is_enabled {
             sources.get_or_insert_default();
         } else {
             *sources = None;
@@ -79,13 +79,13 @@ impl LoginTracker {
     /// are `SOURCES_MAX` of them.
     pub(crate) fn record_source(
         &self,
-        from: IpAddr,
+        address: IpAddr,
         user: &Name,
         protocol: Protocol,
         has_succeeded: bool,
     ) {
         if let Some(sources) = self.sources.lock().as_mut() {
-            let source = (from, text_of(user.as_bytes()), protocol);
+            let source = (address, text_of(user.as_bytes()), protocol);
             if sources.len() < SOURCES_MAX || sources.contains_key(&source) {
                 increment(sources.entry(source).or_default(), has_succeeded);
             }
@@ -94,8 +94,10 @@ impl LoginTracker {
 
     /// Logs a refused login, at most 100 in ten seconds. The next line counts those left out.
     pub fn log_refusal(&self, uptime_ms: u64, fields: &[log::Field<'_>]) {
-        // The limiter averages its rate over ten seconds, which permits a burst of lines.
-        if !self.log_limiter.try_acquire_with_period(10, uptime_ms) {
+        if !self
+            .log_limiter
+            .try_acquire_with_period(LOG_PERIOD_SECONDS, uptime_ms)
+        {
             self.not_logged.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -112,7 +114,7 @@ impl LoginTracker {
     pub(crate) fn record_guess(
         &self,
         guesser: u64,
-        password: u64,
+        password_hash: u64,
         now_ms: u64,
         guesses_max: usize,
     ) -> bool {
@@ -121,26 +123,28 @@ impl LoginTracker {
             evict_guessers(&mut table, now_ms);
         }
         let guesses = table.entry(guesser).or_default();
-        if guesses.until_ms <= now_ms {
-            guesses.until_ms = now_ms + WINDOW_MS;
-            guesses.passwords.clear();
+        if guesses.window_end_ms <= now_ms {
+            guesses.window_end_ms = now_ms + WINDOW_MS;
+            guesses.password_hashes.clear();
         }
-        if guesses.passwords.contains(&password) {
+        if guesses.password_hashes.contains(&password_hash) {
             return true;
         }
-        let is_allowed = guesses.passwords.len() < guesses_max;
+        let is_allowed = guesses.password_hashes.len() < guesses_max;
         if is_allowed {
-            guesses.passwords.push(password);
+            guesses.password_hashes.push(password_hash);
         }
         is_allowed
     }
 
     /// Stops counting a password as a guess, after it was found to be correct.
-    pub(crate) fn remove_guess(&self, guesser: u64, password: u64) {
+    pub(crate) fn remove_guess(&self, guesser: u64, password_hash: u64) {
         let mut table = self.guesses.lock();
         if let Some(guesses) = table.get_mut(&guesser) {
-            guesses.passwords.retain(|other| *other != password);
-            if guesses.passwords.is_empty() {
+            guesses
+                .password_hashes
+                .retain(|other| *other != password_hash);
+            if guesses.password_hashes.is_empty() {
                 table.remove(&guesser);
             }
         }
@@ -170,12 +174,14 @@ fn evict_guessers(table: &mut HashMap<u64, Guesses>, now_ms: u64) {
     let mut guesses_min = 1;
     while table.len() > GUESSERS_MAX / 2 {
         table.retain(|_, guesses| {
-            guesses.until_ms > now_ms && guesses.passwords.len() >= guesses_min
+            guesses.window_end_ms > now_ms && guesses.password_hashes.len() >= guesses_min
         });
         guesses_min *= 2;
     }
 }
 
+/// The period over which the rate of log lines is averaged, which permits a burst of lines.
+const LOG_PERIOD_SECONDS: u32 = 10;
 const SOURCES_MAX: usize = 10_000;
 const WINDOW_MS: u64 = 60_000;
 const GUESSERS_MAX: usize = 10_000;

@@ -40,11 +40,11 @@ impl BacklogAuthority {
 
     /// Converts the filter to the binding key against which topic permissions are checked. Returns
     /// `None` if the topic rules refuse the subscription.
-    fn permitted_key(&self, subject: Subject<'_>, filter: &[u8]) -> Option<Vec<u8>> {
+    fn permitted_binding_key(&self, subject: Subject<'_>, filter: &[u8]) -> Option<Vec<u8>> {
         // The filter of a truncated queue name is completed with `#`. If that is all of the filter,
         // the real one may name a `$` topic, which the permission for `#` does not cover.
-        let is_filter_unknown =
-            plain_filter(filter) == b"#" && !matches!(subject, Subject::Queue([.., b'#'], _));
+        let name_ends_with_wildcard = matches!(subject, Subject::Queue([.., b'#'], _));
+        let is_filter_unknown = plain_filter(filter) == b"#" && !name_ends_with_wildcard;
         if self
             .topic_rights()
             .is_some_and(|rights| is_filter_unknown || rights.refusal(filter).is_some())
@@ -55,7 +55,11 @@ impl BacklogAuthority {
     }
 
     /// The check of the queue, followed by those of a binding with this key.
-    fn checks<'a>(&'a self, check: PermissionCheck<'a>, key: &'a [u8]) -> [PermissionCheck<'a>; 3] {
+    fn required_checks<'a>(
+        &'a self,
+        check: PermissionCheck<'a>,
+        key: &'a [u8],
+    ) -> [PermissionCheck<'a>; 3] {
         let exchange = self.topics.exchange.as_bytes();
 
         let topic = Subject::Topic {
@@ -71,7 +75,7 @@ impl BacklogAuthority {
         .map(|subject| PermissionCheck { subject, ..check })
     }
 
-    async fn ask_inner(&self, check: PermissionCheck<'_>) -> Option<bool> {
+    async fn check_or_look_up(&self, check: PermissionCheck<'_>) -> Option<bool> {
         match self.inner.try_check(check) {
             Some(answer) => Some(answer),
             None => self.inner.look_up(check).await,
@@ -84,10 +88,10 @@ impl Authority for BacklogAuthority {
         let Some(filter) = guarded_filter(check.subject) else {
             return self.inner.try_check(check);
         };
-        let Some(key) = self.permitted_key(check.subject, &filter) else {
+        let Some(key) = self.permitted_binding_key(check.subject, &filter) else {
             return Some(false);
         };
-        for required in self.checks(check, &key) {
+        for required in self.required_checks(check, &key) {
             if !self.inner.try_check(required)? {
                 return Some(false);
             }
@@ -100,11 +104,11 @@ impl Authority for BacklogAuthority {
             return self.inner.look_up(check);
         };
         Box::pin(async move {
-            let Some(key) = self.permitted_key(check.subject, &filter) else {
+            let Some(key) = self.permitted_binding_key(check.subject, &filter) else {
                 return Some(false);
             };
-            for required in self.checks(check, &key) {
-                if !self.ask_inner(required).await? {
+            for required in self.required_checks(check, &key) {
+                if !self.check_or_look_up(required).await? {
                     return Some(false);
                 }
             }

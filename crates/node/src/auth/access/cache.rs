@@ -1,13 +1,14 @@
 //! A connection's cache of permission checks. A user with full access needs none.
 //!
-//! Invariants: the cache is trimmed only between reads, so no request loses an awaited answer.
-//! A failure of the backend is not an answer, so the permission stays unknown.
+//! Invariants:
+//! - The cache is trimmed only between two reads from the client's socket, so no request loses an
+//!   answer that it waited for.
+//! - A failure of the backend is not cached, so the permission stays unknown.
 //!
 //! A *lookup* asks a remote backend for an unknown answer. A *review* checks a connection's
 //! existing consumers, subscriptions and will again, with lookups in the background. A *recheck*
 //! repeats the review of an MQTT session with denied filters, to confirm the denials before
-//! messages are discarded. An exchange is *open* if the user may publish to it with any routing
-//! key.
+//! messages are discarded.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -33,23 +34,24 @@ pub struct PermissionCache {
     authority: Arc<dyn Authority>,
     vhost: Name,
     client_id: Option<Bytes>,
-    /// Cached answers, keyed by the encoding of [`write_subject`].
+    /// Cached answers, keyed by the encoding of [`encode_subject`].
     answers: HashMap<Box<[u8]>, bool>,
     /// For each exchange, whether the user may publish to it with any routing key.
     exchanges: HashMap<Name, bool>,
     /// The last exchange found to allow any routing key.
-    last_open: Option<Name>,
+    last_unrestricted_exchange: Option<Name>,
     /// The approximate size of `answers` and `exchanges`.
     bytes: usize,
     /// When `trim` last cleared the cache, or else when the cache was created.
-    since_ms: u64,
+    cleared_at_ms: u64,
     /// Checks that need a lookup in the backend.
-    unknown: VecDeque<CheckKey>,
-    /// The task that looks up the first check in `unknown`.
+    pending_checks: VecDeque<CheckKey>,
+    /// The task that looks up the first check in `pending_checks`.
     lookup: Option<JoinSet<Option<bool>>>,
     /// A reusable buffer for encoding a subject.
     scratch: Vec<u8>,
-    /// While a review makes its checks: how many of `unknown` belong to the client's requests.
+    /// The position in `pending_checks` at which the checks of a review begin. It is set only
+    /// between `begin_review` and `end_review`.
     review_start: Option<usize>,
     /// The review that still waits for answers, if there is one.
     review: Option<Box<Review>>,
@@ -80,10 +82,10 @@ impl PermissionCache {
             client_id,
             answers: HashMap::new(),
             exchanges: HashMap::new(),
-            last_open: None,
+            last_unrestricted_exchange: None,
             bytes: 0,
-            since_ms: now_ms,
-            unknown: VecDeque::new(),
+            cleared_at_ms: now_ms,
+            pending_checks: VecDeque::new(),
             lookup: None,
             scratch: Vec::new(),
             review_start: None,
@@ -92,14 +94,15 @@ impl PermissionCache {
         }))
     }
 
-    /// Checks a permission. `None` means that [`PermissionCache::look_up`] must fetch the answer first.
+    /// Checks a permission. `None` means that [`PermissionCache::look_up`] must fetch the answer
+    /// first.
     pub fn check(&mut self, subject: Subject<'_>) -> Option<bool> {
-        write_subject(subject, &mut self.scratch);
+        encode_subject(subject, &mut self.scratch);
         if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
             return Some(*answer);
         }
         // A review keeps its own answers, because the cache may be trimmed before it ends.
-        if self.review_start.is_some()
+        if self.is_reviewing()
             && let Some(review) = &self.review
             && let Some(answer) = review.answers.get(self.scratch.as_slice())
         {
@@ -108,8 +111,8 @@ impl PermissionCache {
         let key = self.scratch.as_slice().into();
         let answer = self.authority.try_check(self.check_for(subject));
         match answer {
-            Some(answer) => self.remember(key, answer),
-            None => self.unknown.push_back(key),
+            Some(answer) => self.store_answer(key, answer),
+            None => self.pending_checks.push_back(key),
         }
         answer
     }
@@ -117,41 +120,41 @@ impl PermissionCache {
     /// Whether the user is known to be allowed to publish to the exchange with any routing key.
     #[inline]
     pub fn allows_any_routing_key(&mut self, exchange: &[u8]) -> bool {
-        self.last_open
+        self.last_unrestricted_exchange
             .as_ref()
             .is_some_and(|last| last.as_bytes() == exchange)
             || self.check_exchange(exchange)
     }
 
     fn check_exchange(&mut self, exchange: &[u8]) -> bool {
-        if let Some(is_open) = self.exchanges.get(exchange) {
-            return *is_open;
+        if let Some(is_unrestricted) = self.exchanges.get(exchange) {
+            return *is_unrestricted;
         }
         // Returning false makes the caller check each message. That is needed for the exchange that
         // imports messages, whose permissions depend on the message. Nothing is cached during a
         // review, because its answers may be old.
-        if exchange == menzil_core::import::EXCHANGE.as_bytes() || self.review_start.is_some() {
+        if exchange == menzil_core::import::EXCHANGE.as_bytes() || self.is_reviewing() {
             return false;
         }
 
         let Some(may_write) = self.check(Subject::exchange(exchange, Right::Write)) else {
             return false;
         };
-        let is_open = may_write
+        let is_unrestricted = may_write
             && self
                 .authority
                 .allows_every_topic(self.vhost.as_bytes(), exchange);
         let name = Name::truncated_from(exchange);
-        if is_open {
-            self.last_open = Some(name.clone());
+        if is_unrestricted {
+            self.last_unrestricted_exchange = Some(name.clone());
         }
-        self.exchanges.insert(name, is_open);
-        is_open
+        self.exchanges.insert(name, is_unrestricted);
+        is_unrestricted
     }
 
     /// Whether any check still needs a lookup.
     pub fn needs_lookup(&self) -> bool {
-        !self.unknown.is_empty()
+        !self.pending_checks.is_empty()
     }
 
     /// Fetches the missing answers from the backend. If that stays unavailable, the caller must
@@ -162,17 +165,17 @@ impl PermissionCache {
 
     /// As [`Self::look_up`], for a caller that handles other events meanwhile.
     pub fn poll_missing_answers(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LoginRefused>> {
-        while let Some(key) = self.unknown.front().cloned() {
+        while let Some(key) = self.pending_checks.front().cloned() {
             if !self.answers.contains_key(&key) {
                 let Some(answer) = ready!(self.poll_answer(cx, &key)) else {
                     self.lookup = None;
-                    self.unknown.clear();
+                    self.pending_checks.clear();
                     return Poll::Ready(Err(LoginRefused::Unreachable));
                 };
-                self.remember(key, answer);
+                self.store_answer(key, answer);
             }
             self.lookup = None;
-            self.unknown.pop_front();
+            self.pending_checks.pop_front();
         }
         Poll::Ready(Ok(()))
     }
@@ -196,26 +199,33 @@ impl PermissionCache {
 
     /// Begins a review, in which the connection checks its consumers, subscriptions and will again.
     pub fn begin_review(&mut self) {
-        self.review_start = Some(self.unknown.len());
+        self.review_start = Some(self.pending_checks.len());
     }
 
-    /// Leaves the review's unanswered checks to [`Self::poll_review`]. Returns whether the
-    /// review is overdue.
+    fn is_reviewing(&self) -> bool {
+        self.review_start.is_some()
+    }
+
+    /// Leaves the review's unanswered checks to [`Self::poll_review`]. Returns whether the review
+    /// has waited for answers beyond its deadline.
     pub fn end_review(&mut self) -> bool {
-        let start = self.review_start.take().unwrap_or(self.unknown.len());
-        if start >= self.unknown.len() {
+        let start = self
+            .review_start
+            .take()
+            .unwrap_or(self.pending_checks.len());
+        if start >= self.pending_checks.len() {
             self.review = None;
             return false;
         }
         let review = self.review.get_or_insert_with(|| Box::new(Review::new()));
-        review.pending_checks = self.unknown.drain(start..).collect();
+        review.pending_checks = self.pending_checks.drain(start..).collect();
         review.is_overdue
     }
 
     /// Makes [`Self::look_up`] fetch the review's answers, as it does those of a request.
     pub fn require_review_lookups(&mut self) {
         if let Some(review) = &mut self.review {
-            self.unknown
+            self.pending_checks
                 .extend(std::mem::take(&mut review.pending_checks));
         }
     }
@@ -224,7 +234,8 @@ impl PermissionCache {
     pub fn inherit_review_deadline(&mut self, replaced: &Self) {
         // Input that waits for the backend continues only at the end of a lookup, so the new cache
         // repeats the lookup that was in progress.
-        self.unknown.extend(replaced.unknown.front().cloned());
+        self.pending_checks
+            .extend(replaced.pending_checks.front().cloned());
         self.review = replaced
             .review
             .as_ref()
@@ -272,9 +283,9 @@ impl PermissionCache {
     #[inline]
     pub fn poll_review(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.review.is_some() {
-            self.poll_lookups(cx)
+            self.poll_review_lookups(cx)
         } else if let Some(recheck) = &mut self.recheck
-            && self.unknown.is_empty()
+            && self.pending_checks.is_empty()
         {
             ready!(recheck.poll(cx));
             self.clear();
@@ -284,7 +295,7 @@ impl PermissionCache {
         }
     }
 
-    fn poll_lookups(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_review_lookups(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while let Some(review) = &mut self.review {
             let look_up = |key: CheckKey| {
                 let authority = Arc::clone(&self.authority);
@@ -293,18 +304,19 @@ impl PermissionCache {
                 async move {
                     let check = PermissionCheck {
                         vhost: vhost.as_bytes(),
-                        subject: read_subject(&key)?,
+                        subject: decode_subject(&key)?,
                         client_id: client_id.as_deref(),
                     };
                     authority.look_up(check).await
                 }
             };
             match ready!(review.poll(cx, look_up)) {
-                ReviewEvent::Answer(key, true) => self.remember(key, true),
-                ReviewEvent::Answer(key, false) => {
-                    // A denial must take effect at once, without waiting for the remaining answers.
-                    self.remember(key, false);
-                    break;
+                ReviewEvent::Answer(key, is_allowed) => {
+                    self.store_answer(key, is_allowed);
+                    if !is_allowed {
+                        // A denial takes effect at once, without waiting for the remaining answers.
+                        break;
+                    }
                 }
                 ReviewEvent::Changed => break,
             }
@@ -315,26 +327,26 @@ impl PermissionCache {
     /// Clears the cache when it is too large or too old, because backends do not announce changes.
     /// Call it only between reads, so that no request loses the answers that it waited for.
     pub fn trim(&mut self, now_ms: u64) {
-        if self.bytes > BYTES_MAX || now_ms >= self.since_ms + AGE_MS_MAX {
+        if self.bytes > BYTES_MAX || now_ms >= self.cleared_at_ms + AGE_MS_MAX {
             self.clear();
-            self.since_ms = now_ms;
+            self.cleared_at_ms = now_ms;
         }
     }
 
     fn clear(&mut self) {
         self.answers = HashMap::new();
         self.exchanges = HashMap::new();
-        self.last_open = None;
+        self.last_unrestricted_exchange = None;
         self.bytes = 0;
     }
 
-    fn remember(&mut self, key: Box<[u8]>, answer: bool) {
+    fn store_answer(&mut self, key: Box<[u8]>, answer: bool) {
         if let Some(review) = &mut self.review
             && let Some(older) = review.answers.get_mut(&key)
         {
             *older = answer;
         }
-        self.bytes += key.len() + ENTRY_BYTES;
+        self.bytes += key.len() + ENTRY_OVERHEAD_BYTES;
         self.answers.insert(key, answer);
     }
 
@@ -355,7 +367,7 @@ async fn look_up_with_retries(
     client_id: Option<Bytes>,
     key: CheckKey,
 ) -> Option<bool> {
-    let Some(subject) = read_subject(&key) else {
+    let Some(subject) = decode_subject(&key) else {
         return Some(false);
     };
     let check = PermissionCheck {
@@ -378,8 +390,8 @@ async fn look_up_with_retries(
     }
 }
 
-/// Encodes a subject as a cache key, so that a lookup needs no allocation.
-fn write_subject(subject: Subject<'_>, out: &mut Vec<u8>) {
+/// Encodes a subject as a cache key, so that a cache hit needs no allocation.
+fn encode_subject(subject: Subject<'_>, out: &mut Vec<u8>) {
     let (kind, right, name, key): (u8, _, &[u8], &[u8]) = match subject {
         Subject::VirtualHost => (b'v', Right::Read, &[], &[]),
         Subject::Queue(name, right) => (b'q', right, name, &[]),
@@ -396,7 +408,7 @@ fn write_subject(subject: Subject<'_>, out: &mut Vec<u8>) {
     out.put(key);
 }
 
-fn read_subject(bytes: &[u8]) -> Option<Subject<'_>> {
+fn decode_subject(bytes: &[u8]) -> Option<Subject<'_>> {
     let ([kind, number], rest) = bytes.split_first_chunk()?;
     let right = [Right::Configure, Right::Write, Right::Read]
         .into_iter()
@@ -416,7 +428,7 @@ fn read_subject(bytes: &[u8]) -> Option<Subject<'_>> {
 }
 
 const BYTES_MAX: usize = 128 << 10;
-const ENTRY_BYTES: usize = 48;
+const ENTRY_OVERHEAD_BYTES: usize = 48;
 const AGE_MS_MAX: u64 = 60_000;
 const RETRY_PERIOD: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -74,13 +74,13 @@ impl Identity {
             tags,
             expires_at_ms,
             authority,
-            password_fingerprint: stamp,
+            password_fingerprint,
             is_anonymous,
             unverified_name,
             is_certificate_only,
-            listener_scope: scope,
+            listener_scope,
             has_user_limits,
-            is_data_dir_owner: is_owner,
+            is_data_dir_owner,
         } = self;
         authority
             .account()
@@ -88,13 +88,13 @@ impl Identity {
             && *name == other.name
             && *tags == other.tags
             && *expires_at_ms == other.expires_at_ms
-            && *stamp == other.password_fingerprint
+            && *password_fingerprint == other.password_fingerprint
             && *is_anonymous == other.is_anonymous
             && *unverified_name == other.unverified_name
             && *is_certificate_only == other.is_certificate_only
-            && *scope == other.listener_scope
+            && *listener_scope == other.listener_scope
             && *has_user_limits == other.has_user_limits
-            && *is_owner == other.is_data_dir_owner
+            && *is_data_dir_owner == other.is_data_dir_owner
     }
 
     /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
@@ -116,9 +116,9 @@ impl Identity {
     /// Returns this identity with its current tags. `None` if it has expired, or if its user was
     /// deleted or has a new password.
     pub fn with_current_tags(&self, users: &Users, clock: &Clock) -> Option<Self> {
-        let is_same = self.password_fingerprint.is_none()
+        let is_password_unchanged = self.password_fingerprint.is_none()
             || self.password_fingerprint == users.password_fingerprint(self.name.as_bytes());
-        (is_same && !self.has_expired(clock)).then(|| Self {
+        (is_password_unchanged && !self.has_expired(clock)).then(|| Self {
             tags: self.current_tags(),
             ..self.clone()
         })

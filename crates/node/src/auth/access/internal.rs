@@ -31,28 +31,34 @@ impl Authority for FullAccess {
 pub(super) struct CatalogAuthority {
     users: Arc<Users>,
     user: Name,
-    /// Whether the client has the permissions of an anonymous client, which needs no account.
-    is_anonymous: bool,
+    kind: ClientKind,
     /// The last expression with its variables substituted, cached to avoid compiling it again.
-    filled: Mutex<Option<Expression>>,
+    expanded: Mutex<Option<Expression>>,
+}
+
+#[derive(Clone, Copy)]
+enum ClientKind {
+    User,
+    /// The client has the permissions of an anonymous client, which needs no account.
+    Anonymous,
 }
 
 impl CatalogAuthority {
-    pub(super) fn for_user(
-        users: &Arc<Users>,
-        user: &Name,
-        is_anonymous: bool,
-    ) -> Arc<dyn Authority> {
+    fn for_user(users: &Arc<Users>, user: &Name, kind: ClientKind) -> Arc<dyn Authority> {
         Arc::new(Self {
             users: Arc::clone(users),
             user: user.clone(),
-            is_anonymous,
-            filled: Mutex::default(),
+            kind,
+            expanded: Mutex::default(),
         })
     }
 
+    fn is_anonymous(&self) -> bool {
+        matches!(self.kind, ClientKind::Anonymous)
+    }
+
     fn permission<'a>(&self, directory: UserDirectory<'a>, vhost: &[u8]) -> Option<&'a Permission> {
-        if self.is_anonymous {
+        if self.is_anonymous() {
             directory.anonymous_permission(self.user.as_bytes(), vhost)
         } else {
             directory.permission(self.user.as_bytes(), vhost)
@@ -95,12 +101,12 @@ impl CatalogAuthority {
             return expression.is_match(key);
         }
         let client_id = check.client_id.filter(|id| id.len() <= Name::BYTES_MAX);
-        let filled =
+        let expanded =
             expression.expand_variables([Some(self.user.as_bytes()), Some(check.vhost), client_id]);
-        let mut last = self.filled.lock();
+        let mut cached = self.expanded.lock();
         // An equal expression is kept, because it is already compiled.
-        last.take_if(|last| *last != filled);
-        last.get_or_insert(filled).is_match(key)
+        cached.take_if(|cached| *cached != expanded);
+        cached.get_or_insert(expanded).is_match(key)
     }
 }
 
@@ -113,15 +119,15 @@ impl Authority for CatalogAuthority {
     }
 
     fn tags(&self) -> Option<Tags> {
-        (!self.is_anonymous).then(|| self.users.tags(self.user.as_bytes()))
+        (!self.is_anonymous()).then(|| self.users.tags(self.user.as_bytes()))
     }
 
     fn account(&self) -> Option<(&Name, bool)> {
-        Some((&self.user, self.is_anonymous))
+        Some((&self.user, self.is_anonymous()))
     }
 
     fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
-        out.push(self.is_anonymous.into());
+        out.push(self.is_anonymous().into());
         out.extend_from_slice(self.user.as_bytes());
         Some(AuthorityKind::Account)
     }
@@ -160,11 +166,12 @@ impl Authority for CatalogAuthority {
 /// The inverse of [`Authority::encode`] for [`AuthorityKind::Account`].
 pub(crate) fn restore_account(users: &Arc<Users>, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
     let (is_anonymous, user) = encoded.split_first()?;
-    Some(CatalogAuthority::for_user(
-        users,
-        &Name::new(user)?,
-        *is_anonymous != 0,
-    ))
+    let kind = if *is_anonymous == 0 {
+        ClientKind::User
+    } else {
+        ClientKind::Anonymous
+    };
+    Some(CatalogAuthority::for_user(users, &Name::new(user)?, kind))
 }
 
 /// The identity of an internal user who is already authenticated.
@@ -174,7 +181,7 @@ pub fn authenticated_identity(
     from: IpAddr,
     protocol: Protocol,
 ) -> Result<Identity, LoginRefused> {
-    let stamp = users
+    let fingerprint = users
         .password_fingerprint(user)
         .ok_or(LoginRefused::Credentials)?;
     users.check_source_address(user, from)?;
@@ -182,10 +189,9 @@ pub fn authenticated_identity(
         return Err(LoginRefused::MqttOnly);
     }
     let name = Name::truncated_from(user);
-    let is_anonymous = false;
-    let authority = CatalogAuthority::for_user(users, &name, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, &name, ClientKind::User);
     Ok(Identity {
-        password_fingerprint: Some(stamp),
+        password_fingerprint: Some(fingerprint),
         ..Identity::new(name, users.tags(user), authority)
     })
 }
@@ -199,8 +205,7 @@ pub fn anonymous_identity(users: &Arc<Users>, user: Name, has_user: bool) -> Ide
     } else {
         Name::empty()
     };
-    let is_anonymous = true;
-    let authority = CatalogAuthority::for_user(users, &account, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, &account, ClientKind::Anonymous);
     Identity {
         is_anonymous: true,
         has_user_limits: has_user,
@@ -211,8 +216,7 @@ pub fn anonymous_identity(users: &Arc<Users>, user: Name, has_user: bool) -> Ide
 /// An MQTT client that only its certificate identifies. Like an anonymous client, it is limited
 /// by permissions only if a user of that name is created.
 pub(crate) fn certificate_identity(users: &Arc<Users>, name: &Name) -> Identity {
-    let is_anonymous = true;
-    let authority = CatalogAuthority::for_user(users, name, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, name, ClientKind::Anonymous);
     Identity {
         is_certificate_only: true,
         ..Identity::new(name.clone(), Tags::default(), authority)
@@ -221,7 +225,6 @@ pub(crate) fn certificate_identity(users: &Arc<Users>, name: &Name) -> Identity 
 
 /// The identity of an internal user who is not logged in, for permission checks.
 pub fn offline_identity(users: &Arc<Users>, user: &Name) -> Identity {
-    let is_anonymous = false;
-    let authority = CatalogAuthority::for_user(users, user, is_anonymous);
+    let authority = CatalogAuthority::for_user(users, user, ClientKind::User);
     Identity::new(user.clone(), Tags::default(), authority)
 }

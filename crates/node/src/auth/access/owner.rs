@@ -26,7 +26,7 @@ pub struct Owner {
     authority: BacklogAuthority,
     topic_rights: OnceLock<Option<TopicRights>>,
     /// What a [`Denial`] calls the user.
-    role: &'static str,
+    user_label: &'static str,
 }
 
 /// Why an [`Owner`] may not do something.
@@ -47,7 +47,7 @@ impl Owner {
             offline_identity(users, &user)
         });
         Self {
-            role: "its creator",
+            user_label: "its creator",
             ..Self::from_identity(users, &identity)
         }
     }
@@ -63,7 +63,7 @@ impl Owner {
             users: Arc::clone(users),
             authority: BacklogAuthority::new(users, identity),
             topic_rights: OnceLock::new(),
-            role: "user",
+            user_label: "user",
         }
     }
 
@@ -72,8 +72,9 @@ impl Owner {
     /// returns `None` if that is an administrator, and an error otherwise.
     pub fn creator(&self) -> Result<Option<String>, Denial> {
         let identity = &self.identity;
-        // Both conditions hold only for a user whose password and permissions Menzil stores.
-        if identity.password_fingerprint.is_some() && identity.authority.tags().is_some() {
+        // Only an internal login has a fingerprint, and only the catalog reports current tags.
+        let has_internal_password = identity.password_fingerprint.is_some();
+        if has_internal_password && identity.authority.tags().is_some() {
             return Ok(Some(menzil_model::text_of(identity.name.as_bytes())));
         }
         if self.is_administrator() {
@@ -148,17 +149,17 @@ impl Owner {
     /// Checks that the user may bind with `#` to every exchange whose name a pattern matches.
     pub fn check_reads_all_topics(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         // Only the exchanges for which the user has topic permissions restrict binding keys.
-        let restricted: Vec<Name> = self.users.with_directory(|directory| {
+        let restricted_exchanges: Vec<Name> = self.users.with_directory(|directory| {
             directory
                 .catalog
                 .topic_permissions
                 .iter_prefix(self.identity.name.as_bytes())
-                .filter(|([_, other, _], _)| other.as_bytes() == vhost)
+                .filter(|([_, topic_vhost, _], _)| topic_vhost.as_bytes() == vhost)
                 .map(|([.., exchange], _)| exchange.clone())
                 .collect()
         });
         let pattern = Pattern::stored(pattern);
-        restricted
+        restricted_exchanges
             .iter()
             .map(Name::as_bytes)
             .filter(|exchange| pattern.is_match(exchange))
@@ -221,7 +222,10 @@ impl Owner {
 
     /// Builds a denial that names the user, followed by `reason`.
     pub fn denial(&self, reason: impl fmt::Display) -> Denial {
-        Denial::Refused(format!("{} '{}' {reason}", self.role, self.identity.name))
+        Denial::Refused(format!(
+            "{} '{}' {reason}",
+            self.user_label, self.identity.name
+        ))
     }
 
     /// Builds a denial that names the missing permission and the command that grants it.
@@ -253,10 +257,10 @@ impl Owner {
         };
 
         let vhost = Escaped(vhost);
-        let is_known = self
+        let has_account = self
             .users
             .with_directory(|directory| directory.account(self.identity.name.as_bytes()).is_some());
-        if is_known {
+        if has_account {
             self.denial(format_args!(
                 "has no {missing} vhost '{vhost}': grant it with `menzil ctl {command}`{hint}"
             ))

@@ -19,9 +19,10 @@ const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Recheck {
     /// The denied filters of the latest complete review, if it left a permitted subscription.
-    latest: Vec<Bytes>,
-    /// The value of `latest` when the last recheck began, unless a review has differed since.
-    previous: Vec<Bytes>,
+    latest_denials: Vec<Bytes>,
+    /// The value of `latest_denials` when the last recheck began, unless a review has differed
+    /// since.
+    previous_denials: Vec<Bytes>,
     /// Whether the next review begins after `CONFIRMATION_DELAY` instead of `INTERVAL`.
     is_urgent: bool,
     timer: Option<Pin<Box<Sleep>>>,
@@ -31,14 +32,14 @@ impl Recheck {
     /// Records a complete review with denials. Returns whether they are confirmed. Denials are
     /// never confirmed while the session has no permitted filter.
     pub(super) fn confirm(&mut self, denied: Vec<Bytes>, has_permitted_filter: bool) -> bool {
-        let is_confirmed = has_permitted_filter && denied == self.previous;
+        let is_confirmed = has_permitted_filter && denied == self.previous_denials;
         if !is_confirmed {
-            self.previous.clear();
+            self.previous_denials.clear();
             if has_permitted_filter {
                 self.expedite();
             }
         }
-        self.latest = if has_permitted_filter {
+        self.latest_denials = if has_permitted_filter {
             denied
         } else {
             Vec::new()
@@ -48,8 +49,8 @@ impl Recheck {
 
     /// Shortens the wait for the next review, unless the denials are confirmed.
     pub(super) fn expedite(&mut self) {
-        // `previous` stays filled only while reviews agree, which means confirmed denials.
-        if self.previous.is_empty() && !self.is_urgent {
+        let are_denials_confirmed = !self.previous_denials.is_empty();
+        if !are_denials_confirmed && !self.is_urgent {
             self.is_urgent = true;
             self.timer = None;
         }
@@ -71,13 +72,13 @@ impl Recheck {
 
     /// Whether the latest review has denials that another one can confirm.
     pub(super) fn can_confirm(&self) -> bool {
-        !self.latest.is_empty()
+        !self.latest_denials.is_empty()
     }
 
     /// Begins the next review. The caller must forget all answers.
     pub(super) fn begin(&mut self) {
         *self = Self {
-            previous: std::mem::take(&mut self.latest),
+            previous_denials: std::mem::take(&mut self.latest_denials),
             ..Self::default()
         };
     }

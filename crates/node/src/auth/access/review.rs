@@ -33,15 +33,15 @@ pub(super) struct Review {
     pub(super) pending_checks: BTreeSet<CheckKey>,
     /// The answers so far, because the connection's cache may be trimmed before the last arrives.
     pub(super) answers: HashMap<CheckKey, bool>,
-    /// Whether the review has found that `due` has passed.
+    /// Whether the review has found that `deadline` has passed.
     pub(super) is_overdue: bool,
     /// When the grace period ends.
-    due: Instant,
+    deadline: Instant,
     /// The check whose lookup was started last.
-    current: CheckKey,
-    /// At most one task, which looks up `current`.
+    current_check: CheckKey,
+    /// At most one task, which looks up `current_check`.
     lookup: JoinSet<Option<bool>>,
-    has_last_failed: bool,
+    has_last_lookup_failed: bool,
     /// Whether answers have arrived for which no `ReviewEvent::Changed` was reported yet.
     has_new_answers: bool,
 }
@@ -59,24 +59,24 @@ impl Review {
             pending_checks: BTreeSet::new(),
             answers: HashMap::new(),
             is_overdue: false,
-            due: Instant::now() + GRACE_PERIOD,
-            current: CheckKey::default(),
+            deadline: Instant::now() + GRACE_PERIOD,
+            current_check: CheckKey::default(),
             lookup: JoinSet::new(),
-            has_last_failed: false,
+            has_last_lookup_failed: false,
             has_new_answers: false,
         }
     }
 
-    /// A review without answers that is due at the same time.
+    /// Creates a review that has the same deadline, but no answers.
     pub(super) fn without_answers(&self) -> Self {
         Self {
-            due: self.due,
+            deadline: self.deadline,
             is_overdue: self.is_overdue,
             ..Self::new()
         }
     }
 
-    /// Looks up the unknown checks one at a time, and reports each answer.
+    /// Looks up the pending checks one at a time, and reports each answer.
     pub(super) fn poll<F>(
         &mut self,
         cx: &mut Context<'_>,
@@ -88,28 +88,30 @@ impl Review {
         loop {
             if let Some(outcome) = ready!(self.lookup.poll_join_next(cx)) {
                 let answer = outcome.ok().flatten();
-                self.has_last_failed = answer.is_none();
+                self.has_last_lookup_failed = answer.is_none();
                 if let Some(answer) = answer {
                     self.has_new_answers = true;
-                    self.pending_checks.remove(&self.current);
-                    self.answers.insert(self.current.clone(), answer);
-                    return Poll::Ready(ReviewEvent::Answer(self.current.clone(), answer));
+                    self.pending_checks.remove(&self.current_check);
+                    self.answers.insert(self.current_check.clone(), answer);
+                    return Poll::Ready(ReviewEvent::Answer(self.current_check.clone(), answer));
                 }
             }
-            if !self.is_overdue && self.due <= Instant::now() {
+            if !self.is_overdue && self.deadline <= Instant::now() {
                 self.is_overdue = true;
                 return Poll::Ready(ReviewEvent::Changed);
             }
             // Apply the answers when all have arrived, or when a failure delays the rest.
-            if (self.has_last_failed || self.pending_checks.is_empty()) && self.has_new_answers {
+            if (self.has_last_lookup_failed || self.pending_checks.is_empty())
+                && self.has_new_answers
+            {
                 self.has_new_answers = false;
                 return Poll::Ready(ReviewEvent::Changed);
             }
             let Some(next) = self.next_check() else {
                 return Poll::Pending;
             };
-            self.current = next.clone();
-            self.start(look_up(self.current.clone()));
+            self.current_check = next.clone();
+            self.spawn_lookup(look_up(self.current_check.clone()));
         }
     }
 
@@ -123,14 +125,14 @@ impl Review {
             .iter()
             .skip(start)
             .chain(&self.pending_checks)
-            .find(|key| **key != self.current)
+            .find(|key| **key != self.current_check)
             .or_else(|| self.pending_checks.first())
     }
 
-    fn start(&mut self, lookup: impl Future<Output = Option<bool>> + Send + 'static) {
-        let has_last_failed = self.has_last_failed;
+    fn spawn_lookup(&mut self, lookup: impl Future<Output = Option<bool>> + Send + 'static) {
+        let has_last_lookup_failed = self.has_last_lookup_failed;
         let task = async move {
-            if has_last_failed {
+            if has_last_lookup_failed {
                 let jitter_ms = u64::try_from(entropy() % RETRY_JITTER_MS).unwrap_or(0);
                 sleep(Duration::from_millis(RETRY_DELAY_MS + jitter_ms)).await;
             }
@@ -141,9 +143,9 @@ impl Review {
             self.lookup.spawn(task);
         } else {
             // The timeout wakes `poll` at the end of the grace period.
-            let due = self.due;
+            let deadline = self.deadline;
             self.lookup
-                .spawn(async move { timeout_at(due, task).await.ok()? });
+                .spawn(async move { timeout_at(deadline, task).await.ok()? });
         }
     }
 }

@@ -16,7 +16,7 @@ use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::{Backend, Credential, LoginRequest, Verdict};
+use super::{Backend, Credential, LoginFuture, LoginRequest};
 use crate::auth::access::{
     Authority, AuthorityKind, Identity, Lookup, PermissionCheck, Right, Subject,
 };
@@ -26,12 +26,11 @@ use crate::auth::users::Tags;
 pub(super) struct HttpBackend {
     http: HttpClient,
     limiter: RequestLimiter,
-    is_get: bool,
-    /// The URL for logins. The following URLs are for the three kinds of permission check.
-    user: Uri,
-    vhost: Option<Uri>,
-    resource: Option<Uri>,
-    topic: Option<Uri>,
+    uses_get: bool,
+    login_url: Uri,
+    vhost_url: Option<Uri>,
+    resource_url: Option<Uri>,
+    topic_url: Option<Uri>,
 }
 
 /// A user whom the web service has accepted.
@@ -39,7 +38,7 @@ struct AcceptedUser {
     service: Arc<HttpBackend>,
     name: Name,
     tags: String,
-    from: IpAddr,
+    address: IpAddr,
 }
 
 type Form<'a> = Vec<(&'static str, &'a [u8])>;
@@ -52,20 +51,7 @@ impl HttpBackend {
                 .transpose()
         };
 
-        // An entry is `AUTHENTICATION+AUTHORIZATION` or one name, so its end says which backend
-        // provides permissions.
-        let gives_rights = settings
-            .auth_backends
-            .iter()
-            .chain(&settings.http_auth_backends)
-            .any(|entry| entry.ends_with("http"));
-        if gives_rights && (config.vhost_path.is_none() || config.resource_path.is_none()) {
-            return Err(
-                "[auth_http] needs vhost_path and resource_path, unless another backend provides \
-                 permissions, as in \"http+internal\""
-                    .into(),
-            );
-        }
+        check_permission_urls(settings)?;
 
         let tls = ClientOptions {
             table: "auth_http",
@@ -77,24 +63,24 @@ impl HttpBackend {
         Ok(Arc::new(Self {
             http: HttpClient::with_pool(tls.config(settings)?, settings),
             limiter: RequestLimiter::new("http", settings),
-            is_get: match config.http_method.as_deref() {
+            uses_get: match config.http_method.as_deref() {
                 None | Some("post") => false,
                 Some("get") => true,
                 Some(_) => return Err("auth_http.http_method must be \"post\" or \"get\"".into()),
             },
-            user: http_client::parse_url(
+            login_url: http_client::parse_url(
                 "auth_http.user_path",
                 config.user_path.as_deref().unwrap_or_default(),
             )?,
-            vhost: url("vhost_path", config.vhost_path.as_deref())?,
-            resource: url("resource_path", config.resource_path.as_deref())?,
-            topic: url("topic_path", config.topic_path.as_deref())?,
+            vhost_url: url("vhost_path", config.vhost_path.as_deref())?,
+            resource_url: url("resource_path", config.resource_path.as_deref())?,
+            topic_url: url("topic_path", config.topic_path.as_deref())?,
         }))
     }
 
     /// Sends a form to the service, and returns the tags that follow `allow`. The response `deny`
     /// becomes the error `Credentials`.
-    async fn ask(&self, url: &Uri, form: Form<'_>) -> Result<Tags, LoginRefused> {
+    async fn request_decision(&self, url: &Uri, form: Form<'_>) -> Result<Tags, LoginRefused> {
         let pairs: Vec<String> = form
             .iter()
             .map(|(key, value)| format!("{key}={}", percent_encode(value, NON_ALPHANUMERIC)))
@@ -107,7 +93,7 @@ impl HttpBackend {
 
     /// Sends an encoded form. Returns the tags for `allow`, and `None` for `deny`.
     async fn submit(&self, url: &Uri, form: String) -> Result<Option<Tags>, RequestError> {
-        let body = if self.is_get {
+        let body = if self.uses_get {
             let separator = if url.query().is_some() { '&' } else { '?' };
             self.http
                 .fetch(&format!("{url}{separator}{form}").parse()?, None)
@@ -126,14 +112,14 @@ impl HttpBackend {
 }
 
 impl Backend for Arc<HttpBackend> {
-    fn identify<'a>(&'a self, _: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
+    fn identify<'a>(&'a self, _: &'a Clock, request: LoginRequest<'a>) -> LoginFuture<'a> {
         Box::pin(async move {
-            if claim.user.is_empty() {
+            if request.user.is_empty() {
                 return Err(Credentials);
             }
-            let name = Name::new(claim.user).ok_or(Credentials)?;
-            let mut form = vec![("username", claim.user)];
-            match claim.credential {
+            let name = Name::new(request.user).ok_or(Credentials)?;
+            let mut form = vec![("username", request.user)];
+            match request.credential {
                 // Many form parsers treat an empty field as absent, and an absent password means
                 // "already authenticated".
                 Credential::Password(password) if password.reveal().is_empty() => {
@@ -142,15 +128,15 @@ impl Backend for Arc<HttpBackend> {
                 Credential::Password(password) => form.push(("password", password.reveal())),
                 Credential::Preauthenticated => {}
             }
-            if let Some(session) = claim.mqtt {
-                form.extend([("vhost", session.vhost), ("client_id", session.client_id)]);
+            if let Some(mqtt) = request.mqtt {
+                form.extend([("vhost", mqtt.vhost), ("client_id", mqtt.client_id)]);
             }
-            let tags = self.ask(&self.user, form).await?;
+            let tags = self.request_decision(&self.login_url, form).await?;
             let user = AcceptedUser {
                 service: Self::clone(self),
                 name: name.clone(),
                 tags: tags.names().join(" "),
-                from: claim.peer.to_canonical(),
+                address: request.peer.to_canonical(),
             };
             Ok(Identity::new(name, tags, Arc::new(user)))
         })
@@ -165,7 +151,7 @@ impl Backend for Arc<HttpBackend> {
             service: Self::clone(self),
             name: read_name(reader)?,
             tags: str::from_utf8(reader.long_string().ok()?).ok()?.to_owned(),
-            from: str::from_utf8(reader.rest()).ok()?.parse().ok()?,
+            address: str::from_utf8(reader.rest()).ok()?.parse().ok()?,
         }))
     }
 }
@@ -174,14 +160,14 @@ impl Authority for AcceptedUser {
     fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
         out.put_short_string(self.name.as_bytes());
         out.put_long_string(self.tags.as_bytes());
-        out.put(self.from.to_string().as_bytes());
+        out.put(self.address.to_string().as_bytes());
         Some(AuthorityKind::Http)
     }
 
     fn try_check(&self, check: PermissionCheck<'_>) -> Option<bool> {
         // Without `topic_path`, every topic is allowed. All other checks need a request.
         match check.subject {
-            Subject::Topic { .. } if self.service.topic.is_none() => Some(true),
+            Subject::Topic { .. } if self.service.topic_url.is_none() => Some(true),
             Subject::VirtualHost
             | Subject::Queue(..)
             | Subject::Exchange(..)
@@ -193,15 +179,16 @@ impl Authority for AcceptedUser {
         Box::pin(async move {
             let service = &self.service;
             let user = self.name.as_bytes();
-            let ip = self.from.to_string();
+            let ip = self.address.to_string();
             let (url, mut form) = match check.subject {
-                Subject::VirtualHost => (&service.vhost, vec![("ip", ip.as_bytes())]),
+                Subject::VirtualHost => (&service.vhost_url, vec![("ip", ip.as_bytes())]),
                 Subject::Queue(name, right) => {
-                    (&service.resource, resource_form(b"queue", name, right))
+                    (&service.resource_url, resource_form(b"queue", name, right))
                 }
-                Subject::Exchange(name, right) => {
-                    (&service.resource, resource_form(b"exchange", name, right))
-                }
+                Subject::Exchange(name, right) => (
+                    &service.resource_url,
+                    resource_form(b"exchange", name, right),
+                ),
                 Subject::Topic {
                     exchange,
                     key,
@@ -214,7 +201,7 @@ impl Authority for AcceptedUser {
                         ("variable_map.vhost", check.vhost),
                     ]);
                     form.extend(check.client_id.map(|id| ("variable_map.client_id", id)));
-                    (&service.topic, form)
+                    (&service.topic_url, form)
                 }
             };
             form.extend([
@@ -224,7 +211,7 @@ impl Authority for AcceptedUser {
             ]);
             form.extend(check.client_id.map(|id| ("client_id", id)));
             let Some(url) = url else { return Some(false) };
-            match service.ask(url, form).await {
+            match service.request_decision(url, form).await {
                 Err(LoginRefused::Unreachable) => None,
                 answer => Some(answer.is_ok()),
             }
@@ -232,8 +219,29 @@ impl Authority for AcceptedUser {
     }
 
     fn allows_every_topic(&self, _: &[u8], _: &[u8]) -> bool {
-        self.service.topic.is_none()
+        self.service.topic_url.is_none()
     }
+}
+
+/// Checks that the URLs for permission checks are set, if this backend provides permissions.
+fn check_permission_urls(settings: &Settings) -> Result<(), String> {
+    // An entry is `AUTHENTICATION+AUTHORIZATION` or one name, so its end says which backend
+    // provides permissions.
+    let provides_permissions = settings
+        .auth_backends
+        .iter()
+        .chain(&settings.http_auth_backends)
+        .any(|entry| entry.ends_with("http"));
+    let config = &settings.auth_http;
+    let has_urls = config.vhost_path.is_some() && config.resource_path.is_some();
+    if provides_permissions && !has_urls {
+        return Err(
+            "[auth_http] needs vhost_path and resource_path, unless another backend provides \
+             permissions, as in \"http+internal\""
+                .into(),
+        );
+    }
+    Ok(())
 }
 
 fn resource_form<'a>(resource: &'a [u8], name: &'a [u8], right: Right) -> Form<'a> {

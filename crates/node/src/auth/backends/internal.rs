@@ -6,7 +6,7 @@ use menzil_base::clock::Clock;
 use menzil_base::login::{Attempt, LoginRefused};
 
 use super::rehash::RehashQueue;
-use super::{Backend, Credential, LoginRequest, Verdict};
+use super::{Backend, Credential, LoginFuture, LoginRequest};
 use crate::auth::access::{Identity, authenticated_identity};
 use crate::auth::users::Users;
 
@@ -17,22 +17,22 @@ pub(super) struct InternalBackend {
 }
 
 impl InternalBackend {
-    async fn verify(&self, claim: LoginRequest<'_>) -> Result<Identity, LoginRefused> {
+    async fn verify(&self, request: LoginRequest<'_>) -> Result<Identity, LoginRefused> {
         let LoginRequest {
             user,
             peer: from,
             protocol,
             ..
-        } = claim;
+        } = request;
         // A login without a user name is a token, so skip the costly hash.
         if user.is_empty() {
             return Err(LoginRefused::Credentials);
         }
-        let Credential::Password(password) = claim.credential else {
+        let Credential::Password(password) = request.credential else {
             return authenticated_identity(&self.users, user, from, protocol);
         };
         // Take the fingerprint first, because the password may change during the check.
-        let stamp = self.users.password_fingerprint(user);
+        let fingerprint = self.users.password_fingerprint(user);
         let attempt = Attempt {
             user,
             password: password.clone(),
@@ -41,7 +41,7 @@ impl InternalBackend {
         };
         self.users.verify(attempt).await?;
         let identity = authenticated_identity(&self.users, user, from, protocol)?;
-        if identity.password_fingerprint != stamp {
+        if identity.password_fingerprint != fingerprint {
             return Err(LoginRefused::Credentials);
         }
         self.rehash_queue
@@ -51,7 +51,7 @@ impl InternalBackend {
 }
 
 impl Backend for InternalBackend {
-    fn identify<'a>(&'a self, _: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
-        Box::pin(self.verify(claim))
+    fn identify<'a>(&'a self, _: &'a Clock, request: LoginRequest<'a>) -> LoginFuture<'a> {
+        Box::pin(self.verify(request))
     }
 }

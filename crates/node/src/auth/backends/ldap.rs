@@ -19,7 +19,7 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 
-use super::{Backend, Credential, LoginRequest, Verdict, scopes};
+use super::{Backend, Credential, LoginFuture, LoginRequest, scopes};
 use crate::auth::access::{Authority, AuthorityKind};
 use connection::Connection;
 use queries::Queries;
@@ -74,7 +74,7 @@ impl LdapBackend {
     async fn query_servers(
         &self,
         user: &str,
-        proof: Credential<'_>,
+        credential: Credential<'_>,
     ) -> Result<Option<Vec<&str>>, RequestError> {
         let mut servers: Vec<&Server> = self.servers.iter().collect();
         // Servers without a recent failure come first, because `None` sorts before `Some`.
@@ -83,15 +83,15 @@ impl LdapBackend {
         let mut failures = Vec::new();
         for server in servers {
             // The servers that have not been tried share the remaining time.
-            let untried = u32::try_from(self.servers.len() - failures.len())?;
-            let share = self.limiter.timeout.saturating_sub(start.elapsed()) / untried;
-            let query = Box::pin(self.ask(server, user, proof));
-            let reason = match tokio::time::timeout(share, query).await {
+            let untried_count = u32::try_from(self.servers.len() - failures.len())?;
+            let time_limit = self.limiter.timeout.saturating_sub(start.elapsed()) / untried_count;
+            let query = Box::pin(self.query_server(server, user, credential));
+            let reason = match tokio::time::timeout(time_limit, query).await {
                 Ok(Ok(scopes)) => return Ok(scopes),
                 Ok(Err(failure)) => failure.to_string(),
                 Err(_) => "no response within its share of auth_timeout_seconds".to_owned(),
             };
-            if server.recent_failure().is_none() && untried > 1 {
+            if server.recent_failure().is_none() && untried_count > 1 {
                 log::warn(
                     "an LDAP server failed, trying the next",
                     &[("server", &server.url), ("why", &reason)],
@@ -103,16 +103,16 @@ impl LdapBackend {
         Err(failures.join("; ").into())
     }
 
-    async fn ask(
+    async fn query_server(
         &self,
         server: &Server,
         user: &str,
-        proof: Credential<'_>,
+        credential: Credential<'_>,
     ) -> Result<Option<Vec<&str>>, RequestError> {
         let tls = Arc::clone(&self.tls);
         let mut connection = Connection::open(&server.url, self.use_starttls, tls).await?;
         self.queries
-            .resolve_scopes(&mut connection, user, proof)
+            .resolve_scopes(&mut connection, user, credential)
             .await
     }
 }
@@ -137,21 +137,21 @@ impl Backend for LdapBackend {
         scopes::restore(kind, encoded)
     }
 
-    fn identify<'a>(&'a self, _: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
+    fn identify<'a>(&'a self, _: &'a Clock, request: LoginRequest<'a>) -> LoginFuture<'a> {
         Box::pin(async move {
-            let user = str::from_utf8(claim.user).map_err(|_| Credentials)?;
+            let user = str::from_utf8(request.user).map_err(|_| Credentials)?;
             if user.is_empty() {
                 return Err(Credentials);
             }
-            let name = Name::new(claim.user).ok_or(Credentials)?;
-            let found = self
+            let name = Name::new(request.user).ok_or(Credentials)?;
+            let granted_scopes = self
                 .limiter
-                .run(self.query_servers(user, claim.credential))
+                .run(self.query_servers(user, request.credential))
                 .await?
                 .ok_or(Credentials)?;
             // `{username}` is the only variable that this backend supplies to scopes.
-            Ok(scopes::identity(name, &found, &|word| {
-                (word == "username").then(|| user.to_owned())
+            Ok(scopes::identity(name, &granted_scopes, &|variable| {
+                (variable == "username").then(|| user.to_owned())
             }))
         })
     }

@@ -1,8 +1,8 @@
 //! The OAuth 2.0 backend: the password is an access token, a signed JWT (RFC 7519, RFC 8725).
 //!
-//! Invariant: before the signature is verified, `aud` only selects the resource server, and no other
-//! claim is read. A token selects one of that server's keys and cannot supply its own (`jwk`, `jku`
-//! and `x5u` are ignored).
+//! Invariant: before the signature is verified, `aud` only selects the resource server, and no
+//! other claim is read. A token selects one of that server's keys and cannot supply its own (`jwk`,
+//! `jku` and `x5u` are ignored).
 
 mod authorization_server;
 mod claims;
@@ -28,7 +28,7 @@ use claims::ClaimRules;
 use key::{ALGORITHMS, Key};
 use key_set::KeySet;
 
-use super::{Backend, Credential, LoginRequest, Verdict, scopes};
+use super::{Backend, Credential, LoginFuture, LoginRequest, scopes};
 use crate::auth::access::{Authority, AuthorityKind};
 
 /// The backend that verifies access tokens.
@@ -38,15 +38,14 @@ pub(super) struct OAuth2Backend {
 
 /// An audience, with the keys and rules for its tokens.
 struct ResourceServer {
-    /// The rules for checking and interpreting a token's claims.
-    expectations: ClaimRules,
+    claim_rules: ClaimRules,
     algorithms: Vec<String>,
     default_key: Option<String>,
     configured_keys: Arc<[Key]>,
     /// Keys from `add_signing_key`, by `kid`. They replace others with that `kid`.
     added_keys: RwLock<BTreeMap<String, Arc<[Key]>>>,
     /// The keys that the issuer publishes (JWKS). It is `None` if all keys come from files.
-    published: Option<Arc<KeySet>>,
+    published_keys: Option<Arc<KeySet>>,
 }
 
 /// A JWS in compact form (RFC 7515 §7.1).
@@ -84,20 +83,20 @@ impl OAuth2Backend {
         }
         let claims = decode_json(token.payload).unwrap_or_default();
 
-        let mut found: Vec<_> = self
+        let mut candidates: Vec<_> = self
             .servers
             .iter()
-            .filter(|server| server.expectations.matches_audience(&claims))
+            .filter(|server| server.claim_rules.matches_audience(&claims))
             .collect();
-        if found.is_empty() {
-            found.extend(
+        if candidates.is_empty() {
+            candidates.extend(
                 self.servers
                     .iter()
-                    .filter(|server| !server.expectations.verifies_audience()),
+                    .filter(|server| !server.claim_rules.verifies_audience()),
             );
         }
 
-        match found.as_slice() {
+        match candidates.as_slice() {
             [server] => Ok(server),
             _ => Err(Unproved(
                 "the token's aud must name exactly one of the resource servers",
@@ -127,12 +126,12 @@ impl ResourceServer {
             .iter()
             .map(|(id, path)| Key::load(id, path));
         Ok(Self {
-            expectations: ClaimRules::new(config)?,
+            claim_rules: ClaimRules::new(config)?,
             algorithms: config.algorithms.clone(),
             default_key: config.default_key.clone(),
             configured_keys: keys.collect::<Result<_, _>>()?,
             added_keys: RwLock::default(),
-            published: KeySet::new(settings, config)?.map(Arc::new),
+            published_keys: KeySet::new(settings, config)?.map(Arc::new),
         })
     }
 
@@ -170,10 +169,10 @@ impl ResourceServer {
         let is_selected = |key: &Key| key.id.as_ref() == id;
         let added = id.and_then(|id| self.added_keys.read().get(id).cloned());
         // Added keys take precedence over configured keys, and those over published keys.
-        let keys = match (added, &self.published) {
+        let keys = match (added, &self.published_keys) {
             (Some(added), _) => added,
-            (None, Some(published)) if !self.configured_keys.iter().any(is_selected) => {
-                published.keys_including(is_selected).await?
+            (None, Some(published_keys)) if !self.configured_keys.iter().any(is_selected) => {
+                published_keys.keys_including(is_selected).await?
             }
             _ => Arc::clone(&self.configured_keys),
         };
@@ -196,20 +195,20 @@ impl ResourceServer {
 }
 
 impl Backend for OAuth2Backend {
-    fn identify<'a>(&'a self, clock: &'a Clock, claim: LoginRequest<'a>) -> Verdict<'a> {
+    fn identify<'a>(&'a self, clock: &'a Clock, request: LoginRequest<'a>) -> LoginFuture<'a> {
         Box::pin(async move {
-            let Credential::Password(password) = claim.credential else {
+            let Credential::Password(password) = request.credential else {
                 return Err(Credentials);
             };
             // A password that is no token gets the generic refusal `Credentials`. An invalid token
             // gets `Unproved`, with the reason.
-            let token = SignedToken::read(password.reveal()).ok_or(Credentials)?;
+            let token = SignedToken::parse(password.reveal()).ok_or(Credentials)?;
             let server = self.server_for(&token)?;
             server.verify(&token).await?;
             let claims = decode_json(token.payload)
                 .ok_or(Unproved("the token's claims are not valid JSON"))?;
             let mut identity = server
-                .expectations
+                .claim_rules
                 .identity(&claims, menzil_base::clock::system_ms())
                 .map_err(Unproved)?;
             // The token uses system time, whereas an identity expires by the node's clock.
@@ -236,7 +235,7 @@ impl Backend for OAuth2Backend {
 }
 
 impl<'a> SignedToken<'a> {
-    fn read(bytes: &'a [u8]) -> Option<Self> {
+    fn parse(bytes: &'a [u8]) -> Option<Self> {
         let text = str::from_utf8(bytes)
             .ok()
             .filter(|text| text.len() <= TOKEN_BYTES_MAX)?;

@@ -23,7 +23,7 @@ pub(crate) fn identity(name: Name, scopes: &[&str], variables: Variables<'_>) ->
     let tags = scopes.iter().filter_map(|scope| scope.strip_prefix("tag:"));
     let grants = scopes
         .iter()
-        .filter_map(|scope| Grant::read(scope, variables));
+        .filter_map(|scope| Grant::parse(scope, variables));
     Identity::new(name, tags.collect(), Arc::new(Grants(grants.collect())))
 }
 
@@ -39,7 +39,7 @@ pub(super) fn restore(kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Aut
 /// Validates a scope given in a setting.
 pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
     // Only the syntax is checked, so every variable resolves to an empty string.
-    if scope.starts_with("tag:") || Grant::read(scope, &|_| Some(String::new())).is_some() {
+    if scope.starts_with("tag:") || Grant::parse(scope, &|_| Some(String::new())).is_some() {
         return Ok(());
     }
     Err(format!(
@@ -50,7 +50,7 @@ pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
 /// Whether `text` matches a pattern without variables.
 pub(super) fn matches(pattern: &str, text: &str) -> bool {
     // No variable resolves, and the name of the virtual host is empty.
-    Pattern::read(pattern, &|_| None).is_some_and(|pattern| pattern.matches(text.as_bytes(), b""))
+    Pattern::parse(pattern, &|_| None).is_some_and(|pattern| pattern.matches(text.as_bytes(), b""))
 }
 
 struct Grants(Vec<Grant>);
@@ -120,8 +120,11 @@ impl Authority for Grants {
 
     fn allows_everything(&self, vhost: &[u8]) -> bool {
         RIGHTS.into_iter().all(|right| {
-            self.in_vhost(vhost)
-                .any(|grant| grant.right == right && grant.name.is_any() && grant.key.is_any())
+            self.in_vhost(vhost).any(|grant| {
+                grant.right == right
+                    && grant.name.matches_everything()
+                    && grant.key.matches_everything()
+            })
         })
     }
 
@@ -132,13 +135,13 @@ impl Authority for Grants {
     fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
         [Right::Write, Right::Read].into_iter().all(|right| {
             self.for_resource(vhost, exchange)
-                .any(|grant| grant.right == right && grant.key.is_any())
+                .any(|grant| grant.right == right && grant.key.matches_everything())
         })
     }
 }
 
 impl Grant {
-    fn read(scope: &str, variables: Variables<'_>) -> Option<Self> {
+    fn parse(scope: &str, variables: Variables<'_>) -> Option<Self> {
         let (right, parts) = scope.split_once(':')?;
         let mut parts = parts.split('/');
         let key_variables =
@@ -147,9 +150,9 @@ impl Grant {
             right: RIGHTS
                 .into_iter()
                 .find(|candidate| candidate.name() == right)?,
-            vhost: Pattern::read(parts.next()?, variables)?,
-            name: Pattern::read(parts.next()?, variables)?,
-            key: Pattern::read(parts.next().unwrap_or("*"), &key_variables)?,
+            vhost: Pattern::parse(parts.next()?, variables)?,
+            name: Pattern::parse(parts.next()?, variables)?,
+            key: Pattern::parse(parts.next().unwrap_or("*"), &key_variables)?,
         };
         parts.next().is_none().then_some(grant)
     }
@@ -186,30 +189,33 @@ impl Pattern {
         Some(Self { pieces })
     }
 
-    fn read(text: &str, variables: Variables<'_>) -> Option<Self> {
+    fn parse(text: &str, variables: Variables<'_>) -> Option<Self> {
         let pieces = text
             .split('*')
-            .map(|piece| Piece::read(piece, variables))
+            .map(|piece| Piece::parse(piece, variables))
             .collect::<Option<_>>()?;
         Some(Self { pieces })
     }
 
     /// Whether the pattern consists only of `*` characters.
-    fn is_any(&self) -> bool {
+    fn matches_everything(&self) -> bool {
         self.pieces.len() > 1 && self.pieces.iter().all(|piece| piece.fragments == [b""])
     }
 
     /// Whether a routing or binding key matches. A pattern with `{vhost}` matches no key if the
     /// name of the virtual host contains a wildcard.
     fn matches_key(&self, key: &[u8], vhost: &[u8]) -> bool {
-        let names_vhost = self.pieces.iter().any(|piece| piece.fragments.len() > 1);
-        !(names_vhost && has_wildcard(vhost)) && self.matches(key, vhost)
+        let has_vhost_variable = self.pieces.iter().any(|piece| piece.fragments.len() > 1);
+        !(has_vhost_variable && has_wildcard(vhost)) && self.matches(key, vhost)
     }
 
     /// Whether `text` matches the pattern, with `vhost` as the value of `{vhost}`.
     fn matches(&self, text: &[u8], vhost: &[u8]) -> bool {
         let mut pieces = self.pieces.iter();
-        let Some(mut rest) = pieces.next().and_then(|first| first.strip(text, vhost)) else {
+        let Some(mut rest) = pieces
+            .next()
+            .and_then(|first| first.strip_from(text, vhost))
+        else {
             return false;
         };
         let Some(last) = pieces.next_back() else {
@@ -219,7 +225,7 @@ impl Pattern {
         // The earliest match of each piece leaves the most text for the rest, so no backtracking is
         // needed.
         for piece in pieces {
-            match suffixes(rest).find_map(|suffix| piece.strip(suffix, vhost)) {
+            match suffixes(rest).find_map(|suffix| piece.strip_from(suffix, vhost)) {
                 Some(after) => rest = after,
                 None => return false,
             }
@@ -227,15 +233,15 @@ impl Pattern {
         // The last piece must match at the very end of the text.
         suffixes(rest)
             .rev()
-            .any(|suffix| last.strip(suffix, vhost) == Some(&[]))
+            .any(|suffix| last.strip_from(suffix, vhost) == Some(&[]))
     }
 }
 
 impl Piece {
-    fn read(text: &str, variables: Variables<'_>) -> Option<Self> {
+    fn parse(text: &str, variables: Variables<'_>) -> Option<Self> {
         let fragments = text
             .split("{vhost}")
-            .map(|fragment| read_fragment(fragment, variables))
+            .map(|fragment| parse_fragment(fragment, variables))
             .collect::<Option<_>>()?;
         Some(Self { fragments })
     }
@@ -254,7 +260,7 @@ impl Piece {
     }
 
     /// Returns the rest of `text` if it starts with this piece.
-    fn strip<'t>(&self, text: &'t [u8], vhost: &[u8]) -> Option<&'t [u8]> {
+    fn strip_from<'t>(&self, text: &'t [u8], vhost: &[u8]) -> Option<&'t [u8]> {
         let mut rest = text;
         for (index, fragment) in self.fragments.iter().enumerate() {
             if index > 0 {
@@ -267,7 +273,7 @@ impl Piece {
 }
 
 /// Percent-decodes text and substitutes its variables. Returns `None` for an invalid variable.
-fn read_fragment(mut text: &str, variables: Variables<'_>) -> Option<Vec<u8>> {
+fn parse_fragment(mut text: &str, variables: Variables<'_>) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     while let Some((before, rest)) = text.split_once('{') {
         let (word, rest) = rest.split_once('}')?;

@@ -18,11 +18,11 @@ pub(super) fn read(
             "both {setting} and {setting}_file are set: remove one of them"
         ));
     }
-    let place = format!("{setting}_file {}", path.display());
-    let bytes =
-        std::fs::read(path).map_err(|error| format!("{place}: cannot read the file: {error}"))?;
+    let error_prefix = format!("{setting}_file {}", path.display());
+    let bytes = std::fs::read(path)
+        .map_err(|error| format!("{error_prefix}: cannot read the file: {error}"))?;
     let text = Text::decode(&bytes)
         .into_valid_text()
-        .map_err(|error| format!("{place}:{}: {error}", error.line))?;
+        .map_err(|error| format!("{error_prefix}:{}: {error}", error.line))?;
     Ok(Some(text.trim_end_matches('\n').to_owned()))
 }

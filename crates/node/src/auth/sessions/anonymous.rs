@@ -26,8 +26,8 @@ pub fn identity(node: &Node, name: Name) -> Identity {
 pub fn with_unverified_name(node: &Node, mut identity: Identity, given: &[u8]) -> Option<Identity> {
     identity.unverified_name = Some(Name::truncated_from(given));
     // Encode and decode the owner to find out whether the name would be truncated.
-    let stored = SessionOwner::decode(&session_owner(node, &identity).encode());
-    (stored.unverified_name()?.as_bytes() == given).then_some(identity)
+    let decoded = SessionOwner::decode(&session_owner(node, &identity).encode());
+    (decoded.unverified_name()?.as_bytes() == given).then_some(identity)
 }
 
 /// Whether anonymous clients are or were listed under that name.
@@ -86,7 +86,8 @@ pub fn offline_session(
 /// removed from the file, only the mark distinguishes it from a user of an external backend. The
 /// mark needs feature level 3, because earlier releases cannot continue a marked connection.
 pub(super) fn needs_file_user_marker(node: &Node, name: &Name, scope: &Name) -> bool {
-    /// The marks of the user and the listener, and the length of the listener's name.
+    /// One byte each for the user's mark, the listener's mark and the length of the listener's
+    /// name.
     const MARK_BYTES: usize = 3;
     node.users.table().contains(name.as_bytes())
         && name.as_bytes().len() + scope.as_bytes().len() + MARK_BYTES <= Name::BYTES_MAX
@@ -96,32 +97,32 @@ pub(super) fn needs_file_user_marker(node: &Node, name: &Name, scope: &Name) -> 
 /// Encodes the owner of this client's sessions. Returns `None` if a session record has no room for
 /// the name and the scope.
 pub fn encode_owner(node: &Node, identity: &Identity) -> Option<Name> {
-    let stored =
+    let encoded_owner =
         session_owner(node, identity).encode_with_listener(identity.listener_scope.as_bytes())?;
     let is_internal = identity.password_fingerprint.is_some()
         || identity.authority.account().is_some()
         || identity.is_data_dir_owner;
     // Only users of external backends are marked, and only once every node can read the mark.
     if is_internal || !node.has_feature_level(feature_level::RELEASE_0_4) {
-        return Some(stored);
+        return Some(encoded_owner);
     }
-    Some(SessionOwner::mark_external(stored))
+    Some(SessionOwner::mark_external(encoded_owner))
 }
 
 /// Upgrades the owners of stored anonymous sessions. Version 0.1.0 stored the sessions of anonymous
 /// clients under a plain user name. If no user has that name, they are marked as anonymous before
 /// one can be created. Otherwise a session goes to whichever of the two resumes it first.
 pub(crate) fn upgrade_session_owners(node: &Node) {
-    let is_unmarked = |stored: &Name| {
-        is_anonymous_name(node, stored)
+    let is_unmarked = |encoded_owner: &Name| {
+        is_anonymous_name(node, encoded_owner)
             && node
                 .users
-                .with_directory(|directory| directory.account(stored.as_bytes()).is_none())
+                .with_directory(|directory| directory.account(encoded_owner.as_bytes()).is_none())
     };
     for shard in node.shards.all() {
-        shard.update_sessions(node, is_unmarked, |client, batch, touched| {
+        shard.update_sessions(node, is_unmarked, |client, batch, flush_list| {
             let owner = SessionOwner::Anonymous(client.owner.name().clone());
-            batch.set_session_owner(client.session, &owner, touched);
+            batch.set_session_owner(client.session, &owner, flush_list);
         });
     }
 }

@@ -71,12 +71,12 @@ impl Authorization {
 
         let AccessContext {
             rules,
-            listener_scope: scope,
+            listener_scope,
             exchange,
             vhost,
         } = context;
-        let topics =
-            rules.and_then(|rules| rules.client_rights(scope, client_id, user, is_anonymous));
+        let topic_rights = rules
+            .and_then(|rules| rules.client_rights(listener_scope, client_id, user, is_anonymous));
         let now_ms = node.clock.now_ms();
         let cache = vhost.and_then(|vhost| {
             PermissionCache::for_user(
@@ -92,7 +92,7 @@ impl Authorization {
             cache.map(|cache| Box::new(Permissions::new(cache, exchange, translation, client_id)));
         Self {
             identity,
-            topic_rights: topics.map(Arc::new),
+            topic_rights: topic_rights.map(Arc::new),
             permissions,
         }
     }
@@ -106,9 +106,8 @@ impl Authorization {
     ) -> Option<String> {
         let identity = &self.identity;
         let user = identity.name.as_bytes();
-        // `stamp` is the fingerprint of the password at login, which must still be current.
-        if let Some(stamp) = identity.password_fingerprint
-            && let Err(refused) = node.users.still_holds(user, stamp, from)
+        if let Some(fingerprint_at_login) = identity.password_fingerprint
+            && let Err(refused) = node.users.still_holds(user, fingerprint_at_login, from)
         {
             return Some(refused.advice().to_owned());
         }
@@ -130,12 +129,12 @@ impl Authorization {
 
     /// Whether the client may write to a topic or read a filter. Returns `None` until the backend
     /// has been asked. See [`Permissions::check_topic`] and [`forbids_filter`].
-    pub fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
-        if forbids_filter(self.topic_rights.as_deref(), right, text) {
+    pub fn is_permitted(&mut self, right: Right, topic_or_filter: &[u8]) -> Option<bool> {
+        if forbids_filter(self.topic_rights.as_deref(), right, topic_or_filter) {
             return Some(false);
         }
         self.permissions.as_mut().map_or(Some(true), |permissions| {
-            permissions.check_topic(right, text)
+            permissions.check_topic(right, topic_or_filter)
         })
     }
 
@@ -145,34 +144,34 @@ impl Authorization {
     /// If `only_suspends` is true, denials take effect, but no suspended subscription is resumed.
     pub fn review_session(
         &mut self,
-        id: QueueId,
+        session: QueueId,
         only_suspends: bool,
         batch: &mut Batch<'_>,
-        touched: &mut FlushList,
+        flush_list: &mut FlushList,
     ) {
         let is_remote = self.permissions.is_some() && !self.identity.authority.is_local();
         let mut denied = Vec::new();
-        let mut is_complete = true;
-        let mut check_permission = |right: Right, text: &[u8]| {
-            let answer = match self.is_permitted(right, text) {
+        let mut has_all_answers = true;
+        let mut check_permission = |right: Right, topic_or_filter: &[u8]| {
+            let answer = match self.is_permitted(right, topic_or_filter) {
                 // An unknown answer leaves the subscription as it is.
                 Some(true) if only_suspends => None,
                 answer => answer,
             };
             if is_remote && right == Right::Read {
-                is_complete &= answer.is_some();
+                has_all_answers &= answer.is_some();
                 if answer == Some(false) {
-                    denied.push(Bytes::copy_from_slice(text));
+                    denied.push(Bytes::copy_from_slice(topic_or_filter));
                 }
             }
             answer
         };
         // Keep forbidden messages during the review. This is switched off again below, once the
         // denials are confirmed.
-        batch.defer_discards(id, true, touched);
-        batch.review_permissions(id, &mut check_permission, touched);
-        let has_permitted_filter = batch.shard().has_permitted_filter(id);
-        if !is_complete {
+        batch.defer_discards(session, true, flush_list);
+        batch.review_permissions(session, &mut check_permission, flush_list);
+        let has_permitted_filter = batch.shard().has_permitted_filter(session);
+        if !has_all_answers {
             return;
         }
 
@@ -181,11 +180,12 @@ impl Authorization {
             None => true,
         };
         if may_discard {
-            batch.defer_discards(id, false, touched);
+            batch.defer_discards(session, false, flush_list);
         }
     }
 
-    /// Replaces the authorization of a connection. See [`PermissionCache::inherit_review_deadline`].
+    /// Replaces the authorization of a connection. See
+    /// [`PermissionCache::inherit_review_deadline`].
     pub fn replace(&mut self, mut new: Self) {
         if let Some(cache) = new.permission_cache()
             && let Some(replaced) = self.permission_cache()
@@ -196,9 +196,13 @@ impl Authorization {
     }
 
     /// Asks the backend whatever [`Self::is_permitted`] needs for an answer.
-    pub async fn look_up(&mut self, right: Right, text: &[u8]) -> Result<(), LoginRefused> {
+    pub async fn look_up(
+        &mut self,
+        right: Right,
+        topic_or_filter: &[u8],
+    ) -> Result<(), LoginRefused> {
         // One operation can need several permissions, so several lookups may be needed.
-        while self.is_permitted(right, text).is_none()
+        while self.is_permitted(right, topic_or_filter).is_none()
             && let Some(cache) = self.permission_cache()
         {
             cache.look_up().await?;
@@ -215,22 +219,22 @@ impl Authorization {
             && self
                 .topic_rights
                 .as_ref()
-                .is_none_or(|topics| topics.may_write(topic))
+                .is_none_or(|topic_rights| topic_rights.may_write(topic))
     }
 
     /// The permission that the client lacks for a denied filter or topic.
-    pub fn missing_permission(&mut self, right: Right, text: &[u8]) -> String {
+    pub fn missing_permission(&mut self, right: Right, topic_or_filter: &[u8]) -> String {
         if let Some(permissions) = &mut self.permissions
-            && permissions.check_topic(right, text) != Some(true)
+            && permissions.check_topic(right, topic_or_filter) != Some(true)
         {
             return permissions.missing_permission(right);
         }
         // Only the dynamic security file produces ordered rules.
-        let is_dynamic = self
+        let uses_dynamic_security = self
             .topic_rights
             .as_ref()
-            .is_some_and(|topics| topics.ordered.is_some());
-        if is_dynamic {
+            .is_some_and(|topic_rights| topic_rights.ordered.is_some());
+        if uses_dynamic_security {
             format!("{} access in the dynamic security file", right.name())
         } else {
             format!("{} access in mqtt_topics or mqtt_acl_file", right.name())
@@ -245,7 +249,7 @@ impl Authorization {
         match self
             .topic_rights
             .as_ref()
-            .and_then(|topics| topics.denying(topic))
+            .and_then(|topic_rights| topic_rights.denying(topic))
         {
             Some(filter) => format!(
                 "a rule in mqtt_topics or mqtt_acl_file denies {}",
@@ -270,7 +274,7 @@ impl Authorization {
         let refusal = self
             .topic_rights
             .as_ref()
-            .and_then(|topics| topics.refusal(filter));
+            .and_then(|topic_rights| topic_rights.refusal(filter));
         refusal.map_or(Permission::Granted, |code| {
             Permission::Denied(ReasonCode::new(code).unwrap_or(ReasonCode::NotAuthorized))
         })

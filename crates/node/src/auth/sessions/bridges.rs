@@ -32,24 +32,24 @@ impl<'a> Bridges<'a> {
             .map_or("/", String::as_str);
         let mut bridges = Vec::new();
         for table in &settings.mqtt_bridges {
-            let text = |key: &str| {
+            let setting = |key: &str| {
                 let value = table.get(key).or_else(|| table.get(&key.replace('_', "-")));
                 value?.as_str()
             };
-            if text("vhost").unwrap_or(default_vhost).as_bytes() != shard.name.as_bytes() {
+            if setting("vhost").unwrap_or(default_vhost).as_bytes() != shard.name.as_bytes() {
                 continue;
             }
-            if let Some(local) = text("local_clientid") {
+            if let Some(local) = setting("local_clientid") {
                 bridges.push(Bridge {
                     client_id: local.to_owned(),
                     suffix: None,
                 });
-            } else if let Some(remote) = text("remote_clientid") {
+            } else if let Some(remote) = setting("remote_clientid") {
                 bridges.push(Bridge {
                     client_id: format!("local.{remote}"),
                     suffix: None,
                 });
-            } else if let Some(name) = text("name") {
+            } else if let Some(name) = setting("name") {
                 bridges.push(Bridge {
                     client_id: format!("local.{}.{name}", host_name(node)),
                     suffix: Some(format!(".{name}")),
@@ -62,8 +62,8 @@ impl<'a> Bridges<'a> {
     /// Returns the client identifier under which a bridge opens its session. That is the identifier
     /// of its stored session if it has one, and otherwise the configured `client_id`.
     pub fn session_client_id(&self, client_id: &str) -> String {
-        let stored = self.stored();
-        match self.find(&stored, client_id) {
+        let stored_sessions = self.stored_sessions();
+        match self.find_session(&stored_sessions, client_id) {
             Some(session) => text_of(&session.client_id),
             None => client_id.to_owned(),
         }
@@ -71,13 +71,13 @@ impl<'a> Bridges<'a> {
 
     /// Returns the stored bridge sessions that no configured bridge uses.
     pub fn unused_sessions(&self) -> Vec<SessionSummary> {
-        let stored = self.stored();
+        let stored_sessions = self.stored_sessions();
         let used: Vec<_> = self
             .bridges
             .iter()
-            .filter_map(|bridge| self.find(&stored, &bridge.client_id))
+            .filter_map(|bridge| self.find_session(&stored_sessions, &bridge.client_id))
             .collect();
-        stored
+        stored_sessions
             .iter()
             .filter(|session| !used.contains(session))
             .cloned()
@@ -93,12 +93,14 @@ impl<'a> Bridges<'a> {
 
     /// Whether the bridge that would continue a session with this identifier already has one.
     pub(super) fn has_session(&self, client_id: &str) -> bool {
-        self.bridge_for(client_id.as_bytes())
-            .is_some_and(|bridge| self.find(&self.stored(), &bridge.client_id).is_some())
+        self.bridge_for(client_id.as_bytes()).is_some_and(|bridge| {
+            self.find_session(&self.stored_sessions(), &bridge.client_id)
+                .is_some()
+        })
     }
 
     /// Returns all stored sessions of the virtual host that belong to bridges.
-    fn stored(&self) -> Vec<SessionSummary> {
+    fn stored_sessions(&self) -> Vec<SessionSummary> {
         let owner = SessionOwner::bridge().encode();
         self.shard.inspect(|shard: &Shard| {
             shard
@@ -111,16 +113,16 @@ impl<'a> Bridges<'a> {
 
     /// Finds the stored session of a bridge. Of several sessions from earlier host names, a bridge
     /// takes the one that was used last.
-    fn find<'s>(
+    fn find_session<'s>(
         &self,
-        stored: &'s [SessionSummary],
+        stored_sessions: &'s [SessionSummary],
         client_id: &str,
     ) -> Option<&'s SessionSummary> {
         let belongs_to_bridge = |session: &&SessionSummary| {
             self.bridge_for(&session.client_id)
                 .is_some_and(|bridge| bridge.client_id == client_id)
         };
-        stored
+        stored_sessions
             .iter()
             .filter(belongs_to_bridge)
             .max_by_key(|session| {
@@ -138,10 +140,10 @@ impl<'a> Bridges<'a> {
             .find(|bridge| bridge.client_id.as_bytes() == client_id);
         exact.or_else(|| {
             let rest = client_id.strip_prefix(b"local.")?;
-            let fits = |suffix: &String| rest.ends_with(suffix.as_bytes());
+            let is_suffix = |suffix: &String| rest.ends_with(suffix.as_bytes());
             self.bridges
                 .iter()
-                .filter(|bridge| bridge.suffix.as_ref().is_some_and(fits))
+                .filter(|bridge| bridge.suffix.as_ref().is_some_and(is_suffix))
                 .max_by_key(|bridge| bridge.client_id.len())
         })
     }

@@ -1,9 +1,11 @@
 //! Puts the queues and sessions of a user whose password is cleared on hold.
 //!
-//! A *hold* keeps a queue or a session from expiring while its client is locked out. A refused
-//! client normally restarts the expiry, but only if it has valid credentials. A later review of
-//! permissions cannot detect a cleared password either, because a user who logs in with a
-//! certificate also has none. A login from before the password was cleared is *outdated*.
+//! A *hold* keeps a queue or a session from expiring while its client is locked out. A login
+//! is *outdated* if it was made before the user's password was cleared.
+//!
+//! The hold must begin when the password is cleared, because the lockout cannot be detected later:
+//! - A refused connection restarts the expiry only if the client has valid credentials.
+//! - A missing password does not prove a lockout, because the user may log in with a certificate.
 
 use std::collections::BTreeSet;
 
@@ -21,51 +23,62 @@ use crate::metadata::catalog::Catalog;
 
 /// Begins the holds for the users whose passwords a change clears. Call it while the previous
 /// passwords still apply. It blocks until the holds are on disk.
-pub(super) fn before_change(node: &Node, changed: &Catalog) {
-    // The logins of users who get a password again are no longer outdated.
-    let is_cleared = false;
-    let restored = changed_users(node, changed, is_cleared);
-    if !restored.is_empty() {
-        for shard in node.shards.all() {
-            shard
-                .batch(node)
-                .set_logins_outdated(|name| restored.contains(name), is_cleared);
-        }
-    }
+pub(super) fn before_change(node: &Node, new_catalog: &Catalog) {
+    revalidate_logins(node, &users_gaining_password(node, new_catalog));
 
-    let is_cleared = true;
-    let users = changed_users(node, changed, is_cleared);
+    let users = users_losing_password(node, new_catalog);
     if users.is_empty() {
         return;
     }
 
-    let is_selected = |stored: &Name| is_owned_by(node, stored, &users);
+    let is_outdated = true;
+    let is_selected = |encoded_owner: &Name| is_owned_by(node, encoded_owner, &users);
     for shard in node.shards.all() {
         shard
             .batch(node)
-            .set_logins_outdated(|name| users.contains(name), is_cleared);
+            .set_logins_outdated(|name| users.contains(name), is_outdated);
         hold_queues(node, &shard, |name| users.contains(name));
-        shard.update_sessions(node, is_selected, |client, batch, touched| {
-            batch.hold_queue_by_id(client.session, touched);
+        shard.update_sessions(node, is_selected, |client, batch, flush_list| {
+            batch.hold_queue_by_id(client.session, flush_list);
         });
         // This fails only if the node no longer leads the virtual host.
         let _ = node.log.sync_blocking(&shard.commit_progress);
     }
 }
 
-/// Returns the users who lose their password if `is_cleared`, and otherwise those who had none and
-/// get one.
-fn changed_users<'a>(node: &Node, changed: &'a Catalog, is_cleared: bool) -> BTreeSet<&'a Name> {
-    // The first filter tests the new catalog, and `has_password` still sees the old one.
-    changed
-        .users
-        .changes()
-        .filter(|(_, user)| {
-            user.is_some_and(|user| (user.password == StoredPassword::None) == is_cleared)
-        })
-        .map(|([name], _)| name)
-        .filter(|name| has_password(node, name) == Some(is_cleared))
-        .collect()
+/// Marks the logins of these users as no longer outdated.
+fn revalidate_logins(node: &Node, users: &BTreeSet<&Name>) {
+    if users.is_empty() {
+        return;
+    }
+    let is_outdated = false;
+    for shard in node.shards.all() {
+        shard
+            .batch(node)
+            .set_logins_outdated(|name| users.contains(name), is_outdated);
+    }
+}
+
+fn users_losing_password<'a>(node: &Node, new_catalog: &'a Catalog) -> BTreeSet<&'a Name> {
+    let mut users = BTreeSet::new();
+    for ([name], user) in new_catalog.users.changes() {
+        let will_lack_password = user.is_some_and(|user| user.password == StoredPassword::None);
+        if will_lack_password && has_password(node, name) == Some(true) {
+            users.insert(name);
+        }
+    }
+    users
+}
+
+fn users_gaining_password<'a>(node: &Node, new_catalog: &'a Catalog) -> BTreeSet<&'a Name> {
+    let mut users = BTreeSet::new();
+    for ([name], user) in new_catalog.users.changes() {
+        let will_have_password = user.is_some_and(|user| user.password != StoredPassword::None);
+        if will_have_password && has_password(node, name) == Some(false) {
+            users.insert(name);
+        }
+    }
+    users
 }
 
 /// Whether the user's password was cleared after this login.
@@ -98,9 +111,9 @@ pub fn after_disconnect(node: &Node, connection: &ConnectionHandle, client_id: O
     let Some(client_id) = client_id else {
         return hold_queues(node, shard, |name| name == user);
     };
-    shard.with_batch(node, |batch, touched| {
+    shard.with_batch(node, |batch, flush_list| {
         if let Some(id) = offline_session(node, batch.shard(), &identity, client_id) {
-            batch.hold_queue_by_id(id, touched);
+            batch.hold_queue_by_id(id, flush_list);
         }
     });
 }

@@ -117,13 +117,14 @@ pub fn import(
     };
 
     for message in &request.retained {
-        let result = import.retain(message);
-        import.outcome.retained += import.count(result, "retained", &message.topic, None)?;
+        let result = import.import_retained(message);
+        import.outcome.retained +=
+            import.record_result(result, "retained", &message.topic, None)?;
     }
 
     for session in &request.sessions {
-        let result = import.session(session);
-        let count = import.count(result, "session", &session.client.client_id, None)?;
+        let result = import.import_session(session);
+        let count = import.record_result(result, "session", &session.client.client_id, None)?;
         if !session.more {
             import.outcome.sessions += count;
         }
@@ -134,20 +135,21 @@ pub fn import(
 
 impl Import<'_> {
     /// Validates and stores one retained message.
-    fn retain(&self, message: &Message) -> Result<(), Failure> {
+    fn import_retained(&self, message: &Message) -> Result<(), Failure> {
         let content = message.check(&self.node.settings)?;
         require(!message.payload.is_empty(), Reason::Invalid)?;
-        self.check_caller(&message.topic)?;
+        self.check_caller_may_publish(&message.topic)?;
         let may_publish = |client| owner::may_publish(self.node, &self.listeners, client, message);
         require(
             message.publisher.as_ref().is_none_or(may_publish),
             Reason::Publisher,
         )?;
-        self.step(Step::Retain(content.to_publish())).map(drop)
+        self.execute_step(Step::Retain(content.to_publish()))
+            .map(drop)
     }
 
     /// Imports a session, or the part of it that this request contains.
-    fn session(&mut self, session: &Session) -> Result<(), Failure> {
+    fn import_session(&mut self, session: &Session) -> Result<(), Failure> {
         let node = self.node;
         let name = &session.client.client_id;
         session.check(&node.settings)?;
@@ -160,7 +162,7 @@ impl Import<'_> {
 
         let id = match session.continues {
             Some(id) => QueueId(id),
-            None => self.begin(name)?,
+            None => self.create_session(name)?,
         };
 
         // Subscriptions are checked first, because they decide which messages are readable. They
@@ -174,42 +176,53 @@ impl Import<'_> {
         let subscriptions: Vec<_> = session.subscriptions.iter().map(check).collect();
         for message in &session.messages {
             let result = self.enqueue(id, message, &mut access, &subscriptions);
-            self.outcome.messages += self.count(result, "message", name, None)?;
+            self.outcome.messages += self.record_result(result, "message", name, None)?;
         }
         if session.more {
             self.outcome.unfinished = Some(id.0);
             return Ok(());
         }
         for (requested, checked) in session.subscriptions.iter().zip(subscriptions) {
-            let result = checked
-                .and_then(|subscription| self.step(Step::Subscribe(id, subscription)).map(drop));
+            let result = checked.and_then(|subscription| {
+                self.execute_step(Step::Subscribe(id, subscription))
+                    .map(drop)
+            });
 
             self.outcome.subscriptions +=
-                self.count(result, "subscription", name, Some(&requested.filter))?;
+                self.record_result(result, "subscription", name, Some(&requested.filter))?;
         }
-        let completion = FinalSessionState {
+        self.finish_session(id, session, access)
+    }
+
+    fn finish_session(
+        &self,
+        id: QueueId,
+        session: &Session,
+        access: SessionAccess,
+    ) -> Result<(), Failure> {
+        let final_state = FinalSessionState {
             user: access.owner,
             exchange: access.exchange,
             expiry: session.expiry(),
             remaining_ms: session.expires_at.map(remaining_ms),
             awaiting_pubrel: session.received.clone(),
         };
-        self.step(Step::Finish(id, completion))?;
-        self.review(id);
+        self.execute_step(Step::Finish(id, final_state))?;
+        self.apply_topic_rules(id);
         Ok(())
     }
 
     /// Creates the session, and returns the identifier of its queue.
-    fn begin(&self, client_id: &str) -> Result<QueueId, Failure> {
+    fn create_session(&self, client_id: &str) -> Result<QueueId, Failure> {
         let sessions_max = self.node.settings.mqtt_sessions_max;
         // A limit of 0 means no limit, and an existing session does not add to the count.
-        let has_room = self.shard.inspect(|shard| {
+        let is_within_limit = self.shard.inspect(|shard| {
             sessions_max == 0
                 || shard.session_count() < sessions_max
                 || shard.session_id(client_id.as_bytes()).is_some()
         });
-        require(has_room, Reason::Limit)?;
-        self.step(Step::Begin(Bytes::copy_from_slice(client_id.as_bytes())))?
+        require(is_within_limit, Reason::Limit)?;
+        self.execute_step(Step::Begin(Bytes::copy_from_slice(client_id.as_bytes())))?
             .ok_or(Failure::LeftOut(Reason::Exists))
     }
 
@@ -221,7 +234,7 @@ impl Import<'_> {
         subscriptions: &[Result<Subscription, Failure>],
     ) -> Result<(), Failure> {
         let content = message.check(&self.node.settings)?;
-        self.check_caller(&message.topic)?;
+        self.check_caller_may_publish(&message.topic)?;
         let topic = message.topic.as_bytes();
         let mut filters = subscriptions
             .iter()
@@ -230,25 +243,25 @@ impl Import<'_> {
         let is_readable = access.may_receive(topic)
             && (access.may_subscribe(topic) || filters.any(|filter| matches(filter, topic)));
         require(is_readable, Reason::Denied)?;
-        self.step(Step::Enqueue(id, content.to_publish(), message.stage()))
+        self.execute_step(Step::Enqueue(id, content.to_publish(), message.stage()))
             .map(drop)
     }
 
     /// Gives a complete session the topic rules of its owner, which are kept in memory.
-    fn review(&self, id: QueueId) {
+    fn apply_topic_rules(&self, id: QueueId) {
         let node = self.node;
         let vhost = &self.shard.name;
-        self.shard.with_batch(node, |batch, touched| {
+        self.shard.with_batch(node, |batch, flush_list| {
             let rules = node.topic_rules.lock().clone();
             let client = batch.shard().session_client(id);
             if let Some(client) = client.filter(|client| client.connection.is_none()) {
-                review_session(node, vhost, &client, rules.as_deref(), batch, touched);
+                review_session(node, vhost, &client, rules.as_deref(), batch, flush_list);
             }
         });
     }
 
     /// Checks that the user who runs the import may publish to the topic.
-    fn check_caller(&self, topic: &str) -> Result<(), Failure> {
+    fn check_caller_may_publish(&self, topic: &str) -> Result<(), Failure> {
         let settings = &self.node.settings;
         let mut key = Vec::new();
         settings
@@ -284,11 +297,11 @@ impl Import<'_> {
 
     /// Executes one step of the import on the shard. For `Step::Begin`, it returns the new
     /// session's identifier.
-    fn step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
+    fn execute_step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
         self.wait_for_journal()?;
-        let result = self
-            .shard
-            .with_batch(self.node, |batch, touched| batch.import_mqtt(step, touched));
+        let result = self.shard.with_batch(self.node, |batch, flush_list| {
+            batch.import_mqtt(step, flush_list)
+        });
         result.map_err(|refusal| match refusal {
             Refusal::Exists => Failure::LeftOut(Reason::Exists),
             Refusal::Limit => Failure::LeftOut(Reason::Limit),
@@ -302,7 +315,7 @@ impl Import<'_> {
 
     /// Records the result of one item, and returns the number of imported items: 1 or 0. It fails
     /// if the result ends the whole request.
-    fn count(
+    fn record_result(
         &mut self,
         result: Result<(), Failure>,
         kind: &'static str,

@@ -34,13 +34,12 @@ impl Permissions {
         }
     }
 
-    /// Whether the client may write to a topic or read a filter, which `text` holds. Returns `None`
+    /// Whether the client may write to a topic or read a filter. Returns `None`
     /// if the backend must be asked first.
-    pub fn check_topic(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
-        // A subscription also needs permissions on a queue. A publish needs no further check if the
-        // exchange is open, which means that every routing key is allowed.
+    pub fn check_topic(&mut self, right: Right, mut topic_or_filter: &[u8]) -> Option<bool> {
+        // A subscription also needs permissions on a queue.
         if right == Right::Read {
-            text = plain_filter(text);
+            topic_or_filter = plain_filter(topic_or_filter);
             if !self.may_have_queue()? {
                 return Some(false);
             }
@@ -48,7 +47,7 @@ impl Permissions {
             return Some(true);
         }
         self.key.clear();
-        self.translation.write_key(text, &mut self.key);
+        self.translation.write_key(topic_or_filter, &mut self.key);
         let exchange = self.exchange.as_bytes();
         let key = self.key.as_slice();
         if !self.cache.check(Subject::exchange(exchange, right))? {
@@ -78,7 +77,7 @@ impl Permissions {
     /// Whether the client may receive the messages queued in its session.
     pub async fn may_consume(&mut self) -> Result<bool, LoginRefused> {
         loop {
-            match self.may_consume_now() {
+            match self.try_check_consume() {
                 Some(answer) => return Ok(answer),
                 None => self.cache.look_up().await?,
             }
@@ -87,7 +86,7 @@ impl Permissions {
 
     /// Whether a CONNECT that resumes the client's session is known to be refused.
     pub fn forbids_resuming(&mut self, shard: &Shard, client_id: &[u8]) -> bool {
-        Self::are_needed_to_resume(shard, client_id) && self.may_consume_now() == Some(false)
+        Self::are_needed_to_resume(shard, client_id) && self.try_check_consume() == Some(false)
     }
 
     /// Whether resuming the session requires the read permission, which is so if it has messages or
@@ -99,10 +98,10 @@ impl Permissions {
 
     /// Whether the client is known to have the read permission on its session.
     pub fn allows_resuming(&mut self) -> bool {
-        self.may_consume_now() == Some(true)
+        self.try_check_consume() == Some(true)
     }
 
-    fn may_consume_now(&mut self) -> Option<bool> {
+    fn try_check_consume(&mut self) -> Option<bool> {
         for queue in &self.queues {
             if self.cache.check(Subject::Queue(queue, Right::Read))? {
                 return Some(true);
@@ -115,8 +114,8 @@ impl Permissions {
     /// here, so permission on either name is enough.
     fn may_have_queue(&mut self) -> Option<bool> {
         for queue in &self.queues {
-            let mut may = |right| self.cache.check(Subject::Queue(queue, right));
-            if may(Right::Configure)? && may(Right::Write)? && may(Right::Read)? {
+            let mut has_right = |right| self.cache.check(Subject::Queue(queue, right));
+            if has_right(Right::Configure)? && has_right(Right::Write)? && has_right(Right::Read)? {
                 return Some(true);
             }
         }

@@ -5,7 +5,7 @@
 //!
 //! A *review* checks stored state against the current permissions. A *hold* keeps a session or a
 //! queue from expiring while its user is locked out. For that purpose, an expiring queue records
-//! the users who have declared or read it. *Internal* users and rights are those that the node
+//! the users who have declared or read it. *Internal* users and permissions are those that the node
 //! stores itself, as opposed to those of an external backend.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +26,9 @@ use crate::metadata::catalog::Catalog;
 /// Prepares for a change of the catalog, while the previous permissions still apply. Queues forget
 /// the affected users who have only declared them and may not read them. Those users lose no
 /// access, so they must not cause a hold.
-pub(crate) fn before_change(node: &Node, changed: &Catalog) {
-    super::cleared_passwords::before_change(node, changed);
-    for (vhost, users) in affected_users(node, changed) {
+pub(crate) fn before_change(node: &Node, new_catalog: &Catalog) {
+    super::cleared_passwords::before_change(node, new_catalog);
+    for (vhost, users) in affected_users(node, new_catalog) {
         let Some(shard) = node.shards.get(vhost.as_bytes()) else {
             continue;
         };
@@ -41,12 +41,12 @@ pub(crate) fn before_change(node: &Node, changed: &Catalog) {
 }
 
 /// The users whose permissions a change affects, by virtual host.
-fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTreeSet<&'a Name>> {
-    let resources = changed
+fn affected_users<'a>(node: &Node, new_catalog: &'a Catalog) -> BTreeMap<Name, BTreeSet<&'a Name>> {
+    let resources = new_catalog
         .permissions
         .changes()
         .map(|([user, vhost], _)| (user, vhost));
-    let topics = changed
+    let topics = new_catalog
         .topic_permissions
         .changes()
         .map(|([user, vhost, _], _)| (user, vhost));
@@ -56,7 +56,7 @@ fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTree
     }
 
     // Creating or deleting the user of anonymous clients changes their permissions everywhere.
-    for ([user], _) in changed.users.changes() {
+    for ([user], _) in new_catalog.users.changes() {
         if node.settings.is_mqtt_anonymous_user(user.as_bytes()) {
             for shard in node.shards.all() {
                 by_vhost.entry(shard.name.clone()).or_default().insert(user);
@@ -68,31 +68,32 @@ fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTree
 
 /// Reviews the sessions and expiring queues that a change of the catalog affects, and returns once
 /// that is on disk.
-pub(crate) fn after_change(node: &Node, changed: &Catalog) {
+pub(crate) fn after_change(node: &Node, new_catalog: &Catalog) {
     let rules = node.topic_rules.lock().clone();
-    for (vhost, users) in affected_users(node, changed) {
+    for (vhost, users) in affected_users(node, new_catalog) {
         let Some(shard) = node.shards.get(vhost.as_bytes()) else {
             continue;
         };
         // A user of the settings gets access to a new virtual host through such a change.
         shard.apply_configured_users(node);
-        let is_selected = |stored: &Name| {
-            users.contains(SessionOwner::decode(stored).name()) && !is_of_backend(node, stored)
+        let is_selected = |encoded_owner: &Name| {
+            users.contains(SessionOwner::decode(encoded_owner).name())
+                && !is_external_owner(node, encoded_owner)
         };
-        let has_sessions = shard.update_sessions(node, is_selected, |client, batch, touched| {
+        let has_sessions = shard.update_sessions(node, is_selected, |client, batch, flush_list| {
             // A connected client whose permissions may be external reviews its own session.
-            if client.connection.is_none() || has_internal_rights(node, client) {
+            if client.connection.is_none() || has_internal_permissions(node, client) {
                 if let Some(connection) = client.connection
                     && may_resume(node, &vhost, client, batch.shard())
                 {
-                    batch.end_session_hold(connection, touched);
+                    batch.end_session_hold(connection, flush_list);
                 }
-                let rights = rights_of_session(rules.as_deref(), node, client);
-                apply_permissions(node, &vhost, client, rights.as_ref(), batch, touched);
+                let rights = session_topic_rights(rules.as_deref(), node, client);
+                apply_permissions(node, &vhost, client, rights.as_ref(), batch, flush_list);
             }
         });
-        let used = shard.inspect(|shard| shard.queue_users(|name| users.contains(name)));
-        let has_unreadable = hold_unreadable_queues(node, &shard, &used);
+        let queue_users = shard.inspect(|shard| shard.queue_users(|name| users.contains(name)));
+        let has_unreadable = hold_unreadable_queues(node, &shard, &queue_users);
         if has_unreadable || has_sessions {
             // If this fails, the next leader reviews all sessions.
             let _ = node.log.sync_blocking(&shard.commit_progress);
@@ -101,9 +102,13 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
 }
 
 /// Puts those queues on hold that their users may not read. Returns whether there are any.
-fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, QueueUser)]) -> bool {
+fn hold_unreadable_queues(
+    node: &Node,
+    shard: &ShardDriver,
+    queue_users: &[(Name, QueueUser)],
+) -> bool {
     let mut has_any = false;
-    for (queue, user) in used {
+    for (queue, user) in queue_users {
         if may_read(node, shard, queue, &user.name) {
             continue;
         }
@@ -131,13 +136,13 @@ fn may_read(node: &Node, shard: &ShardDriver, queue: &Name, user: &Name) -> bool
 fn review_queue_users(node: &Node, shard: &ShardDriver) {
     shard.apply_configured_users(node);
     let catalog = node.catalog.read();
-    let mut used = shard.inspect(|shard| shard.queue_users(|_| true));
-    used.retain(|(_, user)| is_internal_user(node, user));
+    let mut queue_users = shard.inspect(|shard| shard.queue_users(|_| true));
+    queue_users.retain(|(_, user)| is_internal_user(node, user));
     // A publisher that declares a queue may never have had the read permission.
-    used.retain(|(_, user)| {
+    queue_users.retain(|(_, user)| {
         user.is_reader || catalog.permissions.get([&user.name, &shard.name]).is_none()
     });
-    hold_unreadable_queues(node, shard, &used);
+    hold_unreadable_queues(node, shard, &queue_users);
 }
 
 /// Whether a queue's user is or was an internal user, so that the settings and the catalog
@@ -150,20 +155,20 @@ fn is_internal_user(node: &Node, user: &QueueUser) -> bool {
         let is_removed = user.is_configured && account.is_none_or(Account::is_mqtt_only);
         let is_known = account.is_some_and(|account| !account.is_mqtt_only())
             || directory.catalog.deleted_users.get([name]).is_some();
-        is_removed || ((is_known || is_disabled_guest) && has_any_internal_rights(node))
+        is_removed || ((is_known || is_disabled_guest) && any_backend_authorizes_internally(node))
     })
 }
 
 /// Whether a session's stored owner is one of these internal users.
-pub(crate) fn is_owned_by(node: &Node, stored: &Name, users: &BTreeSet<&Name>) -> bool {
-    let owner = SessionOwner::decode(stored);
-    !owner.is_anonymous() && users.contains(owner.name()) && !is_of_backend(node, stored)
+pub(crate) fn is_owned_by(node: &Node, encoded_owner: &Name, users: &BTreeSet<&Name>) -> bool {
+    let owner = SessionOwner::decode(encoded_owner);
+    !owner.is_anonymous() && users.contains(owner.name()) && !is_external_owner(node, encoded_owner)
 }
 
 /// Whether a session's stored owner is an external backend's user, whom no change to an internal
 /// user of the same name affects.
-fn is_of_backend(node: &Node, stored: &Name) -> bool {
-    SessionOwner::is_external(stored) && !has_only_internal_rights(node)
+fn is_external_owner(node: &Node, encoded_owner: &Name) -> bool {
+    SessionOwner::is_external(encoded_owner) && !all_backends_authorize_internally(node)
 }
 
 /// Reviews all offline sessions, ingest rules and captures, at startup and after a reload.
@@ -182,15 +187,17 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
 /// missing user for an external one.
 pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
     let current = node.users.table();
-    let is_removed = |stored: &Name| {
-        let owner = SessionOwner::decode(stored);
+    let is_removed = |encoded_owner: &Name| {
+        let owner = SessionOwner::decode(encoded_owner);
         let name = owner.name().as_bytes();
-        previous.contains(name) && !current.contains(name) && !is_of_backend(node, stored)
+        previous.contains(name)
+            && !current.contains(name)
+            && !is_external_owner(node, encoded_owner)
     };
     for shard in node.shards.all() {
-        shard.update_sessions(node, is_removed, |client, batch, touched| {
-            if !has_internal_rights(node, client) {
-                batch.hold_queue_by_id(client.session, touched);
+        shard.update_sessions(node, is_removed, |client, batch, flush_list| {
+            if !has_internal_permissions(node, client) {
+                batch.hold_queue_by_id(client.session, flush_list);
             }
         });
     }
@@ -205,8 +212,15 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
     shard.update_sessions(
         node,
         |_| true,
-        |client, batch, touched| {
-            review_session(node, &shard.name, client, rules.as_deref(), batch, touched);
+        |client, batch, flush_list| {
+            review_session(
+                node,
+                &shard.name,
+                client,
+                rules.as_deref(),
+                batch,
+                flush_list,
+            );
         },
     );
     review_queue_users(node, shard);
@@ -227,7 +241,9 @@ pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog:
         return false;
     };
     let users: BTreeSet<_> = new_deletions().map(|([user], _)| user).collect();
-    let has_any = shard.revoke_sessions(node, |stored| is_owned_by(node, stored, &users));
+    let has_any = shard.revoke_sessions(node, |encoded_owner| {
+        is_owned_by(node, encoded_owner, &users)
+    });
     shard.set_users_deleted_through(node, last);
     has_any
 }
@@ -236,9 +252,9 @@ fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) 
     shard.update_sessions(
         node,
         |_| true,
-        |client, batch, touched| {
+        |client, batch, flush_list| {
             if client.connection.is_none() {
-                review_session(node, &shard.name, client, rules, batch, touched);
+                review_session(node, &shard.name, client, rules, batch, flush_list);
             }
         },
     );
@@ -251,15 +267,15 @@ pub(super) fn review_session(
     client: &SessionClient,
     rules: Option<&TopicRules>,
     batch: &mut Batch<'_>,
-    touched: &mut FlushList,
+    flush_list: &mut FlushList,
 ) {
     if client.owner == SessionOwner::bridge() {
         return;
     }
-    let rights = rights_of_session(rules, node, client).map(Arc::new);
-    batch.review_rules(client.session, rights.clone(), touched);
-    if has_internal_rights(node, client) {
-        apply_permissions(node, vhost, client, rights.as_deref(), batch, touched);
+    let rights = session_topic_rights(rules, node, client).map(Arc::new);
+    batch.review_rules(client.session, rights.clone(), flush_list);
+    if has_internal_permissions(node, client) {
+        apply_permissions(node, vhost, client, rights.as_deref(), batch, flush_list);
         return;
     }
     if batch.shard().has_external_owner(client.session) {
@@ -268,19 +284,32 @@ pub(super) fn review_session(
     if is_internal_user_locked_out(node, vhost, client, batch.shard()) {
         // The owner may be an external user with the same name, because earlier releases did not
         // mark those. The session is therefore only held, and nothing is suspended.
-        batch.hold_queue_by_id(client.session, touched);
-    } else if let SessionOwner::Unmarked(name) = &client.owner
+        batch.hold_queue_by_id(client.session, flush_list);
+    } else {
+        mark_if_file_user(node, client, batch, flush_list);
+    }
+}
+
+/// Marks the session's owner if it is a user from a file, so that a later review can recognize the
+/// user's removal from that file.
+fn mark_if_file_user(
+    node: &Node,
+    client: &SessionClient,
+    batch: &mut Batch<'_>,
+    flush_list: &mut FlushList,
+) {
+    if let SessionOwner::Unmarked(name) = &client.owner
         && !anonymous::is_anonymous_name(node, name)
         && anonymous::needs_file_user_marker(node, name, &client.listener)
         && let Some(marked) =
             SessionOwner::User(name.clone()).encode_with_listener(client.listener.as_bytes())
     {
-        // Mark the owner as a user from a file, so that its removal can be recognized.
-        batch.set_session_user(client.session, marked, touched);
+        batch.set_session_user(client.session, marked, flush_list);
     }
 }
 
-/// Whether the owner was removed from a file, or is an internal user who may not resume the session.
+/// Whether the owner was removed from a file, or is an internal user who may not resume the
+/// session.
 fn is_internal_user_locked_out(
     node: &Node,
     vhost: &Name,
@@ -295,7 +324,7 @@ fn is_internal_user_locked_out(
         return matches!(client.owner, SessionOwner::User(_))
             || node.users.table().overrides_catalog(name);
     }
-    if has_any_internal_rights(node) {
+    if any_backend_authorizes_internally(node) {
         !may_resume(node, vhost, client, shard)
     } else {
         is_refused_by_files(node, client)
@@ -316,38 +345,38 @@ fn is_refused_by_files(node: &Node, client: &SessionClient) -> bool {
 
 /// Whether a dynamic security file forbids a subscription. Unlike other topic rules, it may allow
 /// the messages and forbid only the filter, so such a subscription must be suspended.
-pub fn forbids_filter(rights: Option<&TopicRights>, right: Right, text: &[u8]) -> bool {
+pub fn forbids_filter(rights: Option<&TopicRights>, right: Right, topic_or_filter: &[u8]) -> bool {
     right == Right::Read
         && rights
             .and_then(|rights| rights.ordered.as_deref())
-            .is_some_and(|rules| !rules.may_subscribe(text))
+            .is_some_and(|rules| !rules.may_subscribe(topic_or_filter))
 }
 
 /// Whether the client's permissions can only come from the node's own users.
-fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
+fn has_internal_permissions(node: &Node, client: &SessionClient) -> bool {
     matches!(
         client.owner,
         SessionOwner::Anonymous(_) | SessionOwner::Unverified { .. } | SessionOwner::Certificate(_)
-    ) || has_only_internal_rights(node)
+    ) || all_backends_authorize_internally(node)
 }
 
-fn has_only_internal_rights(node: &Node) -> bool {
+fn all_backends_authorize_internally(node: &Node) -> bool {
     node.settings
         .auth_backends
         .iter()
-        .all(|step| authorizes_internally(step))
+        .all(|entry| authorizes_internally(entry))
 }
 
-fn has_any_internal_rights(node: &Node) -> bool {
+fn any_backend_authorizes_internally(node: &Node) -> bool {
     node.settings
         .auth_backends
         .iter()
-        .any(|step| authorizes_internally(step))
+        .any(|entry| authorizes_internally(entry))
 }
 
 /// Whether an entry of `auth_backends` takes its permissions from the node's own users.
-fn authorizes_internally(step: &str) -> bool {
-    step.rsplit('+').next() == Some("internal")
+fn authorizes_internally(entry: &str) -> bool {
+    entry.rsplit('+').next() == Some("internal")
 }
 
 fn identity_of(node: &Node, client: &SessionClient) -> Identity {
@@ -394,44 +423,57 @@ fn apply_permissions(
     client: &SessionClient,
     rights: Option<&TopicRights>,
     batch: &mut Batch<'_>,
-    touched: &mut FlushList,
+    flush_list: &mut FlushList,
 ) {
     if !may_resume(node, vhost, client, batch.shard()) {
-        batch.hold_queue_by_id(client.session, touched);
+        batch.hold_queue_by_id(client.session, flush_list);
     }
     let mut permissions = permissions_of(node, vhost, client);
     batch.review_permissions(
         client.session,
-        &mut |right, text| {
-            if forbids_filter(rights, right, text) {
+        &mut |right, topic_or_filter| {
+            if forbids_filter(rights, right, topic_or_filter) {
                 return Some(false);
             }
             permissions.as_mut().map_or(Some(true), |permissions| {
-                permissions.check_topic(right, text)
+                permissions.check_topic(right, topic_or_filter)
             })
         },
-        touched,
+        flush_list,
     );
 }
 
 /// What the client of an offline session may do. If it is unknown whether that was a user or an
 /// anonymous client, the session keeps what either may have until its client returns.
-fn rights_of_session(
+fn session_topic_rights(
     rules: Option<&TopicRules>,
     node: &Node,
     client: &SessionClient,
 ) -> Option<TopicRights> {
     let scope = client.listener.as_bytes();
     let owner = &client.owner;
-    let rights_of = |user: &Name, is_anonymous| {
+    let user_rights = |user: &Name| {
+        let is_anonymous = false;
         rules?.client_rights(scope, &client.client_id, user.as_bytes(), is_anonymous)
     };
+    let anonymous_rights = |user: &Name| {
+        let is_anonymous = true;
+        rules?.client_rights(scope, &client.client_id, user.as_bytes(), is_anonymous)
+    };
+
     if let Some(given) = owner.unverified_name() {
-        return rights_of(given, false);
+        return user_rights(given);
     }
-    let mut rights = rights_of(owner.name(), owner.is_anonymous())?;
-    if matches!(owner, SessionOwner::Unmarked(name) if anonymous::is_anonymous_name(node, name)) {
-        let other = rights_of(owner.name(), true)?;
+    let mut rights = if owner.is_anonymous() {
+        anonymous_rights(owner.name())?
+    } else {
+        user_rights(owner.name())?
+    };
+
+    let may_be_anonymous =
+        matches!(owner, SessionOwner::Unmarked(name) if anonymous::is_anonymous_name(node, name));
+    if may_be_anonymous {
+        let other = anonymous_rights(owner.name())?;
         rights.read.extend(other.read);
         rights.write.extend(other.write);
         rights.denied.retain(|rule| other.denied.contains(rule));

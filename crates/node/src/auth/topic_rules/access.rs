@@ -12,6 +12,8 @@ use super::TopicRules;
 /// The client identifier for a user who has none. A wildcard cannot be substituted, so a rule with
 /// `{client_id}` allows nothing, and a denying one applies to every identifier.
 const NO_CLIENT_ID: &[u8] = b"+";
+/// The scope of the listeners that have no rules of their own.
+const COMMON_SCOPE: &[u8] = b"";
 
 /// The topic rules, and how topics map to topic permissions.
 pub struct TopicAccess {
@@ -37,8 +39,8 @@ impl TopicAccess {
     /// What the common topic rules allow a user; `None` if there are none.
     pub fn user_rights(&self, user: &[u8]) -> Option<TopicRights> {
         let rules = self.rules.lock().clone()?;
-        // The empty scope selects the common rules, and the user is not anonymous.
-        rules.client_rights(&[], NO_CLIENT_ID, user, false)
+        let is_anonymous = false;
+        rules.client_rights(COMMON_SCOPE, NO_CLIENT_ID, user, is_anonymous)
     }
 
     /// The key with which topic permissions are checked for a topic name or a topic filter.

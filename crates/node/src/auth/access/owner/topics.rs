@@ -5,8 +5,11 @@ use menzil_model::Escaped;
 
 use super::{Denial, Owner};
 
-/// Matches the names that do not begin with `mqtt.share/`. [`Inclusion`] cannot use a look-ahead.
-const OTHER_QUEUES: &[u8] = b"^(.{0,10}$|[^m]|.[^q]|.{2}[^t]|.{3}[^t]|.{4}[^.]|.{5}[^s]|.{6}[^h]|\
+/// Matches the names that do not begin with `mqtt.share/`. Such a name is shorter than that prefix,
+/// or differs from it at some position. The cases are listed because [`Inclusion`] does not support
+/// look-ahead.
+const NON_SHARED_QUEUE_PATTERN: &[u8] =
+    b"^(.{0,10}$|[^m]|.[^q]|.{2}[^t]|.{3}[^t]|.{4}[^.]|.{5}[^s]|.{6}[^h]|\
                               .{7}[^a]|.{8}[^r]|.{9}[^e]|.{10}[^/])";
 
 impl Owner {
@@ -32,7 +35,10 @@ impl Owner {
         // No topic rule covers every topic, because `#` leaves out those that begin with `$`.
         let reads_all_topics = self.topic_rights().is_none() && self.may_bind_topic(vhost, b"#")?;
         if reads_all_topics
-            || matches!(Inclusion::check(pattern, OTHER_QUEUES), Inclusion::Complete)
+            || matches!(
+                Inclusion::check(pattern, NON_SHARED_QUEUE_PATTERN),
+                Inclusion::Complete
+            )
         {
             return Ok(());
         }

@@ -22,26 +22,28 @@ pub(super) fn is_dn(pattern: &str) -> bool {
 /// Fills a pattern for a DN or another bind name. Outside a DN, the backslash in `DOMAIN\USER` is
 /// not escaped, because it is the separator.
 pub(super) fn bind_name(pattern: &str, user: &str) -> String {
-    fill(pattern, |variable| match split_domain(user) {
+    substitute(pattern, |variable| match split_domain(user) {
         Some((domain, rest)) if variable == "username" && !is_dn(pattern) => {
             Some(format!("{}\\{}", dn_escape(domain), dn_escape(rest)).into())
         }
-        Some(_) | None => value(variable, user).map(dn_escape),
+        Some(_) | None => resolve_variable(variable, user).map(dn_escape),
     })
 }
 
 /// The filter for the entry whose `attribute` equals the filled pattern.
 pub(super) fn user_filter(attribute: &str, pattern: &str, user: &str) -> String {
-    let wanted = fill(pattern, |variable| value(variable, user).map(Cow::from));
-    format!("({attribute}={})", ldap_escape(wanted))
+    let value = substitute(pattern, |variable| {
+        resolve_variable(variable, user).map(Cow::from)
+    });
+    format!("({attribute}={})", ldap_escape(value))
 }
 
 /// The filter for groups that have at least one of `members`.
 pub(super) fn group_filter(pattern: &str, user: &str, members: &[String]) -> String {
     let member_filter = |dn: &String| {
-        let filter = fill(pattern, |variable| match variable {
+        let filter = substitute(pattern, |variable| match variable {
             "user_dn" => Some(ldap_escape(dn.as_str())),
-            _ => value(variable, user).map(ldap_escape),
+            _ => resolve_variable(variable, user).map(ldap_escape),
         });
         if filter.starts_with('(') {
             filter
@@ -59,7 +61,7 @@ pub(super) fn group_filter(pattern: &str, user: &str, members: &[String]) -> Str
     }
 }
 
-fn value<'a>(variable: &str, user: &'a str) -> Option<&'a str> {
+fn resolve_variable<'a>(variable: &str, user: &'a str) -> Option<&'a str> {
     let (domain, rest) = split_domain(user).unwrap_or(("", user));
     match variable {
         "username" => Some(user),
@@ -75,13 +77,17 @@ fn split_domain(user: &str) -> Option<(&str, &str)> {
     parts.filter(|(domain, rest)| !domain.is_empty() && !rest.is_empty())
 }
 
-/// Replaces each `${variable}` for which `value` has a result, and keeps the others as they are.
-fn fill<'a>(pattern: &str, value: impl Fn(&str) -> Option<Cow<'a, str>>) -> String {
+/// Replaces each `${variable}` for which `resolve_variable` has a result, and keeps the others as
+/// they are.
+fn substitute<'a>(
+    pattern: &str,
+    resolve_variable: impl Fn(&str) -> Option<Cow<'a, str>>,
+) -> String {
     let mut parts = pattern.split("${");
     let mut filled = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         if let Some((variable, rest)) = part.split_once('}')
-            && let Some(replacement) = value(variable)
+            && let Some(replacement) = resolve_variable(variable)
         {
             filled.push_str(&replacement);
             filled.push_str(rest);

@@ -25,12 +25,12 @@ impl Queries {
     pub(super) fn new(config: &LdapSettings) -> Result<Self, String> {
         let patterns = [&config.user_dn_pattern, &config.user_bind_pattern];
         let has_pattern = config.user_dn_pattern.is_some() || config.user_bind_pattern.is_some();
-        let all_name_user = patterns
+        let all_have_user_variable = patterns
             .into_iter()
             .flatten()
             .all(|text| pattern::has_user_variable(text));
         let can_find_user = has_pattern || config.dn_lookup_base.is_some();
-        if !all_name_user || !can_find_user {
+        if !all_have_user_variable || !can_find_user {
             return Err(format!(
                 "[ldap] needs user_dn_pattern or dn_lookup_base, and a pattern must contain \
                  {USERNAME} or ${{ad_user}}"
@@ -68,20 +68,20 @@ impl Queries {
     /// Returns `None` if the login is refused.
     pub(super) async fn resolve_scopes(
         &self,
-        server: &mut Connection,
+        connection: &mut Connection,
         user: &str,
-        proof: Credential<'_>,
+        credential: Credential<'_>,
     ) -> Result<Option<Vec<&str>>, RequestError> {
-        let dn = match proof {
-            Credential::Password(password) => self.authenticate(server, user, password).await?,
-            Credential::Preauthenticated => self.find(server, user).await?,
+        let dn = match credential {
+            Credential::Password(password) => self.authenticate(connection, user, password).await?,
+            Credential::Preauthenticated => self.find_user_dn(connection, user).await?,
         };
         let Some(dn) = dn else { return Ok(None) };
-        let members = self.with_ancestors(server, user, dn).await?;
+        let members = self.collect_nested_groups(connection, user, dn).await?;
         let filter = pattern::group_filter(self.group_pattern(), user, &members);
         let mut scopes: Vec<&str> = self.settings.scopes.iter().map(String::as_str).collect();
         for (group, group_scopes) in &self.settings.groups {
-            let found = server.find_groups(group, Scope::Base, &filter).await?;
+            let found = connection.find_groups(group, Scope::Base, &filter).await?;
             if !found.is_empty() {
                 scopes.extend(group_scopes.iter().map(String::as_str));
             }
@@ -92,67 +92,72 @@ impl Queries {
     /// The user's DN, if the password is right.
     async fn authenticate(
         &self,
-        server: &mut Connection,
+        connection: &mut Connection,
         user: &str,
         password: &Secret,
     ) -> Result<Option<String>, RequestError> {
-        // Either search for the DN and bind with it, or, below, bind with a name from a pattern.
-        if self.settings.dn_lookup_base.is_some() && !self.looks_up_as_user {
-            let Some(dn) = self.find(server, user).await? else {
+        let searches_before_bind = self.settings.dn_lookup_base.is_some() && !self.looks_up_as_user;
+        if searches_before_bind {
+            let Some(dn) = self.find_user_dn(connection, user).await? else {
                 return Ok(None);
             };
-            if !server.bind(&dn, password).await? {
+            if !connection.bind(&dn, password).await? {
                 return Ok(None);
             }
-            self.bind_for_searches(server).await?;
+            self.bind_for_searches(connection).await?;
             return Ok(Some(dn));
         }
 
         let bind_pattern = self.settings.user_bind_pattern.as_deref();
         let name = pattern::bind_name(bind_pattern.unwrap_or_else(|| self.dn_pattern()), user);
-        if !server.bind(&name, password).await? {
+        if !connection.bind(&name, password).await? {
             return Ok(None);
         }
-        self.bind_for_searches(server).await?;
+        self.bind_for_searches(connection).await?;
         Ok(Some(match &self.settings.dn_lookup_base {
             // As in RabbitMQ, the bind is enough to log in.
-            Some(base) => self.look_up(server, base, user).await?.unwrap_or(name),
+            Some(base) => self
+                .search_user_dn(connection, base, user)
+                .await?
+                .unwrap_or(name),
             None => pattern::bind_name(self.dn_pattern(), user),
         }))
     }
 
     /// The DN of a user who has not bound, if the entry exists.
-    async fn find(
+    async fn find_user_dn(
         &self,
-        server: &mut Connection,
+        connection: &mut Connection,
         user: &str,
     ) -> Result<Option<String>, RequestError> {
-        self.bind_for_searches(server).await?;
+        self.bind_for_searches(connection).await?;
         if let Some(base) = &self.settings.dn_lookup_base {
-            return self.look_up(server, base, user).await;
+            return self.search_user_dn(connection, base, user).await;
         }
         let dn = pattern::bind_name(self.dn_pattern(), user);
-        server.find_user(&dn, Scope::Base, "(objectClass=*)").await
+        connection
+            .find_user(&dn, Scope::Base, "(objectClass=*)")
+            .await
     }
 
     /// Searches under `base` for the DN of the user's entry.
-    async fn look_up(
+    async fn search_user_dn(
         &self,
-        server: &mut Connection,
+        connection: &mut Connection,
         base: &str,
         user: &str,
     ) -> Result<Option<String>, RequestError> {
         let attribute = self.settings.dn_lookup_attribute.as_deref();
         let value = self.settings.user_dn_pattern.as_deref().unwrap_or(USERNAME);
         let filter = pattern::user_filter(attribute.unwrap_or("uid"), value, user);
-        server.find_user(base, Scope::Subtree, &filter).await
+        connection.find_user(base, Scope::Subtree, &filter).await
     }
 
     /// Returns `dn` and the groups under `group_lookup_base` that contain it directly or
     /// indirectly. Each search finds the next level of parent groups.
-    async fn with_ancestors(
+    async fn collect_nested_groups(
         &self,
-        server: &mut Connection,
+        connection: &mut Connection,
         user: &str,
         dn: String,
     ) -> Result<Vec<String>, RequestError> {
@@ -163,7 +168,9 @@ impl Queries {
         };
         for _ in 0..NESTING_MAX {
             let filter = pattern::group_filter(self.group_pattern(), user, &level);
-            level = server.find_groups(base, Scope::Subtree, &filter).await?;
+            level = connection
+                .find_groups(base, Scope::Subtree, &filter)
+                .await?;
             level.retain(|group| !members.contains(group));
             // `members` also holds the user's DN, which does not count as a group.
             level.truncate(usize::from(GROUPS_MAX) + 1 - members.len());
@@ -177,12 +184,12 @@ impl Queries {
 
     /// Binds as the service account `bind_dn`, if there is one. This must be repeated after a
     /// user's bind, which changes the identity of the connection.
-    async fn bind_for_searches(&self, server: &mut Connection) -> Result<(), RequestError> {
+    async fn bind_for_searches(&self, connection: &mut Connection) -> Result<(), RequestError> {
         let Some(dn) = &self.settings.bind_dn else {
             return Ok(());
         };
         for password in &self.bind_passwords {
-            if server.bind(dn, password).await? {
+            if connection.bind(dn, password).await? {
                 return Ok(());
             }
         }

@@ -34,12 +34,12 @@ struct Endpoints {
     end_session: Option<Uri>,
     /// The ways to send the secret, in the order in which they are tried. A client is registered
     /// for only one of them.
-    methods: &'static [SecretIn],
+    secret_locations: &'static [SecretLocation],
 }
 
 /// Where a token request carries the client's secret (RFC 6749 §2.3.1).
 #[derive(Clone, Copy)]
-enum SecretIn {
+enum SecretLocation {
     Header,
     Body,
 }
@@ -151,7 +151,7 @@ impl AuthorizationServer {
             ("code_challenge", challenge),
             ("code_challenge_method", "S256"),
         ];
-        let query = form(&fields, &self.settings.authorization_params);
+        let query = encode_form(&fields, &self.settings.authorization_params);
         Ok(with_query(url, &query))
     }
 
@@ -162,7 +162,7 @@ impl AuthorizationServer {
         if let Some(id_token) = &tokens.id_token {
             fields.push(("id_token_hint", id_token));
         }
-        Some(with_query(url, &form(&fields, [])))
+        Some(with_query(url, &encode_form(&fields, [])))
     }
 
     /// Exchanges a grant for tokens.
@@ -193,8 +193,8 @@ impl AuthorizationServer {
     ) -> Result<Result<Tokens, Refusal>, RequestError> {
         let endpoints = self.endpoints().await?;
         let mut refusal = Refusal::default();
-        for method in endpoints.methods {
-            let (body, header) = self.token_request(grant, *method);
+        for secret_location in endpoints.secret_locations {
+            let (body, header) = self.build_token_request(grant, *secret_location);
             let response = self
                 .http
                 .post_form(&endpoints.token, body, header.as_deref())
@@ -207,7 +207,11 @@ impl AuthorizationServer {
             refusal = serde_json::from_slice(response.body()).unwrap_or_default();
             let is_temporary =
                 matches!(&*refusal.error, "server_error" | "temporarily_unavailable");
-            if is_temporary || !matches!(status.as_u16(), 400 | 401 | 403) {
+            let is_refusal = matches!(
+                status,
+                StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+            );
+            if is_temporary || !is_refusal {
                 let description = refusal.error_description.unwrap_or_default();
                 let details = Name::truncated_from(
                     format!("{} {description}", refusal.error).trim().as_bytes(),
@@ -215,9 +219,9 @@ impl AuthorizationServer {
                 return Err(format!("the server responded with {status} {details}").into());
             }
             // If the client's authentication failed, try the next way to send the secret.
-            let blames_client =
+            let is_client_rejected =
                 status == StatusCode::UNAUTHORIZED || refusal.error == "invalid_client";
-            if !blames_client || self.client_secret.is_none() {
+            if !is_client_rejected || self.client_secret.is_none() {
                 break;
             }
         }
@@ -225,7 +229,11 @@ impl AuthorizationServer {
     }
 
     /// Builds the body and the `Authorization` header of a token request.
-    fn token_request(&self, grant: Grant<'_>, method: SecretIn) -> (String, Option<String>) {
+    fn build_token_request(
+        &self,
+        grant: Grant<'_>,
+        secret_location: SecretLocation,
+    ) -> (String, Option<String>) {
         let mut fields = match grant {
             Grant::Code {
                 code,
@@ -247,7 +255,7 @@ impl AuthorizationServer {
             .as_ref()
             .and_then(|secret| str::from_utf8(secret.reveal()).ok());
         let mut header = None;
-        if let (Some(secret), SecretIn::Header) = (secret, method) {
+        if let (Some(secret), SecretLocation::Header) = (secret, secret_location) {
             let parts = [self.client_id.as_str(), secret]
                 .map(|part| form_urlencoded::byte_serialize(part.as_bytes()).collect::<String>());
             let encoded = Base64::encode_string(parts.join(":").as_bytes());
@@ -256,7 +264,7 @@ impl AuthorizationServer {
             fields.push(("client_id", &self.client_id));
             fields.extend(secret.map(|secret| ("client_secret", secret)));
         }
-        (form(&fields, &self.settings.token_params), header)
+        (encode_form(&fields, &self.settings.token_params), header)
     }
 
     async fn endpoints(&self) -> Result<&Endpoints, RequestError> {
@@ -284,26 +292,10 @@ impl Endpoints {
         let end_session = match (config.end_session, config.end_session_endpoint.as_deref()) {
             (Some(false), _) | (None, None) => None,
             (Some(true), None) => url("end_session_endpoint", None).ok(),
-            (_, given) => Some(url("end_session_endpoint", given)?),
+            (_, configured) => Some(url("end_session_endpoint", configured)?),
         };
 
-        let listed = document
-            .get("token_endpoint_auth_methods_supported")
-            .and_then(Value::as_array);
-        let supports = |name: &str| {
-            listed.is_some_and(|names| names.iter().any(|supported| supported == name))
-        };
-
-        let methods: &[_] = match (
-            supports("client_secret_post"),
-            supports("client_secret_basic"),
-        ) {
-            (true, false) => &[SecretIn::Body],
-            (false, true) => &[SecretIn::Header],
-            // The default of a discovery document (RFC 8414 §2).
-            (false, false) if !document.is_null() => &[SecretIn::Header, SecretIn::Body],
-            _ => &[SecretIn::Body, SecretIn::Header],
-        };
+        let secret_locations = supported_secret_locations(document);
         Ok(Self {
             authorization: url(
                 "authorization_endpoint",
@@ -311,13 +303,31 @@ impl Endpoints {
             )?,
             token: url("token_endpoint", config.token_endpoint.as_deref())?,
             end_session,
-            methods,
+            secret_locations,
         })
     }
 }
 
+fn supported_secret_locations(document: &Value) -> &'static [SecretLocation] {
+    let methods = document
+        .get("token_endpoint_auth_methods_supported")
+        .and_then(Value::as_array);
+    let supports = |name: &str| methods.into_iter().flatten().any(|method| method == name);
+
+    match (
+        supports("client_secret_post"),
+        supports("client_secret_basic"),
+    ) {
+        (true, false) => &[SecretLocation::Body],
+        (false, true) => &[SecretLocation::Header],
+        // In a discovery document, the default is the header (RFC 8414 §2).
+        (false, false) if !document.is_null() => &[SecretLocation::Header, SecretLocation::Body],
+        _ => &[SecretLocation::Body, SecretLocation::Header],
+    }
+}
+
 /// Encodes `fields`, and those of `extra` that have other names.
-fn form<'a>(
+fn encode_form<'a>(
     fields: &[(&str, &str)],
     extra: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> String {

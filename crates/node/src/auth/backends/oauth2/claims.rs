@@ -49,14 +49,13 @@ impl ClaimRules {
     fn validate(&self, claims: &Value, now_ms: u64) -> Result<Option<u64>, &'static str> {
         let expires_at_ms = match claims.get("exp") {
             None if self.settings.require_exp == Some(false) => None,
-            exp => Some(exp.and_then(milliseconds).ok_or("the token has no exp")?),
+            exp => Some(exp.and_then(seconds_to_ms).ok_or("the token has no exp")?),
         };
         if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
             return Err("the token has expired");
         }
-        if claims
-            .get("nbf")
-            .is_some_and(|nbf| milliseconds(nbf).is_none_or(|at_ms| at_ms > now_ms + SKEW_MS))
+        if let Some(not_before) = claims.get("nbf")
+            && seconds_to_ms(not_before).is_none_or(|at_ms| at_ms > now_ms + CLOCK_SKEW_MS_MAX)
         {
             return Err("the token is not valid yet (nbf)");
         }
@@ -132,8 +131,8 @@ impl ClaimRules {
         }
     }
 
-    /// The token's scopes for this broker, without their prefix.
-    fn scopes(&self, claims: &Value) -> Vec<String> {
+    /// Collects the scopes from all claims that can contain them.
+    fn claimed_scopes(&self, claims: &Value) -> Vec<String> {
         let paths = self
             .settings
             .additional_scopes_keys
@@ -162,7 +161,13 @@ impl ClaimRules {
             );
         }
 
-        let mut scopes: Vec<String> = claimed
+        claimed
+    }
+
+    /// Returns the token's scopes for this broker, with aliases expanded and without their prefix.
+    fn scopes(&self, claims: &Value) -> Vec<String> {
+        let mut scopes: Vec<String> = self
+            .claimed_scopes(claims)
             .iter()
             .flat_map(|scope| self.expand_alias(scope))
             .filter_map(|scope| scope.strip_prefix(&self.prefix))
@@ -217,7 +222,7 @@ fn string_items(value: &Value) -> impl Iterator<Item = &str> {
         .chain(listed)
 }
 
-fn milliseconds(seconds: &Value) -> Option<u64> {
+fn seconds_to_ms(seconds: &Value) -> Option<u64> {
     Duration::try_from_secs_f64(seconds.as_f64()?)
         .ok()?
         .as_millis()
@@ -228,4 +233,4 @@ fn milliseconds(seconds: &Value) -> Option<u64> {
 /// The path of the scopes in a Keycloak requesting party token.
 const KEYCLOAK_SCOPES: &str = "authorization.permissions.scopes";
 /// How far the issuer's clock may be ahead.
-const SKEW_MS: u64 = 60_000;
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;

@@ -17,10 +17,10 @@ pub(super) fn scopes(claims: &Value, kind: &str, server_id: &str) -> Vec<String>
         if detail.get("type").and_then(Value::as_str) != Some(kind) {
             continue;
         }
-        let locations =
-            strings(detail, "locations").filter_map(|location| path(location, server_id));
+        let locations = member_strings(detail, "locations")
+            .filter_map(|location| location_to_path(location, server_id));
         for path in locations {
-            for action in strings(detail, "actions") {
+            for action in member_strings(detail, "actions") {
                 match action {
                     "configure" | "write" | "read" => scopes.push(format!("{action}:{path}")),
                     "administrator" | "monitoring" | "policymaker" | "management" => {
@@ -36,7 +36,7 @@ pub(super) fn scopes(claims: &Value, kind: &str, server_id: &str) -> Vec<String>
 
 /// Converts a location to `VHOST/NAME/KEY`. Returns `None` if the location is in another cluster,
 /// or names two different objects.
-fn path(location: &str, server_id: &str) -> Option<String> {
+fn location_to_path(location: &str, server_id: &str) -> Option<String> {
     let part = |name: &str| {
         let mut parts = location.rsplit('/');
         parts.find_map(|part| part.strip_prefix(name)?.strip_prefix(':'))
@@ -55,7 +55,7 @@ fn path(location: &str, server_id: &str) -> Option<String> {
 }
 
 /// A member that is a string, or an array of strings.
-fn strings<'a>(detail: &'a Value, member: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+fn member_strings<'a>(detail: &'a Value, member: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let values = match detail.get(member) {
         Some(Value::Array(values)) => values.as_slice(),
         Some(value) => std::slice::from_ref(value),

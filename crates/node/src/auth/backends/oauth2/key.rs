@@ -47,11 +47,11 @@ enum Kind {
 impl Key {
     /// Loads a key file named in `signing_keys`.
     pub(super) fn load(id: &str, path: &Path) -> Result<Self, String> {
-        let place = format!("oauth2.signing_keys.{id} {}", path.display());
+        let error_prefix = format!("oauth2.signing_keys.{id} {}", path.display());
         let bytes = std::fs::read(path)
-            .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
+            .map_err(|error| format!("{error_prefix}: cannot read the file: {error}"))?;
         Self::parse(id, Text::decode(&bytes).as_str_lossy())
-            .map_err(|error| format!("{place}: {error}"))
+            .map_err(|error| format!("{error_prefix}: {error}"))
     }
 
     /// Parses PEM, a JWK, or UAA's JSON, which has PEM or a shared secret in `value`.
@@ -104,7 +104,7 @@ impl Key {
         let text = lines.join("\n").replace("RSA PUBLIC KEY", "PUBLIC KEY");
         let text = text.as_bytes();
         let info = if let Ok(der) = SubjectPublicKeyInfoDer::from_pem_slice(text) {
-            if let Some(kind) = Kind::pkcs_1(&der) {
+            if let Some(kind) = Kind::from_pkcs1(&der) {
                 return Some(Self::from_kind(kind));
             }
             SubjectPublicKeyInfoOwned::from_der(&der).ok()?
@@ -123,7 +123,7 @@ impl Key {
             .parameters
             .and_then(|any| any.decode_as().ok());
         let kind = match (info.algorithm.oid, curve) {
-            (RSA_ENCRYPTION, _) => Kind::pkcs_1(bytes)?,
+            (RSA_ENCRYPTION, _) => Kind::from_pkcs1(bytes)?,
             (ID_EC_PUBLIC_KEY, Some(SECP_256_R_1)) => Kind::P256(bytes.to_vec()),
             (ID_EC_PUBLIC_KEY, Some(SECP_384_R_1)) => Kind::P384(bytes.to_vec()),
             (ID_ED_25519, _) => Kind::Ed25519(bytes.to_vec()),
@@ -145,23 +145,28 @@ impl Key {
         !matches!(self.kind, Kind::Shared(_))
     }
 
-    /// Whether `proof` is this key's signature of `input`.
-    pub(super) fn is_valid_signature(&self, algorithm: &str, input: &[u8], proof: &[u8]) -> bool {
+    /// Whether `signature` is this key's signature of `input`.
+    pub(super) fn is_valid_signature(
+        &self,
+        algorithm: &str,
+        input: &[u8],
+        signature: &[u8],
+    ) -> bool {
         if self
             .algorithm
             .as_ref()
-            .is_some_and(|only| only != algorithm)
+            .is_some_and(|allowed| allowed != algorithm)
         {
             return false;
         }
 
-        let rsa = |scheme, key: &RsaPublicKeyComponents<_>| key.verify(scheme, input, proof);
-        let curve = |scheme, key| UnparsedPublicKey::new(scheme, key).verify(input, proof);
+        let rsa = |scheme, key: &RsaPublicKeyComponents<_>| key.verify(scheme, input, signature);
+        let curve = |scheme, key| UnparsedPublicKey::new(scheme, key).verify(input, signature);
         let mac = |scheme, key: &Secret| {
-            hmac::verify(&hmac::Key::new(scheme, key.reveal()), input, proof)
+            hmac::verify(&hmac::Key::new(scheme, key.reveal()), input, signature)
         };
 
-        let verdict = match (&self.kind, algorithm) {
+        let result = match (&self.kind, algorithm) {
             (Kind::Rsa(key), "RS256") => rsa(&signature::RSA_PKCS1_2048_8192_SHA256, key),
             (Kind::Rsa(key), "RS384") => rsa(&signature::RSA_PKCS1_2048_8192_SHA384, key),
             (Kind::Rsa(key), "RS512") => rsa(&signature::RSA_PKCS1_2048_8192_SHA512, key),
@@ -176,13 +181,13 @@ impl Key {
             (Kind::Shared(key), "HS512") => mac(hmac::HMAC_SHA512, key),
             _ => return false,
         };
-        verdict.is_ok()
+        result.is_ok()
     }
 }
 
 impl Kind {
     /// Parses a PKCS#1 RSA public key, which is a sequence of the modulus and the exponent.
-    fn pkcs_1(der: &[u8]) -> Option<Self> {
+    fn from_pkcs1(der: &[u8]) -> Option<Self> {
         let numbers = Vec::<UintRef<'_>>::from_der(der).ok()?;
         Self::rsa(numbers.first()?.as_bytes(), numbers.get(1)?.as_bytes())
     }

@@ -22,19 +22,19 @@ pub(super) struct KeySet {
     source: Source,
     http: HttpClient,
     limiter: RequestLimiter,
-    refresh: Duration,
-    fetches: watch::Sender<Fetches>,
+    refresh_interval: Duration,
+    fetches: watch::Sender<FetchState>,
     fetch_requested: Notify,
     /// Ensures that the fetching task is started only once.
     started: Once,
 }
 
 #[derive(Default)]
-struct Fetches {
+struct FetchState {
     /// The number of fetches that have begun.
-    begun: u64,
+    started_count: u64,
     /// The number of fetches that have ended, with or without success.
-    ended: u64,
+    finished_count: u64,
     has_last_failed: bool,
     /// The latest keys; `None` until a fetch has succeeded.
     keys: Option<Arc<[Key]>>,
@@ -64,7 +64,12 @@ impl KeySet {
             source,
             limiter: RequestLimiter::new("oauth2", settings),
             http: super::http_client(settings, config)?,
-            refresh: Duration::from_secs(config.jwks_refresh_seconds.unwrap_or(300).into()),
+            refresh_interval: Duration::from_secs(
+                config
+                    .jwks_refresh_seconds
+                    .unwrap_or(REFRESH_SECONDS_DEFAULT)
+                    .into(),
+            ),
             fetches: watch::Sender::default(),
             fetch_requested: Notify::new(),
             started: Once::new(),
@@ -76,7 +81,7 @@ impl KeySet {
         self: &Arc<Self>,
         is_selected: impl Fn(&Key) -> bool,
     ) -> Result<Arc<[Key]>, LoginRefused> {
-        let is_known = |state: &Fetches| {
+        let has_selected_key = |state: &FetchState| {
             state
                 .keys
                 .as_ref()
@@ -86,20 +91,20 @@ impl KeySet {
         let mut fetches = self.fetches.subscribe();
         // A fetch in progress may have been answered before the key was published, so wait for the
         // one after it.
-        let next = fetches.borrow().begun + 1;
-        if !is_known(&fetches.borrow()) {
+        let next_fetch = fetches.borrow().started_count + 1;
+        if !has_selected_key(&fetches.borrow()) {
             self.started.call_once(|| {
                 tokio::spawn(Arc::clone(self).refresh_loop());
             });
             self.fetch_requested.notify_one();
             let _ = fetches
-                .wait_for(|state| state.ended >= next || is_known(state))
+                .wait_for(|state| state.finished_count >= next_fetch || has_selected_key(state))
                 .await;
         }
 
         let state = fetches.borrow();
         // The issuer may have published the key since the last successful fetch.
-        if state.has_last_failed && !is_known(&state) {
+        if state.has_last_failed && !has_selected_key(&state) {
             return Err(LoginRefused::Unreachable);
         }
         state.keys.clone().ok_or(LoginRefused::Unreachable)
@@ -107,12 +112,12 @@ impl KeySet {
 
     async fn refresh_loop(self: Arc<Self>) {
         loop {
-            let until_refresh = self.refresh.saturating_sub(FETCH_INTERVAL_MIN);
+            let until_refresh = self.refresh_interval.saturating_sub(FETCH_INTERVAL_MIN);
             let _ = tokio::time::timeout(until_refresh, self.fetch_requested.notified()).await;
-            self.fetches.send_modify(|state| state.begun += 1);
+            self.fetches.send_modify(|state| state.started_count += 1);
             let fetched = self.limiter.run(self.fetch()).await.ok();
             self.fetches.send_modify(|state| {
-                state.ended += 1;
+                state.finished_count += 1;
                 state.has_last_failed = fetched.is_none();
                 if fetched.is_some() {
                     state.keys = fetched;
@@ -126,13 +131,13 @@ impl KeySet {
         let url = match &self.source {
             Source::Keys(url) => url.clone(),
             Source::Discovery(url) => {
-                let document = self.document(url).await?;
+                let document = self.download_json(url).await?;
                 let found = document.get("jwks_uri").and_then(Value::as_str);
                 parse_secure_url("the issuer's jwks_uri", found.unwrap_or_default())?
             }
         };
 
-        let document = self.document(&url).await?;
+        let document = self.download_json(&url).await?;
         let keys = document
             .get("keys")
             .and_then(Value::as_array)
@@ -145,7 +150,7 @@ impl KeySet {
             .collect())
     }
 
-    async fn document(&self, url: &Uri) -> Result<Value, RequestError> {
+    async fn download_json(&self, url: &Uri) -> Result<Value, RequestError> {
         Ok(serde_json::from_slice(&self.http.download(url).await?)?)
     }
 }
@@ -174,4 +179,5 @@ pub(super) fn parse_secure_url(setting: &str, text: &str) -> Result<Uri, String>
     ))
 }
 
+const REFRESH_SECONDS_DEFAULT: u32 = 300;
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(2);

@@ -19,7 +19,7 @@ pub(super) struct SessionAccess {
     /// The owner, encoded as a session stores it.
     pub(super) owner: Name,
     pub(super) exchange: Option<Name>,
-    rights: Option<TopicRights>,
+    topic_rights: Option<TopicRights>,
     /// The owner's permissions. It is `None` if the owner has full access, or if an external
     /// backend provides them, which can be asked only at the client's next login.
     permissions: Option<Permissions>,
@@ -28,7 +28,7 @@ pub(super) struct SessionAccess {
 /// How a listener would identify a client. Earlier variants are preferred when several listeners
 /// would admit it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Login {
+enum LoginKind {
     User,
     Certificate,
     Backend,
@@ -37,7 +37,7 @@ enum Login {
 
 /// A listener that would admit the client, and the identity that the client would have there.
 struct Admission<'a> {
-    login: Login,
+    login: LoginKind,
     listener: &'a Listener,
     identity: Identity,
 }
@@ -45,12 +45,12 @@ struct Admission<'a> {
 impl Admission<'_> {
     /// Returns a sort key in which lower values are preferred. Listeners whose mount point is a
     /// prefix of all subscriptions come first.
-    fn rank(&self, session: &Session) -> (bool, Login) {
-        let is_outside = session
+    fn rank(&self, session: &Session) -> (bool, LoginKind) {
+        let is_outside_mount_point = session
             .subscriptions
             .iter()
             .any(|subscription| !subscription.filter.starts_with(&self.listener.mount_point));
-        (is_outside, self.login)
+        (is_outside_mount_point, self.login)
     }
 }
 
@@ -59,7 +59,7 @@ impl SessionAccess {
         Self {
             owner: SessionOwner::bridge().encode(),
             exchange: None,
-            rights: None,
+            topic_rights: None,
             permissions: None,
         }
     }
@@ -71,27 +71,20 @@ impl SessionAccess {
         session: &Session,
     ) -> Result<Self, Failure> {
         let client = &session.client;
-        // If the client's port leaves the listener ambiguous, try the import's default port.
-        let chosen = match choose(node, at_port(listeners, client.port), session) {
-            Err(Reason::Listener) => choose(node, at_port(listeners, client.default_port), session)
-                .map_err(|_| Reason::Listener),
-            other => other,
-        };
-
         let Admission {
             login,
             listener,
             identity,
-        } = chosen.map_err(Failure::LeftOut)?;
+        } = predict_admission(node, listeners, session).map_err(Failure::LeftOut)?;
 
         // The last name in an entry such as `ldap+internal` is the backend that provides
         // permissions. Only internal permissions can be checked without a login.
         let mut steps = node.settings.auth_backends.iter();
-        let is_internal = matches!(login, Login::Certificate | Login::Anonymous)
+        let is_internal = matches!(login, LoginKind::Certificate | LoginKind::Anonymous)
             || steps.all(|step| step.rsplit('+').next() == Some("internal"));
-        let may_enter =
+        let has_vhost_access =
             identity.try_check_permission(PermissionCheck::virtual_host(vhost.as_bytes()));
-        require(may_enter || !is_internal, Reason::Denied)?;
+        require(has_vhost_access || !is_internal, Reason::Denied)?;
         let client_id = client.client_id.as_bytes();
         // The cache is never trimmed, so 0 serves as the current time.
         let cache = PermissionCache::for_user(
@@ -101,18 +94,15 @@ impl SessionAccess {
             Some(client_id.to_vec().into()),
             0,
         );
+
+        let uses_anonymous_rules = identity.is_anonymous && identity.unverified_name.is_none();
         let exchange = Name::truncated_from(listener.settings.mqtt_exchange.as_bytes());
         let translation = node.settings.topic_translation();
         Ok(Self {
             owner: anonymous::encode_owner(node, &identity)
                 .ok_or(Failure::LeftOut(Reason::Owner))?,
             exchange: exchange_override(&node.settings, listener),
-            rights: rights_on(
-                node,
-                listener,
-                client,
-                identity.is_anonymous && identity.unverified_name.is_none(),
-            ),
+            topic_rights: topic_rights_on_listener(node, listener, client, uses_anonymous_rules),
             permissions: match cache {
                 Some(cache) if is_internal => {
                     Some(Permissions::new(cache, exchange, translation, client_id))
@@ -123,18 +113,18 @@ impl SessionAccess {
     }
 
     pub(super) fn may_subscribe(&mut self, filter: &[u8]) -> bool {
-        self.rights
+        self.topic_rights
             .as_ref()
-            .is_none_or(|rights| rights.refusal(filter).is_none())
+            .is_none_or(|topic_rights| topic_rights.refusal(filter).is_none())
             && self.permissions.as_mut().is_none_or(|permissions| {
                 permissions.check_topic(Right::Read, filter) == Some(true)
             })
     }
 
     pub(super) fn may_receive(&self, topic: &[u8]) -> bool {
-        self.rights
+        self.topic_rights
             .as_ref()
-            .is_none_or(|rights| rights.may_read(topic))
+            .is_none_or(|topic_rights| topic_rights.may_read(topic))
     }
 }
 
@@ -148,9 +138,9 @@ pub(super) fn listeners_for_vhost(node: &Node, vhost: &Name) -> Vec<Listener> {
     });
     // Disabled listeners are kept if there are no others, because the leader in a cluster may serve
     // only clients that other nodes have accepted.
-    let is_on = |listener: &Listener| listener.address.to_string() != "off";
-    if listeners.iter().any(is_on) {
-        listeners.retain(is_on);
+    let is_enabled = |listener: &Listener| listener.address.to_string() != "off";
+    if listeners.iter().any(is_enabled) {
+        listeners.retain(is_enabled);
     }
     listeners
 }
@@ -164,14 +154,29 @@ pub(super) fn may_publish(
     message: &Message,
 ) -> bool {
     client.bridge
-        || at_port(listeners, client.port).any(|listener| {
-            rights_on(node, listener, client, client.user.is_empty())
-                .is_none_or(|rights| rights.may_write(message.topic.as_bytes()))
+        || listeners_for_port(listeners, client.port).any(|listener| {
+            topic_rights_on_listener(node, listener, client, client.user.is_empty())
+                .is_none_or(|topic_rights| topic_rights.may_write(message.topic.as_bytes()))
         })
 }
 
-/// The listeners with that port or, if there is none, all.
-fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener> {
+/// Chooses a listener by the client's port or, if that is ambiguous, by the import's default port.
+fn predict_admission<'a>(
+    node: &Node,
+    listeners: &'a [Listener],
+    session: &Session,
+) -> Result<Admission<'a>, Reason> {
+    let choose_by_port = |port| choose_listener(node, listeners_for_port(listeners, port), session);
+    match choose_by_port(session.client.port) {
+        Err(Reason::Listener) => {
+            choose_by_port(session.client.default_port).map_err(|_| Reason::Listener)
+        }
+        result => result,
+    }
+}
+
+/// Returns the listeners on `port`, or all listeners if none has that port. Port 0 means unknown.
+fn listeners_for_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener> {
     let suffix = format!(":{port}");
     let has_port = move |listener: &Listener| {
         port != 0
@@ -181,16 +186,16 @@ fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener>
                 .split(',')
                 .any(|address| address.ends_with(&suffix))
     };
-    let is_known = listeners.iter().any(&has_port);
+    let is_port_known = listeners.iter().any(&has_port);
     listeners
         .iter()
-        .filter(move |listener| !is_known || has_port(listener))
+        .filter(move |listener| !is_port_known || has_port(listener))
 }
 
 /// Chooses the listener of a session, which Mosquitto does not store for an offline client. It
 /// fails if equally ranked listeners have different users or rules, because a guess could give the
 /// session to another user with the same name.
-fn choose<'a>(
+fn choose_listener<'a>(
     node: &Node,
     listeners: impl Iterator<Item = &'a Listener>,
     session: &Session,
@@ -198,7 +203,7 @@ fn choose<'a>(
     let user = session.client.user.as_bytes();
     let mut admitted: Vec<_> = listeners
         .filter_map(|listener| {
-            let (login, mut identity) = identify(node, listener, user)?;
+            let (login, mut identity) = predict_identity(node, listener, user)?;
             identity.listener_scope = Name::truncated_from(listener.scope.as_bytes());
             Some(Admission {
                 login,
@@ -222,10 +227,9 @@ fn choose<'a>(
             other.listener.scope.as_bytes(),
         ];
         let other_settings = &other.listener.settings;
-        if users.has_name_conflict(user, scopes)
-            || other_settings.mqtt_acl_file != settings.mqtt_acl_file
-            || other_settings.mqtt_dynamic_security_file != settings.mqtt_dynamic_security_file
-        {
+        let has_same_rules = other_settings.mqtt_acl_file == settings.mqtt_acl_file
+            && other_settings.mqtt_dynamic_security_file == settings.mqtt_dynamic_security_file;
+        if users.has_name_conflict(user, scopes) || !has_same_rules {
             return Err(Reason::Listener);
         }
     }
@@ -233,7 +237,11 @@ fn choose<'a>(
 }
 
 /// The identity that a successful login under this name would have.
-fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Identity)> {
+fn predict_identity(
+    node: &Node,
+    listener: &Listener,
+    user: &[u8],
+) -> Option<(LoginKind, Identity)> {
     let settings = &listener.settings;
     let users = &node.users;
     let anonymous = (settings.mqtt_anonymous != Anonymous::Never).then(|| {
@@ -243,22 +251,21 @@ fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Ide
         )
     });
     if user.is_empty() {
-        return Some((Login::Anonymous, anonymous?));
+        return Some((LoginKind::Anonymous, anonymous?));
     }
 
     let name = Name::new(user)?;
     let takes_any_name = settings.mqtt_certificate_login && settings.mqtt_certificate_any_user;
-    let is_foreign = users
+    let is_other_listener_user = users
         .table()
         .is_other_listener_user(user, listener.scope.as_bytes());
-    // A user exists if it has a password fingerprint. It is foreign if only the files of other
-    // listeners define it.
-    if users.password_fingerprint(user).is_some() && (takes_any_name || !is_foreign) {
-        return Some((Login::User, access::offline_identity(users, &name)));
+    let user_exists = users.password_fingerprint(user).is_some();
+    if user_exists && (takes_any_name || !is_other_listener_user) {
+        return Some((LoginKind::User, access::offline_identity(users, &name)));
     }
     if takes_any_name {
         return Some((
-            Login::Certificate,
+            LoginKind::Certificate,
             access::certificate_identity(users, &name),
         ));
     }
@@ -270,12 +277,14 @@ fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Ide
         .any(|step| step != "internal");
     match anonymous {
         Some(identity) if settings.mqtt_unverified_users => Some((
-            Login::Anonymous,
+            LoginKind::Anonymous,
             anonymous::with_unverified_name(node, identity, user)?,
         )),
-        Some(identity) if settings.mqtt_unknown_as_anonymous => Some((Login::Anonymous, identity)),
+        Some(identity) if settings.mqtt_unknown_as_anonymous => {
+            Some((LoginKind::Anonymous, identity))
+        }
         Some(_) | None => {
-            has_backend.then(|| (Login::Backend, access::offline_identity(users, &name)))
+            has_backend.then(|| (LoginKind::Backend, access::offline_identity(users, &name)))
         }
     }
 }
@@ -288,7 +297,7 @@ fn anonymous_name(listener: &Listener) -> &str {
     }
 }
 
-fn rights_on(
+fn topic_rights_on_listener(
     node: &Node,
     listener: &Listener,
     client: &Client,

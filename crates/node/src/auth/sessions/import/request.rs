@@ -15,6 +15,8 @@ use serde::{Deserialize, Deserializer};
 use super::{Failure, Reason, require};
 
 const PROPERTIES_BYTES_MAX: usize = 1 << 20;
+/// A subscription identifier is a variable byte integer, like the remaining length of a packet.
+const SUBSCRIPTION_ID_MAX: u32 = REMAINING_BYTES_MAX;
 
 /// A part of an import. Times are in milliseconds since 1970.
 #[derive(Default, Deserialize)]
@@ -116,10 +118,10 @@ impl Subscription {
     pub(super) fn check(&self, settings: &Settings) -> Result<fact::Subscription, Failure> {
         let text = self.filter.as_bytes();
         let levels_max = settings.mqtt_topic_levels_max;
-        let filter = TopicFilter::parse(text, policy(settings), levels_max);
+        let filter = TopicFilter::parse(text, text_policy(settings), levels_max);
         let is_valid_unshared = filter.is_ok_and(|filter| filter.group().is_none());
         require(
-            is_valid_unshared && self.id <= REMAINING_BYTES_MAX,
+            is_valid_unshared && self.id <= SUBSCRIPTION_ID_MAX,
             Reason::Invalid,
         )?;
         let options = Options(self.options);
@@ -143,28 +145,27 @@ impl Message {
     /// Validates the message. A message that was already sent does not expire, because its packet
     /// identifier is in use.
     pub(super) fn check(&self, settings: &Settings) -> Result<ValidMessage<'_>, Failure> {
-        let text = policy(settings);
+        let policy = text_policy(settings);
         let topic = self.topic.as_bytes();
-        let name = TopicName::parse(topic, text, settings.mqtt_topic_levels_max);
+        let name = TopicName::parse(topic, policy, settings.mqtt_topic_levels_max);
         require(name.is_ok() && self.qos <= 2, Reason::Invalid)?;
         require(self.topic.split('/').next() != Some("$SYS"), Reason::System)?;
         let fits = self.payload.len() as u64 <= settings.message_bytes_max.0
             && self.properties.len() <= PROPERTIES_BYTES_MAX;
         require(fits, Reason::Limit)?;
-        let left_ms = self.expires_at.map(remaining_ms);
-        require(
-            left_ms != Some(0) || self.stage() != DeliveryStage::Queued,
-            Reason::Expired,
-        )?;
+        let ttl_ms = self.expires_at.map(remaining_ms);
+        let has_expired = ttl_ms == Some(0) && self.stage() == DeliveryStage::Queued;
+        require(!has_expired, Reason::Expired)?;
+
         let mut properties = Vec::new();
-        Properties::parse(&self.properties, Place::PublishFromServer, text)
+        Properties::parse(&self.properties, Place::PublishFromServer, policy)
             .map_err(|_| Failure::LeftOut(Reason::Invalid))?
             .write_forwarded(&mut properties);
         let seconds = |ms: u64| u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX);
         Ok(ValidMessage {
             message: self,
             properties,
-            expiry: left_ms.filter(|ms| *ms > 0).map(seconds),
+            expiry: ttl_ms.filter(|ms| *ms > 0).map(seconds),
         })
     }
 }
@@ -190,7 +191,7 @@ pub(super) fn remaining_ms(at_ms: u64) -> u64 {
     at_ms.saturating_sub(system_ms())
 }
 
-fn policy(settings: &Settings) -> TextPolicy {
+fn text_policy(settings: &Settings) -> TextPolicy {
     if settings.mqtt_control_characters {
         TextPolicy::Any
     } else {
