@@ -18,6 +18,8 @@ use menzil_base::clock::Clock;
 use menzil_base::config::Settings;
 use menzil_base::log;
 use menzil_base::tls::Tls;
+use menzil_core::ShardSettings;
+use menzil_journal::{Journal, OsDisk};
 use tokio::sync::watch;
 
 pub use data_dir::{LockedDirectory, format_advice, lock_directory};
@@ -50,7 +52,7 @@ pub struct Startup {
     pub settings: Settings,
     pub users: Arc<Users>,
     /// The catalog with which an empty data directory starts.
-    first_catalog: Option<Catalog>,
+    initial_catalog: Option<Catalog>,
     /// The connections to other nodes and the runtime for their tasks, if this node is a cluster
     /// member.
     pub member: Option<(Arc<menzil_peers::Peers>, tokio::runtime::Handle)>,
@@ -67,13 +69,13 @@ impl Startup {
     pub fn new(settings: Settings) -> Result<Self, String> {
         let clock = Clock::start();
         let users = Arc::new(Users::new(&settings)?);
-        let first_catalog = default_user::initial_catalog(&settings, &users)?;
-        if let Some(catalog) = &first_catalog {
+        let initial_catalog = default_user::initial_catalog(&settings, &users)?;
+        if let Some(catalog) = &initial_catalog {
             // Imported definitions are validated before recovery, against this catalog.
             users.catalog.install_recovered(catalog.clone());
         }
         Ok(Self {
-            first_catalog,
+            initial_catalog,
             member: None,
             topic_rules: None,
             backends: Backends::new(&settings, &users)?,
@@ -93,7 +95,7 @@ impl Startup {
         let Self {
             settings,
             users,
-            first_catalog,
+            initial_catalog,
             member,
             topic_rules,
             mut clock,
@@ -121,30 +123,22 @@ impl Startup {
             )?;
             (journal, shards, Some(cluster))
         } else {
-            let mut recovery = Recovery::new(shard_settings);
-            let journal = Arc::new(data_dir::open_journal(&settings, &mut recovery)?);
-            let log = CommitLog::new(&journal);
-            if let Some(first) = first_catalog {
-                default_user::install(&settings, first, &mut recovery, &log);
-            }
-            stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
-            users.catalog.install_recovered(recovery.catalog.clone());
-            let check = |recovered: &[RecoveredShard]| check(&settings, &users, recovered);
-            let rule_checker = crate::metadata::ingest_rules::RuleChecker {
-                settings: &settings,
-                users: &users,
-                has_topic_rules: users.topic_access.has_rules(),
-            };
-            let shards =
-                shards::start_shards(&rule_checker, &clock, &journal, &log, recovery, check)?;
+            let (journal, shards) = recover_single_node(
+                &settings,
+                &users,
+                &mut clock,
+                shard_settings,
+                initial_catalog,
+                check,
+            )?;
             (journal, shards, None)
         };
 
         let log = CommitLog::new(&journal);
         let (stopping, _) = watch::channel(false);
         let (checkpoint_sender, checkpoint_requests) = mpsc::channel();
-        let node = Arc::new_cyclic(|this| Node {
-            weak_self: this.clone(),
+        let node = Arc::new_cyclic(|weak_self| Node {
+            weak_self: weak_self.clone(),
             cluster,
             clock,
             stop_requested: tokio::sync::Notify::new(),
@@ -189,17 +183,11 @@ impl Startup {
         });
 
         monitor::watermarks::check_now(&node);
-        let weak_node = Arc::downgrade(&node);
-        // When the journal has space again, wake the task that watches paused publishers.
-        node.journal.on_room(move || {
-            if let Some(node) = weak_node.upgrade() {
-                node.publisher_paused.notify_one();
-            }
-        });
+        wake_publishers_on_journal_space(&node);
         let threads = Threads::start(&node, checkpoint_sender, checkpoint_requests)
             .map_err(|error| format!("cannot start threads: {error}"))?;
         if node.cluster.is_none() {
-            commit_start(&node);
+            commit_new_vhosts(&node);
             stored_clock::renew(&node);
             anonymous::upgrade_session_owners(&node);
         }
@@ -216,8 +204,46 @@ pub fn finish(node: &Node, rules: Option<&TopicRules>) {
     review::after_reload(node, rules);
 }
 
+/// Replays the journal of a node that is not in a cluster, and starts its shards.
+fn recover_single_node(
+    settings: &Settings,
+    users: &Arc<Users>,
+    clock: &mut Clock,
+    shard_settings: ShardSettings,
+    initial_catalog: Option<Catalog>,
+    check: impl FnOnce(&Settings, &Users, &[RecoveredShard]) -> Result<(), String>,
+) -> Result<(Arc<Journal<OsDisk>>, Shards), String> {
+    let mut recovery = Recovery::new(shard_settings);
+    let journal = Arc::new(data_dir::open_journal(settings, &mut recovery)?);
+    let log = CommitLog::new(&journal);
+    if let Some(catalog) = initial_catalog {
+        default_user::install(settings, catalog, &mut recovery, &log);
+    }
+    stored_clock::resume(clock, &mut recovery, journal.report().last_seconds);
+    users.catalog.install_recovered(recovery.catalog.clone());
+
+    let check = |recovered: &[RecoveredShard]| check(settings, users, recovered);
+    let rule_checker = crate::metadata::ingest_rules::RuleChecker {
+        settings,
+        users,
+        has_topic_rules: users.topic_access.has_rules(),
+    };
+    let shards = shards::start_shards(&rule_checker, clock, &journal, &log, recovery, check)?;
+    Ok((journal, shards))
+}
+
+/// Makes the journal wake the task that resumes paused publishers when it has space again.
+fn wake_publishers_on_journal_space(node: &Arc<Node>) {
+    let weak_node = Arc::downgrade(node);
+    node.journal.on_room(move || {
+        if let Some(node) = weak_node.upgrade() {
+            node.publisher_paused.notify_one();
+        }
+    });
+}
+
 /// Commits the first facts of new virtual hosts, which exist only once those are on disk.
-fn commit_start(node: &Node) {
+fn commit_new_vhosts(node: &Node) {
     if node.journal.is_reserve_exhausted() {
         log::warn(
             "the disk is full: if startup stalls here, free some space",

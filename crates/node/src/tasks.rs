@@ -52,16 +52,16 @@ async fn log_discards(node: Arc<Node>) {
 async fn supervise_vhost_tasks(node: Arc<Node>) {
     let mut running = BTreeMap::new();
     loop {
-        let mut before = std::mem::take(&mut running);
+        let mut previous = std::mem::take(&mut running);
         for shard in node.shards.all() {
             let instance = shard.instance_id();
-            let tasks = before
+            let tasks = previous
                 .remove(&instance)
                 .unwrap_or_else(|| spawn_vhost_tasks(&node, shard));
             running.insert(instance, tasks);
         }
         // The remaining tasks belong to removed virtual hosts, and dropping them aborts them.
-        drop(before);
+        drop(previous);
         tokio::select! {
             () = node.shards.changed.notified() => {}
             () = node.stopped() => break,
@@ -88,7 +88,7 @@ async fn watch_tls(node: Arc<Node>) {
         return;
     }
     let mut last_failure = None;
-    while let Some(_round) = node.wait_for_next_run(interval).await {
+    while let Some(_timer_guard) = node.wait_for_next_run(interval).await {
         let node = Arc::clone(&node);
         let refreshed = tokio::task::spawn_blocking(move || node.tls.refresh()).await;
         let failure = refreshed.ok().and_then(Result::err);

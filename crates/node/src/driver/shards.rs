@@ -1,4 +1,7 @@
-//! The current virtual hosts by name, and the vacant shards of deleted ones.
+//! The shards of the node's virtual hosts.
+//!
+//! When a virtual host is deleted, its shard becomes *vacant*: it is empty, but keeps its ID in the
+//! journal.
 //!
 //! Invariant: vacant shards are reused, so their number is bounded by the peak number of virtual
 //! hosts.
@@ -29,9 +32,9 @@ pub struct Shards {
     vacant: Mutex<BTreeSet<ShardId>>,
     /// Counters of deleted virtual hosts. Locked before any shard, and held while totals are read
     /// or a virtual host is emptied, so that each is counted exactly once.
-    deleted: Mutex<Totals>,
+    deleted_totals: Mutex<Totals>,
     /// In a cluster, the same shards by group.
-    groups: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
+    by_group: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
     pub(crate) settings: ShardSettings,
     /// Notified when a shard is added or removed.
     pub(crate) changed: Notify,
@@ -47,8 +50,8 @@ impl Shards {
         Self {
             by_name: RwLock::new(Arc::new(drivers)),
             vacant: Mutex::new(vacant),
-            deleted: Mutex::default(),
-            groups: RwLock::default(),
+            deleted_totals: Mutex::default(),
+            by_group: RwLock::default(),
             settings,
             changed: Notify::new(),
         }
@@ -69,13 +72,14 @@ impl Shards {
 
     /// The counters of all virtual hosts, including deleted ones. Blocks; do not call from a task.
     pub fn totals(&self) -> Totals {
-        let deleted = self.deleted.lock();
-        let mut sum = *deleted;
+        let deleted_totals = self.deleted_totals.lock();
+        let mut sum = *deleted_totals;
         for driver in self.all().filter(|driver| !driver.is_deleted()) {
             sum += driver.totals();
             // Traffic is read in numbered parts, so that each lock of the shard is short.
-            let slices = (0..).map_while(|slice| driver.inspect(|shard| shard.traffic(slice)));
-            slices.for_each(|traffic| sum.traffic += traffic);
+            for traffic in (0..).map_while(|part| driver.inspect(|shard| shard.traffic(part))) {
+                sum.traffic += traffic;
+            }
         }
         sum
     }
@@ -83,23 +87,31 @@ impl Shards {
     /// Creates the shard of a virtual host that is already durable in the catalog. If the shard's
     /// first facts are lost, startup creates it again.
     pub(crate) fn add(&self, node: &Node, name: &Name, entry: &VirtualHost) {
-        let next = || ShardId(self.all().map(|shard| shard.id.0).max().unwrap_or(0) + 1);
-        let id = self.vacant.lock().pop_first().unwrap_or_else(next);
+        let id = self
+            .vacant
+            .lock()
+            .pop_first()
+            .unwrap_or_else(|| self.next_shard_id());
         let mut shard = Shard::new(self.settings.clone());
-        let marks = node.log.commit_progress(id);
+        let progress = node.log.commit_progress(id);
         shard.start(
             node.clock.now_ms(),
             name,
-            &mut node.log.shard_log(id, &marks),
+            &mut node.log.shard_log(id, &progress),
         );
-        let driver = ShardDriver::new(id, name.clone(), shard, marks);
+        let driver = ShardDriver::new(id, name.clone(), shard, progress);
         driver.apply_catalog_entry(entry);
         self.insert(Arc::new(driver));
     }
 
+    fn next_shard_id(&self) -> ShardId {
+        let highest = self.all().map(|shard| shard.id.0).max();
+        ShardId(highest.unwrap_or(0) + 1)
+    }
+
     pub(crate) fn insert(&self, driver: Arc<ShardDriver>) {
         if let Some(leadership) = driver.commit_progress.leadership() {
-            self.groups
+            self.by_group
                 .write()
                 .insert(leadership.group, Arc::clone(&driver));
         }
@@ -111,17 +123,17 @@ impl Shards {
 
     /// The shard of a group that this node leads.
     pub fn get_by_group(&self, group: GroupId) -> Option<Arc<ShardDriver>> {
-        self.groups.read().get(&group).cloned()
+        self.by_group.read().get(&group).cloned()
     }
 
     /// Deletes a virtual host of a single node. Blocks the thread until the deletion is on disk.
     pub(crate) fn delete(&self, node: &Node, driver: &ShardDriver) {
         let old_shard = self.vacate(node, driver);
         node.log.sync_journal(driver.id);
-        self.remove(node, driver);
+        self.unlist(node, driver);
         // Release every reference of the old state, so that the journal can free its records.
-        old_shard.for_each_reference(&mut |first, count, references| {
-            for _ in 0..references {
+        old_shard.for_each_reference(&mut |first, count, reference_count| {
+            for _ in 0..reference_count {
                 node.log
                     .shard_log(driver.id, &driver.commit_progress)
                     .release_run(first, count);
@@ -134,18 +146,18 @@ impl Shards {
     pub(crate) fn demote(&self, node: &Node, driver: &ShardDriver) {
         let old_shard = self.vacate(node, driver);
         if let Some(leadership) = driver.commit_progress.leadership() {
-            self.groups.write().remove(&leadership.group);
+            self.by_group.write().remove(&leadership.group);
         }
-        self.remove(node, driver);
+        self.unlist(node, driver);
         old_shard.discard();
     }
 
     /// Empties a shard, adds its counters to those of deleted virtual hosts, and returns its old
     /// state.
     fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
-        let mut deleted = self.deleted.lock();
+        let mut deleted_totals = self.deleted_totals.lock();
         let (old_shard, totals) = driver.take_state(node);
-        add_totals(&mut deleted, &old_shard, &totals);
+        add_totals(&mut deleted_totals, &old_shard, &totals);
         old_shard
     }
 
@@ -156,13 +168,13 @@ impl Shards {
         driver: &ShardDriver,
         clients: &[(ConnectionId, ClientId)],
     ) -> Option<ShardExport> {
-        let mut deleted = self.deleted.lock();
+        let mut deleted_totals = self.deleted_totals.lock();
         let (export, totals) = driver.export(node, clients)?;
-        add_totals(&mut deleted, &export.shard, &totals);
+        add_totals(&mut deleted_totals, &export.shard, &totals);
         Some(export)
     }
 
-    fn remove(&self, node: &Node, driver: &ShardDriver) {
+    fn unlist(&self, node: &Node, driver: &ShardDriver) {
         Arc::make_mut(&mut self.by_name.write()).retain(|shard| shard.id != driver.id);
         self.changed.notify_one();
         for connection in node.connections.lock().values() {
@@ -187,6 +199,7 @@ impl Shards {
 /// Adds the counters of a shard that was emptied to the sum.
 fn add_totals(sum: &mut Totals, old_shard: &Shard, totals: &Totals) {
     *sum += *totals;
-    let slices = (0..).map_while(|slice| old_shard.traffic(slice));
-    slices.for_each(|traffic| sum.traffic += traffic);
+    for traffic in (0..).map_while(|part| old_shard.traffic(part)) {
+        sum.traffic += traffic;
+    }
 }

@@ -13,7 +13,7 @@ pub(super) struct FrameBuffer {
     /// The response of the handshake, or whole frames.
     bytes: Vec<u8>,
     /// How many of `bytes` have been sent.
-    sent: usize,
+    sent_bytes: usize,
     /// The payload of the latest unanswered ping. Earlier pings need no pong (RFC 6455 §5.5.3).
     pong: Option<Vec<u8>>,
     /// The status code of a close frame that follows the remaining output.
@@ -40,11 +40,11 @@ impl FrameBuffer {
 
     /// Bytes that wait here, excluding protocol output that is not framed yet.
     pub(super) fn pending_bytes(&self) -> usize {
-        let rest = self.bytes.len() - self.sent;
+        let unsent_bytes = self.bytes.len() - self.sent_bytes;
         if self.is_closed {
-            return rest;
+            return unsent_bytes;
         }
-        let mut bytes = rest;
+        let mut bytes = unsent_bytes;
         if let Some(payload) = &self.pong {
             bytes += CONTROL_HEADER_BYTES + payload.len();
         }
@@ -56,27 +56,28 @@ impl FrameBuffer {
 
     /// The next bytes to send.
     pub(super) fn unsent(&self) -> &[u8] {
-        self.bytes.get(self.sent..).unwrap_or_default()
+        self.bytes.get(self.sent_bytes..).unwrap_or_default()
     }
 
     /// Marks `count` bytes as sent.
     pub(super) fn advance(&mut self, count: usize) {
-        self.sent = (self.sent + count).min(self.bytes.len());
+        self.sent_bytes = (self.sent_bytes + count).min(self.bytes.len());
     }
 
     /// Once the previous frames are sent, builds the next ones from pending control frames and from
-    /// `sending`. Returns the delivery credit of the bytes taken from `sending`.
+    /// `sending`. Returns how many of the bytes taken from `sending` belong to deliveries. The
+    /// shard gets them back as credit for further deliveries.
     pub(super) fn fill(&mut self, sending: &mut SendBuffer) -> u64 {
-        if self.sent < self.bytes.len() || self.is_closed {
+        if self.sent_bytes < self.bytes.len() || self.is_closed {
             return 0;
         }
         self.bytes.clear();
-        self.sent = 0;
+        self.sent_bytes = 0;
         if let Some(payload) = self.pong.take() {
             put_frame(PONG, &payload, &mut self.bytes);
         }
         if sending.pending_bytes() > 0 {
-            return self.fill_from(sending);
+            return self.put_binary_frame(sending);
         }
         if let Some(status) = self.close {
             put_frame(CLOSE, &status.to_be_bytes(), &mut self.bytes);
@@ -85,21 +86,20 @@ impl FrameBuffer {
         0
     }
 
-    /// Builds one binary frame from `sending`. Returns how many delivery bytes it has consumed,
-    /// which the shard gets back as credit for further deliveries.
-    fn fill_from(&mut self, sending: &mut SendBuffer) -> u64 {
+    /// Builds one binary frame from `sending`. Returns the credit, as [`Self::fill`] does.
+    fn put_binary_frame(&mut self, sending: &mut SendBuffer) -> u64 {
         let count = sending.pending_bytes().min(FRAME_BYTES_MAX);
-        header(BINARY, count, &mut self.bytes);
-        let mut left = count;
+        put_header(BINARY, count, &mut self.bytes);
+        let mut remaining_bytes = count;
         let mut credit = 0;
-        while left > 0 {
+        while remaining_bytes > 0 {
             let mut slices: Vec<IoSlice<'_>> = Vec::new();
             sending.transmit(&mut slices);
             let Some(part) = slices.first() else { break };
-            let part = part.get(..left).unwrap_or(part);
+            let part = part.get(..remaining_bytes).unwrap_or(part);
             let length = part.len();
             self.bytes.extend_from_slice(part);
-            left -= length;
+            remaining_bytes -= length;
             credit += sending.advance(length);
         }
         credit
@@ -107,20 +107,20 @@ impl FrameBuffer {
 
     /// Frees the buffer if everything has been sent.
     pub(super) fn shrink(&mut self) {
-        if self.sent == self.bytes.len() {
+        if self.sent_bytes == self.bytes.len() {
             self.bytes = Vec::new();
-            self.sent = 0;
+            self.sent_bytes = 0;
         }
     }
 }
 
 fn put_frame(opcode: u8, payload: &[u8], out: &mut Vec<u8>) {
-    header(opcode, payload.len(), out);
+    put_header(opcode, payload.len(), out);
     out.extend_from_slice(payload);
 }
 
-fn header(opcode: u8, length: usize, out: &mut Vec<u8>) {
-    out.push(FINAL | opcode);
+fn put_header(opcode: u8, length: usize, out: &mut Vec<u8>) {
+    out.push(FIN_BIT | opcode);
     match (u8::try_from(length), u16::try_from(length)) {
         (Ok(length @ ..LENGTH_16_BITS), _) => out.push(length),
         (_, Ok(length)) => {
@@ -134,7 +134,7 @@ fn header(opcode: u8, length: usize, out: &mut Vec<u8>) {
     }
 }
 
-const FINAL: u8 = 0x80;
+const FIN_BIT: u8 = 0x80;
 /// These values of the length field announce an extended length (RFC 6455 §5.2).
 const LENGTH_16_BITS: u8 = 126;
 const LENGTH_64_BITS: u8 = 127;
@@ -176,11 +176,11 @@ mod tests {
     fn pong_precedes_data_and_close_is_last() {
         let mut frames = FrameBuffer::default();
         frames.queue_control(WebSocketReply::Response(b"HTTP".to_vec()));
-        let mut waits = sending(&[7; 200]);
+        let mut output = sending(&[7; 200]);
         frames.queue_control(WebSocketReply::Close(1000));
         frames.queue_control(WebSocketReply::Pong(b"a".to_vec()));
         frames.queue_control(WebSocketReply::Pong(b"b".to_vec()));
-        let out = drain(&mut frames, &mut waits);
+        let out = drain(&mut frames, &mut output);
         let mut expected = b"HTTP\x8A\x01b\x82\x7E\x00\xC8".to_vec();
         expected.extend_from_slice(&[7; 200]);
         expected.extend_from_slice(&[0x88, 2, 0x03, 0xE8]);

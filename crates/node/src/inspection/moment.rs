@@ -19,10 +19,8 @@ use crate::driver::shard_driver::ShardDriver;
 /// Identifies a queue, its shard driver and the end of its log at one point in time.
 #[derive(Clone, Copy)]
 pub struct QueueVersion {
-    /// The hash from `queue_key`.
-    queue: u64,
-    /// The hash from `driver_key`.
-    driver: u64,
+    queue_key: u64,
+    driver_key: u64,
     /// The index of the last fact that had been appended to the log.
     last_fact: u64,
     time_ms: u64,
@@ -31,29 +29,34 @@ pub struct QueueVersion {
 impl QueueVersion {
     pub fn current(node: &Node, shard: &ShardDriver, queue: QueueId) -> Self {
         Self {
-            queue: queue_key(shard, queue),
-            driver: driver_key(shard),
+            queue_key: queue_key(shard, queue),
+            driver_key: driver_key(shard),
             last_fact: shard.commit_progress.appended(),
             time_ms: shard.now_ms(node),
         }
     }
 
-    /// Rebuilds a moment from the four hyphen-separated numbers of its text form.
-    pub fn from_numbers([queue, driver, last_fact, time_ms]: [u64; 4]) -> Self {
+    /// Rebuilds a version from the four hyphen-separated numbers of its text form.
+    pub fn from_numbers([queue_key, driver_key, last_fact, time_ms]: [u64; 4]) -> Self {
         Self {
-            queue,
-            driver,
+            queue_key,
+            driver_key,
             last_fact,
             time_ms,
         }
     }
 
     /// Describes the next request of an operator's action, such as a move, that began at this
-    /// moment. `sent_bytes` is the most that the action has sent so far. It is passed on only to a
+    /// version. `sent_bytes` is the most that the action has sent so far. It is passed on only to a
     /// new shard driver, which has not seen the earlier requests.
     pub fn action_step(&self, shard: &ShardDriver, sent_bytes: u64) -> ActionStep {
         ActionStep {
-            action_id: digest(&[self.queue, self.driver, self.last_fact, self.time_ms]),
+            action_id: digest(&[
+                self.queue_key,
+                self.driver_key,
+                self.last_fact,
+                self.time_ms,
+            ]),
             earlier_bytes: if self.has_same_driver(shard) {
                 0
             } else {
@@ -62,42 +65,44 @@ impl QueueVersion {
         }
     }
 
-    /// Whether there was no restart or change of leader since.
+    /// Whether there was no restart or change of leader since this version was taken.
     pub fn has_same_driver(&self, shard: &ShardDriver) -> bool {
-        self.driver == driver_key(shard)
+        self.driver_key == driver_key(shard)
     }
 
-    /// Whether this moment was taken for the given queue.
+    /// Whether this version was taken for the given queue.
     pub fn is_for_queue(&self, shard: &ShardDriver, queue: QueueId) -> bool {
-        self.queue == queue_key(shard, queue)
+        self.queue_key == queue_key(shard, queue)
     }
 
-    /// Whether it is certain that the entry's sequence belonged to no other message at this moment.
+    /// Whether it is certain that the entry's sequence belonged to no other message at this
+    /// version.
     pub fn can_verify_entry(&self, shard: &ShardDriver, entry: &PeekedEntry) -> bool {
-        if self.driver == driver_key(shard) {
+        if self.has_same_driver(shard) {
             return true;
         }
-        // With another driver, only a durable entry that was stored before this moment qualifies.
+        // With another driver, only a durable entry that was stored before this version qualifies.
         let stored = entry.stored();
         entry.is_durable()
             && stored.is_some_and(|stored| stored.origin.index <= self.last_fact)
             && arrival_ms(entry) <= self.time_ms
     }
 
-    /// As [`QueueVersion::can_verify_entry`], for a message that a stream stored at this system time.
+    /// As [`QueueVersion::can_verify_entry`], for a message that a stream stored at this system
+    /// time.
     pub(crate) fn can_verify_stream_time(
         &self,
         node: &Node,
         shard: &ShardDriver,
         time_ms: u64,
     ) -> bool {
-        self.driver == driver_key(shard) || time_ms <= shard.to_system_time(node, self.time_ms)
+        self.has_same_driver(shard) || time_ms <= shard.to_system_time(node, self.time_ms)
     }
 }
 
 impl fmt::Display for QueueVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.queue, self.driver)?;
+        write!(f, "{}-{}", self.queue_key, self.driver_key)?;
         write!(f, "-{}-{}", self.last_fact, self.time_ms)
     }
 }
@@ -144,8 +149,8 @@ fn queue_key(shard: &ShardDriver, queue: QueueId) -> u64 {
 
 /// Returns a key that changes with every restart and every change of leader.
 fn driver_key(shard: &ShardDriver) -> u64 {
-    static PROCESS: LazyLock<u64> = LazyLock::new(|| (entropy() >> u64::BITS) as u64);
-    digest(&[*PROCESS, shard.instance_id().serial])
+    static PROCESS_NONCE: LazyLock<u64> = LazyLock::new(|| (entropy() >> u64::BITS) as u64);
+    digest(&[*PROCESS_NONCE, shard.instance_id().serial])
 }
 
 /// Mixes numbers with the finalizer of `SplitMix64`, which is the same in every release.

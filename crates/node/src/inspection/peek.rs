@@ -26,7 +26,7 @@ const RUN_MESSAGES_MAX: usize = 256;
 const RUN_BYTES_MAX: u64 = 4 << 20;
 
 /// Dead-letter routes that are resolved while the shard is locked.
-const ROUTES_AT_ONCE: usize = 64;
+const ROUTES_PER_LOCK: usize = 64;
 
 /// A position in a queue, from which messages are read in order.
 #[derive(Clone)]
@@ -160,7 +160,7 @@ pub struct StreamMessage {
     /// The message, or `None` if it cannot be read. In that case, this item stands for all offsets
     /// since the previous item.
     pub message: Option<Arc<Message>>,
-    /// Whether a read that starts behind this message would decompress its batch again.
+    /// Whether a read that starts after this message would decompress its batch again.
     pub is_within_batch: bool,
     /// The filter values of its stream protocol batch.
     pub filter: Option<BatchFilter>,
@@ -176,14 +176,14 @@ pub fn stream_messages<'a>(
     count: u64,
 ) -> Option<(u64, impl Iterator<Item = StreamMessage> + 'a)> {
     let stream = name.clone();
-    let browse =
+    let run_from =
         move |start| shard.inspect(|shard| shard.browse_stream(stream.as_bytes(), start, count));
-    let first = browse(start)?;
+    let first = run_from(start)?;
     let from = first.from;
     let runs = std::iter::successors(Some(first), move |run: &StreamRun| {
         let (last, _) = run.entries.last()?;
         // The sequence of a stream's entry is the offset after its last message.
-        browse(StartOffset::Offset(last.sequence.0))
+        run_from(StartOffset::Offset(last.sequence.0))
     });
     let messages = runs
         .flat_map(move |run| read_stream_run(node, shard, run))
@@ -194,9 +194,9 @@ pub fn stream_messages<'a>(
 /// An entry of a stream, which holds one message or a batch.
 struct StreamEntry {
     /// The offset at which the read began.
-    from: u64,
+    start_offset: u64,
     /// The offset after the entry's last message.
-    end: u64,
+    end_offset: u64,
     time_ms: u64,
     /// `None` if the entry cannot be read.
     content: Option<Arc<Message>>,
@@ -212,9 +212,9 @@ fn read_stream_run(
         .messages
         .into_iter()
         .zip(times)
-        .map(move |((end, content), time_ms)| StreamEntry {
-            from: run.from,
-            end: end.0,
+        .map(move |((sequence, content), time_ms)| StreamEntry {
+            start_offset: run.from,
+            end_offset: sequence.0,
             time_ms,
             content,
         })
@@ -224,14 +224,15 @@ impl StreamEntry {
     /// Unpacks the messages. An unreadable entry yields one item, which has its last offset.
     fn into_messages(self, stream: &Name) -> impl Iterator<Item = StreamMessage> + use<> {
         let Self {
-            from,
-            end,
+            start_offset,
+            end_offset,
             time_ms,
             content,
         } = self;
-        let mut unreadable_offset = content.is_none().then(|| end - 1);
+        let mut unreadable_offset = content.is_none().then(|| end_offset - 1);
         let filter = content.as_deref().and_then(BatchFilter::from_entry);
-        let mut messages = content.map(|content| StreamMessages::new(stream, &content, from, end));
+        let mut messages =
+            content.map(|content| StreamMessages::new(stream, &content, start_offset, end_offset));
         std::iter::from_fn(move || {
             let (offset, message) = match &mut messages {
                 Some(messages) => messages.next()?,
@@ -259,7 +260,7 @@ pub fn durable_messages<'a>(
     queue: QueueId,
     body_bytes: u64,
 ) -> impl Iterator<Item = (PeekedEntry, Arc<Message>)> + 'a {
-    let end = shard
+    let first_new_arrival = shard
         .inspect(|shard| shard.next_arrival(queue))
         .unwrap_or(0);
     let mut first = Sequence(0);
@@ -267,12 +268,14 @@ pub fn durable_messages<'a>(
         let mut run = run_of_all_states(shard, queue, first)?;
         let head = run.first()?;
         // Stop at the first new entry, unless older entries of a lower priority may follow it.
-        if head.arrival() >= end && !head.has_priority() {
+        if head.arrival() >= first_new_arrival && !head.has_priority() {
             return None;
         }
         first = Sequence(run.last()?.sequence().0.checked_add(1)?);
         let now = shard.now_ms(node);
-        run.retain(|entry| entry.is_durable() && entry.arrival() < end && !entry.has_expired(now));
+        run.retain(|entry| {
+            entry.is_durable() && entry.arrival() < first_new_arrival && !entry.has_expired(now)
+        });
         if run.iter().any(|entry| entry.content().is_none()) {
             // Only committed records can be read.
             node.log.sync_blocking(&shard.commit_progress).ok()?;
@@ -316,8 +319,7 @@ pub fn read(
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
 ) -> Vec<PeekedItem> {
-    let (peeked, _) = read_checked(node, shard, entries, body_bytes);
-    peeked
+    read_messages(node, shard, entries, body_bytes).items
 }
 
 /// Reads whole messages; only damaged ones are missing from the result. `None` if this node no
@@ -327,109 +329,120 @@ pub fn read_all(
     shard: &ShardDriver,
     entries: Vec<PeekedEntry>,
 ) -> Option<Vec<PeekedItem>> {
-    let (peeked, is_final) = read_checked(node, shard, entries, u64::MAX);
-    (is_final && !shard.commit_progress.has_ended()).then_some(peeked)
+    let outcome = read_messages(node, shard, entries, u64::MAX);
+    if !outcome.is_final || shard.commit_progress.has_ended() {
+        return None;
+    }
+    Some(outcome.items)
 }
 
-/// As [`read`], and also returns whether the result is final. It is not if an offline replica may
-/// have a missing message.
-fn read_checked(
+struct ReadOutcome {
+    items: Vec<PeekedItem>,
+    /// This is false if an offline replica may have a message that could not be read.
+    is_final: bool,
+}
+
+fn read_messages(
     node: &Node,
     shard: &ShardDriver,
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
-) -> (Vec<PeekedItem>, bool) {
-    let mut whole = Vec::new();
-    let mut found = Map::default();
+) -> ReadOutcome {
+    let mut whole_message_requests = Vec::new();
+    let mut loaded = Map::default();
     let mut is_final = true;
     for entry in entries.iter().filter(|entry| entry.content().is_none()) {
-        let Some(wanted) = entry.stored() else {
+        let Some(request) = entry.stored() else {
             continue;
         };
         // If a large body is stored in chunks and only its start is needed, skip the other chunks.
-        if wanted.chunks.count > 0 && !wanted.is_paged() && body_bytes < entry.body_bytes() {
-            let start = read_start(node, shard, &wanted, body_bytes);
-            found.insert(wanted.sequence, start);
+        let has_journal_chunks = request.chunks.count > 0 && !request.is_paged();
+        if has_journal_chunks && body_bytes < entry.body_bytes() {
+            let prefix = read_body_prefix(node, shard, &request, body_bytes);
+            loaded.insert(request.sequence, prefix);
         } else {
-            whole.push(wanted);
+            whole_message_requests.push(request);
         }
     }
-    if !whole.is_empty() {
-        let read = fetcher::read_direct(node, shard, whole);
-        found.extend(read.messages);
+    if !whole_message_requests.is_empty() {
+        let read = fetcher::read_direct(node, shard, whole_message_requests);
+        loaded.extend(read.messages);
         is_final = read.is_final;
     }
 
-    let peeked = entries.into_iter().map(|entry| PeekedItem {
+    let items = entries.into_iter().map(|entry| PeekedItem {
         message: entry
             .content()
             .cloned()
-            .or_else(|| found.remove(&entry.sequence())?),
+            .or_else(|| loaded.remove(&entry.sequence())?),
         entry,
     });
-    (peeked.collect(), is_final)
+    ReadOutcome {
+        items: items.collect(),
+        is_final,
+    }
 }
 
 /// A large message with only the chunks that hold the first `body_bytes` of its body.
-fn read_start(
+fn read_body_prefix(
     node: &Node,
     shard: &ShardDriver,
-    wanted: &FetchRequest,
+    request: &FetchRequest,
     body_bytes: u64,
 ) -> Option<Arc<Message>> {
-    let origin = wanted.origin.fact();
+    let origin = request.origin.fact();
     let facts = node
         .log
         .fact_reader(shard.id, &shard.commit_progress, Some(origin))
         .ok()?;
-    let record = |fact| facts.read(fact).ok();
-    let head = read_without_chunks(&record(origin)?, wanted.origin.part).ok()?;
+    let read_fact = |fact| facts.read(fact).ok();
+    let head = read_without_chunks(&read_fact(origin)?, request.origin.part).ok()?;
     let mut chunks = Vec::new();
     let mut bytes = 0;
-    for fact in wanted.chunks.facts() {
+    for fact in request.chunks.facts() {
         if bytes >= body_bytes {
             break;
         }
-        let chunk = read_chunk(&record(fact)?).ok()?;
+        let chunk = read_chunk(&read_fact(fact)?).ok()?;
         bytes += chunk.len() as u64;
         chunks.push(chunk);
     }
 
     let exchange = Name::truncated_from(head.exchange());
     let key = Name::truncated_from(head.routing_key());
-    let start = Message::new(&exchange, &key, head.properties(), chunks, 0);
-    Some(Arc::new(start.with_notes(head.notes())))
+    let prefix = Message::new(&exchange, &key, head.properties(), chunks, 0);
+    Some(Arc::new(prefix.with_notes(head.notes())))
 }
 
 /// The queues of a virtual host, each with the number of queues that dead-letter to it.
 pub fn queues_with_dead_letter_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
     let heads: Vec<_> = views::queue_heads(shard).collect();
-    let mut routes = Map::<_, u64>::default();
+    let mut queues_per_route = Map::<_, u64>::default();
     for route in heads
         .iter()
         .filter_map(|head| head.dead_letter_route.as_ref())
     {
-        *routes.entry(route).or_default() += 1;
+        *queues_per_route.entry(route).or_default() += 1;
     }
 
-    let routes: Vec<_> = routes.into_iter().collect();
-    let mut sources = Map::<QueueId, u64>::default();
+    let queues_per_route: Vec<_> = queues_per_route.into_iter().collect();
+    let mut source_counts = Map::<QueueId, u64>::default();
     let mut scratch = Targets::new();
-    for chunk in routes.chunks(ROUTES_AT_ONCE) {
+    for chunk in queues_per_route.chunks(ROUTES_PER_LOCK) {
         shard.inspect(|shard| {
             for ((exchange, key), count) in chunk {
                 let mut targets = shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch);
                 targets.sort_unstable();
                 targets.dedup();
                 for target in targets {
-                    *sources.entry(target).or_default() += count;
+                    *source_counts.entry(target).or_default() += count;
                 }
             }
         });
     }
 
     let counted = heads.into_iter().map(|head| {
-        let count = sources.get(&head.id).copied().unwrap_or_default();
+        let count = source_counts.get(&head.id).copied().unwrap_or_default();
         (head, count)
     });
     counted.collect()

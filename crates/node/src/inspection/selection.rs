@@ -1,11 +1,11 @@
 //! Reads the ready messages that an operator has selected in a queue or stream, in order.
 //!
 //! Invariant: a selection contains no message that arrived after it began, so work on it ends even
-//! if it adds messages to the same queue. With its `ready_ranges` ranges, it also contains no message that
-//! a consumer had then.
+//! if it adds messages to the same queue. If `ready_ranges` is set, it also contains no message
+//! that was delivered to a consumer at that time.
 //!
-//! A *run* is the group of consecutive messages that one read returns. An entry's *sequence* is its
-//! position in the queue, and its *arrival number* ignores its priority.
+//! A *batch* is the group of consecutive messages that one read returns. An entry's *sequence* is
+//! its position in the queue, and its *arrival number* ignores its priority.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use menzil_model::{Message, Name, Sequence};
 use crate::inspection::moment::QueueVersion;
 use crate::inspection::peek::{Cursor, PeekedItem, stream_messages};
 
-/// The most messages and bytes of a stream that are read at once. A compressed batch is read to
-/// its end.
-const STREAM_RUN_MESSAGES_MAX: u64 = 256;
-const STREAM_RUN_BYTES_MAX: u64 = 4 << 20;
+/// The most messages and bytes of a stream that are read at once. Messages that were compressed
+/// together are read to their end, even beyond these limits.
+const STREAM_BATCH_MESSAGES_MAX: u64 = 256;
+const STREAM_BATCH_BYTES_MAX: u64 = 4 << 20;
 
 /// The memory of a selected message beside its bytes, approximately.
 const MESSAGE_OVERHEAD_BYTES: u64 = 250;
@@ -63,17 +63,17 @@ pub struct ScanBatch {
     pub has_unverified: bool,
     /// From the first to the last offset of a stream that was removed before it could be read.
     pub removed_offsets: Option<std::ops::Range<u64>>,
-    /// The cursor's `after` for the next run; `None` at the end.
+    /// The cursor's `after` for the next batch; `None` at the end.
     pub next_position: Option<Sequence>,
 }
 
 /// A message that is selected.
 pub struct SelectedMessage {
-    /// The cursor's `after` behind this message. In a queue it is the entry's sequence.
+    /// The read position that follows this message. In a queue it is the entry's sequence.
     pub position: Sequence,
     pub message: Arc<Message>,
     pub is_durable: bool,
-    /// The run's counts up to and including this message.
+    /// The batch's counts up to and including this message.
     pub scanned: u64,
     pub skipped: u64,
 }
@@ -85,9 +85,9 @@ impl Selection {
         shard.inspect(|shard| shard.next_arrival(*queue).is_some())
     }
 
-    /// Reads the run at the cursor. Returns `None` if the queue was deleted. It blocks.
+    /// Reads the batch at the cursor. Returns `None` if the queue was deleted. It blocks.
     pub fn read_batch(&self) -> Option<ScanBatch> {
-        let run = if self.is_stream {
+        let batch = if self.is_stream {
             self.read_stream()?
         } else if let Some(ids) = &self.ids {
             self.read_next_id(ids)
@@ -96,31 +96,31 @@ impl Selection {
         };
         // The check follows the read, because a stream is read by its name, which may now belong to
         // another stream.
-        self.queue_exists().then_some(run)
+        self.queue_exists().then_some(batch)
     }
 
     fn read_queue(&self) -> ScanBatch {
-        let mut run = ScanBatch::default();
+        let mut batch = ScanBatch::default();
         for peeked in self.next_entries() {
             let entry = &peeked.entry;
-            if self.ends_before(entry) {
-                run.next_position = None;
+            if self.is_past_ready_ranges(entry) {
+                batch.next_position = None;
                 break;
             }
             if entry.arrival() >= self.end {
                 // Older messages can follow only with a lower priority.
-                run.next_position = entry
+                batch.next_position = entry
                     .has_priority()
                     .then(|| entry.last_sequence_of_priority());
                 break;
             }
             // `behind` is the number of entries that follow this one.
-            run.next_position = (entry.behind > 0).then(|| entry.sequence());
+            batch.next_position = (entry.behind > 0).then(|| entry.sequence());
             if self.was_ready(entry) {
-                self.examine(Some(peeked), &mut run);
+                self.examine(Some(peeked), &mut batch);
             }
         }
-        run
+        batch
     }
 
     fn next_entries(&self) -> Vec<PeekedItem> {
@@ -144,8 +144,7 @@ impl Selection {
         }
     }
 
-    /// Whether the entry lies after the last of the `ready_ranges` ranges.
-    fn ends_before(&self, entry: &PeekedEntry) -> bool {
+    fn is_past_ready_ranges(&self, entry: &PeekedEntry) -> bool {
         self.ready_ranges.as_ref().is_some_and(|ranges| {
             ranges
                 .last()
@@ -154,15 +153,19 @@ impl Selection {
     }
 
     fn read_next_id(&self, ids: &[Sequence]) -> ScanBatch {
-        let mut run = ScanBatch::default();
+        let mut batch = ScanBatch::default();
         let index = ids.partition_point(|id| *id <= self.cursor.after);
         if let Some(&id) = ids.get(index) {
-            let is_old = |entry: &PeekedEntry| entry.arrival() < self.end && self.was_ready(entry);
+            let was_ready_at_start =
+                |entry: &PeekedEntry| entry.arrival() < self.end && self.was_ready(entry);
             let found = self.find(id);
-            self.examine(found.filter(|peeked| is_old(&peeked.entry)), &mut run);
-            run.next_position = (index + 1 < ids.len()).then_some(id);
+            self.examine(
+                found.filter(|peeked| was_ready_at_start(&peeked.entry)),
+                &mut batch,
+            );
+            batch.next_position = (index + 1 < ids.len()).then_some(id);
         }
-        run
+        batch
     }
 
     fn find(&self, sequence: Sequence) -> Option<PeekedItem> {
@@ -186,12 +189,12 @@ impl Selection {
         })
     }
 
-    /// Counts an entry, and adds it to the run if it is selected. `None` stands for an entry that
+    /// Counts an entry, and adds it to the batch if it is selected. `None` stands for an entry that
     /// was not found.
-    fn examine(&self, peeked: Option<PeekedItem>, run: &mut ScanBatch) {
-        run.scanned += 1;
+    fn examine(&self, peeked: Option<PeekedItem>, batch: &mut ScanBatch) {
+        batch.scanned += 1;
         let Some(PeekedItem { entry, message }) = peeked else {
-            run.skipped += 1;
+            batch.skipped += 1;
             return;
         };
         // After a restart or a change of leader, the sequence may belong to another message.
@@ -199,29 +202,33 @@ impl Selection {
             .start_version
             .can_verify_entry(&self.cursor.shard, &entry)
         {
-            run.has_unverified = true;
-            run.skipped += 1;
+            batch.has_unverified = true;
+            batch.skipped += 1;
             return;
         }
 
         let Some(message) = message else {
-            run.skipped += 1;
-            if run.first_unreadable.is_none() && self.is_still_selected(&entry) {
-                run.first_unreadable = Some(self.cursor.message_id(&entry));
+            batch.skipped += 1;
+            if batch.first_unreadable.is_none() && self.is_still_queued(&entry) {
+                batch.first_unreadable = Some(self.cursor.message_id(&entry));
             }
             return;
         };
 
-        let counted = entry.counted_properties(&message);
-        if (self.predicate)(&message, counted.as_deref(), entry.body_bytes()) {
+        let properties_with_counts = entry.counted_properties(&message);
+        if (self.predicate)(
+            &message,
+            properties_with_counts.as_deref(),
+            entry.body_bytes(),
+        ) {
             // Only an entry that a consumer has returned can have annotations, and such an entry
             // has properties with a delivery count.
-            let message = if counted.is_some() && self.needs_messages {
+            let message = if properties_with_counts.is_some() && self.needs_messages {
                 self.annotated(&entry, message)
             } else {
                 message
             };
-            run.select(entry.sequence(), message, entry.is_durable());
+            batch.select(entry.sequence(), message, entry.is_durable());
         }
     }
 
@@ -234,7 +241,7 @@ impl Selection {
 
     /// Whether the entry is still in the queue and has not expired. This distinguishes an
     /// unreadable message from one that was consumed meanwhile.
-    fn is_still_selected(&self, entry: &PeekedEntry) -> bool {
+    fn is_still_queued(&self, entry: &PeekedEntry) -> bool {
         let mut cursor = self.cursor.clone();
         let sequence = entry.sequence();
         if entry.has_expired(cursor.shard.now_ms(&cursor.node)) {
@@ -259,63 +266,66 @@ impl Selection {
 
     fn read_stream(&self) -> Option<ScanBatch> {
         let Cursor { node, shard, .. } = &self.cursor;
-        let mut expected = self.cursor.after.0;
-        let start = StartOffset::Offset(expected);
+        let mut next_offset = self.cursor.after.0;
+        let start = StartOffset::Offset(next_offset);
         let (_, messages) = stream_messages(
             node,
             shard,
             self.name.clone(),
             start,
-            STREAM_RUN_MESSAGES_MAX,
+            STREAM_BATCH_MESSAGES_MAX,
         )?;
-        let mut run = ScanBatch::default();
+        let mut batch = ScanBatch::default();
         let mut bytes = 0;
         for item in messages.take_while(|item| item.offset < self.end) {
             let position = Sequence(item.offset + 1);
+            let is_verified = || {
+                self.start_version
+                    .can_verify_stream_time(node, shard, item.time_ms)
+            };
             match item.message {
-                Some(message)
-                    if self
-                        .start_version
-                        .can_verify_stream_time(node, shard, item.time_ms) =>
-                {
-                    self.skip_if_removed(expected..item.offset, &mut run);
-                    run.scanned += 1;
+                Some(message) if is_verified() => {
+                    self.skip_if_removed(next_offset..item.offset, &mut batch);
+                    batch.scanned += 1;
                     let message = match &item.filter {
                         Some(filter) => Arc::new(filter.add_filter_header(&message)),
                         None => message,
                     };
                     bytes += message.total_bytes();
-                    // A stream's message has no delivery counts, and is always durable.
+                    // A stream's message has no delivery counts.
                     if (self.predicate)(&message, None, message.body_bytes()) {
-                        run.select(position, message, true);
+                        let is_durable = true;
+                        batch.select(position, message, is_durable);
                     }
                 }
                 Some(_) | None if self.is_still_retained(item.offset) => {
-                    run.first_unreadable.get_or_insert(item.offset);
-                    run.skip(position.0.saturating_sub(expected));
+                    batch.first_unreadable.get_or_insert(item.offset);
+                    batch.skip(position.0.saturating_sub(next_offset));
                 }
-                Some(_) | None => self.skip_if_removed(expected..position.0, &mut run),
+                Some(_) | None => self.skip_if_removed(next_offset..position.0, &mut batch),
             }
-            expected = position.0;
-            let is_full = run.scanned >= STREAM_RUN_MESSAGES_MAX || bytes >= STREAM_RUN_BYTES_MAX;
+
+            next_offset = position.0;
+            let is_full =
+                batch.scanned >= STREAM_BATCH_MESSAGES_MAX || bytes >= STREAM_BATCH_BYTES_MAX;
             if is_full && !item.is_within_batch {
-                run.next_position = (position.0 < self.end).then_some(position);
-                return Some(run);
+                batch.next_position = (position.0 < self.end).then_some(position);
+                return Some(batch);
             }
         }
-        self.skip_if_removed(expected..self.end, &mut run);
-        Some(run)
+        self.skip_if_removed(next_offset..self.end, &mut batch);
+        Some(batch)
     }
 
     /// Counts offsets that a read has skipped, if retention or a truncation has removed them.
-    fn skip_if_removed(&self, offsets: std::ops::Range<u64>, run: &mut ScanBatch) {
+    fn skip_if_removed(&self, offsets: std::ops::Range<u64>, batch: &mut ScanBatch) {
         if offsets.is_empty() || self.is_still_retained(offsets.start) {
             return;
         }
-        run.skip(offsets.end - offsets.start);
-        match &mut run.removed_offsets {
+        batch.skip(offsets.end - offsets.start);
+        match &mut batch.removed_offsets {
             Some(removed) => removed.end = offsets.end,
-            None => run.removed_offsets = Some(offsets),
+            None => batch.removed_offsets = Some(offsets),
         }
     }
 }

@@ -92,13 +92,13 @@ impl Catalog {
     /// The users that the pending changes delete.
     pub(crate) fn users_being_deleted(&self) -> BTreeSet<&Name> {
         let removed = self.users.changes().filter(|(_, entry)| entry.is_none());
-        let retired = self
+        let removed_defaults = self
             .deleted_default_users
             .changes()
             .filter(|(_, entry)| entry.is_some());
         removed
             .map(|([user], _)| user)
-            .chain(retired.map(|([user], _)| user))
+            .chain(removed_defaults.map(|([user], _)| user))
             .collect()
     }
 
@@ -110,8 +110,8 @@ impl Catalog {
     }
 
     pub(crate) fn clear_changes(&mut self) {
-        for (_, stored) in self.sections() {
-            stored.clear_changes();
+        for (_, stored_section) in self.sections() {
+            stored_section.clear_changes();
         }
     }
 
@@ -167,7 +167,7 @@ impl Catalog {
             else {
                 return Err("the journal record is not a catalog record".to_owned());
             };
-            let (_, stored) = self
+            let (_, stored_section) = self
                 .sections()
                 .into_iter()
                 .find(|(name, _)| name.as_bytes() == section.as_bytes())
@@ -177,7 +177,7 @@ impl Catalog {
                      directory"
                     )
                 })?;
-            stored.apply(key, value.as_deref())?;
+            stored_section.apply(key, value.as_deref())?;
         }
         Ok(())
     }
@@ -186,15 +186,15 @@ impl Catalog {
     pub(crate) fn take_changes(&mut self) -> Vec<Fact> {
         self.sections()
             .into_iter()
-            .flat_map(|(name, stored)| stored.take_changes(&Name::from(name)))
+            .flat_map(|(name, stored_section)| stored_section.take_changes(&Name::from(name)))
             .collect()
     }
 
     /// Converts all entries to facts.
     fn into_facts(mut self) -> Vec<Fact> {
         // Mark every entry as changed, so that `take_changes` returns all of them.
-        for (_, stored) in self.sections() {
-            stored.mark_all_changed();
+        for (_, stored_section) in self.sections() {
+            stored_section.mark_all_changed();
         }
         self.take_changes()
     }

@@ -106,8 +106,11 @@ impl RuleChecker<'_> {
         let exchange = exchange_of(rule).unwrap_or_default();
         let key = rule.binding_key();
         owner.check_can_bind(vhost, exchange.as_bytes(), key.as_bytes())?;
-        // The keys of the default exchange are the names of queues.
-        if !exchange.is_empty() || owner.is_administrator() || owner.can_read_all_queues(vhost) {
+
+        // The keys of the default exchange are the names of queues, so a rule on that exchange also
+        // needs the permission to read those queues.
+        let is_default_exchange = exchange.is_empty();
+        if !is_default_exchange || owner.is_administrator() || owner.can_read_all_queues(vhost) {
             return Ok(());
         }
         if key.split('.').any(|word| ["*", "#"].contains(&word)) {
@@ -155,10 +158,10 @@ impl RuleChecker<'_> {
         let suspended = self.suspended_in(&catalog, vhost);
         let stored = stored(&catalog, vhost, &configured).map(|rule| {
             let name = rule.name().as_bytes();
-            if suspended
+            let is_suspended = suspended
                 .binary_search_by_key(&name, |(other, _)| other.as_bytes())
-                .is_err()
-            {
+                .is_ok();
+            if !is_suspended {
                 return Cow::Borrowed(rule);
             }
             Cow::Owned(IngestRule {
@@ -168,12 +171,13 @@ impl RuleChecker<'_> {
             })
         });
         let rules: Vec<_> = configured.iter().map(Cow::Borrowed).chain(stored).collect();
+
         let may_split = supports_sensor_readings(&catalog);
-        let splitting = rules
+        let splitting_rules = rules
             .iter()
             .filter(|rule| may_split && rule.split == Some(true));
         EffectiveRules {
-            splitting: splitting
+            splitting_collections: splitting_rules
                 .filter_map(|rule| rule.collection.parse().ok())
                 .collect(),
             rules: group_by_collection(&rules),
@@ -185,12 +189,12 @@ impl RuleChecker<'_> {
 pub(crate) struct EffectiveRules {
     rules: Vec<CollectionRules>,
     /// The collections that store each element of a JSON array as a separate document.
-    splitting: BTreeSet<CollectionName>,
+    splitting_collections: BTreeSet<CollectionName>,
 }
 
 impl EffectiveRules {
     pub(crate) fn apply(self, now_ms: u64, shard: &mut Shard, log: &mut dyn Log) {
-        shard.set_splitting_collections(self.splitting);
+        shard.set_splitting_collections(self.splitting_collections);
         shard.set_ingest_rules(now_ms, self.rules, log);
     }
 }

@@ -25,7 +25,7 @@ const NAME_BYTES_MAX: usize = 256;
 /// Discards that are not logged yet.
 #[derive(Default)]
 pub struct DiscardLog {
-    tallies: Mutex<HashMap<DiscardKey, Tally>>,
+    unlogged: Mutex<HashMap<DiscardKey, UnloggedCount>>,
     /// Other warnings of shards, which the same task writes.
     warnings: Warnings,
     added: Notify,
@@ -42,7 +42,7 @@ pub struct DiscardKey {
 
 /// The discards of one key since its last log line, and the earliest time for the next line.
 #[derive(Default)]
-struct Tally {
+struct UnloggedCount {
     count: u64,
     due_at_ms: u64,
 }
@@ -50,7 +50,7 @@ struct Tally {
 impl DiscardLog {
     /// Counts discards without writing to the log, so the caller may hold a shard's lock.
     pub(crate) fn add(&self, virtual_host: &Name, discards: impl IntoIterator<Item = Discard>) {
-        let mut tallies = self.tallies.lock();
+        let mut unlogged = self.unlogged.lock();
         let mut counts = self.counts.lock();
         for discard in discards {
             let key = DiscardKey {
@@ -59,7 +59,7 @@ impl DiscardLog {
                 reason: discard.reason,
             };
             *entry_or_overflow(&mut counts, key.clone()) += discard.count;
-            entry_or_overflow(&mut tallies, key).count += discard.count;
+            entry_or_overflow(&mut unlogged, key).count += discard.count;
         }
         self.added.notify_one();
     }
@@ -78,26 +78,27 @@ impl DiscardLog {
     /// Writes the lines that are due, the most overdue first. Returns whether to call it again
     /// in a second.
     fn write_due(&self, now_ms: u64, lines_max: usize) -> bool {
-        let mut tallies = self.tallies.lock();
-        // An empty tally is kept until it is due, because it still enforces the rate limit.
-        tallies.retain(|_, tally| tally.count > 0 || tally.due_at_ms > now_ms);
-        let is_tracking = !tallies.is_empty();
-        let mut due: Vec<_> = tallies
+        let mut unlogged = self.unlogged.lock();
+        // An empty entry is kept until it is due, because it still enforces the rate limit.
+        unlogged.retain(|_, entry| entry.count > 0 || entry.due_at_ms > now_ms);
+        let has_entries = !unlogged.is_empty();
+        let mut due: Vec<_> = unlogged
             .iter_mut()
-            .filter(|(_, tally)| tally.due_at_ms <= now_ms)
+            .filter(|(_, entry)| entry.due_at_ms <= now_ms)
             .collect();
-        due.sort_unstable_by_key(|(_, tally)| tally.due_at_ms);
+        due.sort_unstable_by_key(|(_, entry)| entry.due_at_ms);
         let mut lines = Vec::new();
-        for (key, tally) in due.into_iter().take(lines_max) {
-            tally.due_at_ms = now_ms.saturating_add(REPEAT_AFTER_MS);
-            lines.push((key.clone(), std::mem::take(&mut tally.count)));
+        for (key, entry) in due.into_iter().take(lines_max) {
+            entry.due_at_ms = now_ms.saturating_add(REPEAT_AFTER_MS);
+            lines.push((key.clone(), std::mem::take(&mut entry.count)));
         }
-        drop(tallies);
+        drop(unlogged);
+
         for (key, count) in lines {
-            write(&key, count);
+            log_discards(&key, count);
         }
         let had_warnings = self.warnings.write();
-        had_warnings || is_tracking
+        had_warnings || has_entries
     }
 
     /// Writes the warnings as they become due. Never returns.
@@ -112,8 +113,10 @@ impl DiscardLog {
 
     /// Writes all remaining lines, when the server stops.
     pub fn flush(&self) {
-        // At the latest possible time every line is due, and their number is not limited.
-        self.write_due(u64::MAX, usize::MAX);
+        // At the latest possible time, every line is due.
+        let now_ms = u64::MAX;
+        let lines_max = usize::MAX;
+        self.write_due(now_ms, lines_max);
     }
 }
 
@@ -128,7 +131,7 @@ pub fn entry_or_overflow<T: Default>(
     table.entry(key).or_default()
 }
 
-fn write(key: &DiscardKey, count: u64) {
+fn log_discards(key: &DiscardKey, count: u64) {
     let (field, name): (&str, &[u8]) = match &key.source {
         DiscardSource::Session(client_id) => ("client_id", client_id),
         DiscardSource::Queue(queue) => ("queue", queue.as_bytes()),

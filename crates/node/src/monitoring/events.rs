@@ -38,22 +38,22 @@ struct PendingEvent {
     virtual_host: Name,
     /// The shard's commit progress, and the index that must be committed before the event is
     /// published. It is `None` if the event need not wait.
-    after: Option<(ShardCommitProgress, u64)>,
+    awaited_commit: Option<(ShardCommitProgress, u64)>,
 }
 
 impl PendingEvent {
     /// Whether the wait is over, because the commit has either succeeded or failed.
     fn is_due(&self) -> bool {
-        self.after
+        self.awaited_commit
             .as_ref()
-            .is_none_or(|(marks, index)| marks.commit_result(*index).is_some())
+            .is_none_or(|(progress, index)| progress.commit_result(*index).is_some())
     }
 
     /// Whether the reported change was committed, and not lost in a change of leader.
     fn is_committed(&self) -> bool {
-        self.after
+        self.awaited_commit
             .as_ref()
-            .is_none_or(|(marks, index)| marks.committed() >= *index)
+            .is_none_or(|(progress, index)| progress.committed() >= *index)
     }
 }
 
@@ -92,7 +92,7 @@ impl Events {
     pub(crate) fn raise_login_event(
         &self,
         user: &Name,
-        from: IpAddr,
+        peer_address: IpAddr,
         protocol: Protocol,
         has_succeeded: bool,
     ) {
@@ -103,36 +103,36 @@ impl Events {
         };
         self.raise(
             routing_key,
-            &[("name", user), ("peer_host", &from.to_string())],
+            &[("name", user), ("peer_host", &peer_address.to_string())],
         );
     }
 
-    /// Queues an event or trace from a shard. An event waits until `after` is committed.
+    /// Queues an event or trace from a shard. An event waits until `commit_index` is committed.
     pub(crate) fn queue_from_shard(
         &self,
         vhost: &Name,
         notice: Notice,
-        marks: &ShardCommitProgress,
-        after: u64,
+        progress: &ShardCommitProgress,
+        commit_index: u64,
     ) {
         let notice = notice.text("vhost", vhost.as_bytes());
         match notice.kind {
-            NoticeKind::Event => self.enqueue_event(notice, Some((marks.clone(), after))),
+            NoticeKind::Event => self.enqueue_event(notice, Some((progress.clone(), commit_index))),
             NoticeKind::Trace => self.enqueue(PendingEvent {
                 notice,
                 virtual_host: vhost.clone(),
-                after: None,
+                awaited_commit: None,
             }),
         }
     }
 
-    fn enqueue_event(&self, notice: Notice, after: Option<(ShardCommitProgress, u64)>) {
+    fn enqueue_event(&self, notice: Notice, awaited_commit: Option<(ShardCommitProgress, u64)>) {
         if let Some(virtual_host) = self.virtual_host.clone() {
             let notice = notice.with("timestamp_in_ms", Value::I64(system_ms().cast_signed()));
             self.enqueue(PendingEvent {
                 notice,
                 virtual_host,
-                after,
+                awaited_commit,
             });
         }
     }
@@ -164,17 +164,17 @@ impl Events {
     /// if the queue is empty. The list is empty if the first event still waits for its commit.
     pub(crate) fn take_ready(&self) -> Option<(Name, Vec<Notice>)> {
         let mut queue = self.queue.lock();
-        let host = queue.events.front()?.virtual_host.clone();
+        let vhost = queue.events.front()?.virtual_host.clone();
         let count = queue
             .events
             .iter()
             .take(BATCH_EVENTS_MAX)
-            .take_while(|event| event.virtual_host == host && event.is_due())
+            .take_while(|event| event.virtual_host == vhost && event.is_due())
             .count();
         let due: Vec<PendingEvent> = queue.events.drain(..count).collect();
         queue.bytes -= due.iter().map(|event| event.notice.bytes()).sum::<usize>();
         let committed = due.into_iter().filter(PendingEvent::is_committed);
-        Some((host, committed.map(|event| event.notice).collect()))
+        Some((vhost, committed.map(|event| event.notice).collect()))
     }
 }
 

@@ -29,7 +29,7 @@ pub struct Totals {
 impl Totals {
     /// Outcomes of MQTT publishes, including wills.
     pub fn mqtt(&self) -> PublishCounters {
-        let mut outcomes = PublishCounters::of_wills(&self.counters);
+        let mut outcomes = PublishCounters::from_wills(&self.counters);
         outcomes += self.meters.mqtt;
         outcomes
     }
@@ -84,7 +84,7 @@ impl PublishCounters {
         }
     }
 
-    fn of_wills(counters: &Counters) -> Self {
+    fn from_wills(counters: &Counters) -> Self {
         Self {
             published: counters.wills,
             routed: counters.wills_routed,
@@ -143,7 +143,7 @@ pub(crate) struct PendingLatency {
 #[derive(Debug, Default)]
 pub struct Latencies {
     /// Measurements that wait for a commit, in index order.
-    waits: VecDeque<PendingLatency>,
+    pending: VecDeque<PendingLatency>,
     pub histograms: LatencyHistograms,
     /// The shortest time for which a reply has waited for a commit.
     pub(crate) fastest_commit: Option<Duration>,
@@ -162,31 +162,34 @@ pub struct LatencyHistograms {
 
 impl Latencies {
     /// Starts a measurement, or records it at once if its index is already committed.
-    pub(crate) fn begin(&mut self, wait: PendingLatency, committed: u64) {
-        if wait.index <= committed {
-            self.end(&wait, Instant::now());
-        } else if self.waits.len() < WAITS_MAX {
-            self.waits.push_back(wait);
+    pub(crate) fn begin(&mut self, measurement: PendingLatency, committed: u64) {
+        if measurement.index <= committed {
+            self.record(&measurement, Instant::now());
+        } else if self.pending.len() < PENDING_MEASUREMENTS_MAX {
+            self.pending.push_back(measurement);
         }
     }
 
     /// Records the measurements that waited for the commit of `index`.
     pub(crate) fn on_commit(&mut self, index: u64, now: Instant) {
-        while let Some(wait) = self.waits.pop_front_if(|wait| wait.index <= index) {
-            if let Some(latency) = now.checked_duration_since(wait.started_at) {
+        while let Some(measurement) = self
+            .pending
+            .pop_front_if(|measurement| measurement.index <= index)
+        {
+            if let Some(latency) = now.checked_duration_since(measurement.started_at) {
                 self.fastest_commit = Some(
                     self.fastest_commit
                         .map_or(latency, |fastest| fastest.min(latency)),
                 );
             }
-            self.end(&wait, now);
+            self.record(&measurement, now);
         }
     }
 
-    fn end(&mut self, wait: &PendingLatency, now: Instant) {
-        let latency =
-            u64::try_from(now.duration_since(wait.started_at).as_micros()).unwrap_or(u64::MAX);
-        let histogram = match wait.kind {
+    fn record(&mut self, measurement: &PendingLatency, now: Instant) {
+        let latency = u64::try_from(now.duration_since(measurement.started_at).as_micros())
+            .unwrap_or(u64::MAX);
+        let histogram = match measurement.kind {
             ReplyKind::AmqpConfirm => &mut self.histograms.amqp_confirm,
             ReplyKind::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
             ReplyKind::MqttConfirm => &mut self.histograms.mqtt_confirm,
@@ -195,12 +198,12 @@ impl Latencies {
             ReplyKind::Declare => &mut self.histograms.declare,
             ReplyKind::Bind => &mut self.histograms.bind,
         };
-        histogram.observe(&MICROSECONDS, latency, wait.count);
+        histogram.observe(&MICROSECONDS, latency, measurement.count);
     }
 }
 
 /// The most measurements that may wait for a commit.
-const WAITS_MAX: usize = 16_384;
+const PENDING_MEASUREMENTS_MAX: usize = 16_384;
 
 /// Node-wide counters that belong to no virtual host.
 #[derive(Default)]

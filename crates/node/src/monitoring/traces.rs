@@ -21,9 +21,10 @@ use crate::driver::shard_driver::ShardDriver;
 use crate::metadata::catalog::MessageTrace;
 use crate::metadata::changes::{CatalogDraft, ChangeError, change_catalog};
 
-/// The most traces that can run in a virtual host. Including ended traces, twice as many are
-/// stored.
+/// The most traces that can run in a virtual host.
 const TRACES_MAX: usize = 8;
+/// The most traces that a virtual host stores, including those that have ended.
+const STORED_TRACES_MAX: usize = 2 * TRACES_MAX;
 /// The memory for all stories on a node. It is divided equally among the virtual hosts that have
 /// stories.
 const NODE_BYTES_MAX: usize = 64 << 20;
@@ -69,9 +70,11 @@ pub fn start(
         None => trace,
     };
     traces.push(updated);
+
+    // An ended trace is stored for as long as its stories are retained.
     traces.retain(|other| other.ends_at + RETENTION_MS > now);
     traces.sort_by_key(|other| std::cmp::Reverse(other.ends_at));
-    traces.truncate(2 * TRACES_MAX);
+    traces.truncate(STORED_TRACES_MAX);
     draft.change_vhost(vhost, |entry| entry.message_traces = traces)
 }
 
@@ -144,8 +147,8 @@ fn review_all(node: &Node) {
 pub async fn persist_end_times(node: &Arc<Node>) {
     if node.shards.all().any(|shard| shard.has_stories()) {
         let node = Arc::clone(node);
-        let reviewing = tokio::task::spawn_blocking(move || review_all(&node));
-        let _ = tokio::time::timeout(LAST_REVIEW_TIMEOUT, reviewing).await;
+        let review_task = tokio::task::spawn_blocking(move || review_all(&node));
+        let _ = tokio::time::timeout(LAST_REVIEW_TIMEOUT, review_task).await;
     }
 }
 
@@ -153,8 +156,8 @@ pub async fn persist_end_times(node: &Arc<Node>) {
 /// server stops.
 pub(crate) async fn maintain(node: Arc<Node>) {
     let mut exporter = export::Exporter::default();
-    let mut reviewing: Option<JoinHandle<()>> = None;
-    while let Some(_round) = node.wait_for_next_run(MAINTENANCE_INTERVAL).await {
+    let mut review_task: Option<JoinHandle<()>> = None;
+    while let Some(_timer_guard) = node.wait_for_next_run(MAINTENANCE_INTERVAL).await {
         let shards: Vec<_> = node
             .shards
             .all()
@@ -162,15 +165,16 @@ pub(crate) async fn maintain(node: Arc<Node>) {
             .collect();
         let bytes_max = STORIES_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
         // A review may wait for a quorum, which must not delay the limits.
-        if !shards.is_empty() && reviewing.as_ref().is_none_or(JoinHandle::is_finished) {
+        if !shards.is_empty() && review_task.as_ref().is_none_or(JoinHandle::is_finished) {
             let node = Arc::clone(&node);
             // The guard lets a test wait for this background work.
-            let round = node.clock.begin_timer_work();
-            reviewing = Some(tokio::task::spawn_blocking(move || {
+            let timer_guard = node.clock.begin_timer_work();
+            review_task = Some(tokio::task::spawn_blocking(move || {
                 review_all(&node);
-                drop(round);
+                drop(timer_guard);
             }));
         }
+
         for shard in shards {
             exporter.add(&shard.name, shard.take_exported_steps());
             // Each call does a bounded amount of work, and returns true while more remains.
@@ -178,6 +182,7 @@ pub(crate) async fn maintain(node: Arc<Node>) {
                 tokio::task::yield_now().await;
             }
         }
+
         if exporter.has_work() {
             let send = move || {
                 exporter.send();

@@ -1,6 +1,6 @@
 //! Snapshots of queues, exchanges and other objects, for the API and metrics.
 //!
-//! Iterators copy objects out of a shard in small batches and release it in between. The order is
+//! Iterators copy objects out of a shard in small pages and release it in between. The order is
 //! unspecified, and two objects may reflect different moments. They block, so async tasks must not
 //! use them.
 
@@ -21,28 +21,28 @@ impl TopologyReader for ShardDriver {
 }
 
 pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
-    in_pages(shard, Shard::view_queues)
+    read_pages(shard, Shard::view_queues)
 }
 
 /// Returns the first entry and the dead-letter settings of each queue.
 pub(crate) fn queue_heads(shard: &ShardDriver) -> impl Iterator<Item = menzil_core::QueueHead> {
-    in_pages(shard, Shard::view_heads)
+    read_pages(shard, Shard::view_heads)
 }
 
 pub fn queue_flows(shard: &ShardDriver) -> impl Iterator<Item = QueueFlow> {
-    in_pages(shard, Shard::view_queue_flows)
+    read_pages(shard, Shard::view_queue_flows)
 }
 
 pub fn exchanges(shard: &ShardDriver) -> impl Iterator<Item = ExchangeView> {
-    in_pages(shard, |shard, from| shard.topology().view_exchanges(from))
+    read_pages(shard, |shard, from| shard.topology().view_exchanges(from))
 }
 
 /// Returns each exchange with the cost of its routing so far.
 pub fn exchanges_with_routing_cost(
     shard: &ShardDriver,
 ) -> impl Iterator<Item = (ExchangeView, RoutingCost)> {
-    in_pages(shard, |shard, from| {
-        let costed = shard
+    read_pages(shard, |shard, from| {
+        let with_costs = shard
             .topology()
             .view_exchanges(from)?
             .into_iter()
@@ -50,12 +50,12 @@ pub fn exchanges_with_routing_cost(
                 let cost = shard.routing_cost_of(view.definition.id);
                 (view, cost)
             });
-        Some(costed.collect())
+        Some(with_costs.collect())
     })
 }
 
 pub fn bindings(shard: &ShardDriver, selector: &Bindings) -> impl Iterator<Item = BindingView> {
-    in_pages(shard, |shard, from| {
+    read_pages(shard, |shard, from| {
         shard.topology().view_bindings(selector, from)
     })
 }
@@ -76,17 +76,17 @@ pub fn bindings_at_least_once(
 }
 
 pub fn channels(shard: &ShardDriver) -> impl Iterator<Item = ChannelView> {
-    in_pages(shard, Shard::view_channels)
+    read_pages(shard, Shard::view_channels)
 }
 
 pub fn consumers(shard: &ShardDriver) -> impl Iterator<Item = ConsumerView> {
-    in_pages(shard, Shard::view_consumers)
+    read_pages(shard, Shard::view_consumers)
 }
 
 pub fn consumers_with_progress(
     shard: &ShardDriver,
 ) -> impl Iterator<Item = (ConsumerView, ConsumerProgress)> {
-    in_pages(shard, |shard, from| {
+    read_pages(shard, |shard, from| {
         Some(with_progress(shard, shard.view_consumers(from)?))
     })
 }
@@ -95,7 +95,7 @@ pub fn consumers_of(
     shard: &ShardDriver,
     queue: &[u8],
 ) -> impl Iterator<Item = (ConsumerView, ConsumerProgress)> {
-    in_pages(shard, |shard, from| {
+    read_pages(shard, |shard, from| {
         Some(with_progress(shard, shard.view_consumers_of(queue, from)?))
     })
 }
@@ -113,7 +113,7 @@ fn with_progress(
 }
 
 pub fn sessions(shard: &ShardDriver) -> impl Iterator<Item = SessionSummary> {
-    in_pages(shard, Shard::view_sessions)
+    read_pages(shard, Shard::view_sessions)
 }
 
 /// The retained messages that match a filter, after a given topic. Unlike the other views, they
@@ -124,23 +124,23 @@ pub fn retained(
     after: &[u8],
 ) -> impl Iterator<Item = RetainedView> {
     let mut next = Some(after.to_vec());
-    let slices = std::iter::from_fn(move || {
+    let pages = std::iter::from_fn(move || {
         let after = next.take()?;
-        let slice = driver.inspect(|shard| shard.view_retained(filter, Some(&after)));
+        let page = driver.inspect(|shard| shard.view_retained(filter, Some(&after)));
         // `behind` is the topic after which the next page begins, or `None` at the end.
-        next = slice.behind;
-        Some(slice.found)
+        next = page.behind;
+        Some(page.found)
     });
-    slices.flatten()
+    pages.flatten()
 }
 
-/// Reads one page after another until `slice` returns `None`, and locks the shard for each.
-fn in_pages<T>(
+/// Reads one page after another until `read_page` returns `None`, and locks the shard for each.
+fn read_pages<T>(
     driver: &ShardDriver,
-    slice: impl Fn(&Shard, usize) -> Option<Vec<T>>,
+    read_page: impl Fn(&Shard, usize) -> Option<Vec<T>>,
 ) -> impl Iterator<Item = T> {
     let page_starts = (0..).step_by(VIEW_PAGE_SLOTS);
     page_starts
-        .map_while(move |from| driver.inspect(|shard| slice(shard, from)))
+        .map_while(move |from| driver.inspect(|shard| read_page(shard, from)))
         .flatten()
 }

@@ -3,8 +3,8 @@
 //! ```text
 //! normal ──▶ near a limit: publishers to growing queues are throttled ──▶ alarm: publishers block
 //! ```
-//! Both work by not reading a socket. Invariant: a blocked connection stays blocked until every
-//! alarm has cleared.
+//! The node throttles or blocks a publisher by not reading its socket. Invariant: a blocked
+//! connection stays blocked until every alarm has cleared.
 //!
 //! To throttle a connection, the bytes that it publishes are *charged* to it. Each periodic check,
 //! or *tick*, deducts a fixed amount, and the connection is not read while its charge exceeds that
@@ -23,14 +23,14 @@ use parking_lot::Mutex;
 use crate::storage::commit_log::CommitQuota;
 use trim::HeapTrimmer;
 
-/// Why publishers are blocked.
+/// Why publishers are blocked. Each value is the alarm's bit in the set of raised alarms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
     /// Over `memory_high_watermark`.
     Memory = 1,
     /// Under `disk_free_limit`.
     DiskLow = 2,
-    /// The journal has no room for more messages.
+    /// The journal has no space for more messages.
     DiskFull = 4,
     /// A disk write has not completed for a second.
     DiskStalled = 8,
@@ -93,7 +93,7 @@ impl Alarm {
 /// nothing about this node's disk.
 pub(crate) const MAJORITY_DISK_LOW: u8 = 16;
 /// The bits that mean a lack of disk space.
-const LOW_ON_DISK: u8 = Alarm::DiskLow as u8 | Alarm::DiskFull as u8 | MAJORITY_DISK_LOW;
+const LOW_ON_DISK_MASK: u8 = Alarm::DiskLow as u8 | Alarm::DiskFull as u8 | MAJORITY_DISK_LOW;
 
 /// The alarms of a node.
 pub struct Alarms {
@@ -132,7 +132,7 @@ impl Alarms {
             .filter(|alarm| self.is_raised(*alarm))
     }
 
-    /// Whether the disk lacks room.
+    /// Whether the disk lacks space.
     pub fn has_disk_alarm(&self) -> bool {
         self.is_raised(Alarm::DiskLow) || self.is_raised(Alarm::DiskFull)
     }
@@ -168,7 +168,7 @@ impl Alarms {
         // Load once, so that an alarm that replaces another is not missed.
         let raised = self.raised.load(Ordering::Acquire);
         let has = |alarm: Alarm| raised & alarm as u8 != 0;
-        match (raised & LOW_ON_DISK != 0, has(Alarm::Memory)) {
+        match (raised & LOW_ON_DISK_MASK != 0, has(Alarm::Memory)) {
             (true, true) => Some("low on disk & memory"),
             (true, false) => Some("low on disk"),
             (false, true) => Some("low on memory"),
@@ -178,7 +178,7 @@ impl Alarms {
 
     /// Whether publishers are blocked for lack of disk space.
     pub(crate) fn is_low_on_disk(&self) -> bool {
-        self.raised.load(Ordering::Acquire) & LOW_ON_DISK != 0
+        self.raised.load(Ordering::Acquire) & LOW_ON_DISK_MASK != 0
     }
 
     /// Marks the connection as a publisher, and blocks it if a watermark is exceeded.
@@ -202,8 +202,8 @@ impl Alarms {
     /// this.
     ///
     /// A watermark alarm blocks only at the next publish, so a client that published earlier and
-    /// now only consumes keeps running. A journal alarm blocks publishers at once, because the
-    /// journal would have to refuse their messages.
+    /// now only consumes keeps running. A full or stalled disk blocks publishers at once, because
+    /// the journal would have to refuse their messages.
     pub fn blocked_reason(&self, flow: &FlowControl) -> Option<&'static str> {
         let reason = match self.reason() {
             Some(reason) if self.blocks(flow) => Some(reason),
@@ -218,8 +218,9 @@ impl Alarms {
         if flow.is_blocked.load(Ordering::Relaxed) {
             return true;
         }
-        let is_urgent = self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
-        is_urgent && flow.is_publisher.load(Ordering::Relaxed)
+        let has_journal_alarm =
+            self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
+        has_journal_alarm && flow.is_publisher.load(Ordering::Relaxed)
     }
 
     /// The state of a connection in RabbitMQ's words.
@@ -284,7 +285,7 @@ pub(crate) struct Watermarks {
     pub(crate) memory: Watermark,
     pub(crate) disk: Watermark,
     /// The limit to restore when disk monitoring is turned on again.
-    suspended_disk: Option<Watermark>,
+    suspended_disk_limit: Option<Watermark>,
     pub(crate) memory_total: u64,
     /// When to read the total memory again, because a container may be resized.
     pub(crate) memory_total_refresh_at: Instant,
@@ -298,14 +299,14 @@ impl Alarms {
         let off = Watermark::Absolute(0);
         let mut watermarks = self.watermarks.lock();
         if is_on {
-            let suspended = watermarks.suspended_disk.take();
+            let suspended = watermarks.suspended_disk_limit.take();
             if let Some(limit) = suspended
                 && watermarks.disk == off
             {
                 watermarks.disk = limit;
             }
         } else if watermarks.disk != off {
-            watermarks.suspended_disk = Some(watermarks.disk);
+            watermarks.suspended_disk_limit = Some(watermarks.disk);
             watermarks.disk = off;
         }
     }
@@ -316,7 +317,7 @@ impl Watermarks {
         Self {
             memory: settings.memory_high_watermark,
             disk: settings.disk_free_limit,
-            suspended_disk: None,
+            suspended_disk_limit: None,
             memory_total: 0,
             memory_total_refresh_at: Instant::now(),
             trimmer: HeapTrimmer::new(),

@@ -1,7 +1,8 @@
 //! The memory that slow MQTT subscribers may hold, derived from the memory watermark.
 //!
 //! It has two parts: QoS 0 messages queued in sessions, which are dropped beyond their limit, and
-//! the outboxes of connections, whose credit shrinks when there are many connections.
+//! the output buffers of connections. A connection's *credit* is the number of bytes that may wait
+//! in its buffer, and shrinks when there are many connections.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -9,6 +10,9 @@ use parking_lot::Mutex;
 
 /// The least delivery credit of an MQTT connection.
 pub(crate) const CREDIT_BYTES_MIN: u64 = 16 << 10;
+
+/// A virtual host's limit is at least this fraction of the pool, whatever the others use.
+const SHARE_MIN_DIVISOR: u64 = 1024;
 
 /// The node's limits and their use.
 #[derive(Default)]
@@ -47,13 +51,13 @@ impl SubscriberMemory {
         let others_bytes = self.queued_bytes.load(Relaxed).saturating_sub(queued_bytes);
         match self.pool_bytes.load(Relaxed) {
             0 => u64::MAX,
-            pool => (pool.saturating_sub(others_bytes) / 2).max(pool / 1024),
+            pool => (pool.saturating_sub(others_bytes) / 2).max(pool / SHARE_MIN_DIVISOR),
         }
     }
 
     /// Returns how many bytes an MQTT connection sends before it returns credit, or `None` for the
-    /// default. Once credit has been reduced, the small step stays in effect, because a connection
-    /// would stall if its step exceeded its credit.
+    /// default. Once credit has been reduced, the small batch size stays in effect, because a
+    /// connection would stall if its batch size exceeded its credit.
     pub(crate) fn credit_batch_bytes(&self) -> Option<u64> {
         let is_reduced = self.has_reduced_credit.load(Relaxed);
         is_reduced.then_some(CREDIT_BYTES_MIN / 2)

@@ -11,8 +11,8 @@ use menzil_base::log;
 use menzil_journal::{Disk as _, Journal, OpenError, Options, OsDisk};
 
 /// The file that a journal locks while it is open.
-const LOCK: &str = "lock";
-const IN_USE: &str =
+const LOCK_FILE: &str = "lock";
+const IN_USE_MESSAGE: &str =
     "it is in use by another server: stop that server, or set data_dir to another directory";
 
 /// Keeps servers out of a data directory until it is dropped.
@@ -25,8 +25,8 @@ pub struct LockedDirectory {
 /// Creates the data directory if it is missing, and locks it without opening the journal.
 pub fn lock_directory(path: &Path) -> Result<LockedDirectory, String> {
     let disk = open_disk(path)?;
-    let locked = disk.lock(LOCK).and_then(|lock| {
-        let is_journal = |name: &String| name != LOCK && menzil_journal::is_own_name(name);
+    let locked = disk.lock(LOCK_FILE).and_then(|lock| {
+        let is_journal = |name: &String| name != LOCK_FILE && menzil_journal::is_own_name(name);
         Ok(LockedDirectory {
             has_journal: disk.list()?.iter().any(is_journal),
             _lock: lock,
@@ -34,7 +34,7 @@ pub fn lock_directory(path: &Path) -> Result<LockedDirectory, String> {
     });
     locked.map_err(|error| {
         let message = if error.kind() == io::ErrorKind::WouldBlock {
-            IN_USE.to_owned()
+            IN_USE_MESSAGE.to_owned()
         } else {
             let advice = owner_advice(path, &error).unwrap_or_default();
             format!("cannot lock it: {error}{advice}")
@@ -55,7 +55,7 @@ fn open_disk(path: &Path) -> Result<OsDisk, String> {
                  backup with `menzil restore`; if it is a standby's, add --standby URL",
         ));
     }
-    if let Some(foreign) = foreign_file(path) {
+    if let Some(foreign) = find_foreign_file(path) {
         return Err(directory_error(
             path,
             &format_args!(
@@ -81,14 +81,14 @@ pub(super) fn open_journal(
     warn_about_permissions(path);
     Journal::open(disk, journal_options(settings), recovery).map_err(|error| {
         if matches!(error, OpenError::Locked) {
-            return directory_error(path, &IN_USE);
+            return directory_error(path, &IN_USE_MESSAGE);
         }
         let advice = if let OpenError::Io { error, .. } = &error {
             owner_advice(path, error)
         } else {
             format_advice(path, &error)
         };
-        let advice = advice.unwrap_or_else(|| next_step(&error).to_owned());
+        let advice = advice.unwrap_or_else(|| general_advice(&error).to_owned());
 
         // Suggested commands end in the placeholder `DIR`, which becomes the actual path.
         let command_end = format!(" {}`", path.display());
@@ -100,6 +100,7 @@ pub(super) fn open_journal(
 }
 
 fn journal_options(settings: &Settings) -> Options {
+    let eighth_of_segment = settings.segment_bytes.0 / 8;
     Options {
         segment_bytes: settings.segment_bytes.0,
         record_bytes_max: RECORD_BYTES_MAX,
@@ -107,10 +108,10 @@ fn journal_options(settings: &Settings) -> Options {
         // input that was already read.
         pending_bytes_max: u64::MAX,
         // The reserves for a full disk scale with the segment size, up to a fixed maximum.
-        checkpoint_reserve_bytes: (settings.segment_bytes.0 / 8).min(1 << 20),
-        log_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
-        evacuation_reserve_bytes: (settings.segment_bytes.0 / 8).min(8 << 20),
-        lazy_bytes_max: (settings.segment_bytes.0 / 8).min(1 << 20),
+        checkpoint_reserve_bytes: eighth_of_segment.min(1 << 20),
+        log_reserve_bytes: eighth_of_segment.min(8 << 20),
+        evacuation_reserve_bytes: eighth_of_segment.min(8 << 20),
+        lazy_bytes_max: eighth_of_segment.min(1 << 20),
         clock: menzil_base::clock::system_seconds,
         ..Options::default()
     }
@@ -119,7 +120,7 @@ fn journal_options(settings: &Settings) -> Options {
 const RECORD_BYTES_MAX: u64 = 512 << 20;
 
 /// Returns advice to append to the error, or an empty string if the error has its own.
-fn next_step(error: &OpenError) -> &'static str {
+fn general_advice(error: &OpenError) -> &'static str {
     if matches!(error, OpenError::NewerFormat { .. }) {
         "; start the newer Menzil that wrote it, or run `menzil restore` on a backup from before \
          the upgrade"
@@ -147,10 +148,11 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
         .ok()?
         .ancestors()
         .find_map(owner_of)?;
-    let files = std::fs::read_dir(data_dir)
+    let readable_entries = std::fs::read_dir(data_dir)
         .into_iter()
         .flatten()
-        .flatten()
+        .filter_map(Result::ok);
+    let files = readable_entries
         .filter(|entry| menzil_journal::is_own_name(&entry.file_name().to_string_lossy()))
         .filter_map(|entry| owner_of(&entry.path()));
     let Some((path, owner)) = files.chain([nearest]).find(|(_, owner)| *owner != user) else {
@@ -164,13 +166,14 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
     } else {
         format!("`install -d -o {user} -m 700 {dir}`")
     };
-    let or_switch = if owner == 0 {
+    let is_owned_by_root = owner == 0;
+    let alternative = if is_owned_by_root {
         String::new()
     } else {
         format!(", or run the server as user {owner}")
     };
     Some(format!(
-        "; the server runs as user {user}, but {} belongs to user {owner}: run {fix}{or_switch}; \
+        "; the server runs as user {user}, but {} belongs to user {owner}: run {fix}{alternative}; \
          in Kubernetes, set securityContext.fsGroup",
         path.display()
     ))
@@ -178,7 +181,7 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
 
 /// Finds a file that Menzil did not create in a directory without a journal, which shows that the
 /// directory belongs to something else.
-fn foreign_file(path: &Path) -> Option<String> {
+fn find_foreign_file(path: &Path) -> Option<String> {
     let mut foreign = None;
     for entry in std::fs::read_dir(path).ok()?.flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -187,9 +190,10 @@ fn foreign_file(path: &Path) -> Option<String> {
             return None;
         }
         // An interrupted first start can leave Menzil's files without a `format` file.
-        let is_ours =
+        let is_menzil_file =
             menzil_journal::is_own_name(&name) || name.starts_with("menzil") || name == "cluster";
-        if !is_ours && name != "lost+found" && !name.starts_with('.') {
+        let is_ignored = name == "lost+found" || name.starts_with('.');
+        if !is_menzil_file && !is_ignored {
             foreign = Some(name);
         }
     }

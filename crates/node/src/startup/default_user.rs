@@ -83,10 +83,10 @@ fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
     Ok(())
 }
 
-/// Appends the first catalog to an empty journal. The commit of the new shards includes it.
+/// Appends the initial catalog to an empty journal. The commit of the new shards includes it.
 pub(super) fn install(
     settings: &Settings,
-    mut first: Catalog,
+    mut initial: Catalog,
     recovery: &mut Recovery,
     commit_log: &CommitLog,
 ) {
@@ -103,14 +103,14 @@ pub(super) fn install(
         return;
     }
 
-    let facts = first.take_changes();
+    let facts = initial.take_changes();
     if facts.is_empty() {
         return;
     }
     let mut record = Vec::new();
     Fact::Group(facts).encode(&mut record);
     commit_log.append_to_catalog(&record);
-    recovery.catalog = first;
+    recovery.catalog = initial;
     if has_user {
         log::info("default user created", &[("user", user)]);
     }

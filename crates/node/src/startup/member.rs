@@ -28,10 +28,10 @@ pub(super) fn open(
     clock: &Clock,
     peers: Arc<Peers>,
     runtime: Handle,
-    shard: ShardSettings,
+    shard_settings: ShardSettings,
     store: &Arc<CatalogStore>,
 ) -> Result<(Arc<Journal<OsDisk>>, Cluster), String> {
-    let mut recovery = Recovery::new(shard.clone());
+    let mut recovery = Recovery::new(shard_settings.clone());
     let journal = Arc::new(data_dir::open_journal(settings, &mut recovery)?);
     let recovered = recovery.finish();
     for (record, damage) in &recovered.quarantined {
@@ -54,7 +54,7 @@ pub(super) fn open(
         log_retention_bytes: settings.cluster_log_bytes.0,
         entry_bytes: ENTRY_BYTES,
         node_timeout_ms: settings.cluster_node_timeout_ms,
-        shard,
+        shard: shard_settings,
     };
     let inbox = Arc::new(Inbox::default());
     let engine_inbox = Arc::clone(&inbox);
@@ -92,14 +92,14 @@ pub(super) fn open(
 
 /// Enters a single node in its own catalog as the only member, with a group for each virtual host.
 /// Its next start as a member turns its shards into those groups.
-pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
+pub fn prepare_first_member(node: &Node, local_peer: &Peer) -> Result<(), ChangeError> {
     change_catalog(node, &Name::from("menzil"), |draft| {
         let catalog = &mut draft.catalog;
         // Discard any earlier membership, and the stored clock, which only a single node uses.
         catalog.members.remove_where(|_| true);
         catalog.groups.remove_where(|_| true);
         catalog.clock.remove_where(|_| true);
-        catalog.add_member(me.clone());
+        catalog.add_member(local_peer.clone());
 
         let mut next_group = 1;
         for shard in node.shards.all() {
@@ -108,7 +108,7 @@ pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
                 // Founders would start with an empty log, but this group continues an existing
                 // shard.
                 founders: Vec::new(),
-                voters: vec![me.id],
+                voters: vec![local_peer.id],
             };
             next_group = next_group.max(group.id + 1);
             catalog.groups.set([shard.name.clone()], group);

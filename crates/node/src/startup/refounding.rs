@@ -10,7 +10,7 @@ use menzil_peers::Peer;
 use super::data_dir;
 use crate::metadata::catalog::Catalog;
 
-/// An open journal, which holds the data directory's lock.
+/// The forced recovery of a cluster from one member. It holds the data directory's lock.
 pub struct ForcedRecovery {
     journal: Journal<OsDisk>,
     replicas: OfflineReplicas,
@@ -43,48 +43,49 @@ impl ForcedRecovery {
 
     /// The virtual hosts of which the directory has no replica.
     pub fn lost_vhosts(&self) -> Vec<Name> {
-        let kept = self.replicas.groups();
+        let local_groups = self.replicas.groups();
         self.catalog
             .groups
             .iter()
-            .filter(|(_, group)| !kept.contains(&GroupId(group.id)))
+            .filter(|(_, group)| !local_groups.contains(&GroupId(group.id)))
             .map(|([name], _)| name.clone())
             .collect()
     }
 
-    /// Makes `me` the only member and voter. Lost virtual hosts start empty. Returns the journal,
-    /// which is closed but keeps the lock.
-    pub fn commit(self, me: &Peer) -> Result<impl Sized + use<>, String> {
+    /// Makes `local_peer` the only member and voter. Lost virtual hosts start empty. Returns the
+    /// journal, which is closed but keeps the lock.
+    pub fn commit(self, local_peer: &Peer) -> Result<impl Sized + use<>, String> {
         let mut catalog = self.catalog.clone();
-        let kept = self.replicas.groups();
+        let local_groups = self.replicas.groups();
         catalog.members.remove_where(|_| true);
         catalog.removed_members.remove_where(|_| true);
         catalog.tokens.remove_where(|_| true);
-        catalog.add_member(me.clone());
+        catalog.add_member(local_peer.clone());
 
         let mut entry = catalog.cluster_entry();
         // This node may have a replica of a group that its catalog does not list yet. Skip that ID,
         // so that no later virtual host inherits the replica.
         entry.next_group = entry
             .next_group
-            .max(kept.last().map_or(0, |last| last.0 + 1));
+            .max(local_groups.last().map_or(0, |last| last.0 + 1));
         for (key, group) in self.catalog.groups.iter() {
             let mut group = group.clone();
             group.founders = Vec::new();
-            group.voters = vec![me.id];
-            if !kept.contains(&GroupId(group.id)) {
+            group.voters = vec![local_peer.id];
+            if !local_groups.contains(&GroupId(group.id)) {
                 // The replica is lost, so this node creates a new, empty group in its place.
                 group.id = entry.next_group;
-                group.founders = vec![me.id];
+                group.founders = vec![local_peer.id];
                 entry.next_group += 1;
             }
             catalog.groups.set(key.clone(), group);
         }
+        // This section has a single entry, whose key has no names.
         catalog.cluster.set([], entry);
 
         let change = Fact::Group(catalog.take_changes());
         self.replicas
-            .force_single_voter(&self.journal, me.id, &change)
+            .force_single_voter(&self.journal, local_peer.id, &change)
             .map_err(|error| error.to_string())?;
         Ok(self.journal)
     }

@@ -16,14 +16,14 @@ use crate::metadata::changes::{CatalogDraft, CatalogLock, ChangeError};
 /// Deletes all virtual hosts, users and parameters, and creates the defaults again. Only a forced
 /// reset deletes protected virtual hosts. Blocks the thread.
 pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeError> {
-    check_state(node)?;
+    check_can_reset(node)?;
     let lock = CatalogLock::acquire(node, actor);
 
     // The first draft only marks the collections as deleted. The second replaces the catalog.
-    let mut marked = lock.draft();
-    let mut fresh = lock.draft();
+    let mut collections_draft = lock.draft();
+    let mut defaults_draft = lock.draft();
     for shard in node.shards.all() {
-        let entry = marked.catalog.vhost(shard.name.as_bytes());
+        let entry = collections_draft.catalog.vhost(shard.name.as_bytes());
         if entry.protected_from_deletion && !is_forced {
             return Err(ChangeError::Invalid(format!(
                 "nothing was deleted: virtual host '{}' is protected from deletion; remove the \
@@ -31,8 +31,10 @@ pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeEr
                 shard.name
             )));
         }
-        if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
-            for draft in [&mut marked, &mut fresh] {
+        let has_collections = !shard.inspect(Shard::backlogs).is_empty();
+        let uses_postgres = !node.settings.ingest_url.is_empty();
+        if has_collections || uses_postgres {
+            for draft in [&mut collections_draft, &mut defaults_draft] {
                 draft
                     .catalog
                     .deleted_collections
@@ -40,7 +42,7 @@ pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeEr
             }
         }
     }
-    restore_defaults(&mut fresh)?;
+    restore_defaults(&mut defaults_draft)?;
     // Check for disk space before anything is deleted.
     lock.check_disk_space(0)?;
 
@@ -48,18 +50,18 @@ pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeEr
         "resetting the node: deleting all data",
         &[("by", &actor.user)],
     );
-    lock.commit(marked)?;
+    lock.commit(collections_draft)?;
     for shard in node.shards.all() {
         node.shards.delete(node, &shard);
     }
-    lock.commit(fresh)?;
+    lock.commit(defaults_draft)?;
     for shard in node.shards.all() {
         crate::auth::owners::set_ingest_rules(node, &shard);
     }
     Ok(())
 }
 
-fn check_state(node: &Node) -> Result<(), String> {
+fn check_can_reset(node: &Node) -> Result<(), String> {
     let reason = if node.cluster.is_some() {
         "this node is a member of a cluster; run `menzil ctl forget_cluster_node NODE` on another \
          member, then stop this server and empty its data directory"

@@ -15,6 +15,7 @@ use crate::auth::sessions::session_settings;
 use crate::driver::recovery::{RecoveredShard, Recovery};
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
+use crate::metadata::catalog::Catalog;
 use crate::metadata::ingest_rules;
 use crate::monitoring::events;
 use crate::storage::commit_log::CommitLog;
@@ -41,24 +42,9 @@ pub(super) fn start_shards(
 
     let quarantined = recovery.quarantined_count();
     let recovered = recovery.finish(&configured);
-    // The rules for names apply only to new virtual hosts, so that stored ones still start.
-    for (text, name) in settings.virtual_hosts.iter().zip(&configured) {
-        if recovered
-            .iter()
-            .any(|vhost| vhost.is_new && vhost.name == *name)
-        {
-            crate::metadata::changes::check_new_name("virtual_hosts", text)?;
-        }
-    }
+    check_new_names(settings, &configured, &recovered)?;
     for vhost in &recovered {
-        let rules = ingest_rules::all(settings, &recovery.catalog, &vhost.name);
-        IngestRule::check_vhost_rules(&rules).map_err(|reason| {
-            format!("the settings conflict with a stored ingest rule: {reason}")
-        })?;
-        let collections = rules.iter().map(|rule| rule.collection.as_str());
-        if let Some((_, reason)) = ingest_rules::find_case_conflict(&vhost.shard, collections) {
-            return Err(format!("ingest_rules: {reason}"));
-        }
+        check_ingest_rules(settings, &recovery.catalog, vhost)?;
     }
     check(&recovered)?;
 
@@ -96,6 +82,38 @@ pub(super) fn start_shards(
         recovery.vacant_shards,
         recovery.settings,
     ))
+}
+
+/// Validates the names of new virtual hosts. Stored ones are not checked, so that they still start.
+fn check_new_names(
+    settings: &Settings,
+    configured: &[Name],
+    recovered: &[RecoveredShard],
+) -> Result<(), String> {
+    for (text, name) in settings.virtual_hosts.iter().zip(configured) {
+        let is_new = recovered
+            .iter()
+            .any(|vhost| vhost.is_new && vhost.name == *name);
+        if is_new {
+            crate::metadata::changes::check_new_name("virtual_hosts", text)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_ingest_rules(
+    settings: &Settings,
+    catalog: &Catalog,
+    vhost: &RecoveredShard,
+) -> Result<(), String> {
+    let rules = ingest_rules::all(settings, catalog, &vhost.name);
+    IngestRule::check_vhost_rules(&rules)
+        .map_err(|reason| format!("the settings conflict with a stored ingest rule: {reason}"))?;
+    let collections = rules.iter().map(|rule| rule.collection.as_str());
+    if let Some((_, reason)) = ingest_rules::find_case_conflict(&vhost.shard, collections) {
+        return Err(format!("ingest_rules: {reason}"));
+    }
+    Ok(())
 }
 
 /// Consecutive records that have the same number of references.
@@ -156,15 +174,19 @@ fn start_shard(
         mut shard,
         is_new,
     } = vhost;
-    let marks = commit_log.commit_progress(id);
+    let progress = commit_log.commit_progress(id);
     shard.set_arrival_time(clock.now_ms());
     let rules = rule_checker.effective_rules(&name);
     rules.apply(
         clock.now_ms(),
         &mut shard,
-        &mut commit_log.shard_log(id, &marks),
+        &mut commit_log.shard_log(id, &progress),
     );
-    shard.start(clock.now_ms(), &name, &mut commit_log.shard_log(id, &marks));
+    shard.start(
+        clock.now_ms(),
+        &name,
+        &mut commit_log.shard_log(id, &progress),
+    );
 
     let objects = shard.summary();
     log::info(
@@ -181,7 +203,7 @@ fn start_shard(
             ("messages", &objects.messages),
         ],
     );
-    ShardDriver::new(id, name, shard, marks)
+    ShardDriver::new(id, name, shard, progress)
 }
 
 /// Logs the problems that the journal found while it was opened.
@@ -231,7 +253,7 @@ pub(super) fn shard_settings(
             consumer_timeout_ms: Some(settings.consumer_timeout_ms).filter(|ms| *ms > 0),
             default_policies: crate::metadata::changes::default_operator_policies(settings)?,
             disabled_features: settings.disabled_features.clone(),
-            publish_interceptors: stamps(&settings.message_stamps),
+            publish_interceptors: publish_interceptors(&settings.message_stamps),
             adds_sent_time: settings
                 .message_stamps
                 .iter()
@@ -261,8 +283,8 @@ fn object_limits(settings: &Settings) -> Option<Arc<ObjectLimits>> {
 
 /// Parses `message_stamps`, the list of values that the broker adds to published messages. Returns
 /// `None` if there are none.
-fn stamps(listed: &[String]) -> Option<Box<PublishInterceptors>> {
-    let stamp = |if_missing: &str, overwrite: &str| {
+fn publish_interceptors(listed: &[String]) -> Option<Box<PublishInterceptors>> {
+    let mode_of = |if_missing: &str, overwrite: &str| {
         if listed.iter().any(|name| name == overwrite) {
             InterceptorMode::Overwrite
         } else if listed.iter().any(|name| name == if_missing) {
@@ -276,10 +298,10 @@ fn stamps(listed: &[String]) -> Option<Box<PublishInterceptors>> {
         return None;
     }
     Some(Box::new(PublishInterceptors {
-        timestamp: stamp("timestamp", "timestamp_overwrite"),
-        routed_by: stamp("node", "node_overwrite"),
+        timestamp: mode_of("timestamp", "timestamp_overwrite"),
+        routed_by: mode_of("node", "node_overwrite"),
         node_name: menzil_base::host::node_name().to_owned(),
         // This stamp has only one form, which always overwrites.
-        mqtt_client_id: stamp("mqtt_client_id", "mqtt_client_id"),
+        mqtt_client_id: mode_of("mqtt_client_id", "mqtt_client_id"),
     }))
 }

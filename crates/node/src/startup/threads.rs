@@ -12,18 +12,18 @@ use crate::driver::{Node, commit_loop, fetcher};
 
 /// The storage threads, which run until [`Threads::stop`].
 pub struct Threads {
-    commit: thread::JoinHandle<()>,
-    fetchers: Vec<thread::JoinHandle<()>>,
+    journal_writer: thread::JoinHandle<()>,
+    readers: Vec<thread::JoinHandle<()>>,
     replication: Vec<thread::JoinHandle<()>>,
     pager: thread::JoinHandle<()>,
     checkpointer: thread::JoinHandle<()>,
-    stop_checkpointer: mpsc::Sender<CheckpointRequest>,
+    checkpoint_sender: mpsc::Sender<CheckpointRequest>,
 }
 
 impl Threads {
     pub(super) fn start(
         node: &Arc<Node>,
-        stop_checkpointer: mpsc::Sender<CheckpointRequest>,
+        checkpoint_sender: mpsc::Sender<CheckpointRequest>,
         requests: mpsc::Receiver<CheckpointRequest>,
     ) -> io::Result<Self> {
         let spawn = |name: &str, work: Box<dyn FnOnce(Arc<Node>) + Send>| {
@@ -33,10 +33,10 @@ impl Threads {
                 work(node);
             })
         };
-        let sender = stop_checkpointer.clone();
+        let sender = checkpoint_sender.clone();
         Ok(Self {
-            commit: spawn("journal", Box::new(move |node| commit_loop(&node, &sender)))?,
-            fetchers: (0..node.settings.read_threads)
+            journal_writer: spawn("journal", Box::new(move |node| commit_loop(&node, &sender)))?,
+            readers: (0..node.settings.read_threads)
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
             replication: crate::cluster::replication::start(node, &spawn)?,
@@ -45,21 +45,21 @@ impl Threads {
                 "checkpoint",
                 Box::new(move |node| checkpointer::checkpoint_loop(&node, &requests)),
             )?,
-            stop_checkpointer,
+            checkpoint_sender,
         })
     }
 
     /// Stops the readers, writes a last checkpoint, and closes the journal, in that order.
     pub fn stop(self, node: &Node) {
-        node.journal.limit_waiting(STOP_TRIES);
+        node.journal.limit_waiting(STOP_SPACE_ATTEMPTS_MAX);
         node.fetch_queue.close();
-        for fetcher in self.fetchers {
-            join(fetcher);
+        for reader in self.readers {
+            join(reader);
         }
         node.pager.stop();
         join(self.pager);
         // If the checkpointer is gone, it has already stopped the node.
-        let _ = self.stop_checkpointer.send(CheckpointRequest::Stop);
+        let _ = self.checkpoint_sender.send(CheckpointRequest::Stop);
         join(self.checkpointer);
         for shard in node.shards.all() {
             shard.stop(node);
@@ -70,7 +70,7 @@ impl Threads {
         }
         self.replication.into_iter().for_each(join);
         node.journal.close();
-        join(self.commit);
+        join(self.journal_writer);
     }
 }
 
@@ -92,4 +92,4 @@ fn join(thread: thread::JoinHandle<()>) {
 
 /// How often the journal tries to get disk space during a stop, which takes five seconds in all.
 /// What is not written by then was never acknowledged.
-const STOP_TRIES: u32 = 20;
+const STOP_SPACE_ATTEMPTS_MAX: u32 = 20;

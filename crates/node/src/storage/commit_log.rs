@@ -1,8 +1,8 @@
 //! Appending facts, waiting for their commit, and reading them back.
 //!
 //! This is the only code that appends to the journal or decides what "committed" means, which
-//! `scripts/checks/layers` checks. Other code uses the journal directly only for what is local to this
-//! node: disk space, checkpoints and statistics.
+//! `scripts/checks/layers` checks. Other code uses the journal directly only for what is local to
+//! this node: disk space, checkpoints and statistics.
 
 mod facts;
 mod marks;
@@ -25,12 +25,12 @@ pub(crate) use turns::{AppendedBatch, CommitQuotaPolicy};
 /// The log of all shards of a node.
 pub struct CommitLog {
     journal: Arc<Journal<OsDisk>>,
-    /// The lock that `threads` waits with.
+    /// The lock that `waiting_threads` waits with.
     threads_lock: Mutex<()>,
     /// Wakes the threads that wait for a commit.
-    threads: Condvar,
+    waiting_threads: Condvar,
     /// Wakes the async tasks that wait for a commit.
-    tasks: Notify,
+    waiting_tasks: Notify,
     /// The limits on each client's uncommitted bytes.
     pub(crate) quota_policy: CommitQuotaPolicy,
 }
@@ -40,8 +40,8 @@ impl CommitLog {
         Self {
             journal: Arc::clone(journal),
             threads_lock: Mutex::new(()),
-            threads: Condvar::new(),
-            tasks: Notify::new(),
+            waiting_threads: Condvar::new(),
+            waiting_tasks: Notify::new(),
             quota_policy: CommitQuotaPolicy::new(),
         }
     }
@@ -52,17 +52,18 @@ impl CommitLog {
     pub(crate) fn shard_log<'a>(
         &'a self,
         shard: ShardId,
-        marks: &'a ShardCommitProgress,
+        progress: &'a ShardCommitProgress,
     ) -> ShardLog<'a> {
-        ShardLog::new(&self.journal, shard, marks)
+        ShardLog::new(&self.journal, shard, progress)
     }
 
     /// Appends an encoded change of the catalog.
     pub(crate) fn append_to_catalog(&self, record: &[u8]) {
         let encode = |bytes: &mut Vec<u8>| bytes.extend_from_slice(record);
-        // The record holds no message, so its reference count is 0.
+        // The record holds no message, so no queue refers to it.
+        let references = 0;
         self.journal
-            .append(ShardId::CATALOG, Class::Topology, 0, encode);
+            .append(ShardId::CATALOG, Class::Topology, references, encode);
     }
 
     /// The commit progress of a shard on a single node.
@@ -71,12 +72,12 @@ impl CommitLog {
     }
 
     /// Starts the commit of delayed records now, if `index` is not committed yet.
-    fn expedite(&self, marks: &ShardCommitProgress, index: u64) {
-        if let ShardCommitProgress::Journal(marks) = marks
-            && marks.committed() < index
+    fn request_commit_of(&self, progress: &ShardCommitProgress, index: u64) {
+        if let ShardCommitProgress::Journal(indexes) = progress
+            && indexes.committed() < index
         {
             // The records may still be in a shard's batch, so wait until the journal has them.
-            marks.wait_for_hand_over();
+            indexes.wait_for_hand_over();
             self.journal.request_commit();
         }
     }
@@ -84,14 +85,14 @@ impl CommitLog {
     /// Completes when that index is committed.
     pub(crate) async fn wait_for_commit(
         &self,
-        marks: &ShardCommitProgress,
+        progress: &ShardCommitProgress,
         index: u64,
     ) -> Result<(), NotLeader> {
-        self.expedite(marks, index);
+        self.request_commit_of(progress, index);
         loop {
             // Register before the check, so that a commit between the two is not missed.
-            let commit = self.tasks.notified();
-            if let Some(outcome) = marks.commit_result(index) {
+            let commit = self.waiting_tasks.notified();
+            if let Some(outcome) = progress.commit_result(index) {
                 return outcome;
             }
             commit.await;
@@ -102,7 +103,7 @@ impl CommitLog {
     /// loses a leadership.
     pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
         loop {
-            let commit = self.tasks.notified();
+            let commit = self.waiting_tasks.notified();
             if condition() {
                 return;
             }
@@ -112,22 +113,24 @@ impl CommitLog {
 
     /// Completes when a client that has too many bytes waiting for a commit may publish again. It
     /// is cancel safe.
-    pub async fn wait_for_quota(&self, marks: &ShardCommitProgress, turn: &CommitQuota) {
+    pub async fn wait_for_quota(&self, progress: &ShardCommitProgress, quota: &CommitQuota) {
         // The result of the commit is ignored, because the end of a leadership closes its clients
         // anyway.
-        turn.wait(|index| self.wait_for_commit(marks, index)).await;
+        quota
+            .wait(|index| self.wait_for_commit(progress, index))
+            .await;
     }
 
     /// Completes when everything appended to the shard so far is committed.
-    pub async fn sync(&self, marks: &ShardCommitProgress) -> Result<(), NotLeader> {
-        self.wait_for_commit(marks, marks.sync_index()).await
+    pub async fn sync(&self, progress: &ShardCommitProgress) -> Result<(), NotLeader> {
+        self.wait_for_commit(progress, progress.sync_index()).await
     }
 
     /// As [`CommitLog::sync`] for several shards, which share their writes.
     pub async fn sync_all(&self, shards: &[ShardCommitProgress]) -> Result<(), NotLeader> {
         let indexes: Vec<u64> = shards.iter().map(ShardCommitProgress::sync_index).collect();
-        for (marks, index) in shards.iter().zip(indexes) {
-            self.wait_for_commit(marks, index).await?;
+        for (progress, index) in shards.iter().zip(indexes) {
+            self.wait_for_commit(progress, index).await?;
         }
         Ok(())
     }
@@ -139,23 +142,23 @@ impl CommitLog {
             if let Some(outcome) = outcome() {
                 return outcome;
             }
-            self.threads.wait(&mut guard);
+            self.waiting_threads.wait(&mut guard);
         }
     }
 
     /// As [`CommitLog::wait_for_commit`], but blocks the thread.
     pub(crate) fn wait_for_commit_blocking(
         &self,
-        marks: &ShardCommitProgress,
+        progress: &ShardCommitProgress,
         index: u64,
     ) -> Result<(), NotLeader> {
-        self.expedite(marks, index);
-        self.wait_blocking(|| marks.commit_result(index))
+        self.request_commit_of(progress, index);
+        self.wait_blocking(|| progress.commit_result(index))
     }
 
     /// As [`CommitLog::sync`], but blocks the thread.
-    pub fn sync_blocking(&self, marks: &ShardCommitProgress) -> Result<(), NotLeader> {
-        self.wait_for_commit_blocking(marks, marks.sync_index())
+    pub fn sync_blocking(&self, progress: &ShardCommitProgress) -> Result<(), NotLeader> {
+        self.wait_for_commit_blocking(progress, progress.sync_index())
     }
 
     /// As [`CommitLog::sync_blocking`], for a shard of a single node.
@@ -169,8 +172,8 @@ impl CommitLog {
         // Take the lock, so that a thread that has read the commit index but does not wait yet is
         // not missed.
         drop(self.threads_lock.lock());
-        self.threads.notify_all();
-        self.tasks.notify_waiters();
+        self.waiting_threads.notify_all();
+        self.waiting_tasks.notify_waiters();
     }
 
     /// Commits records until the journal is closed or fails, and calls `on_commit` after each sync.

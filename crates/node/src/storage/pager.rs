@@ -1,15 +1,12 @@
 //! Disk space for queued messages that are not in the journal (ADR 0005).
 //!
-//! Each shard appends its messages to nameless files in the data directory, so they disappear with
+//! Each shard appends its messages to unnamed files in the data directory, so they disappear with
 //! the process. A shard only reserves an address; one thread does the writing, and nothing is
 //! synced. Invariant: a message that an entry needs is in memory until it has been written.
 //!
-//! ```text
-//! Origin.index := PAGED | file number << 32 | offset        Origin.part := bytes of the record
-//! ```
-//!
-//! An `Origin` is the address by which a queue finds a stored message. An *owner* is the number
-//! that identifies a shard's files.
+//! A queue finds a stored message by its `Origin`. For a paged message, that holds the number of
+//! the file, and the offset and size of the record. An *owner* is the number that identifies the
+//! shard to which a file belongs.
 
 mod file;
 mod reader;
@@ -41,16 +38,16 @@ const WRITE_AT_BYTES: u64 = 512 << 10;
 const SHARED_BYTES_MIN: u32 = 64 << 10;
 
 /// The number of recent large messages that are remembered for sharing.
-const SHARED_MAX: usize = 256;
+const RECENT_LARGE_MAX: usize = 256;
 
 /// The paging files of all shards.
 #[derive(Debug)]
 pub struct Pager {
-    folder: PathBuf,
+    data_dir: PathBuf,
     bytes_max: u64,
     state: Mutex<State>,
     /// Wakes the writer thread.
-    work: Condvar,
+    wake_writer: Condvar,
     /// Memory of the messages that are not written yet. Changed only under the lock.
     pending_bytes: AtomicU64,
     /// Whether writing is suspended, because the last write failed or a disk alarm is raised.
@@ -64,18 +61,18 @@ pub struct Pager {
 struct State {
     files: BTreeMap<u64, PagingFile>,
     /// For each owner, the number of the file that it appends to.
-    appending: BTreeMap<u64, u64>,
+    current_files: BTreeMap<u64, u64>,
     next_file: u64,
     /// Bytes of the blocks in use.
     used_bytes: u64,
     /// Files that nothing refers to. The writer closes them, which may take long.
-    closed: Vec<PagingFile>,
+    files_to_close: Vec<PagingFile>,
     /// Whether some files have free blocks to return to the file system.
     has_holes: bool,
     /// The message that was stored last: a fan-out stores it again for each queue.
-    last: Option<StoredMessage>,
+    last_stored: Option<StoredMessage>,
     /// Large messages that were stored recently.
-    shared: VecDeque<StoredMessage>,
+    recent_large: VecDeque<StoredMessage>,
     is_stopping: bool,
 }
 
@@ -94,12 +91,12 @@ pub struct Usage {
 }
 
 impl Pager {
-    pub(crate) fn new(folder: PathBuf, bytes_max: u64) -> Arc<Self> {
+    pub(crate) fn new(data_dir: PathBuf, bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
-            folder,
+            data_dir,
             bytes_max,
             state: Mutex::default(),
-            work: Condvar::new(),
+            wake_writer: Condvar::new(),
             pending_bytes: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
             next_owner: AtomicU64::new(0),
@@ -155,10 +152,12 @@ impl Pager {
 
         let origin = state.append(owner, message, bytes)?;
         let cost = pending_cost(bytes);
-        let before = self.pending_bytes.fetch_add(cost, Ordering::AcqRel);
-        // Wake the writer for the first pending message, and again when enough have gathered.
-        if before == 0 || (before < WRITE_AT_BYTES && before + cost >= WRITE_AT_BYTES) {
-            self.work.notify_one();
+        let pending_before = self.pending_bytes.fetch_add(cost, Ordering::AcqRel);
+        let is_first_pending = pending_before == 0;
+        let reaches_threshold =
+            pending_before < WRITE_AT_BYTES && pending_before + cost >= WRITE_AT_BYTES;
+        if is_first_pending || reaches_threshold {
+            self.wake_writer.notify_one();
         }
         Some(origin)
     }
@@ -181,7 +180,7 @@ impl Pager {
             }
         }
         if !had_work && state.has_space_to_free() {
-            self.work.notify_one();
+            self.wake_writer.notify_one();
         }
     }
 
@@ -190,23 +189,23 @@ impl Pager {
             state.used_bytes -= file.used_bytes();
             let pending = file.pending_bytes();
             self.pending_bytes.fetch_sub(pending, Ordering::AcqRel);
-            state.closed.push(file);
+            state.files_to_close.push(file);
         }
     }
 }
 
 impl State {
     fn has_space_to_free(&self) -> bool {
-        self.has_holes || !self.closed.is_empty()
+        self.has_holes || !self.files_to_close.is_empty()
     }
 
     /// Adds a reference to the message if the shard has stored it already.
     fn retain_stored(&mut self, owner: u64, message: &Arc<Message>) -> Option<Origin> {
         let is_large = message.body_bytes() >= u64::from(SHARED_BYTES_MIN);
         let is_same = |stored: &StoredMessage| stored.message.as_ptr() == Arc::as_ptr(message);
-        let stored = match &self.last {
-            Some(last) if is_same(last) => last,
-            _ if is_large => self.shared.iter().rfind(|stored| is_same(stored))?,
+        let stored = match &self.last_stored {
+            Some(last_stored) if is_same(last_stored) => last_stored,
+            _ if is_large => self.recent_large.iter().rfind(|stored| is_same(stored))?,
             _ => return None,
         };
         let address = Address::from_origin(stored.origin);
@@ -219,8 +218,8 @@ impl State {
     }
 
     /// Returns the number of the file that a shard appends to, and starts a new file if necessary.
-    fn file_with_room(&mut self, owner: u64) -> u64 {
-        if let Some(number) = self.appending.get(&owner)
+    fn file_to_append_to(&mut self, owner: u64) -> u64 {
+        if let Some(number) = self.current_files.get(&owner)
             && self.files.get(number).is_some_and(PagingFile::has_space)
         {
             return *number;
@@ -229,22 +228,23 @@ impl State {
             self.files.contains_key(&number)
         });
         self.files.insert(self.next_file, PagingFile::new(owner));
-        self.appending.insert(owner, self.next_file);
+        self.current_files.insert(owner, self.next_file);
         self.next_file
     }
 
     fn append(&mut self, owner: u64, message: &Arc<Message>, bytes: u32) -> Option<Origin> {
-        let number = self.file_with_room(owner);
+        let number = self.file_to_append_to(owner);
         let file = self.files.get_mut(&number)?;
         let before = file.used_bytes();
         let origin = file.append(number, message, bytes).to_origin();
         self.used_bytes += file.used_bytes() - before;
-        self.last = Some(StoredMessage::new(message, origin));
-        if origin.part >= SHARED_BYTES_MIN {
-            if self.shared.len() >= SHARED_MAX {
-                self.shared.pop_front();
+        self.last_stored = Some(StoredMessage::new(message, origin));
+        if bytes >= SHARED_BYTES_MIN {
+            if self.recent_large.len() >= RECENT_LARGE_MAX {
+                self.recent_large.pop_front();
             }
-            self.shared.push_back(StoredMessage::new(message, origin));
+            self.recent_large
+                .push_back(StoredMessage::new(message, origin));
         }
         Some(origin)
     }
@@ -288,7 +288,7 @@ impl menzil_core::Pager for ShardPager {
 impl Drop for ShardPager {
     fn drop(&mut self) {
         let mut state = self.pager.state.lock();
-        state.appending.remove(&self.owner);
+        state.current_files.remove(&self.owner);
         let numbers: Vec<u64> = state
             .files
             .iter()
@@ -298,6 +298,6 @@ impl Drop for ShardPager {
         for number in numbers {
             self.pager.close(&mut state, number);
         }
-        self.pager.work.notify_one();
+        self.pager.wake_writer.notify_one();
     }
 }

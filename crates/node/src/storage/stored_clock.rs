@@ -23,13 +23,15 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
     if clock.is_manual() {
         return;
     }
-    let last_ms =
+    let recovered_ms =
         stored_ms(&recovery.catalog).unwrap_or_else(|| u64::from(last_batch_seconds) * 1000);
-    if last_ms < clock.now_ms() || last_ms >= LATEST_MS || !recovery.depends_on_time() {
+    let would_go_back = recovered_ms >= clock.now_ms();
+    let is_plausible = recovered_ms < RECOVERED_MS_MAX;
+    if !(would_go_back && is_plausible && recovery.depends_on_time()) {
         return;
     }
     // The recovered time may be up to `RESOLUTION_MS` older than the end of the previous run.
-    clock.advance_to(last_ms + RESOLUTION_MS);
+    clock.advance_to(recovered_ms + RESOLUTION_MS);
     recovery.set_clock_lead(clock.calendar_offset_ms());
     log::warn(
         "the system clock is earlier than in the previous run: stored messages keep their \
@@ -40,11 +42,11 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
 
 /// Keeps the stored time up to date until the server stops.
 pub(crate) async fn renew_loop(node: Arc<Node>) {
-    while let Some(_round) = node
+    while let Some(_timer_guard) = node
         .wait_for_next_run(Duration::from_millis(RESOLUTION_MS))
         .await
     {
-        if is_due(&node) {
+        if needs_renewal(&node) {
             let node = Arc::clone(&node);
             let _ = tokio::task::spawn_blocking(move || renew(&node)).await;
         }
@@ -53,7 +55,7 @@ pub(crate) async fn renew_loop(node: Arc<Node>) {
 
 /// Writes or removes the stored time, without using a full disk's reserve. Blocks the thread.
 pub(crate) fn renew(node: &Node) {
-    if !is_due(node) || !node.journal.make_room(RECORD_BYTES) {
+    if !needs_renewal(node) || !node.journal.make_room(RECORD_BYTES) {
         return;
     }
 
@@ -72,7 +74,7 @@ pub(crate) fn renew(node: &Node) {
 }
 
 /// Whether the stored time must be written or removed.
-fn is_due(node: &Node) -> bool {
+fn needs_renewal(node: &Node) -> bool {
     // A cluster needs no stored time, because every Raft entry records the time of its group.
     if node.cluster.is_some() || node.clock.is_manual() {
         return false;
@@ -102,4 +104,4 @@ const RESOLUTION_MS: u64 = 1000;
 const BEHIND_INTERVAL_MS: u64 = 60_000;
 /// The start of the year 2100. A later recovered time is ignored, because time-ordered sequence
 /// numbers overflow in 2109.
-const LATEST_MS: u64 = 4_102_444_800_000;
+const RECOVERED_MS_MAX: u64 = 4_102_444_800_000;

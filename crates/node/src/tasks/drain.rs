@@ -12,9 +12,9 @@ use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 use crate::feature_level;
 
-const SERVICE: &str = "listeners";
+const LISTENERS_SERVICE: &str = "listeners";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-const ROUND: Duration = Duration::from_millis(100);
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const ROUND_CLIENTS_MIN: usize = 20;
 const ROUNDS_MAX: usize = 200;
 
@@ -27,15 +27,17 @@ impl Node {
         let Some(cluster) = &self.cluster else {
             return true;
         };
-        !is_gradual(self)
-            || !is_own_client(connection)
-            || connection.id.0 <= cluster.drain.last_connection.load(Ordering::Acquire)
+        if !is_gradual(self) || !is_direct_client(connection) {
+            return true;
+        }
+        // A gradual drain closes connections in the order of their IDs.
+        connection.id.0 <= cluster.drain.last_connection.load(Ordering::Acquire)
     }
 
     /// Returns the `HOST:PORT` at which another node serves this MQTT client, while a drain closes
     /// connections.
     pub fn alternate_server(&self, connection: &ConnectionHandle) -> Option<String> {
-        if !self.maintenance.closes_connections() || !is_own_client(connection) {
+        if !self.maintenance.closes_connections() || !is_direct_client(connection) {
             return None;
         }
         let cluster = self.cluster.as_ref()?;
@@ -53,14 +55,14 @@ pub(super) async fn run(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
     let shared_node = Arc::clone(&node);
     // Report this node's listeners, so that a draining node can refer MQTT clients to them.
-    cluster.peers.answer(SERVICE, move |_, ()| {
+    cluster.peers.answer(LISTENERS_SERVICE, move |_, ()| {
         let is_serving = !shared_node.maintenance.is_draining() && !*shared_node.stopping.borrow();
         std::future::ready(match &shared_node.cluster {
             Some(cluster) if is_serving => listeners(&shared_node, cluster),
             _ => Vec::new(),
         })
     });
-    while let Some(_round) = node.wait_for_next_run(ROUND).await {
+    while let Some(_timer_guard) = node.wait_for_next_run(ROUND_INTERVAL).await {
         if node.maintenance.closes_connections() && is_gradual(&node) {
             node.until_stopped(disconnect(&node, cluster)).await;
         }
@@ -70,20 +72,21 @@ pub(super) async fn run(node: Arc<Node>) {
 /// Disconnects the current clients in the order of their IDs, some in each round. Each woken
 /// connection finds that [`Node::drain_closes_connection`] is true, and closes itself.
 async fn disconnect(node: &Node, cluster: &Cluster) {
-    let last = &cluster.drain.last_connection;
+    let last_closed_id = &cluster.drain.last_connection;
     let mut clients = Vec::<ConnectionId>::new();
     let mut has_mqtt = false;
     for connection in node.connections.lock().values() {
-        if is_own_client(connection) && connection.id.0 > last.load(Ordering::Acquire) {
+        if is_direct_client(connection) && connection.id.0 > last_closed_id.load(Ordering::Acquire)
+        {
             clients.push(connection.id);
             has_mqtt |= connection.protocol.accepts_mqtt();
         }
     }
 
     if has_mqtt {
-        let alive = cluster.view().live_nodes.clone();
+        let live_nodes = cluster.view().live_nodes.clone();
         let answers = cluster
-            .query_nodes(&alive, SERVICE, &(), ANSWER_TIMEOUT)
+            .query_nodes(&live_nodes, LISTENERS_SERVICE, &(), ANSWER_TIMEOUT)
             .await;
         *cluster.drain.other_nodes.lock() = answers.into_values().collect();
     }
@@ -94,12 +97,12 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
             return;
         }
         for id in round {
-            last.store(id.0, Ordering::Release);
+            last_closed_id.store(id.0, Ordering::Release);
             if let Some(connection) = node.connections.lock().get(id) {
                 connection.wake.notify_one();
             }
         }
-        tokio::time::sleep(ROUND).await;
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
@@ -114,7 +117,7 @@ fn is_gradual(node: &Node) -> bool {
 }
 
 /// Whether this node has the client's socket, and the client has opened a virtual host.
-fn is_own_client(connection: &ConnectionHandle) -> bool {
+fn is_direct_client(connection: &ConnectionHandle) -> bool {
     connection.tunnel_origin.is_none()
         && (connection.shard().is_some() || connection.is_forwarded.load(Ordering::Acquire))
 }
@@ -122,8 +125,8 @@ fn is_own_client(connection: &ConnectionHandle) -> bool {
 fn listeners(node: &Node, cluster: &Cluster) -> Vec<Listener> {
     let address = &cluster.peers.me().address;
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-    let listening = node.endpoints.lock();
-    listening
+    let endpoints = node.endpoints.lock();
+    endpoints
         .iter()
         .map(|endpoint| Listener {
             protocol: endpoint.protocol.api_name(endpoint.is_tls).to_owned(),
@@ -141,7 +144,7 @@ mod tests {
     fn a_drain_closes_200_clients_a_second_and_takes_at_most_20_seconds() {
         let seconds = |clients: usize| {
             let rounds = clients.div_ceil(clients_per_round(clients));
-            (ROUND * u32::try_from(rounds).unwrap()).as_secs()
+            (ROUND_INTERVAL * u32::try_from(rounds).unwrap()).as_secs()
         };
         assert_eq!(
             [0, 200, 1000, 4000, 1_000_000].map(seconds),

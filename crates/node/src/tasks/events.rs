@@ -14,29 +14,29 @@ use crate::driver::shard_driver::FlushList;
 
 /// Publishes queued events and traces until the server stops.
 pub(super) async fn publish_loop(node: Arc<Node>) {
-    let mut relay = relay::EventForwarder::start(&node, announce);
-    let rounds = async {
+    let mut relay = relay::EventForwarder::start(&node, publish_locally);
+    let publishing = async {
         loop {
             match node.events.take_ready() {
                 None => node.events.event_queued.notified().await,
                 // Notices are queued, but none may be published yet.
-                Some((_, due)) if due.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
-                Some((vhost, due)) => {
+                Some((_, ready)) if ready.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
+                Some((vhost, ready)) => {
                     // Events go to the leader. If that is this node, `admission` delays a change of
                     // leader until they are published.
-                    let (local, admission) = relay.forward(&node, &vhost, due).await;
-                    announce(&node, &vhost, local);
+                    let (local, admission) = relay.forward(&node, &vhost, ready).await;
+                    publish_locally(&node, &vhost, local);
                     drop(admission);
                     tokio::task::yield_now().await;
                 }
             }
         }
     };
-    node.until_stopped(rounds).await;
+    node.until_stopped(publishing).await;
 }
 
 /// Publishes the notices in a local virtual host, and counts those that are dropped.
-fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
+fn publish_locally(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     let shard = node.shards.get(virtual_host.as_bytes());
     if let Some(shard) = &shard {
         let mut recent = shard.recent_events.lock();
@@ -53,9 +53,9 @@ fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     for notice in notices {
         let kind = notice.kind;
         // Drop traces during an alarm: consumers could not clear it if each delivery added a copy.
-        let has_room = kind == NoticeKind::Event || !node.alarms.is_past_watermark();
+        let may_publish = kind == NoticeKind::Event || !node.alarms.is_past_watermark();
         let is_published = match &mut batch {
-            Some(batch) if has_room => batch.publish_notice(notice, &mut flush_list),
+            Some(batch) if may_publish => batch.publish_notice(notice, &mut flush_list),
             _ => false,
         };
         if !is_published {

@@ -7,7 +7,7 @@ use crate::driver::Node;
 
 /// Compacts idle clients periodically, until the server stops.
 pub(super) async fn compact_loop(node: Arc<Node>) {
-    while let Some(_round) = node.wait_for_next_run(INTERVAL).await {
+    while let Some(_timer_guard) = node.wait_for_next_run(INTERVAL).await {
         let node = Arc::clone(&node);
         let _ = tokio::task::spawn_blocking(move || compact_idle_clients(&node)).await;
     }

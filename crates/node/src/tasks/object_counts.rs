@@ -1,4 +1,4 @@
-//! Exchanges the counts of queues and exchanges between the nodes of a cluster, for their limits.
+//! Shares the counts of queues and exchanges between the nodes of a cluster, for their limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use crate::driver::Node;
 use crate::feature_level;
 
 const SERVICE: &str = "object-counts";
-const REFRESH_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The objects of a node that does not answer in this time are left out of the totals.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -21,7 +21,7 @@ pub(super) async fn watch(node: Arc<Node>) {
     cluster.peers.answer(SERVICE, move |_, (): ()| {
         std::future::ready((local.queues.local_count(), local.exchanges.local_count()))
     });
-    while let Some(_round) = node.wait_for_next_run(REFRESH_EVERY).await {
+    while let Some(_timer_guard) = node.wait_for_next_run(REFRESH_INTERVAL).await {
         if !node.has_feature_level(feature_level::RELEASE_0_3) {
             continue;
         }

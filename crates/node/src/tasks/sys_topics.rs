@@ -17,7 +17,7 @@ pub(crate) async fn publish_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     }
     let mut tree = Tree::default();
     tree.publish(&node, &shard);
-    while let Some(_round) = node.wait_for_next_run(interval).await {
+    while let Some(_timer_guard) = node.wait_for_next_run(interval).await {
         tree.publish(&node, &shard);
     }
 }
@@ -33,6 +33,18 @@ struct Tree {
 
 impl Tree {
     fn publish(&mut self, node: &Node, shard: &ShardDriver) {
+        let topics = self.update(node, shard);
+        let mut flush_list = FlushList::new();
+        for (topic, value) in &topics {
+            shard
+                .batch(node)
+                .publish_sys_topic(topic, value, &mut flush_list);
+        }
+        node.flush(&mut flush_list);
+    }
+
+    /// Updates the maximum and the averages, and returns each topic name with its value.
+    fn update(&mut self, node: &Node, shard: &ShardDriver) -> Vec<(String, String)> {
         let (stats, counters, retained) = shard.session_stats();
         let received = *shard.mqtt_received.lock();
         let sent = *shard.mqtt_sent.lock();
@@ -78,6 +90,7 @@ impl Tree {
         ] {
             add_topic(name, &count);
         }
+
         for (name, count) in [
             ("connections", received.connects),
             ("messages/received", received.packets),
@@ -90,25 +103,18 @@ impl Tree {
         ] {
             let load = self.loads.entry(name).or_default();
             load.advance(count, elapsed);
-            for (minutes, rate) in MINUTES.iter().zip(load.per_minute) {
+            for (minutes, rate) in AVERAGE_PERIODS_MINUTES.iter().zip(load.per_minute) {
                 add_topic(
                     &format!("load/{name}/{minutes}min"),
                     &format_args!("{rate:.2}"),
                 );
             }
         }
-
-        let mut flush_list = FlushList::new();
-        for (topic, value) in &topics {
-            shard
-                .batch(node)
-                .publish_sys_topic(topic, value, &mut flush_list);
-        }
-        node.flush(&mut flush_list);
+        topics
     }
 }
 
-/// How fast a count grows: moving averages over [`MINUTES`].
+/// How fast a count grows: moving averages over [`AVERAGE_PERIODS_MINUTES`].
 #[derive(Default)]
 struct Load {
     count: u64,
@@ -120,18 +126,18 @@ impl Load {
         if elapsed.is_zero() {
             return;
         }
-        let elapsed = elapsed.as_secs_f64() / 60.0;
+        let elapsed_minutes = elapsed.as_secs_f64() / 60.0;
         #[expect(clippy::cast_precision_loss, reason = "an average")]
-        let rate = count.saturating_sub(self.count) as f64 / elapsed;
+        let rate = count.saturating_sub(self.count) as f64 / elapsed_minutes;
         self.count = count;
-        for (minutes, average) in MINUTES.iter().zip(&mut self.per_minute) {
+        for (minutes, average) in AVERAGE_PERIODS_MINUTES.iter().zip(&mut self.per_minute) {
             // This is an exponential moving average with a time constant of `minutes`.
-            *average = rate + (*average - rate) * (-elapsed / minutes).exp();
+            *average = rate + (*average - rate) * (-elapsed_minutes / minutes).exp();
         }
     }
 }
 
-const MINUTES: [f64; 3] = [1.0, 5.0, 15.0];
+const AVERAGE_PERIODS_MINUTES: [f64; 3] = [1.0, 5.0, 15.0];
 
 #[cfg(test)]
 mod tests {

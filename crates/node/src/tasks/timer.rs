@@ -18,15 +18,16 @@ const LOG_LINES_MAX: usize = 8;
 /// Runs the shard's timed work whenever it is due, until the server stops.
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
-    let mut logged_ms = 0;
-    // The `round` guard tells a test's manual clock that timed work is running.
-    while let Some(round) = node.begin_due_work().await {
-        let due_ms = run_due_work(&node, &shard, &mut logged_ms);
+    let mut last_logged_ms = 0;
+    // The guard tells a test's manual clock that timed work is running.
+    while let Some(timer_guard) = node.begin_due_work().await {
+        let due_ms = run_due_work(&node, &shard, &mut last_logged_ms);
         // With much work due, the next slice follows at once, so let other tasks run first.
         tokio::task::yield_now().await;
-        drop(round);
+        drop(timer_guard);
         let sleep = async {
-            if due_ms == u64::MAX {
+            let has_deadline = due_ms != u64::MAX;
+            if !has_deadline {
                 std::future::pending::<()>().await;
             }
             // The deadline is in the shard's time, which in a cluster differs from the node's
@@ -48,13 +49,13 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
 }
 
 /// Runs one slice of the shard's timed work, and returns the next deadline.
-fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
+fn run_due_work(node: &Node, shard: &ShardDriver, last_logged_ms: &mut u64) -> u64 {
     let mut flush_list = FlushList::new();
     let mut batch = shard.batch(node);
     batch.run_timers(&mut flush_list);
     let due_ms = batch.deadline();
     let now_ms = shard.now_ms(node);
-    let undelivered = if now_ms >= logged_ms.saturating_add(LOG_INTERVAL_MS) {
+    let undelivered = if now_ms >= last_logged_ms.saturating_add(LOG_INTERVAL_MS) {
         batch.take_unroutable_delayed()
     } else {
         Vec::new()
@@ -65,8 +66,9 @@ fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
         drop(batch);
     }
     node.flush(&mut flush_list);
+
     if !undelivered.is_empty() {
-        *logged_ms = now_ms;
+        *last_logged_ms = now_ms;
     }
     for delayed in undelivered.iter().take(LOG_LINES_MAX) {
         let message = if delayed.refused {

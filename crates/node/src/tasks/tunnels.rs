@@ -19,13 +19,13 @@ pub(super) async fn watch(node: Arc<Node>) {
     // The trunks outlive this task, because a stopping node's clients still need them.
     tokio::spawn(Arc::clone(&cluster.trunks).run(cluster.view.subscribe(), is_enabled));
     let mut changes = cluster.view.subscribe();
-    let mut seen = Arc::default();
+    let mut last_view = Arc::default();
     loop {
         let view = cluster.view();
         // Watchers are also notified of other changes, which leave the view as it is.
-        if !Arc::ptr_eq(&seen, &view) {
-            seen = view;
-            wake(&node);
+        if !Arc::ptr_eq(&last_view, &view) {
+            last_view = view;
+            wake_tunnels(&node);
         }
         if !matches!(node.until_stopped(changes.changed()).await, Some(Ok(()))) {
             return;
@@ -33,7 +33,7 @@ pub(super) async fn watch(node: Arc<Node>) {
     }
 }
 
-fn wake(node: &Node) {
+fn wake_tunnels(node: &Node) {
     for connection in node.connections.lock().values() {
         if connection.tunnel_origin.is_some() || connection.is_forwarded.load(Ordering::Acquire) {
             connection.wake.notify_one();

@@ -54,12 +54,13 @@ impl ShardDriver {
 impl Batch<'_> {
     /// Writes the record of a connection that this batch has opened, if it has a ticket.
     pub fn register_client(&mut self, connection: &ConnectionHandle) {
-        let Some(resumption) = connection
-            .resumption()
-            .filter(|resumption| resumption.has_ticket())
-        else {
+        let Some(resumption) = connection.resumption() else {
             return;
         };
+        if !resumption.has_ticket() {
+            return;
+        }
+
         let mut flush_list = FlushList::new();
         let (shard, _effects, log) = self.parts(&mut flush_list);
         if shard
@@ -92,24 +93,21 @@ impl Batch<'_> {
         )
     }
 
-    /// Detects the connections whose records this batch has removed, and stores the index at which
-    /// that is committed. Only the batch's own connection and the removed one are checked.
+    /// Tells each connection whose record this batch has removed at which log index the removal is
+    /// committed. Only two connections are checked: the one whose input the batch executes, and the
+    /// one that the batch has removed from the shard.
     pub(super) fn track_removed_records(&self) {
-        let current = self.metrics.as_ref().map(|metrics| metrics.connection);
-        let marks = &self.driver.commit_progress;
-        for connection in current
-            .into_iter()
-            .chain(self.removed_connection.as_deref())
-        {
-            if let Some(resumption) = connection.resumption()
-                && self
-                    .state
-                    .shard
-                    .resumable_client_id(connection.id)
-                    .is_none()
-                && !marks.has_ended()
-            {
-                resumption.set_left(self.log.awaited_index.max(marks.appended()));
+        let executing = self.metrics.as_ref().map(|metrics| metrics.connection);
+        let removed = self.removed_connection.as_deref();
+        let progress = &self.driver.commit_progress;
+        for connection in executing.into_iter().chain(removed) {
+            let Some(resumption) = connection.resumption() else {
+                continue;
+            };
+            let shard = &self.state.shard;
+            let has_record = shard.resumable_client_id(connection.id).is_some();
+            if !has_record && !progress.has_ended() {
+                resumption.set_left(self.log.awaited_index.max(progress.appended()));
             }
         }
     }

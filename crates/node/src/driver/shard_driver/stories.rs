@@ -14,34 +14,34 @@ use crate::driver::connection_view::ConnectionView;
 use crate::metadata::catalog::MessageTrace;
 
 /// The most batches with traced confirms that may wait for their commit.
-const COMMITS_MAX: usize = 16_384;
+const PENDING_COMMITS_MAX: usize = 16_384;
 
 pub(super) struct StoryState {
     /// When this node began to run the virtual host.
-    since: Instant,
+    running_since: Instant,
     /// A copy of [`menzil_core::Shard::has_stories`], written under the shard's lock.
     has_stories: AtomicBool,
-    commits: Mutex<Vec<PendingCommit>>,
+    pending_commits: Mutex<Vec<PendingCommit>>,
     /// The traces of the catalog entry that was applied last. It is locked before the shard.
     stored_traces: Mutex<Vec<MessageTrace>>,
 }
 
-/// A batch whose traced confirms get their `time` when `index` is committed.
+/// A batch with traced confirms that waits for the commit of the log up to `index`.
 struct PendingCommit {
     index: u64,
-    /// When the batch ended.
-    since: Instant,
+    batch_ended_at: Instant,
     /// The same time in milliseconds since 1970.
-    since_ms: u64,
+    batch_ended_at_ms: u64,
+    /// The cell that receives the time of the commit. The traced steps share it.
     time: CommitTime,
 }
 
 impl Default for StoryState {
     fn default() -> Self {
         Self {
-            since: Instant::now(),
+            running_since: Instant::now(),
             has_stories: AtomicBool::new(false),
-            commits: Mutex::default(),
+            pending_commits: Mutex::default(),
             stored_traces: Mutex::default(),
         }
     }
@@ -53,11 +53,11 @@ impl ShardDriver {
     pub(super) fn apply_stored_traces(&self, stored: &[MessageTrace]) {
         let mut previous = self.stories.stored_traces.lock();
         let shard = &mut self.state.lock().shard;
-        let live = shard.story_summary().traces;
+        let running = shard.story_summary().traces;
         let mut traces = stored.to_vec();
         for trace in traces.iter_mut().filter(|trace| previous.contains(trace)) {
-            if let Some(live) = live.iter().find(|live| trace.is_same_as(live)) {
-                trace.ends_at = trace.ends_at.min(live.ends_at);
+            if let Some(running) = running.iter().find(|running| trace.is_same_as(running)) {
+                trace.ends_at = trace.ends_at.min(running.ends_at);
             }
         }
         self.replace_traces(shard, &traces);
@@ -87,7 +87,7 @@ impl ShardDriver {
 
     /// When this node began to run the virtual host. It has no stories from before.
     pub fn running_since_ms(&self, node: &Node) -> u64 {
-        let elapsed = milliseconds(self.stories.since.elapsed());
+        let elapsed = milliseconds(self.stories.running_since.elapsed());
         self.system_time_ms(node).saturating_sub(elapsed)
     }
 
@@ -110,11 +110,13 @@ impl ShardDriver {
     /// Sets the times of the traced confirms that are now committed.
     pub(super) fn record_traced_commit_times(&self, now: Instant) {
         // The index is read under the lock, so a concurrent commit cannot miss a new entry.
-        let mut commits = self.stories.commits.lock();
+        let mut pending_commits = self.stories.pending_commits.lock();
         let committed = self.commit_progress.committed();
-        for commit in commits.extract_if(.., |commit| commit.index <= committed) {
-            let waited = milliseconds(now.saturating_duration_since(commit.since));
-            commit.time.get_or_init(|| commit.since_ms + waited);
+        for commit in pending_commits.extract_if(.., |commit| commit.index <= committed) {
+            let waited_ms = milliseconds(now.saturating_duration_since(commit.batch_ended_at));
+            commit
+                .time
+                .get_or_init(|| commit.batch_ended_at_ms + waited_ms);
         }
     }
 }
@@ -138,16 +140,16 @@ impl Batch<'_> {
         if let Some(time) = unfinished.commit {
             let driver = self.driver;
             let now = Instant::now();
-            let mut commits = driver.stories.commits.lock();
-            if commits.len() < COMMITS_MAX {
-                commits.push(PendingCommit {
+            let mut pending_commits = driver.stories.pending_commits.lock();
+            if pending_commits.len() < PENDING_COMMITS_MAX {
+                pending_commits.push(PendingCommit {
                     index: self.log.awaited_index.max(self.outbounds.awaited_index),
-                    since: now,
-                    since_ms: driver.system_time_ms(self.node),
+                    batch_ended_at: now,
+                    batch_ended_at_ms: driver.system_time_ms(self.node),
                     time,
                 });
             }
-            drop(commits);
+            drop(pending_commits);
             // The commit may have happened already.
             driver.record_traced_commit_times(now);
         }

@@ -1,5 +1,7 @@
-//! Shard operations that move, copy and delete messages for an operator. Each batch is a slice of
-//! long work, so a waiting thread gets the shard after it.
+//! Shard operations that move, copy and delete messages for an operator.
+//!
+//! Such work takes many batches. Each operation sets `should_yield`, so that a thread that waits
+//! for the shard's lock gets it before the next batch.
 
 use menzil_core::{
     ChannelKey, DryRunTotals, ImportTarget, ImportedLine, PublishRef, ReceiveLimits, Refusal,

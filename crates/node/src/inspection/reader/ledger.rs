@@ -1,6 +1,6 @@
-//! Decides which reader gets the next turn, and which slow response must end to free memory.
+//! Decides which reader gets the next permit, and which slow response must end to free memory.
 //!
-//! A *reader* is a request that reads messages for an operator. A *turn* is its permission to load
+//! A *reader* is a request that reads messages for an operator. A *permit* allows it to load
 //! messages once, after which it *keeps* some bytes until they are sent. A *share* is the memory
 //! allowed to one user. To *evict* a response is to end it early.
 
@@ -12,10 +12,10 @@ use menzil_model::Name;
 use tokio::sync::Notify;
 
 /// How long a client may read nothing while a request waits for its memory.
-const STALL_MAX: Duration = Duration::from_secs(5);
+const STALL_DURATION_MAX: Duration = Duration::from_secs(5);
 
 /// How long a response may keep the same messages while another user waits for their memory.
-const KEEP_MAX: Duration = Duration::from_secs(10);
+const KEEP_DURATION_MAX: Duration = Duration::from_secs(10);
 
 /// A user. All readers of one user have one share of the budget together.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,16 +27,16 @@ pub(super) struct User {
 
 type Evict = Box<dyn FnOnce() + Send>;
 
-/// The memory accounts of all readers, by reader number.
+/// The memory accounts of all readers, by ID.
 pub(super) struct Ledger {
     accounts: BTreeMap<u64, Account>,
     /// The readers that wait, in the order in which they are considered.
     waiting: Vec<u64>,
     share_bytes: u64,
-    last_number: u64,
+    last_account_id: u64,
 }
 
-/// What a reader that has asked for a turn does next.
+/// What a reader that has asked for a permit does next.
 pub(super) enum ReadDecision {
     Read,
     Wait,
@@ -47,16 +47,16 @@ pub(super) enum ReadDecision {
 /// The memory that one reader keeps.
 struct Account {
     user: User,
-    has_turn: bool,
+    has_permit: bool,
     bytes: u64,
     /// The chunks that wait to be sent, in addition to `bytes`.
     chunk_bytes: u64,
     /// Whether the response has the only copy of its messages, and so cannot be evicted.
-    has_only_copy: bool,
+    is_sole_copy: bool,
     kept_since: Instant,
     /// When the client last read a part of the response.
-    read_at: Instant,
-    granted: Arc<Notify>,
+    client_read_at: Instant,
+    permit_granted: Arc<Notify>,
     evict: Option<Evict>,
 }
 
@@ -65,9 +65,9 @@ struct Account {
 struct Usage<'a> {
     bytes: BTreeMap<&'a User, u64>,
     /// Responses that cannot be ended. They are not in `bytes`, and make only their own user wait.
-    only_copy_bytes: BTreeMap<&'a User, u64>,
-    /// The users whose readers have a turn now.
-    turns: Vec<&'a User>,
+    sole_copy_bytes: BTreeMap<&'a User, u64>,
+    /// The users whose readers have a permit now.
+    permit_holders: Vec<&'a User>,
 }
 
 impl Ledger {
@@ -76,115 +76,113 @@ impl Ledger {
             accounts: BTreeMap::new(),
             waiting: Vec::new(),
             share_bytes: 0,
-            last_number: 0,
+            last_account_id: 0,
         }
     }
 
-    /// Opens an account, and returns its reader number. `granted` is notified of each turn.
-    pub(super) fn open(&mut self, user: User, granted: Arc<Notify>) -> u64 {
+    /// Opens an account, and returns its ID. `permit_granted` is notified of each permit.
+    pub(super) fn open(&mut self, user: User, permit_granted: Arc<Notify>) -> u64 {
         let account = Account {
             user,
-            has_turn: false,
+            has_permit: false,
             bytes: 0,
             chunk_bytes: 0,
-            has_only_copy: false,
+            is_sole_copy: false,
             kept_since: Instant::now(),
-            read_at: Instant::now(),
-            granted,
+            client_read_at: Instant::now(),
+            permit_granted,
             evict: None,
         };
-        self.last_number += 1;
-        self.accounts.insert(self.last_number, account);
-        self.last_number
+        self.last_account_id += 1;
+        self.accounts.insert(self.last_account_id, account);
+        self.last_account_id
     }
 
-    pub(super) fn close(&mut self, number: u64) {
-        // This ends the reader's turn, and passes its memory on to waiting readers.
-        self.finish_read(number, 0);
-        self.accounts.remove(&number);
+    pub(super) fn close(&mut self, account_id: u64) {
+        // This returns the reader's permit, and passes its memory on to waiting readers.
+        self.finish_read(account_id, 0);
+        self.accounts.remove(&account_id);
     }
 
-    /// Queues a reader for a turn, and releases the bytes that it kept.
-    pub(super) fn enqueue(&mut self, number: u64, share_bytes: u64) {
+    /// Queues a reader for a permit, and releases the bytes that it kept.
+    pub(super) fn enqueue(&mut self, account_id: u64, share_bytes: u64) {
         self.share_bytes = share_bytes;
-        if let Some(account) = self.accounts.get_mut(&number)
-            && !account.has_turn
+        if let Some(account) = self.accounts.get_mut(&account_id)
+            && !account.has_permit
         {
             account.bytes = 0;
-            self.waiting.push(number);
-            self.grant_turns();
+            self.waiting.push(account_id);
+            self.grant_permits();
         }
     }
 
-    pub(super) fn has_permit(&self, number: u64) -> bool {
+    pub(super) fn has_permit(&self, account_id: u64) -> bool {
         self.accounts
-            .get(&number)
-            .is_some_and(|account| account.has_turn)
+            .get(&account_id)
+            .is_some_and(|account| account.has_permit)
     }
 
-    /// Ends a reader's turn or wait, and records how many bytes it keeps.
-    pub(super) fn finish_read(&mut self, number: u64, bytes: u64) {
-        if let Some(account) = self.accounts.get_mut(&number) {
-            account.has_turn = false;
+    /// Takes back a reader's permit or ends its wait, and records how many bytes it keeps.
+    pub(super) fn finish_read(&mut self, account_id: u64, bytes: u64) {
+        if let Some(account) = self.accounts.get_mut(&account_id) {
+            account.has_permit = false;
             account.bytes = bytes;
             account.kept_since = Instant::now();
-            account.read_at = account.kept_since;
+            account.client_read_at = account.kept_since;
         }
-        self.waiting.retain(|other| *other != number);
-        self.grant_turns();
+        self.waiting.retain(|other| *other != account_id);
+        self.grant_permits();
     }
 
-    pub(super) fn add_chunk(&mut self, number: u64, bytes: u64) {
-        if let Some(account) = self.accounts.get_mut(&number) {
+    pub(super) fn add_chunk(&mut self, account_id: u64, bytes: u64) {
+        if let Some(account) = self.accounts.get_mut(&account_id) {
             // The client had nothing to read until now, so that time does not count as a stall.
             if account.total_bytes() == 0 {
                 account.kept_since = Instant::now();
-                account.read_at = account.kept_since;
+                account.client_read_at = account.kept_since;
             }
             account.chunk_bytes += bytes;
         }
     }
 
-    pub(super) fn remove_chunk(&mut self, number: u64, bytes: u64) {
-        if let Some(account) = self.accounts.get_mut(&number) {
+    pub(super) fn remove_chunk(&mut self, account_id: u64, bytes: u64) {
+        if let Some(account) = self.accounts.get_mut(&account_id) {
             account.chunk_bytes -= bytes;
             account.kept_since = Instant::now();
         }
-        self.grant_turns();
+        self.grant_permits();
     }
 
     /// Marks a response as having the only copy of its messages. Returns false if the limit for
     /// such responses is reached, which never applies to the owner of the data directory.
-    pub(super) fn admit_as_sole_copy(&mut self, number: u64) -> bool {
-        let has_room = sum_without_largest(&self.usage().only_copy_bytes) < self.share_bytes;
-        let Some(account) = self.accounts.get_mut(&number) else {
+    pub(super) fn admit_as_sole_copy(&mut self, account_id: u64) -> bool {
+        let is_within_budget =
+            sum_without_largest(&self.usage().sole_copy_bytes) < self.share_bytes;
+        let Some(account) = self.accounts.get_mut(&account_id) else {
             return false;
         };
-        account.has_only_copy = has_room || account.user.is_data_dir_owner;
-        account.has_only_copy
+        account.is_sole_copy = is_within_budget || account.user.is_data_dir_owner;
+        account.is_sole_copy
     }
 
-    pub(super) fn record_progress(&mut self, number: u64) {
-        if let Some(account) = self.accounts.get_mut(&number) {
-            account.read_at = Instant::now();
+    pub(super) fn record_progress(&mut self, account_id: u64) {
+        if let Some(account) = self.accounts.get_mut(&account_id) {
+            account.client_read_at = Instant::now();
         }
     }
 
-    pub(super) fn allow_eviction(&mut self, number: u64, evict: Evict) {
-        if let Some(account) = self.accounts.get_mut(&number) {
+    pub(super) fn allow_eviction(&mut self, account_id: u64, evict: Evict) {
+        if let Some(account) = self.accounts.get_mut(&account_id) {
             account.evict = Some(evict);
         }
     }
 
-    pub(super) fn decide(&mut self, number: u64, now: Instant) -> ReadDecision {
-        let Some(account) = self
-            .accounts
-            .get(&number)
-            .filter(|account| !account.has_turn)
-        else {
-            return ReadDecision::Read;
+    pub(super) fn decide(&mut self, account_id: u64, now: Instant) -> ReadDecision {
+        let account = match self.accounts.get(&account_id) {
+            Some(account) if !account.has_permit => account,
+            _ => return ReadDecision::Read,
         };
-        let Some(overdue) = self.overdue_for(&account.user, now) else {
+        let Some(overdue) = self.find_account_to_evict(&account.user, now) else {
             return ReadDecision::Wait;
         };
         let evict = self
@@ -195,7 +193,7 @@ impl Ledger {
     }
 
     /// The largest response that is too slow and whose memory this user waits for.
-    fn overdue_for(&self, user: &User, now: Instant) -> Option<u64> {
+    fn find_account_to_evict(&self, user: &User, now: Instant) -> Option<u64> {
         let usage = self.usage();
         let has_used_share = usage.bytes_of(user) >= self.share_bytes;
         if !has_used_share && usage.bytes_without_largest() < self.share_bytes {
@@ -205,30 +203,28 @@ impl Ledger {
         // A user can evict their own stalled response. Only a user who is within their share can
         // evict the response of another user.
         let is_overdue = |account: &Account| {
-            let has_stalled = now >= account.read_at + STALL_MAX;
+            let has_stalled = now >= account.client_read_at + STALL_DURATION_MAX;
             if account.user == *user {
                 has_stalled
             } else {
-                !has_used_share && (has_stalled || now >= account.kept_since + KEEP_MAX)
+                !has_used_share && (has_stalled || now >= account.kept_since + KEEP_DURATION_MAX)
             }
         };
         self.accounts
             .iter()
-            .filter(|(_, account)| {
-                account.total_bytes() > 0 && account.evict.is_some() && is_overdue(account)
-            })
+            .filter(|(_, account)| account.is_evictable() && is_overdue(account))
             .max_by_key(|(_, account)| account.total_bytes())
-            .map(|(number, _)| *number)
+            .map(|(account_id, _)| *account_id)
     }
 
-    fn grant_turns(&mut self) {
+    fn grant_permits(&mut self) {
         while let Some(position) = self.next_to_read() {
-            let number = self.waiting.remove(position);
-            let Some(account) = self.accounts.get_mut(&number) else {
+            let account_id = self.waiting.remove(position);
+            let Some(account) = self.accounts.get_mut(&account_id) else {
                 continue;
             };
-            account.has_turn = true;
-            account.granted.notify_one();
+            account.has_permit = true;
+            account.permit_granted.notify_one();
             // The user's other requests go to the back, so that users alternate.
             let user = account.user.clone();
             self.waiting.sort_by_key(|other| {
@@ -239,38 +235,29 @@ impl Ledger {
         }
     }
 
-    /// Returns the position in `waiting` of the first reader that can have a turn now.
+    /// Returns the position in `waiting` of the first reader that can have a permit now.
     fn next_to_read(&self) -> Option<usize> {
         let usage = self.usage();
-        // There are at most two turns at once, and the second also needs the total to be low.
-        let has_room = match usage.turns.len() {
-            0 => usage.bytes_without_largest() < self.share_bytes,
-            1 => {
-                usage.bytes_without_largest() < self.share_bytes
-                    && usage.total_bytes() < 2 * self.share_bytes
-            }
-            _ => false,
-        };
-        if !has_room {
+        if !usage.allows_another_permit(self.share_bytes) {
             return None;
         }
 
         let may_read = |account: &Account| {
-            !usage.turns.contains(&&account.user)
+            !usage.permit_holders.contains(&&account.user)
                 && usage.bytes_of(&account.user) < self.share_bytes
         };
         self.waiting
             .iter()
-            .position(|number| self.accounts.get(number).is_some_and(may_read))
+            .position(|account_id| self.accounts.get(account_id).is_some_and(may_read))
     }
 
     fn usage(&self) -> Usage<'_> {
         let mut usage = Usage::default();
         for account in self.accounts.values() {
-            if account.has_turn {
-                usage.turns.push(&account.user);
-            } else if account.has_only_copy {
-                *usage.only_copy_bytes.entry(&account.user).or_default() += account.total_bytes();
+            if account.has_permit {
+                usage.permit_holders.push(&account.user);
+            } else if account.is_sole_copy {
+                *usage.sole_copy_bytes.entry(&account.user).or_default() += account.total_bytes();
             } else if account.total_bytes() > 0 {
                 *usage.bytes.entry(&account.user).or_default() += account.total_bytes();
             }
@@ -280,14 +267,28 @@ impl Ledger {
 }
 
 impl Account {
+    fn is_evictable(&self) -> bool {
+        self.total_bytes() > 0 && self.evict.is_some()
+    }
+
     fn total_bytes(&self) -> u64 {
         self.bytes + self.chunk_bytes
     }
 }
 
 impl Usage<'_> {
+    /// At most two readers have a permit at once. The second gets one only while all users together
+    /// keep less than two shares.
+    fn allows_another_permit(&self, share_bytes: u64) -> bool {
+        match self.permit_holders.len() {
+            0 => self.bytes_without_largest() < share_bytes,
+            1 => self.bytes_without_largest() < share_bytes && self.total_bytes() < 2 * share_bytes,
+            _ => false,
+        }
+    }
+
     fn bytes_of(&self, user: &User) -> u64 {
-        self.bytes.get(user).unwrap_or(&0) + self.only_copy_bytes.get(user).unwrap_or(&0)
+        self.bytes.get(user).unwrap_or(&0) + self.sole_copy_bytes.get(user).unwrap_or(&0)
     }
 
     fn total_bytes(&self) -> u64 {

@@ -26,7 +26,8 @@ const CLIENT_ACTIONS: [&str; 3] = [
     "messages.requeued",
 ];
 
-const TEXT_BYTES_MAX: usize = 512;
+/// An object's name or a detail that is longer than this is shortened.
+const DETAIL_BYTES_MAX: usize = 512;
 
 /// Who performs an action, and from where.
 #[derive(Clone)]
@@ -152,7 +153,7 @@ impl Record {
         let text = value
             .as_str()
             .map_or_else(|| value.to_string(), str::to_owned);
-        if text.len() > TEXT_BYTES_MAX {
+        if text.len() > DETAIL_BYTES_MAX {
             value = shortened(text).into();
         }
         self.details.insert(name.to_owned(), value);
@@ -178,7 +179,8 @@ impl Record {
         if self.action == "vhost.updated" {
             return Category::Configuration;
         }
-        match self.action.split('.').next().unwrap_or_default() {
+        let object_kind = self.action.split('.').next().unwrap_or_default();
+        match object_kind {
             "user" | "permission" | "topic" | "vhost" | "auth" | "audit" => Category::Access,
             "policy" | "parameter" | "link" | "ingest" | "definitions" => Category::Configuration,
             _ => Category::Operation,
@@ -196,11 +198,11 @@ impl Record {
 }
 
 fn shortened(text: String) -> String {
-    if text.len() <= TEXT_BYTES_MAX {
+    if text.len() <= DETAIL_BYTES_MAX {
         return text;
     }
     text.char_indices()
-        .take_while(|(offset, _)| *offset < TEXT_BYTES_MAX)
+        .take_while(|(offset, _)| *offset < DETAIL_BYTES_MAX)
         .map(|(_, character)| character)
         .chain(['…'])
         .collect()
@@ -215,7 +217,8 @@ pub enum Category {
     Configuration,
     /// Other actions through the HTTP API.
     Operation,
-    /// Purges and deletions by messaging clients, and messages published or consumed through the API.
+    /// Purges and deletions by messaging clients, and messages published or consumed through the
+    /// API.
     Client,
 }
 

@@ -1,7 +1,7 @@
 //! The catalog's entries about a cluster: its members, and where its groups are meant to be.
 //!
-//! Invariant: node and group numbers are never reused. Raft's membership is authoritative, and these
-//! entries are the intent that leaders follow.
+//! Invariant: node and group numbers are never reused. Raft's membership is authoritative, and
+//! these entries are the intent that leaders follow.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::Catalog;
 /// The most voters in the Raft group of a virtual host.
 pub const VHOST_VOTERS_MAX: usize = 3;
 /// The most voters in the Raft group of the catalog.
-const CATALOG_VOTERS: usize = 5;
+const CATALOG_VOTERS_MAX: usize = 5;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Member {
@@ -50,7 +50,7 @@ pub struct JoinToken {
     pub used_by: Option<NodeId>,
 }
 
-/// The key of a node in the sections `members` and `removed`.
+/// The key of a node in the sections `members` and `removed_members`.
 pub fn node_key(node: NodeId) -> [Name; 1] {
     [Name::truncated_from(node.to_string().as_bytes())]
 }
@@ -102,7 +102,8 @@ impl Catalog {
         self.cluster.get([""; 0]).cloned().unwrap_or_default()
     }
 
-    /// Makes `peers` refuse nodes below the cluster's feature level. Fails if this node is below it.
+    /// Makes `peers` refuse nodes below the cluster's feature level. Fails if this node is below
+    /// it.
     pub(crate) fn enforce_feature_level(&self, peers: &Peers) -> Result<(), String> {
         let level = self.cluster_entry().feature_level;
         peers.require_protocol(level).map_err(|version| {
@@ -119,7 +120,7 @@ impl Catalog {
         let voters: Vec<NodeId> = self
             .eligible_nodes()
             .into_iter()
-            .take(CATALOG_VOTERS)
+            .take(CATALOG_VOTERS_MAX)
             .collect();
         let nodes = self.members.iter().map(|(_, member)| member.peer.id);
         let learners = nodes.filter(|id| !voters.contains(id)).collect();

@@ -19,8 +19,8 @@ pub struct Expression {
     #[serde(skip)]
     compiled: OnceLock<Box<Pattern>>,
     /// Ensures that an exceeded backtracking limit is logged only once for all copies.
-    #[serde(skip, default = "not_logged")]
-    logged: Arc<Once>,
+    #[serde(skip, default = "new_once")]
+    backtracking_warning: Arc<Once>,
 }
 
 impl Expression {
@@ -28,7 +28,7 @@ impl Expression {
         Self {
             text: text.into(),
             compiled: OnceLock::new(),
-            logged: not_logged(),
+            backtracking_warning: new_once(),
         }
     }
 
@@ -38,14 +38,14 @@ impl Expression {
 
     /// Validates the expression. The error names the field.
     pub(crate) fn check(&self, field: &str) -> Result<(), String> {
-        if self.text.len() > BYTES_MAX {
+        if self.text.len() > TEXT_BYTES_MAX {
             return Err(format!(
-                "{field}: invalid_regexp: it is longer than {BYTES_MAX} bytes"
+                "{field}: invalid_regexp: it is longer than {TEXT_BYTES_MAX} bytes"
             ));
         }
         // Variables are not valid regular expressions, so each gets a placeholder value.
-        let filled = self.expand_variables([Some(b"x"); 3]);
-        Pattern::new(filled.text.as_bytes())
+        let expanded = self.expand_variables([Some(b"x"); 3]);
+        Pattern::new(expanded.text.as_bytes())
             .map(drop)
             .map_err(|error| format!("{field}: invalid_regexp: {error}"))
     }
@@ -56,17 +56,17 @@ impl Expression {
             return name.is_empty();
         }
         let compile = || Box::new(Pattern::stored(self.text.as_bytes()));
-        let found = self.compiled.get_or_init(compile).try_match(name);
-        if found.is_none() {
-            self.logged.call_once(|| {
+        let Some(is_match) = self.compiled.get_or_init(compile).try_match(name) else {
+            self.backtracking_warning.call_once(|| {
                 log::warn(
                     "access denied: a permission's pattern exceeded the backtracking limit; \
                      simplify the pattern",
                     &[("pattern", &self.text), ("name", &Escaped(name))],
                 );
             });
-        }
-        found == Some(true)
+            return false;
+        };
+        is_match
     }
 
     /// Whether it is one of the usual ways to say "everything".
@@ -100,7 +100,7 @@ impl Expression {
         Self {
             text,
             compiled: OnceLock::new(),
-            logged: Arc::clone(&self.logged),
+            backtracking_warning: Arc::clone(&self.backtracking_warning),
         }
     }
 }
@@ -114,7 +114,7 @@ fn hex_escaped(value: &[u8]) -> String {
     escaped
 }
 
-fn not_logged() -> Arc<Once> {
+fn new_once() -> Arc<Once> {
     Arc::new(Once::new())
 }
 
@@ -166,4 +166,4 @@ impl PartialEq for Expression {
 const VARIABLES: [&str; 3] = ["{username}", "{vhost}", "{client_id}"];
 /// A pattern that matches nothing, because it requires a byte before the start of the text.
 const NEVER_MATCHES: &str = r"\x00\A";
-const BYTES_MAX: usize = 4096;
+const TEXT_BYTES_MAX: usize = 4096;

@@ -12,24 +12,23 @@ use serde::de::DeserializeOwned;
 #[derive(Clone)]
 pub struct Section<const N: usize, T> {
     entries: RedBlackTreeMapSync<[Name; N], T>,
-    changed: BTreeSet<[Name; N]>,
-    /// Whether a change has replaced or removed an entry.
-    has_replaced: bool,
+    changed_keys: BTreeSet<[Name; N]>,
+    has_replaced_or_removed: bool,
 }
 
 impl<const N: usize, T> Default for Section<N, T> {
     fn default() -> Self {
         Self {
             entries: RedBlackTreeMapSync::new_sync(),
-            changed: BTreeSet::new(),
-            has_replaced: false,
+            changed_keys: BTreeSet::new(),
+            has_replaced_or_removed: false,
         }
     }
 }
 
 impl<const N: usize, T: PartialEq> Section<N, T> {
     pub fn get(&self, key: [impl AsRef<[u8]>; N]) -> Option<&T> {
-        self.entries.get(&key_of(key)?)
+        self.entries.get(&to_key(key)?)
     }
 
     /// Iterates over the entries in key order.
@@ -90,20 +89,20 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
             return false;
         }
         let is_new = old.is_none();
-        self.changed.insert(key.clone());
+        self.changed_keys.insert(key.clone());
         self.entries.insert_mut(key, value);
-        self.has_replaced |= !is_new;
+        self.has_replaced_or_removed |= !is_new;
         is_new
     }
 
     /// Removes an entry. Returns false if it did not exist.
     pub fn remove(&mut self, key: [impl AsRef<[u8]>; N]) -> bool {
-        let Some(key) = key_of(key).filter(|key| self.entries.contains_key(key)) else {
+        let Some(key) = to_key(key).filter(|key| self.entries.contains_key(key)) else {
             return false;
         };
         self.entries.remove_mut(&key);
-        self.changed.insert(key);
-        self.has_replaced = true;
+        self.changed_keys.insert(key);
+        self.has_replaced_or_removed = true;
         true
     }
 
@@ -136,17 +135,20 @@ impl<const N: usize, T: PartialEq> Section<N, T> {
     /// The new entry, if adding it is the only change.
     pub(crate) fn single_addition(&self) -> Option<(&[Name; N], &T)> {
         let (key, value) = self.changes().next()?;
-        (self.changed.len() == 1 && !self.has_replaced).then_some((key, value?))
+        let is_single_addition = self.changed_keys.len() == 1 && !self.has_replaced_or_removed;
+        is_single_addition.then_some((key, value?))
     }
 
     /// The changed keys with their new values; `None` for a removed entry.
     pub(crate) fn changes(&self) -> impl Iterator<Item = (&[Name; N], Option<&T>)> {
-        self.changed.iter().map(|key| (key, self.entries.get(key)))
+        self.changed_keys
+            .iter()
+            .map(|key| (key, self.entries.get(key)))
     }
 }
 
 /// Converts names to a key. `None` if a name is too long, so that no entry can have it.
-fn key_of<const N: usize>(names: [impl AsRef<[u8]>; N]) -> Option<[Name; N]> {
+fn to_key<const N: usize>(names: [impl AsRef<[u8]>; N]) -> Option<[Name; N]> {
     let fits = names
         .iter()
         .all(|name| name.as_ref().len() <= Name::BYTES_MAX);
@@ -170,12 +172,12 @@ pub(crate) trait StoredSection {
 impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> StoredSection for Section<N, T> {
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String> {
         let key = <&[Name; N]>::try_from(key).map_err(|_| "a catalog key has the wrong length")?;
-        self.changed.insert(key.clone());
+        self.changed_keys.insert(key.clone());
         let value = value
             .map(serde_json::from_slice)
             .transpose()
             .map_err(|error| format!("cannot decode catalog entry {key:?}: {error}"))?;
-        self.has_replaced |= self.entries.contains_key(key);
+        self.has_replaced_or_removed |= self.entries.contains_key(key);
         match value {
             Some(value) => self.entries.insert_mut(key.clone(), value),
             None => {
@@ -186,16 +188,16 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> StoredSection 
     }
 
     fn mark_all_changed(&mut self) {
-        self.changed.extend(self.entries.keys().cloned());
+        self.changed_keys.extend(self.entries.keys().cloned());
     }
 
     fn clear_changes(&mut self) {
-        self.changed.clear();
-        self.has_replaced = false;
+        self.changed_keys.clear();
+        self.has_replaced_or_removed = false;
     }
 
     fn change_count(&self) -> usize {
-        self.changed.len()
+        self.changed_keys.len()
     }
 
     fn take_changes(&mut self, section: &Name) -> Vec<Fact> {

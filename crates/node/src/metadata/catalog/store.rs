@@ -33,8 +33,8 @@ impl CatalogStore {
 
     /// Installs the recovered catalog at startup.
     pub(crate) fn install_recovered(&self, catalog: Catalog) {
+        // The checkpoint is encoded only to record its size.
         self.encode_and_measure(&catalog);
-        // The checkpoint was encoded only to record its size.
         let catalog = Arc::new(catalog);
         *self.appended.lock() = Arc::clone(&catalog);
         *self.committed.lock() = catalog;

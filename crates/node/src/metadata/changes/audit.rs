@@ -20,12 +20,12 @@ pub(super) fn log_changes(node: &Node, author: &Name, before: &Catalog, changed:
         fields.push(("user_who_performed_action", author));
         node.events.raise(event, &fields);
         count += 1;
-        if count <= LOGGED_MAX {
+        if count <= LOG_LINES_MAX {
             log::info(event, &fields);
         }
     };
     for_each_change(before, changed, &mut report);
-    if count > LOGGED_MAX {
+    if count > LOG_LINES_MAX {
         log::info(
             "too many changes to log individually",
             &[("changes", &count)],
@@ -38,7 +38,10 @@ pub(super) fn for_each_change(before: &Catalog, changed: &Catalog, report: &mut 
     report_users(before, changed, report);
     report_vhosts(before, changed, report);
     report_permissions(changed, report);
-    report_parameters(before, changed, report);
+    report_parameters(changed, report);
+    report_link_pauses(before, changed, report);
+    report_ingest_rules(changed, report);
+    report_global_parameters(changed, report);
 }
 
 fn report_users(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
@@ -64,7 +67,8 @@ fn report_users(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
         }
     }
 
-    // The built-in `guest` has no entry in `users`, so only `retired` shows its deletion.
+    // The built-in `guest` has no entry in `users`, so only `deleted_default_users` shows its
+    // deletion.
     for ([name], _) in changed.deleted_default_users.changes() {
         if before.users.get([name]).is_none() {
             report("user.deleted", &[("name", name)]);
@@ -123,8 +127,7 @@ fn report_permissions(changed: &Catalog, report: &mut Report<'_>) {
     }
 }
 
-/// Reports the changes of parameters, links and ingest rules.
-fn report_parameters(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
+fn report_parameters(changed: &Catalog, report: &mut Report<'_>) {
     for ([vhost, component, name], value) in changed.parameters.changes() {
         let event = match value {
             Some(_) => "parameter.set",
@@ -135,12 +138,15 @@ fn report_parameters(before: &Catalog, changed: &Catalog, report: &mut Report<'_
             &[("vhost", vhost), ("component", component), ("name", name)],
         );
     }
+}
 
+fn report_link_pauses(before: &Catalog, changed: &Catalog, report: &mut Report<'_>) {
     for (key @ [vhost, component, name], state) in changed.links.changes() {
         let kind = text_of(component.as_bytes());
         let existed = before.parameters.get(key.each_ref()).is_some();
+        let is_created_or_deleted = !existed || state.is_none();
         // The creation or deletion of a link was already reported as a change of its parameter.
-        if link::is_link(&kind) && !(existed && state.is_some()) {
+        if link::is_link(&kind) && is_created_or_deleted {
             continue;
         }
         let was_paused = link::is_paused(&kind, before.links.get(key.each_ref()));
@@ -155,7 +161,9 @@ fn report_parameters(before: &Catalog, changed: &Catalog, report: &mut Report<'_
             &[("vhost", vhost), ("component", component), ("name", name)],
         );
     }
+}
 
+fn report_ingest_rules(changed: &Catalog, report: &mut Report<'_>) {
     for ([vhost, name], rule) in changed.ingest_rules.changes() {
         let event = match rule {
             Some(_) => "ingest.rule.set",
@@ -163,7 +171,9 @@ fn report_parameters(before: &Catalog, changed: &Catalog, report: &mut Report<'_
         };
         report(event, &[("vhost", vhost), ("name", name)]);
     }
+}
 
+fn report_global_parameters(changed: &Catalog, report: &mut Report<'_>) {
     for ([name], value) in changed.global_parameters.changes() {
         let event = match value {
             Some(_) => "parameter.set",
@@ -174,4 +184,4 @@ fn report_parameters(before: &Catalog, changed: &Catalog, report: &mut Report<'_
 }
 
 /// The most log lines for one change, which may be a whole import.
-const LOGGED_MAX: usize = 100;
+const LOG_LINES_MAX: usize = 100;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: changes run one at a time, and each returns only once it is committed and in effect.
 //!
-//! In a cluster, a change also needs the *grant*, the cluster-wide lock from the catalog's leader.
+//! In a cluster, a change also needs the cluster-wide lock, which the catalog's leader grants.
 //! The *reserve* is journal space that is kept free for use when the disk is full.
 
 use std::sync::Arc;
@@ -26,30 +26,30 @@ pub struct CatalogLock<'a> {
     node: &'a Node,
     actor: Actor,
     /// In a cluster, the cluster-wide lock, or the reason why this node did not get it.
-    grant: Option<RefCell<Result<ClusterLock, ChangeError>>>,
-    _held: MutexGuard<'a, ()>,
+    cluster_lock: Option<RefCell<Result<ClusterLock, ChangeError>>>,
+    _local_guard: MutexGuard<'a, ()>,
 }
 
 impl<'a> CatalogLock<'a> {
     /// Waits until no other change is in progress. Blocks the thread.
     pub fn acquire(node: &'a Node, actor: impl Into<Actor>) -> Self {
-        let held = node.catalog.change_lock.lock();
-        let grant = node
+        let local_guard = node.catalog.change_lock.lock();
+        let cluster_lock = node
             .cluster
             .as_ref()
-            .map(|cluster| RefCell::new(take_grant(node, cluster)));
+            .map(|cluster| RefCell::new(acquire_cluster_lock(node, cluster)));
         Self {
             node,
             actor: actor.into(),
-            grant,
-            _held: held,
+            cluster_lock,
+            _local_guard: local_guard,
         }
     }
 
     /// Fails if this node did not get the cluster-wide lock. Its catalog may then be stale.
     pub fn check_granted(&self) -> Result<(), ChangeError> {
-        if let Some(grant) = &self.grant
-            && let Err(error) = &*grant.borrow()
+        if let Some(cluster_lock) = &self.cluster_lock
+            && let Err(error) = &*cluster_lock.borrow()
         {
             return Err(error.clone());
         }
@@ -58,16 +58,16 @@ impl<'a> CatalogLock<'a> {
 
     /// Commits the record in a cluster, whose nodes then apply it.
     fn replicate(&self, cluster: &Cluster, record: Vec<u8>) -> Result<(), ChangeError> {
-        let slot = self.grant.as_ref().ok_or(ChangeError::Stopping)?;
-        // The future takes the grant, and returns it only if the commit succeeds.
-        let mut grant = slot.replace(Err(ChangeError::Stopping))?;
+        let slot = self.cluster_lock.as_ref().ok_or(ChangeError::Stopping)?;
+        // The future takes the lock, and returns it only if the commit succeeds.
+        let mut cluster_lock = slot.replace(Err(ChangeError::Stopping))?;
         // The future must own the node, so it gets an `Arc` from the node's weak self-reference.
         let node = self.node.weak_self.upgrade();
         let commit = async move {
             let node = node.ok_or(ChangeError::Stopping)?;
             let cluster = node.cluster.as_ref().ok_or(ChangeError::Stopping)?;
-            grant.commit(&node, cluster, &record).await?;
-            Ok(grant)
+            cluster_lock.commit(&node, cluster, &record).await?;
+            Ok(cluster_lock)
         };
         *slot.borrow_mut() = cluster
             .block_on(commit)
@@ -97,9 +97,9 @@ impl<'a> CatalogLock<'a> {
                 .to_owned()
                 .into());
         }
-        let has_room = journal.make_room(bytes)
-            || (bytes <= SMALL_BYTES && journal.has_reserve(RESERVE_BYTES_MIN));
-        if !has_room {
+        let has_space = journal.make_room(bytes)
+            || (bytes <= SMALL_CHANGE_BYTES_MAX && journal.has_reserve(RESERVE_BYTES_MIN));
+        if !has_space {
             return Err(ChangeError::DiskFull);
         }
         Ok(())
@@ -109,7 +109,9 @@ impl<'a> CatalogLock<'a> {
     /// other changes.
     pub fn add_audit_record(&self, draft: &mut CatalogDraft<'_>, record: Record) {
         let node = self.node;
-        if node.is_auditing() && (draft.change_count() > 0 || node.journal.make_room(SMALL_BYTES)) {
+        if node.is_auditing()
+            && (draft.change_count() > 0 || node.journal.make_room(SMALL_CHANGE_BYTES_MAX))
+        {
             draft.catalog.audit.append(record);
             // One record was added, so at most one is evicted.
             draft.catalog.audit.trim(node.settings.audit_records_max, 1);
@@ -196,20 +198,24 @@ impl<'a> CatalogLock<'a> {
 }
 
 /// Waits for the cluster-wide lock. Blocks the thread.
-fn take_grant(node: &Node, cluster: &Cluster) -> Result<ClusterLock, ChangeError> {
+fn acquire_cluster_lock(node: &Node, cluster: &Cluster) -> Result<ClusterLock, ChangeError> {
     let node = node.weak_self.upgrade();
-    let take = async move {
+    let acquire = async move {
         let node = node.ok_or(ChangeError::Stopping)?;
         let cluster = node.cluster.as_ref().ok_or(ChangeError::Stopping)?;
         ClusterLock::acquire(&node, cluster).await
     };
-    cluster.block_on(take).unwrap_or(Err(ChangeError::Stopping))
+    cluster
+        .block_on(acquire)
+        .unwrap_or(Err(ChangeError::Stopping))
 }
 
 /// Applies a committed change to this node's shards and connections.
 pub(crate) fn apply_committed_change(node: &Node, changed: &Catalog) {
     end_sessions_of_deleted(node, changed);
-    notify_affected(node, changed);
+    enable_features(node, changed);
+    apply_vhost_entries(node, changed);
+    request_permission_checks(node, changed);
     crate::auth::owners::after_change(node, changed);
     review::after_change(node, changed);
     node.catalog_changed.notify_one();
@@ -219,39 +225,46 @@ pub(crate) fn apply_committed_change(node: &Node, changed: &Catalog) {
 fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
     let users = changed.users_being_deleted();
     // A cluster numbers its deletions of users, so that each shard applies them once.
-    let is_numbered = changed.deleted_users.changes().next().is_some();
-    if users.is_empty() && !is_numbered {
+    let has_numbered_deletions = changed.deleted_users.changes().next().is_some();
+    if users.is_empty() && !has_numbered_deletions {
         return;
     }
     for shard in node.shards.all() {
-        let has_any = if node.cluster.is_some() {
+        let has_ended_sessions = if node.cluster.is_some() {
             review::end_sessions_of_deleted(node, &shard, changed)
         } else {
-            shard.revoke_sessions(node, |stored| review::is_owned_by(node, stored, &users))
+            shard.revoke_sessions(node, |session| review::is_owned_by(node, session, &users))
         };
-        if has_any {
+        if has_ended_sessions {
             // If this fails, the next leader ends them.
             let _ = node.log.sync_blocking(&shard.commit_progress);
         }
     }
 }
 
-/// Notifies the shards and connections that the change affects.
-fn notify_affected(node: &Node, changed: &Catalog) {
-    // The cluster's feature level may have risen, which enables features in the shards.
-    if changed.cluster.changes().next().is_some()
-        && changed.cluster_entry().feature_level >= feature_level::RELEASE_0_3
-    {
+/// Enables features in the shards if the cluster's feature level may have risen.
+fn enable_features(node: &Node, changed: &Catalog) {
+    let has_cluster_entry_changed = changed.cluster.changes().next().is_some();
+    if !has_cluster_entry_changed {
+        return;
+    }
+
+    let level = changed.cluster_entry().feature_level;
+    if level >= feature_level::RELEASE_0_3 {
         for shard in node.shards.all() {
             shard.enable_quorum_priorities();
         }
-        if changed.cluster_entry().feature_level >= feature_level::RELEASE_0_4 {
-            for shard in node.shards.all() {
-                shard.enable_durable_holds(node);
-            }
+    }
+    if level >= feature_level::RELEASE_0_4 {
+        for shard in node.shards.all() {
+            shard.enable_durable_holds(node);
         }
     }
+}
 
+/// Passes the changed entries of virtual hosts to their shards. A single node also creates the
+/// shards of new virtual hosts here.
+fn apply_vhost_entries(node: &Node, changed: &Catalog) {
     for ([name], vhost) in changed.vhosts.changes() {
         match (node.shards.get(name.as_bytes()), vhost) {
             (Some(shard), Some(vhost)) => shard.apply_catalog_entry(vhost),
@@ -259,7 +272,10 @@ fn notify_affected(node: &Node, changed: &Catalog) {
             _ => {}
         }
     }
+}
 
+/// Makes the connections of the affected users check their permissions again.
+fn request_permission_checks(node: &Node, changed: &Catalog) {
     let users = changed.users_with_changed_rights();
     if users.is_empty() {
         return;
@@ -276,8 +292,8 @@ fn notify_affected(node: &Node, changed: &Catalog) {
 }
 
 /// A change of at most this size may use the reserve, while that has [`RESERVE_BYTES_MIN`].
-const SMALL_BYTES: u64 = 4096;
-const RESERVE_BYTES_MIN: u64 = 4 * SMALL_BYTES;
+const SMALL_CHANGE_BYTES_MAX: u64 = 4096;
+const RESERVE_BYTES_MIN: u64 = 4 * SMALL_CHANGE_BYTES_MAX;
 
 const RECORD_BYTES_MAX: u64 = 400 << 20;
 

@@ -20,8 +20,8 @@ impl CatalogDraft<'_> {
         vhost: &str,
         name: &str,
     ) -> Result<(), ChangeError> {
-        // A single node has no members. In a cluster, every node must support streams as a default.
-        let all_know_streams = self.catalog.members.iter().len() == 0
+        let is_single_node = self.catalog.members.iter().len() == 0;
+        let supports_stream_default = is_single_node
             || self.catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3;
         let (prefers_quorum, prefers_stream) = match name {
             // Exported definitions use these values for a virtual host that follows the node's
@@ -29,7 +29,7 @@ impl CatalogDraft<'_> {
             "" | "undefined" if self.settings.default_queue_type != "classic" => return Ok(()),
             "" | "undefined" | "classic" | "rabbit_classic_queue" => (false, false),
             "quorum" | "rabbit_quorum_queue" => (true, false),
-            "stream" | "rabbit_stream_queue" if all_know_streams => (false, true),
+            "stream" | "rabbit_stream_queue" if supports_stream_default => (false, true),
             "stream" | "rabbit_stream_queue" => {
                 let error = "default_queue_type: upgrade every node of the cluster to use stream";
                 return Err(error.to_owned().into());
@@ -52,12 +52,12 @@ impl CatalogDraft<'_> {
     /// policies, which its shard adds.
     pub(crate) fn add_defaults(&mut self, vhost: &str) -> Result<(), ChangeError> {
         let settings = self.settings;
-        let matches =
+        let matches_vhost =
             |pattern: &str| Pattern::stored(pattern.as_bytes()).is_match(vhost.as_bytes());
         let defaults = settings
             .default_limits
             .values()
-            .find(|limits| matches(&limits.vhost_pattern));
+            .find(|limits| matches_vhost(&limits.vhost_pattern));
         self.set_default_queue_type(vhost, &settings.default_queue_type)?;
         self.change_vhost(vhost, |entry| {
             let Some(defaults) = defaults else { return };
@@ -69,22 +69,33 @@ impl CatalogDraft<'_> {
                 limits.insert(Limits::QUEUES.to_owned(), limit);
             }
         })?;
+
         for (name, user) in &settings.default_users {
-            if !matches(&user.vhost_pattern) {
-                continue;
+            if matches_vhost(&user.vhost_pattern) {
+                self.add_default_user(vhost, name, user)?;
             }
-            if self.user_directory().account(name.as_bytes()).is_none() {
-                // The settings can rule out a user, as they do for a disabled `guest`.
-                if self.check_user_modifiable(name).is_err() {
-                    continue;
-                }
-                let password = user.password.as_deref().map(Secret::new);
-                let password =
-                    StoredPassword::from_fields(password, None, settings.password_hashing)?;
-                self.put_user(name, password, user.tags.clone())?;
-            }
-            self.set_permission(name, vhost, permission_of(user))?;
         }
+        Ok(())
+    }
+
+    /// Creates the user if necessary, and gives them their permissions in the virtual host.
+    fn add_default_user(
+        &mut self,
+        vhost: &str,
+        name: &str,
+        user: &DefaultUser,
+    ) -> Result<(), ChangeError> {
+        if self.user_directory().account(name.as_bytes()).is_none() {
+            // The settings can rule out a user, as they do for a disabled `guest`.
+            if self.check_user_modifiable(name).is_err() {
+                return Ok(());
+            }
+            let password = user.password.as_deref().map(Secret::new);
+            let password =
+                StoredPassword::from_fields(password, None, self.settings.password_hashing)?;
+            self.put_user(name, password, user.tags.clone())?;
+        }
+        self.set_permission(name, vhost, permission_of(user))?;
         Ok(())
     }
 }
@@ -132,13 +143,14 @@ pub(crate) fn default_operator_policies(
         .filter(|(_, policy)| !policy.definition.is_empty())
         .map(|(name, policy)| {
             let key = format!("default_policies.{name}");
-            let definition = policy_of(name, policy).map_err(|error| format!("{key}: {error}"))?;
+            let definition =
+                to_policy_definition(name, policy).map_err(|error| format!("{key}: {error}"))?;
             Ok((compile(&key, &policy.vhost_pattern)?, definition))
         })
         .collect()
 }
 
-fn policy_of(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, String> {
+fn to_policy_definition(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, String> {
     let mut table = TableBuilder::new();
     for (key, number) in &policy.definition {
         table = table.field(key, Value::I64(*number));
@@ -156,8 +168,8 @@ fn policy_of(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, Str
         priority: None,
         definition: Some(Value::Table(keys.fields())),
     };
-    request.check().map_err(|mistakes| {
-        let texts: Vec<_> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
+    request.check().map_err(|errors| {
+        let texts: Vec<_> = errors.into_iter().map(|error| error.plain).collect();
         texts.join("; ")
     })
 }

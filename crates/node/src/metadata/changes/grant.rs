@@ -6,9 +6,10 @@
 //!      ── record ───►          proposes it
 //!      ◄── index ───           the node waits until all live nodes have applied it
 //! ```
-//! Invariant: a grant ends with the leadership that gave it, so a change is based on the catalog
-//! that precedes it in the log.
+//! Invariant: the lock is lost when the leader that granted it stops leading, so a change is based
+//! on the catalog that precedes it in the log.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_TIMEOUT: Duration = Duration::from_mins(1);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a committed change waits for the other nodes to apply it.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -63,19 +64,23 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         let mut applied = applied.clone();
         async move {
             let reached = applied.wait_for(|applied| *applied >= index);
-            timeout(OTHERS_TIMEOUT, reached).await.is_ok()
+            timeout(PEER_APPLY_TIMEOUT, reached).await.is_ok()
         }
     });
 }
 
 /// Takes the lock for another node, and commits that node's records until the connection or the
-/// leadership ends. It always returns `None`; the return type only permits `?`.
-async fn hold_lock_for_peer(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Option<()> {
-    let (mut grant, mut index) = ClusterLock::take_as_leader(node, cluster).await?;
+/// leadership ends.
+async fn hold_lock_for_peer(
+    node: &Node,
+    cluster: &Cluster,
+    mut stream: PeerStream,
+) -> Option<Infallible> {
+    let (mut lock, mut index) = ClusterLock::acquire_as_leader(node, cluster).await?;
     loop {
         write_frame(&mut stream, &index.to_be_bytes()).await.ok()?;
         let record = read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()?;
-        index = grant.propose(node, cluster, &record).await?;
+        index = lock.propose(node, cluster, &record).await?;
     }
 }
 
@@ -88,12 +93,12 @@ impl ClusterLock {
                 .wait_for(ELECTION_TIMEOUT, || cluster.catalog_leader())
                 .await
                 .map_err(unavailable)?;
-            let taken = timeout(LOCK_TIMEOUT, Self::take_from(node, cluster, leader))
+            let acquired = timeout(LOCK_TIMEOUT, Self::acquire_from(node, cluster, leader))
                 .await
                 .map_err(|_| unavailable("another change is still in progress"))?;
-            if let Some((grant, index)) = taken {
+            if let Some((lock, index)) = acquired {
                 wait_until_applied(cluster, index).await?;
-                return Ok(grant);
+                return Ok(lock);
             }
             // The leader was lost during the attempt, so try again with its successor.
             if tokio::time::Instant::now() > deadline {
@@ -105,28 +110,28 @@ impl ClusterLock {
 
     /// Takes the lock from the leader. Also returns the index up to which the catalog must be
     /// applied. Returns `None` if the leader is unreachable or no longer leads.
-    async fn take_from(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
+    async fn acquire_from(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
         if leader == cluster.local_id() {
-            return Self::take_as_leader(node, cluster).await;
+            return Self::acquire_as_leader(node, cluster).await;
         }
         let mut stream = cluster.peers.open(leader, LOCK_SERVICE).await.ok()?;
         let index = cluster.while_alive(leader, read_index(&mut stream)).await?;
         Some((Self::Remote(leader, Box::new(stream)), index))
     }
 
-    async fn take_as_leader(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
+    async fn acquire_as_leader(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
         let guard = Arc::clone(&cluster.catalog_lock).lock_owned().await;
         let leadership = cluster.leadership(GroupId::CATALOG)?;
         // Committing an empty entry proves that this node still leads, and that all earlier changes
         // are committed.
         let index = leadership.request_entry();
-        let marks = ShardCommitProgress::Leader(Arc::clone(&leadership));
-        node.log.wait_for_commit(&marks, index).await.ok()?;
-        let grant = Self::Local {
+        let progress = ShardCommitProgress::Leader(Arc::clone(&leadership));
+        node.log.wait_for_commit(&progress, index).await.ok()?;
+        let lock = Self::Local {
             leadership,
             _guard: guard,
         };
-        Some((grant, index))
+        Some((lock, index))
     }
 
     /// Completes once the record is committed, and applied on this node and on all nodes that
@@ -143,20 +148,7 @@ impl ClusterLock {
                 "the catalog's leader was lost, so the change may or may not have been made",
             )
         })?;
-        let mut others = JoinSet::new();
-        for other in cluster
-            .view()
-            .live_nodes
-            .iter()
-            .filter(|id| **id != cluster.local_id())
-        {
-            let peers = Arc::clone(&cluster.peers);
-            let other = *other;
-            others
-                .spawn(async move { peers.call::<_, bool>(other, APPLIED_SERVICE, &index).await });
-        }
-        // The change is committed, so a node that does not answer in time causes no error.
-        let _ = timeout(OTHERS_TIMEOUT, others.join_all()).await;
+        wait_until_peers_applied(cluster, index).await;
         wait_until_applied(cluster, index).await
     }
 
@@ -166,16 +158,16 @@ impl ClusterLock {
         match self {
             Self::Local { leadership, .. } => {
                 let index = leadership.begin_proposal().append_encoded(record);
-                let marks = ShardCommitProgress::Leader(Arc::clone(leadership));
-                node.log.wait_for_commit(&marks, index).await.ok()?;
+                let progress = ShardCommitProgress::Leader(Arc::clone(leadership));
+                node.log.wait_for_commit(&progress, index).await.ok()?;
                 Some(index)
             }
             Self::Remote(leader, stream) => {
-                let exchange = async {
+                let round_trip = async {
                     write_frame(stream, record).await.ok()?;
                     read_index(stream).await
                 };
-                cluster.while_alive(*leader, exchange).await
+                cluster.while_alive(*leader, round_trip).await
             }
         }
     }
@@ -184,6 +176,20 @@ impl ClusterLock {
 async fn read_index(stream: &mut PeerStream) -> Option<u64> {
     let frame = read_frame(stream, size_of::<u64>()).await.ok()?;
     Some(u64::from_be_bytes(*frame.first_chunk()?))
+}
+
+/// Waits until the other live nodes have applied the catalog up to `index`. The change is already
+/// committed, so a node that does not answer in time causes no error.
+async fn wait_until_peers_applied(cluster: &Cluster, index: u64) {
+    let mut calls = JoinSet::new();
+    for &peer in &cluster.view().live_nodes {
+        if peer == cluster.local_id() {
+            continue;
+        }
+        let peers = Arc::clone(&cluster.peers);
+        calls.spawn(async move { peers.call::<_, bool>(peer, APPLIED_SERVICE, &index).await });
+    }
+    let _ = timeout(PEER_APPLY_TIMEOUT, calls.join_all()).await;
 }
 
 async fn wait_until_applied(cluster: &Cluster, index: u64) -> Result<(), ChangeError> {

@@ -70,8 +70,8 @@ impl CatalogDraft<'_> {
     pub fn delete_ingest_rule(&mut self, vhost: &str, name: &str) -> Result<(), ChangeError> {
         self.check_not_configured(&self.vhost_name(vhost)?, name)?;
         self.set_creator([vhost, INGEST_RULE, name], None);
-        let was_there = self.catalog.ingest_rules.remove([vhost, name]);
-        if !was_there {
+        let existed = self.catalog.ingest_rules.remove([vhost, name]);
+        if !existed {
             return Err(ChangeError::NotFound);
         }
         Ok(())

@@ -9,7 +9,8 @@ impl<const N: usize> Section<N, Value> {
     /// because only administrators run them.
     pub fn check_size(&self) -> Result<(), String> {
         let sizes = self.iter().map(|(_, value)| ENTRY_BYTES + memory_of(value));
-        if self.changes().next().is_some() && sizes.sum::<usize>() > MIB_MAX << 20 {
+        let has_changed = self.changes().next().is_some();
+        if has_changed && sizes.sum::<usize>() > MIB_MAX << 20 {
             return Err(format!(
                 "value: parameters are limited to {MIB_MAX} MiB of memory in total: shorten this \
                  one, or clear others"

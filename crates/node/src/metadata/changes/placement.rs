@@ -17,8 +17,8 @@ use crate::metadata::catalog::cluster::{Group, VHOST_VOTERS_MAX};
 /// For each node that may get replicas, the numbers of groups that it leads and votes in.
 struct Load<'a> {
     view: &'a View,
-    leaders: BTreeMap<NodeId, usize>,
-    replicas: BTreeMap<NodeId, usize>,
+    leader_counts: BTreeMap<NodeId, usize>,
+    replica_counts: BTreeMap<NodeId, usize>,
 }
 
 impl CatalogDraft<'_> {
@@ -29,7 +29,7 @@ impl CatalogDraft<'_> {
         let mut load = Load::new(view, &nodes);
         let mut misplaced: BTreeMap<_, Group> = BTreeMap::new();
         for ([name], group) in self.catalog.groups.iter() {
-            load.count(group);
+            load.count_group(group);
             let is_complete = group.voters.len() >= nodes.len().min(VHOST_VOTERS_MAX);
             if !is_complete || !group.voters.iter().all(|id| nodes.contains(id)) {
                 misplaced.insert(name.clone(), group.clone());
@@ -66,31 +66,36 @@ impl<'a> Load<'a> {
         let zero_counts: BTreeMap<NodeId, usize> = nodes.iter().map(|id| (*id, 0)).collect();
         Self {
             view,
-            leaders: zero_counts.clone(),
-            replicas: zero_counts,
+            leader_counts: zero_counts.clone(),
+            replica_counts: zero_counts,
         }
     }
 
-    fn count(&mut self, group: &Group) {
+    fn count_group(&mut self, group: &Group) {
         // A claim names the current leader. Without one, the first founder is assumed to lead.
         let claim = self.view.claims.get(&menzil_cluster::GroupId(group.id));
         let leader = claim
             .map(|claim| &claim.leader)
             .or_else(|| group.founders.first());
-        if let Some(count) = leader.and_then(|leader| self.leaders.get_mut(leader)) {
+        if let Some(count) = leader.and_then(|leader| self.leader_counts.get_mut(leader)) {
             *count += 1;
         }
         for voter in &group.voters {
-            self.replicas.entry(*voter).and_modify(|count| *count += 1);
+            self.replica_counts
+                .entry(*voter)
+                .and_modify(|count| *count += 1);
         }
     }
 
     /// The voters of a new group, beginning with the live node that leads the fewest.
     fn choose_founders(&mut self) -> Vec<NodeId> {
         // No node is excluded from the choice of the leader.
-        let mut voters = Vec::from_iter(assign_least_loaded(&mut self.leaders, self.view, &[]));
+        let mut voters =
+            Vec::from_iter(assign_least_loaded(&mut self.leader_counts, self.view, &[]));
         for voter in &voters {
-            self.replicas.entry(*voter).and_modify(|count| *count += 1);
+            self.replica_counts
+                .entry(*voter)
+                .and_modify(|count| *count += 1);
         }
         self.add_voters(&mut voters);
         voters
@@ -98,7 +103,7 @@ impl<'a> Load<'a> {
 
     fn add_voters(&mut self, voters: &mut Vec<NodeId>) {
         while voters.len() < VHOST_VOTERS_MAX
-            && let Some(node) = assign_least_loaded(&mut self.replicas, self.view, voters)
+            && let Some(node) = assign_least_loaded(&mut self.replica_counts, self.view, voters)
         {
             voters.push(node);
         }
@@ -110,16 +115,14 @@ impl<'a> Load<'a> {
 fn assign_least_loaded(
     counts: &mut BTreeMap<NodeId, usize>,
     view: &View,
-    except: &[NodeId],
+    excluded: &[NodeId],
 ) -> Option<NodeId> {
-    let others = counts.iter_mut().filter(|(id, _)| !except.contains(id));
-    let rank = |id| {
-        (
-            !view.live_nodes.contains(id),
-            view.nodes_with_alarm.contains(id),
-        )
-    };
-    let (node, count) = others.min_by_key(|(id, count)| (rank(*id), **count))?;
+    let candidates = counts.iter_mut().filter(|(id, _)| !excluded.contains(id));
+    let (node, count) = candidates.min_by_key(|(id, count)| {
+        let is_down = !view.live_nodes.contains(*id);
+        let has_alarm = view.nodes_with_alarm.contains(*id);
+        (is_down, has_alarm, **count)
+    })?;
     *count += 1;
     Some(*node)
 }

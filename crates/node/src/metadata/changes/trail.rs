@@ -38,14 +38,14 @@ pub(super) fn record_changes(
 
     // One change may use only half of the limit, so that it does not evict all earlier records.
     let limit = RECORDS_MAX.min(records_max.div_ceil(2));
-    let (mut records, count) = list_records(actor, before, changed, limit);
+    let (mut records, change_count) = list_records(actor, before, changed, limit);
     let bytes = (records.len() + SPARE_RECORDS) * RECORD_BYTES;
-    let is_full = count > 0 && !node.journal.make_room(bytes as u64);
-    if is_full {
+    let is_disk_full = change_count > 0 && !node.journal.make_room(bytes as u64);
+    if is_disk_full {
         records.truncate(RECORDS_ON_FULL_DISK_MAX);
     }
 
-    let omitted = count - records.len() as u64;
+    let omitted = change_count - records.len() as u64;
     // One summary, without a virtual host or an object, stands for the omitted records.
     if omitted > 0
         && let Some(mut summary) = actor.new_record("audit.omitted", None, b"")
@@ -55,14 +55,19 @@ pub(super) fn record_changes(
     }
 
     // Evictions are written to the journal too, so they are limited on a full disk.
-    let evictions_max = if is_full { records.len() } else { usize::MAX };
+    let evictions_max = if is_disk_full {
+        records.len()
+    } else {
+        usize::MAX
+    };
     for record in records {
         catalog.audit.append(record);
     }
     catalog.audit.trim(records_max, evictions_max);
+
     let mut encoded_facts = Vec::new();
     for fact in catalog.take_changes() {
-        if is_full {
+        if is_disk_full {
             fact.encode(&mut encoded_facts);
         }
         facts.push(fact);
@@ -78,10 +83,10 @@ fn list_records(
     limit: u64,
 ) -> (Vec<Record>, u64) {
     let mut records = Vec::new();
-    let mut count = 0;
+    let mut change_count = 0;
     let mut add = |action: &'static str, fields: &[Field<'_>]| {
-        count += 1;
-        if count <= limit {
+        change_count += 1;
+        if change_count <= limit {
             records.extend(record_of(actor, action, fields));
         }
     };
@@ -96,7 +101,7 @@ fn list_records(
     for record in &mut records {
         add_changed_values(record, before, changed);
     }
-    (records, count)
+    (records, change_count)
 }
 
 fn record_of(actor: &Actor, action: &str, fields: &[Field<'_>]) -> Option<Record> {

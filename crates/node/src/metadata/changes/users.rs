@@ -25,23 +25,25 @@ impl CatalogDraft<'_> {
         tags: Vec<String>,
     ) -> Result<bool, ChangeError> {
         let user = parse_name("name", name)?;
-        let before = self.user_directory().account(name.as_bytes());
-        if before.is_some_and(|before| before.password() == password && before.tags() == tags) {
+        let existing = self.user_directory().account(name.as_bytes());
+        if existing
+            .is_some_and(|existing| existing.password() == password && existing.tags() == tags)
+        {
             return Ok(false);
         }
 
-        let is_new = before.is_none();
+        let is_new = existing.is_none();
         self.check_user_modifiable(name)?;
         if is_new {
             check_new_name("name", name)?;
             // Clear entries left by a user of the same name who was removed from the settings.
-            self.forget_user(name);
+            self.remove_user_entries(name);
         }
 
         // The serial identifies the password, so it stays the same unless the password changes.
         let fresh_serial = random_serial();
         let serial = match self.catalog.users.get([name]) {
-            Some(before) if before.password == password => before.serial,
+            Some(existing) if existing.password == password => existing.serial,
             _ => fresh_serial,
         };
         self.catalog.users.set(
@@ -73,9 +75,9 @@ impl CatalogDraft<'_> {
 
     /// Deletes a user with their permissions and limits. The user's connections are closed.
     pub fn delete_user(&mut self, name: &str) -> Result<(), ChangeError> {
-        let user = self.user(name)?;
+        let user = self.existing_user_name(name)?;
         self.check_user_modifiable(name)?;
-        self.forget_user(name);
+        self.remove_user_entries(name);
         // Without this entry, the name would get its implicit permissions back.
         if name == GUEST || self.settings.is_mqtt_anonymous_user(name.as_bytes()) {
             self.catalog.deleted_default_users.set([user], ());
@@ -123,7 +125,7 @@ impl CatalogDraft<'_> {
         Ok(())
     }
 
-    fn forget_user(&mut self, name: &str) {
+    fn remove_user_entries(&mut self, name: &str) {
         self.catalog.users.remove([name]);
         self.catalog.user_limits.remove([name]);
         self.catalog.permissions.remove_prefix(name.as_bytes());
@@ -139,20 +141,20 @@ impl CatalogDraft<'_> {
         vhost: &str,
         permission: Permission,
     ) -> Result<bool, ChangeError> {
-        let key = [self.user(user)?, self.vhost_name(vhost)?];
+        let key = [self.existing_user_name(user)?, self.vhost_name(vhost)?];
         permission.check()?;
-        let before = self
+        let existing = self
             .user_directory()
             .permission(user.as_bytes(), vhost.as_bytes());
-        let is_new = before.is_none();
-        if before != Some(&permission) {
+        let is_new = existing.is_none();
+        if existing != Some(&permission) {
             self.catalog.permissions.set(key, Some(permission));
         }
         Ok(is_new)
     }
 
     pub fn clear_permission(&mut self, user: &str, vhost: &str) -> Result<(), ChangeError> {
-        let key = [self.user(user)?, self.vhost_name(vhost)?];
+        let key = [self.existing_user_name(user)?, self.vhost_name(vhost)?];
         let has_permission = |draft: &Self| {
             draft
                 .user_directory()
@@ -182,7 +184,11 @@ impl CatalogDraft<'_> {
         } else {
             parse_name("exchange", exchange)?
         };
-        let key = [self.user(user)?, self.vhost_name(vhost)?, exchange];
+        let key = [
+            self.existing_user_name(user)?,
+            self.vhost_name(vhost)?,
+            exchange,
+        ];
         permission.write.check("write")?;
         permission.read.check("read")?;
         Ok(self.catalog.topic_permissions.set(key, permission))
@@ -193,7 +199,7 @@ impl CatalogDraft<'_> {
         user: &str,
         change: impl FnOnce(&mut Limits),
     ) -> Result<(), ChangeError> {
-        let key = [self.user(user)?];
+        let key = [self.existing_user_name(user)?];
         let mut limits = self
             .catalog
             .user_limits
@@ -211,7 +217,7 @@ impl CatalogDraft<'_> {
     }
 
     /// Converts the name of a user to a `Name`. Fails if there is no such user.
-    fn user(&self, name: &str) -> Result<Name, ChangeError> {
+    fn existing_user_name(&self, name: &str) -> Result<Name, ChangeError> {
         match self.user_directory().account(name.as_bytes()) {
             Some(_) => Ok(Name::truncated_from(name.as_bytes())),
             None => Err(ChangeError::UserNotFound(name.to_owned())),

@@ -44,7 +44,7 @@ impl CatalogDraft<'_> {
             );
         }
         // Clear any entries that an earlier virtual host with this name has left.
-        self.forget_vhost(&name);
+        self.remove_vhost_entries(&name);
         self.catalog.vhosts.set(
             [name],
             VirtualHost {
@@ -111,12 +111,8 @@ impl CatalogDraft<'_> {
             parse_name("name", name)?,
         ];
         super::parameters::check_depth(value)?;
-        if self
-            .catalog
-            .parameters
-            .get([vhost, component, name])
-            .is_none()
-        {
+        let existing = self.catalog.parameters.get([vhost, component, name]);
+        if existing.is_none() {
             self.check_parameter_limit(component)?;
         }
         self.catalog.parameters.set(key, value.clone());
@@ -149,7 +145,7 @@ impl CatalogDraft<'_> {
             .ok_or_else(|| ChangeError::VirtualHostNotFound(name.to_owned()))
     }
 
-    fn forget_vhost(&mut self, name: &Name) {
+    fn remove_vhost_entries(&mut self, name: &Name) {
         self.catalog.vhosts.remove([name]);
         self.catalog.audit.cursors.remove([name]);
         self.catalog.parameters.remove_prefix(name.as_bytes());
@@ -170,7 +166,7 @@ impl CatalogDraft<'_> {
 /// without the permissions that protected them.
 pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), ChangeError> {
     let lock = CatalogLock::acquire(node, actor);
-    let mut draft = lock.draft();
+    let draft = lock.draft();
     lock.check_granted()?;
     let key = draft.vhost_name(name).map_err(|_| ChangeError::NotFound)?;
     if draft.catalog.vhost(name.as_bytes()).protected_from_deletion {
@@ -179,39 +175,59 @@ pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), Change
 
     // A single node would create a listed virtual host again at its next start. A cluster uses the
     // setting only to initialize its catalog.
-    if node.cluster.is_none()
-        && node
-            .settings
-            .virtual_hosts
-            .iter()
-            .any(|listed| listed == name)
-    {
+    let listed_vhosts = &node.settings.virtual_hosts;
+    if node.cluster.is_none() && listed_vhosts.iter().any(|listed| listed == name) {
         return Err(format!(
             "the setting virtual_hosts lists {name:?}: remove it there and restart first"
         )
         .into());
     }
+
     // Check that a change can be written at all before anything is deleted.
     lock.check_disk_space(0)?;
     if node.cluster.is_some() {
-        // Each node retires its replica when the group leaves the catalog.
-        draft.vhosts.remove(&key);
-        draft.catalog.groups.remove([&key]);
-        if !node.settings.ingest_url.is_empty() {
-            // Each node deletes its SQLite file by itself, but PostgreSQL is shared.
-            draft.catalog.deleted_collections.set([key.clone()], ());
-        }
-        draft.forget_vhost(&key);
-        return lock.commit(draft);
+        delete_in_cluster(node, &lock, draft, &key)
+    } else {
+        delete_on_single_node(node, &lock, draft, &key)
     }
+}
 
+fn delete_in_cluster(
+    node: &Node,
+    lock: &CatalogLock<'_>,
+    mut draft: CatalogDraft<'_>,
+    name: &Name,
+) -> Result<(), ChangeError> {
+    // Each node deletes its replica when the Raft group leaves the catalog.
+    draft.vhosts.remove(name);
+    draft.catalog.groups.remove([name]);
+    if stores_documents_in_postgres(node) {
+        // Each node deletes its SQLite file by itself, but PostgreSQL is shared.
+        draft.catalog.deleted_collections.set([name.clone()], ());
+    }
+    draft.remove_vhost_entries(name);
+    lock.commit(draft)
+}
+
+fn stores_documents_in_postgres(node: &Node) -> bool {
+    !node.settings.ingest_url.is_empty()
+}
+
+fn delete_on_single_node<'a>(
+    node: &Node,
+    lock: &CatalogLock<'a>,
+    mut draft: CatalogDraft<'a>,
+    name: &Name,
+) -> Result<(), ChangeError> {
     let shard = node
         .shards
-        .get(key.as_bytes())
+        .get(name.as_bytes())
         .ok_or(ChangeError::NotFound)?;
-    // Stored documents must be deleted if the shard has collections, or if PostgreSQL is used,
-    // whose schema remains even after its last collection is gone.
-    if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
+
+    // The documents that ingest rules have stored must be deleted too. In PostgreSQL, the virtual
+    // host's schema remains even after its last collection is gone.
+    let has_collections = !shard.inspect(Shard::backlogs).is_empty();
+    if has_collections || stores_documents_in_postgres(node) {
         // Commit this first. The document database may be down, and a later virtual host with this
         // name must not inherit the documents.
         draft
@@ -222,6 +238,6 @@ pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), Change
         draft = lock.draft();
     }
     node.shards.delete(node, &shard);
-    draft.forget_vhost(&shard.name);
+    draft.remove_vhost_entries(&shard.name);
     lock.commit(draft)
 }

@@ -22,8 +22,7 @@ pub(super) struct Exporter {
     steps: Vec<PendingStep>,
     /// The number of steps that were dropped since the last warning.
     dropped: u64,
-    /// When the last warning was logged.
-    logged_ms: u64,
+    last_warning_ms: u64,
 }
 
 /// A step that is not exported yet.
@@ -56,8 +55,13 @@ impl Exporter {
         let mut ready = Vec::new();
         for pending in std::mem::take(&mut self.steps) {
             match text::step_time(&pending.step) {
-                Some(end) => {
-                    ready.extend(span(&pending.vhost, &pending.envelope, &pending.step, end));
+                Some(end_ms) => {
+                    ready.extend(build_span(
+                        &pending.vhost,
+                        &pending.envelope,
+                        &pending.step,
+                        end_ms,
+                    ));
                 }
                 None if now > pending.step.at + COMMIT_WAIT_MS => self.dropped += 1,
                 None => self.steps.push(pending),
@@ -68,19 +72,19 @@ impl Exporter {
         if count > 0 && !spans::export(ready) {
             self.dropped += count;
         }
-        if self.dropped > 0 && now >= self.logged_ms + WARNING_INTERVAL_MS {
+        if self.dropped > 0 && now >= self.last_warning_ms + WARNING_INTERVAL_MS {
             log::warn(
                 "spans of traced messages were dropped: trace fewer messages, or check trace_otlp_url",
                 &[("count", &self.dropped)],
             );
             self.dropped = 0;
-            self.logged_ms = now;
+            self.last_warning_ms = now;
         }
     }
 }
 
 /// Builds the span of a step. Returns `None` if the message has no parent span.
-fn span(vhost: &Name, envelope: &Envelope, step: &Step, end: u64) -> Option<Span> {
+fn build_span(vhost: &Name, envelope: &Envelope, step: &Step, end_ms: u64) -> Option<Span> {
     let (trace_id, parent_id) = envelope.trace_parent?;
     let properties = Properties::of_stored(&envelope.properties);
     let place = step.place.as_deref().map(|place| &place.name);
@@ -117,7 +121,7 @@ fn span(vhost: &Name, envelope: &Envelope, step: &Step, end: u64) -> Option<Span
         parent_id,
         name: text::kind_name(step.kind).to_owned(),
         start_ms: step.at,
-        end_ms: end.max(step.at),
+        end_ms: end_ms.max(step.at),
         is_error: matches!(
             step.kind,
             StepKind::Unroutable | StepKind::Nacked | StepKind::Refused | StepKind::Dropped

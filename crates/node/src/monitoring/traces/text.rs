@@ -19,12 +19,12 @@ pub fn step_time(step: &Step) -> Option<u64> {
 }
 
 pub fn kind_name(kind: StepKind) -> &'static str {
-    let (name, _) = words(kind);
+    let (name, _) = name_and_opening_words(kind);
     name
 }
 
 /// Returns the name of a kind of step, and the words with which its sentence begins.
-fn words(kind: StepKind) -> (&'static str, &'static str) {
+fn name_and_opening_words(kind: StepKind) -> (&'static str, &'static str) {
     match kind {
         StepKind::Published => ("published", "Published"),
         StepKind::Routed => ("routed", "Matched"),
@@ -80,19 +80,15 @@ fn place_noun(kind: PlaceKind) -> &'static str {
 
 /// Describes a step in one sentence. Control characters in names are escaped.
 pub fn describe(envelope: &Envelope, step: &Step) -> String {
-    let (_, opening) = words(step.kind);
+    let (_, opening) = name_and_opening_words(step.kind);
     let mut text = opening.to_owned();
     if let Some(place) = &step.place {
         let noun = place_noun(place.kind);
         let _ = write!(text, " {noun} '{}'", place.name);
     } else if step.kind == StepKind::Published {
-        text += &destination(envelope);
-    } else if let Some(start) = [" by", " from", " in"]
-        .iter()
-        .find_map(|end| text.strip_suffix(end))
-    {
-        // No place follows, so the preposition is removed.
-        text.truncate(start.len());
+        text += &describe_destination(envelope);
+    } else {
+        remove_trailing_preposition(&mut text);
     }
 
     let is_delivery = matches!(step.kind, StepKind::Delivered | StepKind::Redelivered);
@@ -114,18 +110,27 @@ pub fn describe(envelope: &Envelope, step: &Step) -> String {
     }
 }
 
-fn destination(envelope: &Envelope) -> String {
+fn remove_trailing_preposition(text: &mut String) {
+    for preposition in [" by", " from", " in"] {
+        if text.ends_with(preposition) {
+            text.truncate(text.len() - preposition.len());
+            return;
+        }
+    }
+}
+
+fn describe_destination(envelope: &Envelope) -> String {
     match &envelope.topic {
         Some(topic) => format!(" to topic '{}'", Escaped(topic)),
         None => format!(
             " to {} with routing key '{}'",
-            exchange(&envelope.exchange),
+            describe_exchange(&envelope.exchange),
             envelope.routing_key
         ),
     }
 }
 
-fn exchange(name: &Name) -> String {
+fn describe_exchange(name: &Name) -> String {
     if name.is_empty() {
         return "the default exchange".to_owned();
     }
@@ -146,7 +151,7 @@ fn describe_client(client: &Client) -> String {
 }
 
 fn describe_bindings(bindings: &Bindings) -> String {
-    let mut parts: Vec<_> = bindings.listed.iter().map(binding).collect();
+    let mut parts: Vec<_> = bindings.listed.iter().map(describe_binding).collect();
     if bindings.omitted > 0 {
         parts.push(format!("{} bindings that are not listed", bindings.omitted));
     }
@@ -154,11 +159,11 @@ fn describe_bindings(bindings: &Bindings) -> String {
 }
 
 /// Describes a matched binding. One without a condition stands for an alternate exchange.
-fn binding(binding: &Binding) -> String {
-    let from = exchange(&binding.source);
+fn describe_binding(binding: &Binding) -> String {
+    let from = describe_exchange(&binding.source);
     let to = match &binding.destination {
         Object::Queue(name) => format!("queue '{name}'"),
-        Object::Exchange(name) => exchange(name),
+        Object::Exchange(name) => describe_exchange(name),
     };
     match &binding.condition {
         Some((key, _)) => format!("binding '{key}' from {from} to {to}"),

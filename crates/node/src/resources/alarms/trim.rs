@@ -1,4 +1,5 @@
-//! Returns the allocator's free memory to the system: near the watermark, and when the node is idle.
+//! Returns the allocator's free memory to the system: near the watermark, and when the node is
+//! idle.
 //!
 //! A busy node far from its watermark keeps it, because it would fault the pages in again at once.
 
@@ -9,9 +10,9 @@ use menzil_base::host::resources;
 /// Decides when to trim the heap.
 pub(crate) struct HeapTrimmer {
     /// The earliest time for the next trim.
-    due: Instant,
+    next_trim_at: Instant,
     /// The earliest time for a trim that may prevent an alarm.
-    urgently_due: Instant,
+    next_urgent_trim_at: Instant,
     /// When the current period of CPU measurement began.
     period_start: Instant,
     /// The CPU ticks that the process had used at `period_start`.
@@ -22,8 +23,8 @@ impl HeapTrimmer {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
         Self {
-            due: now,
-            urgently_due: now,
+            next_trim_at: now,
+            next_urgent_trim_at: now,
             period_start: now,
             period_start_ticks: 0,
         }
@@ -35,22 +36,22 @@ impl HeapTrimmer {
     pub(crate) fn trim_and_measure(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
         let resident = || resources::resident_bytes().unwrap_or_default();
         let used = resident();
-        let began = Instant::now();
-        let is_wanted = used > near_bytes || (used > IDLE_BYTES_MIN && self.was_idle(began));
-        let due = if alarm_bytes.is_some_and(|limit| used > limit) {
-            self.urgently_due
+        let started_at = Instant::now();
+        let should_trim = used > near_bytes || (used > IDLE_BYTES_MIN && self.was_idle(started_at));
+        let next_trim_at = if alarm_bytes.is_some_and(|limit| used > limit) {
+            self.next_urgent_trim_at
         } else {
-            self.due
+            self.next_trim_at
         };
-        if !is_wanted || began < due {
+        if !should_trim || started_at < next_trim_at {
             return used;
         }
         menzil_heap::trim();
 
         // Trimming blocks other threads' allocations, so it may take at most 2 % of the time.
-        self.due = began + TRIM_EVERY.max(began.elapsed() * 50);
+        self.next_trim_at = started_at + TRIM_INTERVAL_MIN.max(started_at.elapsed() * 50);
         // An alarm blocks all publishers, so preventing one may take 20 %.
-        self.urgently_due = began + began.elapsed() * 5;
+        self.next_urgent_trim_at = started_at + started_at.elapsed() * 5;
         resident()
     }
 
@@ -67,7 +68,7 @@ impl HeapTrimmer {
     }
 }
 
-const TRIM_EVERY: Duration = Duration::from_millis(500);
+const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
 /// A tenth of one core during the period.
 const IDLE_TICKS_MAX: u64 = 30;

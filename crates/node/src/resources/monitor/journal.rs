@@ -12,7 +12,7 @@ use crate::resources::alarms::Alarm;
 
 /// Checks the journal's space and progress until the server stops, and resumes paused publishers.
 pub(crate) async fn watch(node: Arc<Node>) {
-    let mut stall = Stall::default();
+    let mut stall_detector = StallDetector::default();
     loop {
         // Publishers also wait for new segments, which may become ready between commits, so check
         // periodically.
@@ -22,20 +22,20 @@ pub(crate) async fn watch(node: Arc<Node>) {
             () = node.stopped() => return,
         }
         node.resume_publishers();
-        let full = node.journal.space() == Space::Full;
-        let stalled = stall.is_stalled(&node) && !full;
+        let is_full = node.journal.space() == Space::Full;
+        let is_stalled = stall_detector.is_stalled(&node) && !is_full;
         let fields: &[log::Field<'_>] = &[("data_dir", &node.settings.data_dir.display())];
         update_alarms(
             &node,
             [
                 AlarmUpdate {
                     alarm: Alarm::DiskFull,
-                    is_raised: full,
+                    is_raised: is_full,
                     fields,
                 },
                 AlarmUpdate {
                     alarm: Alarm::DiskStalled,
-                    is_raised: stalled,
+                    is_raised: is_stalled,
                     fields,
                 },
             ],
@@ -45,23 +45,23 @@ pub(crate) async fn watch(node: Arc<Node>) {
 
 /// The journal's count of commits, and when it last made progress.
 #[derive(Default)]
-struct Stall {
+struct StallDetector {
     batches: u64,
-    since_ms: u64,
+    last_progress_ms: u64,
 }
 
-impl Stall {
-    /// Whether data has waited for the disk for [`STALLED_MS`] without any commit.
+impl StallDetector {
+    /// Whether data has waited for the disk for [`STALL_THRESHOLD_MS`] without any commit.
     fn is_stalled(&mut self, node: &Node) -> bool {
         let batches = node.journal.counters().batches;
         let now_ms = node.clock.uptime_ms();
         if batches != self.batches || node.journal.pending_bytes() == 0 {
             self.batches = batches;
-            self.since_ms = now_ms;
+            self.last_progress_ms = now_ms;
         }
-        now_ms.saturating_sub(self.since_ms) >= STALLED_MS
+        now_ms.saturating_sub(self.last_progress_ms) >= STALL_THRESHOLD_MS
     }
 }
 
-const STALLED_MS: u64 = 1000;
+const STALL_THRESHOLD_MS: u64 = 1000;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

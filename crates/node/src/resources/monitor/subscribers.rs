@@ -11,15 +11,15 @@ use crate::resources::subscriber_memory::CREDIT_BYTES_MIN;
 /// Adjusts the limits to the last memory reading. Blocks the thread.
 pub(crate) fn adjust_limits(node: &Node) {
     let memory = &node.subscriber_memory;
-    let reading = node.alarms.usage();
-    let watermark = reading.memory_limit;
+    let usage = node.alarms.usage();
+    let watermark = usage.memory_limit;
     // A watermark of 0 is a way to block publishers, and leaves the limits unchanged.
     if watermark == 0 {
         return;
     }
 
     // Publishers are throttled at 80 % of the watermark, so the pool ends at 70 %.
-    let other_bytes = reading
+    let other_bytes = usage
         .memory_used
         .saturating_sub(memory.queued_bytes.load(Relaxed));
     let free_bytes = (watermark / 10 * 7).saturating_sub(other_bytes);
@@ -53,7 +53,7 @@ enum CreditChange {
 fn divide_credit(node: &Node, change: CreditChange) {
     let memory = &node.subscriber_memory;
     let watermark = node.alarms.usage().memory_limit;
-    let mut applied = memory.credit_reduction_bytes.lock();
+    let mut applied_reduction = memory.credit_reduction_bytes.lock();
     let full_credit = node.settings.delivery_credit_bytes.0;
     let connections = node.connections.lock().len().max(1) as u64;
     let share_bytes = (watermark / 8 / connections).max(CREDIT_BYTES_MIN);
@@ -64,12 +64,12 @@ fn divide_credit(node: &Node, change: CreditChange) {
     let reduction_bytes = full_credit.saturating_sub(fair_credit);
     let is_allowed = match change {
         CreditChange::Any => true,
-        CreditChange::OnlyLower => reduction_bytes > *applied,
+        CreditChange::OnlyLower => reduction_bytes > *applied_reduction,
     };
     if watermark == 0 || !is_allowed {
         return;
     }
-    *applied = reduction_bytes;
+    *applied_reduction = reduction_bytes;
     if reduction_bytes > 0 && !memory.has_reduced_credit.swap(true, Relaxed) {
         // A connection returns credit only after it has sent a certain amount. That threshold is
         // now lower, so connections must check it again.

@@ -22,7 +22,7 @@ use crate::driver::connection::ConnectionHandle;
 pub(super) struct UncommittedMonitor {
     surveyed_at: Option<Instant>,
     /// Bytes that each connection held at the last survey.
-    held: Map<ConnectionId, u64>,
+    bytes_by_connection: Map<ConnectionId, u64>,
 }
 
 impl UncommittedMonitor {
@@ -34,7 +34,10 @@ impl UncommittedMonitor {
         used_bytes: u64,
         limit_bytes: u64,
     ) {
-        if self.surveyed_at.is_some_and(|at| at.elapsed() < GRACE) {
+        if self
+            .surveyed_at
+            .is_some_and(|at| at.elapsed() < STALL_DURATION_MAX)
+        {
             return;
         }
         self.surveyed_at = Some(Instant::now());
@@ -59,14 +62,14 @@ impl UncommittedMonitor {
     /// The connections that made no progress since the last survey, with the bytes they hold.
     fn survey(&mut self, node: &Node) -> Vec<(Arc<ConnectionHandle>, u64)> {
         let connections: Vec<_> = node.connections.lock().values().cloned().collect();
-        let before = std::mem::take(&mut self.held);
+        let before = std::mem::take(&mut self.bytes_by_connection);
         let mut stalled = Vec::new();
         for connection in connections {
-            let bytes = held_bytes(&connection);
+            let bytes = uncommitted_bytes(&connection);
             if bytes == 0 {
                 continue;
             }
-            self.held.insert(connection.id, bytes);
+            self.bytes_by_connection.insert(connection.id, bytes);
             if let Some(bytes_before) = before.get(&connection.id)
                 && bytes_before.abs_diff(bytes) < PROGRESS_BYTES_MIN
             {
@@ -77,7 +80,7 @@ impl UncommittedMonitor {
     }
 }
 
-fn held_bytes(connection: &ConnectionHandle) -> u64 {
+fn uncommitted_bytes(connection: &ConnectionHandle) -> u64 {
     let mut transaction_bytes = 0;
     if let Some(shard) = connection.shard()
         && connection.flow.is_publisher.load(Ordering::Relaxed)
@@ -106,7 +109,7 @@ const CLOSE_TEXT: &str = "open transactions or incomplete messages keep memory o
     memory_high_watermark: commit smaller transactions, or raise the watermark";
 
 /// How long a connection may make no progress.
-const GRACE: Duration = Duration::from_secs(5);
+const STALL_DURATION_MAX: Duration = Duration::from_secs(5);
 const PROGRESS_BYTES_MIN: u64 = 64 << 10;
 /// Stalled input is left alone below this fraction of the watermark.
 const WATERMARK_DIVISOR: u64 = 10;

@@ -1,6 +1,7 @@
 //! Compares resident memory and free disk space with their watermarks.
 //!
-//! An alarm clears only at a margin from its threshold, so that it does not flap.
+//! Near a watermark, publishers are throttled. Beyond it, an alarm blocks them. Both states end
+//! only at a margin from their threshold, so that they do not flap.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,8 +16,33 @@ use super::{AlarmUpdate, update_alarms};
 use crate::driver::Node;
 use crate::resources::alarms::{Alarm, ResourceUsage, THROTTLE_BYTES_PER_TICK, Watermarks};
 
-/// Takes a reading, and raises or clears the alarms.
+/// Takes a reading, and updates the throttling and the alarms.
 fn check(watermarks: &mut Watermarks, node: &Node) {
+    refresh_total_memory(watermarks, node);
+    let reading = take_reading(watermarks, node);
+    *node.alarms.usage.lock() = reading.usage;
+    update_throttling(node, &reading);
+    update_watermark_alarms(node, &reading);
+}
+
+/// One measurement of memory use and free disk space.
+struct Reading {
+    usage: ResourceUsage,
+    is_disk_free_known: bool,
+}
+
+impl Reading {
+    fn is_memory_above(&self, limit: u64, was_above: bool) -> bool {
+        self.usage.memory_used > limit - margin(limit, was_above)
+    }
+
+    fn is_disk_free_below(&self, limit: u64, was_below: bool) -> bool {
+        self.is_disk_free_known
+            && self.usage.disk_free < limit.saturating_add(margin(limit, was_below))
+    }
+}
+
+fn refresh_total_memory(watermarks: &mut Watermarks, node: &Node) {
     if watermarks.memory_total_refresh_at <= Instant::now() {
         watermarks.memory_total_refresh_at = Instant::now() + TOTAL_MEMORY_INTERVAL;
         watermarks.memory_total = match node.settings.memory_bytes.0 {
@@ -24,58 +50,85 @@ fn check(watermarks: &mut Watermarks, node: &Node) {
             configured => configured,
         };
     }
+}
 
-    let alarms = &node.alarms;
-    let memory_limit = watermarks.memory.bytes(watermarks.memory_total);
-    let disk_free_limit = watermarks.disk.bytes(watermarks.memory_total);
-    // Throttling begins at 80 % of the memory watermark.
-    let memory_near = memory_limit / 5 * 4;
+fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
+    let memory_total = watermarks.memory_total;
+    let memory_limit = watermarks.memory.bytes(memory_total);
+    let disk_free_limit = watermarks.disk.bytes(memory_total);
 
-    // Throttling for disk space begins early enough to allow for whole segments, the unit in which
-    // the journal allocates it.
-    let disk_near = disk_free_limit
-        .saturating_add(node.settings.segment_bytes.0)
-        .saturating_mul(2);
-    let alarm_bytes = (!alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
     // The heap is trimmed while memory use is above the level at which throttling would end.
+    let throttle_bytes = memory_throttle_bytes(memory_limit);
+    let trim_above_bytes = throttle_bytes - margin_while_raised(throttle_bytes);
+    let alarm_bytes = (!node.alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
     let memory_used = watermarks
         .trimmer
-        .trim_and_measure(memory_near - margin_while_raised(memory_near), alarm_bytes);
-    let free = node.journal.free_bytes();
-    let disk_free = free.unwrap_or_default();
-    *alarms.usage.lock() = ResourceUsage {
-        memory_used,
-        memory_limit,
-        memory_total: watermarks.memory_total,
-        disk_free,
-        disk_free_limit,
-    };
+        .trim_and_measure(trim_above_bytes, alarm_bytes);
 
-    let is_over = |limit, is_raised| memory_used > limit - margin(limit, is_raised);
-    let is_under = |limit: u64, is_raised| {
-        free.is_some_and(|free| free < limit.saturating_add(margin(limit, is_raised)))
-    };
+    let disk_free = node.journal.free_bytes();
+    Reading {
+        usage: ResourceUsage {
+            memory_used,
+            memory_limit,
+            memory_total,
+            disk_free: disk_free.unwrap_or_default(),
+            disk_free_limit,
+        },
+        is_disk_free_known: disk_free.is_some(),
+    }
+}
 
-    let is_memory_high = is_over(memory_limit, alarms.is_raised(Alarm::Memory));
-    let is_disk_low = is_under(disk_free_limit, alarms.is_raised(Alarm::DiskLow));
-    let memory_field: log::Field<'_> = ("memory_used", &memory_used);
-    let disk_field: log::Field<'_> = ("disk_free", &disk_free);
-    let was_near = alarms.is_near_limit();
-    let is_near =
-        is_over(memory_near, was_near) || (disk_free_limit > 0 && is_under(disk_near, was_near));
-    alarms.is_near_limit.store(is_near, Ordering::Relaxed);
-    log_throttling(was_near, is_near, &[memory_field, disk_field]);
+/// Throttling begins at 80 % of the memory watermark.
+fn memory_throttle_bytes(memory_limit: u64) -> u64 {
+    memory_limit / 5 * 4
+}
 
+fn update_throttling(node: &Node, reading: &Reading) {
+    let usage = &reading.usage;
+    // Throttling for disk space begins early enough to allow for whole segments, the unit in which
+    // the journal allocates it.
+    let disk_throttle_bytes = usage
+        .disk_free_limit
+        .saturating_add(node.settings.segment_bytes.0)
+        .saturating_mul(2);
+
+    let was_near = node.alarms.is_near_limit();
+    let is_memory_near =
+        reading.is_memory_above(memory_throttle_bytes(usage.memory_limit), was_near);
+    let is_disk_near =
+        usage.disk_free_limit > 0 && reading.is_disk_free_below(disk_throttle_bytes, was_near);
+    let is_near = is_memory_near || is_disk_near;
+    node.alarms.is_near_limit.store(is_near, Ordering::Relaxed);
+    log_throttling(
+        was_near,
+        is_near,
+        &[
+            ("memory_used", &usage.memory_used),
+            ("disk_free", &usage.disk_free),
+        ],
+    );
+}
+
+fn update_watermark_alarms(node: &Node, reading: &Reading) {
+    let usage = &reading.usage;
+    let was_memory_high = node.alarms.is_raised(Alarm::Memory);
     let memory = AlarmUpdate {
         alarm: Alarm::Memory,
-        is_raised: is_memory_high,
-        fields: &[memory_field, ("limit", &memory_limit)],
+        is_raised: reading.is_memory_above(usage.memory_limit, was_memory_high),
+        fields: &[
+            ("memory_used", &usage.memory_used),
+            ("limit", &usage.memory_limit),
+        ],
     };
 
+    let was_disk_low = node.alarms.is_raised(Alarm::DiskLow);
     let disk = AlarmUpdate {
         alarm: Alarm::DiskLow,
-        is_raised: is_disk_low,
-        fields: &[disk_field, ("limit", &disk_free_limit)],
+        is_raised: reading.is_disk_free_below(usage.disk_free_limit, was_disk_low),
+        fields: &[
+            ("disk_free", &usage.disk_free),
+            ("limit", &usage.disk_free_limit),
+        ],
     };
     update_alarms(node, [memory, disk]);
 }
@@ -159,10 +212,10 @@ const TOTAL_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Takes readings, and lets throttled connections continue, until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
-    let mut uncommitted = UncommittedMonitor::default();
-    while let Some(_round) = node.wait_for_next_run(CHECK_INTERVAL).await {
+    let mut monitor = UncommittedMonitor::default();
+    while let Some(_timer_guard) = node.wait_for_next_run(CHECK_INTERVAL).await {
         let task_node = Arc::clone(&node);
-        let round = tokio::task::spawn_blocking(move || {
+        let check_task = tokio::task::spawn_blocking(move || {
             adjust_limits(&task_node);
             if !task_node.alarms.is_raised(Alarm::Memory) {
                 return UncommittedMonitor::default();
@@ -173,16 +226,16 @@ pub(crate) async fn watch(node: Arc<Node>) {
                 ..
             } = task_node.alarms.usage();
             // Close the connections whose unfinished input keeps the memory alarm raised.
-            uncommitted.close_stalled_connections(
+            monitor.close_stalled_connections(
                 &task_node,
                 memory_used,
                 memory_limit - margin_while_raised(memory_limit),
             );
-            uncommitted
+            monitor
         });
-        // A round that panics has logged it, and the next one may succeed.
-        uncommitted = node
-            .until_stopped(round)
+        // A check that panics has logged it, and the next one may succeed.
+        monitor = node
+            .until_stopped(check_task)
             .await
             .and_then(Result::ok)
             .unwrap_or_default();

@@ -13,7 +13,7 @@ use super::{CommitLog, NotLeader, ShardCommitProgress};
 pub struct FactReader<'a> {
     log: &'a CommitLog,
     shard: ShardId,
-    marks: &'a ShardCommitProgress,
+    progress: &'a ShardCommitProgress,
 }
 
 impl CommitLog {
@@ -21,18 +21,18 @@ impl CommitLog {
     pub fn fact_reader<'a>(
         &'a self,
         shard: ShardId,
-        marks: &'a ShardCommitProgress,
+        progress: &'a ShardCommitProgress,
         last: Option<FactIndex>,
     ) -> Result<FactReader<'a>, NotLeader> {
         if let Some(last) = last
-            && marks.leadership().is_some()
+            && progress.leadership().is_some()
         {
-            self.wait_for_commit_blocking(marks, last.0)?;
+            self.wait_for_commit_blocking(progress, last.0)?;
         }
         Ok(FactReader {
             log: self,
             shard,
-            marks,
+            progress,
         })
     }
 }
@@ -42,7 +42,7 @@ impl FactReader<'_> {
     pub fn read(self, fact: FactIndex) -> Result<Vec<u8>, ReadError> {
         self.log
             .journal
-            .payload(self.shard, self.marks.record_index(fact))
+            .payload(self.shard, self.progress.record_index(fact))
     }
 
     /// Calls `visit` once for every fact, with its position in `facts`, which must be ascending.
@@ -51,7 +51,9 @@ impl FactReader<'_> {
         facts: impl IntoIterator<Item = FactIndex>,
         visit: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
-        let records = facts.into_iter().map(|fact| self.marks.record_index(fact));
+        let records = facts
+            .into_iter()
+            .map(|fact| self.progress.record_index(fact));
         self.log.journal.visit_payloads(self.shard, records, visit);
     }
 
@@ -59,13 +61,13 @@ impl FactReader<'_> {
     pub(crate) fn prefetch_for_replay(self, fact: FactIndex) {
         self.log
             .journal
-            .prefetch_for_replay(self.shard, self.marks.record_index(fact));
+            .prefetch_for_replay(self.shard, self.progress.record_index(fact));
     }
 
     /// Asks the operating system to read ahead after a fact.
     pub(crate) fn prefetch_after(self, fact: FactIndex) {
         self.log
             .journal
-            .prefetch_after(self.shard, self.marks.record_index(fact));
+            .prefetch_after(self.shard, self.progress.record_index(fact));
     }
 }

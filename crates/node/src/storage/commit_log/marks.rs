@@ -35,7 +35,7 @@ impl fmt::Display for NotLeader {
 impl ShardCommitProgress {
     pub fn appended(&self) -> u64 {
         match self {
-            Self::Journal(marks) => marks.appended(),
+            Self::Journal(indexes) => indexes.appended(),
             Self::Leader(leadership) => leadership.appended(),
         }
     }
@@ -43,7 +43,7 @@ impl ShardCommitProgress {
     #[inline]
     pub fn committed(&self) -> u64 {
         match self {
-            Self::Journal(marks) => marks.committed(),
+            Self::Journal(indexes) => indexes.committed(),
             Self::Leader(leadership) => leadership.committed(),
         }
     }
@@ -66,17 +66,17 @@ impl ShardCommitProgress {
     /// Returns the result of waiting for the commit of `index`, or `None` if it is still pending.
     pub(crate) fn commit_result(&self, index: u64) -> Option<Result<(), NotLeader>> {
         // Read this first, so that a commit just before the end is not reported as a failure.
-        let is_over = self.has_ended();
+        let has_ended = self.has_ended();
         if self.committed() >= index {
             return Some(Ok(()));
         }
-        is_over.then_some(Err(NotLeader))
+        has_ended.then_some(Err(NotLeader))
     }
 
     /// An index whose commit covers everything so far, and proves that this node still leads.
     pub(crate) fn sync_index(&self) -> u64 {
         match self {
-            Self::Journal(marks) => marks.appended(),
+            Self::Journal(indexes) => indexes.appended(),
             Self::Leader(leadership) => leadership.request_entry(),
         }
     }
@@ -89,15 +89,15 @@ impl ShardCommitProgress {
             .map_or(Barrier::NONE, |leadership| leadership.barrier())
     }
 
-    /// The index of a fact's record in this node's journal. In a cluster the fact must be committed.
-    /// On a single node this blocks until the record can be read.
+    /// The index of a fact's record in this node's journal. In a cluster the fact must be
+    /// committed. On a single node this blocks until the record can be read.
     #[inline]
     pub(super) fn record_index(&self, fact: FactIndex) -> RecordIndex {
         match self {
-            Self::Journal(marks) => {
-                if fact.0 > marks.committed() {
+            Self::Journal(indexes) => {
+                if fact.0 > indexes.committed() {
                     // The record may still be in a shard's batch, so wait until the journal has it.
-                    marks.wait_for_hand_over();
+                    indexes.wait_for_hand_over();
                 }
                 RecordIndex(fact.0)
             }

@@ -19,10 +19,10 @@ use super::ShardCommitProgress;
 pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
-    marks: &'a ShardCommitProgress,
+    progress: &'a ShardCommitProgress,
     batch: RefCell<Option<ShardBatch<'a>>>,
     /// The bytes that were handed over before `batch` began.
-    handed_bytes: Cell<u64>,
+    handed_over_bytes: Cell<u64>,
     proposal: Option<Proposal<'a>>,
     /// The last index of this batch that output may wait for, or 0.
     pub(crate) awaited_index: u64,
@@ -40,14 +40,14 @@ impl<'a> ShardLog<'a> {
     pub(super) fn new(
         journal: &'a Journal<OsDisk>,
         shard: ShardId,
-        marks: &'a ShardCommitProgress,
+        progress: &'a ShardCommitProgress,
     ) -> Self {
         Self {
             journal,
             shard,
-            marks,
+            progress,
             batch: RefCell::new(None),
-            handed_bytes: Cell::new(0),
+            handed_over_bytes: Cell::new(0),
             proposal: None,
             awaited_index: 0,
             is_space_reserved: false,
@@ -57,7 +57,7 @@ impl<'a> ShardLog<'a> {
     /// Returns the group's next entry, or `None` on a single node.
     #[inline]
     pub(crate) fn proposal(&mut self) -> Option<&mut Proposal<'a>> {
-        let leadership = self.marks.leadership()?;
+        let leadership = self.progress.leadership()?;
         Some(
             self.proposal
                 .get_or_insert_with(|| leadership.begin_proposal()),
@@ -67,7 +67,7 @@ impl<'a> ShardLog<'a> {
     /// Tells the journal that output waits for `index`. Messages that no output waits for are
     /// committed with a delay.
     pub(crate) fn mark_awaited(&mut self, index: u64) {
-        if self.marks.leadership().is_none()
+        if self.progress.leadership().is_none()
             && let Target::Journal(batch) = self.target()
         {
             batch.wait_for(index);
@@ -76,7 +76,7 @@ impl<'a> ShardLog<'a> {
 
     /// The bytes appended so far.
     pub(crate) fn appended_bytes(&self) -> u64 {
-        self.handed_bytes.get()
+        self.handed_over_bytes.get()
             + self.batch.borrow().as_ref().map_or(0, ShardBatch::bytes)
             + self.proposal.as_ref().map_or(0, Proposal::bytes)
     }
@@ -85,10 +85,10 @@ impl<'a> ShardLog<'a> {
     fn target(&mut self) -> Target<'_, 'a> {
         let journal = self.journal;
         let shard = self.shard;
-        match self.marks {
-            ShardCommitProgress::Journal(marks) => {
+        match self.progress {
+            ShardCommitProgress::Journal(indexes) => {
                 let batch = self.batch.get_mut();
-                Target::Journal(batch.get_or_insert_with(|| journal.shard_batch(shard, marks)))
+                Target::Journal(batch.get_or_insert_with(|| journal.shard_batch(shard, indexes)))
             }
             ShardCommitProgress::Leader(leadership) => Target::Group(
                 self.proposal
@@ -103,8 +103,8 @@ impl<'a> ShardLog<'a> {
     fn hand_over(&self) {
         // Dropping the batch hands its facts over.
         if let Some(batch) = self.batch.take() {
-            self.handed_bytes
-                .set(self.handed_bytes.get() + batch.bytes());
+            self.handed_over_bytes
+                .set(self.handed_over_bytes.get() + batch.bytes());
         }
     }
 }
@@ -113,7 +113,7 @@ impl<'a> ShardLog<'a> {
 const RECORD_OVERHEAD_BYTES: u64 = 4096;
 
 /// The approximate size of an object in a checkpoint, beyond the size of its declaration.
-const OBJECT_BYTES: u64 = 128;
+const OBJECT_OVERHEAD_BYTES: u64 = 128;
 
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
@@ -175,7 +175,7 @@ impl Log for ShardLog<'_> {
     /// shard moves itself, and a full disk is detected only when a segment is prepared.
     fn has_room(&self, bytes: u64) -> bool {
         let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
-        if let Some(leadership) = self.marks.leadership() {
+        if let Some(leadership) = self.progress.leadership() {
             if !leadership.has_disk_space() {
                 return false;
             }
@@ -219,7 +219,7 @@ impl Log for ShardLog<'_> {
         }
         // A new object also makes every checkpoint larger. Use the space that is reserved for
         // checkpoints, or enlarge it.
-        let bytes = bytes + OBJECT_BYTES;
+        let bytes = bytes + OBJECT_OVERHEAD_BYTES;
         if self.journal.admit_checkpoint_bytes(bytes) {
             return true;
         }

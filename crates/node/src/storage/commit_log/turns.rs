@@ -3,11 +3,11 @@
 //!
 //! A client over its limit is not read until its oldest bytes are committed. Its input stays in
 //! order in its socket, and no message is split or refused. Invariant: a wait ends after
-//! [`WAIT_MAX`], whatever the disk or the cluster does, so turns cannot cause a deadlock.
+//! [`WAIT_MAX`], whatever the disk or the cluster does, so the limit cannot cause a deadlock.
 //!
 //! A *bulk publisher* is a client that has recently reached the limit. Any other client that waits
 //! for commits is *quiet*. The *shared* limit applies while a quiet client is present, and a higher
-//! one applies otherwise. A client that is over its limit waits for its *turn*.
+//! one applies otherwise.
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 /// The state from which the limits of all clients are derived. The values are estimates, and need
 /// no lock.
 pub(crate) struct CommitQuotaPolicy {
-    created: Instant,
+    created_at: Instant,
     /// The last client other than a bulk publisher that waited for a commit.
     quiet_client: AtomicU64,
-    /// Until when the quiet client counts as present, in milliseconds since `created`.
+    /// Until when the quiet client counts as present, in milliseconds since `created_at`.
     quiet_until_ms: AtomicU64,
     /// The shortest commit so far, or `u64::MAX`.
     fastest_commit_micros: AtomicU64,
@@ -33,7 +33,7 @@ pub(crate) struct CommitQuotaPolicy {
 #[derive(Default)]
 pub struct CommitQuota {
     /// The index whose commit the client must wait for, or 0.
-    awaited: AtomicU64,
+    awaited_index: AtomicU64,
     backlog: Mutex<Option<Box<Backlog>>>,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct AppendedBatch {
 impl CommitQuotaPolicy {
     pub(super) fn new() -> Self {
         Self {
-            created: Instant::now(),
+            created_at: Instant::now(),
             quiet_client: AtomicU64::new(0),
             quiet_until_ms: AtomicU64::new(0),
             fastest_commit_micros: AtomicU64::new(u64::MAX),
@@ -78,35 +78,39 @@ impl CommitQuotaPolicy {
 
     /// Records how long a commit took.
     #[inline]
-    pub(crate) fn observe_commit(&self, took: Duration) {
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(crate) fn observe_commit(&self, duration: Duration) {
+        let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         if micros < self.fastest_commit_micros.load(Relaxed) {
             self.fastest_commit_micros.fetch_min(micros, Relaxed);
         }
     }
 
     /// Counts a batch, and decides whether its client must wait before the next.
-    pub(crate) fn record_batch(&self, turn: &CommitQuota, batch: AppendedBatch) {
+    pub(crate) fn record_batch(&self, quota: &CommitQuota, batch: AppendedBatch) {
         let now_ms = batch
             .appended_at
-            .saturating_duration_since(self.created)
+            .saturating_duration_since(self.created_at)
             .as_millis();
         let now_ms = u64::try_from(now_ms).unwrap_or(0);
-        let mut backlog = turn.backlog.lock();
+        let mut backlog = quota.backlog.lock();
         let backlog = backlog.get_or_insert_default();
         backlog.add(batch);
+
         let shared_bytes = self.shared_bytes_max();
         if backlog.bytes < shared_bytes {
             if batch.is_awaited && now_ms >= backlog.bulk_until_ms {
                 self.quiet_client.store(batch.connection.0, Relaxed);
-                self.quiet_until_ms.store(now_ms + MEMORY_MS, Relaxed);
+                self.quiet_until_ms
+                    .store(now_ms + CLASSIFICATION_MS, Relaxed);
             }
             return;
         }
-        backlog.bulk_until_ms = now_ms + MEMORY_MS;
+
+        backlog.bulk_until_ms = now_ms + CLASSIFICATION_MS;
         let has_quiet_client = now_ms < self.quiet_until_ms.load(Relaxed)
             && self.quiet_client.load(Relaxed) != batch.connection.0;
-        let is_over_limit = has_quiet_client || backlog.bytes / ALONE_FACTOR >= shared_bytes;
+        let is_over_limit =
+            has_quiet_client || backlog.bytes / UNSHARED_LIMIT_FACTOR >= shared_bytes;
 
         // A single run never causes a wait, so that the next large message can be read while the
         // previous one is written.
@@ -114,7 +118,7 @@ impl CommitQuotaPolicy {
             && backlog.runs.len() > 1
             && let Some(oldest) = backlog.runs.front()
         {
-            turn.awaited.store(oldest.last_index, Relaxed);
+            quota.awaited_index.store(oldest.last_index, Relaxed);
         }
     }
 
@@ -133,24 +137,24 @@ impl CommitQuota {
     /// Whether the client must wait before it publishes more.
     #[inline]
     pub fn must_wait(&self) -> bool {
-        self.awaited.load(Relaxed) > 0
+        self.awaited_index.load(Relaxed) > 0
     }
 
-    /// Waits if the client is over its limit. `committed` returns a future that completes when an
-    /// index is committed. After a timeout, the client's uncommitted bytes are forgotten.
-    pub(super) async fn wait<F: Future>(&self, committed: impl FnOnce(u64) -> F) {
-        let index = self.awaited.load(Relaxed);
+    /// Waits if the client is over its limit. `wait_for_commit` returns a future that completes
+    /// when an index is committed. After a timeout, the client's uncommitted bytes are forgotten.
+    pub(super) async fn wait<F: Future>(&self, wait_for_commit: impl FnOnce(u64) -> F) {
+        let index = self.awaited_index.load(Relaxed);
         if index == 0 {
             return;
         }
-        let has_timed_out = tokio::time::timeout(WAIT_MAX, committed(index))
+        let has_timed_out = tokio::time::timeout(WAIT_MAX, wait_for_commit(index))
             .await
             .is_err();
         if has_timed_out && let Some(backlog) = &mut *self.backlog.lock() {
             backlog.runs.clear();
             backlog.bytes = 0;
         }
-        self.awaited.store(0, Relaxed);
+        self.awaited_index.store(0, Relaxed);
     }
 }
 
@@ -176,7 +180,7 @@ impl Backlog {
             }
             Some(_) => self.runs.push_back(new_run),
             None => {
-                self.runs.shrink_to(RUNS_KEPT);
+                self.runs.shrink_to(EMPTY_RUNS_CAPACITY);
                 self.runs.push_back(new_run);
             }
         }
@@ -189,16 +193,16 @@ const SHARED_BYTES_MIN: u64 = 1536 << 10;
 /// The limit is at least what a fast disk could write in the time of the shortest commit.
 const BYTES_PER_MICROSECOND: u64 = 1000;
 /// Without a quiet client, the limit is this many times higher: enough to keep every batch full.
-const ALONE_FACTOR: u64 = 5;
+const UNSHARED_LIMIT_FACTOR: u64 = 5;
 /// How long a client counts as quiet or as a bulk publisher after it last behaved like one.
-const MEMORY_MS: u64 = 2000;
-/// The longest wait for a turn. It is shorter than the shortest heartbeat timeout, and than the
+const CLASSIFICATION_MS: u64 = 2000;
+/// The longest wait for a commit. It is shorter than the shortest heartbeat timeout, and than the
 /// delay of the alarm for a stalled disk.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// Smaller batches are counted together, which bounds the number of runs.
 const RUN_BYTES_MIN: u64 = 32 << 10;
 /// The capacity that an empty list of runs keeps.
-const RUNS_KEPT: usize = 16;
+const EMPTY_RUNS_CAPACITY: usize = 16;
 
 #[cfg(test)]
 mod tests;

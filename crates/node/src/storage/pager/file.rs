@@ -34,6 +34,11 @@ pub(super) struct Address {
 
 impl Address {
     /// Unpacks the address from an `Origin`, the form in which queue entries store it.
+    ///
+    /// ```text
+    /// Origin.index := PAGED | file number << 32 | offset
+    /// Origin.part  := bytes of the record
+    /// ```
     pub(super) fn from_origin(origin: Origin) -> Self {
         Self {
             file: (origin.index >> OFFSET_BITS) & FILE_MASK,
@@ -60,8 +65,8 @@ impl Address {
     }
 
     fn blocks(self) -> Range<usize> {
-        let block = |number| usize::try_from(number).unwrap_or(usize::MAX);
-        block(self.offset / BLOCK_BYTES)..block(self.end().div_ceil(BLOCK_BYTES))
+        let to_index = |block| usize::try_from(block).unwrap_or(usize::MAX);
+        to_index(self.offset / BLOCK_BYTES)..to_index(self.end().div_ceil(BLOCK_BYTES))
     }
 }
 
@@ -80,9 +85,9 @@ pub(super) struct PagingFile {
     pub(super) owner: u64,
     pub(super) handle: Handle,
     /// The offset at which the next record starts.
-    end: u64,
+    next_offset: u64,
     /// The reference count of each block.
-    references: Vec<u32>,
+    reference_counts: Vec<u32>,
     used_blocks: u64,
     /// Free space that is not given back yet.
     holes: Vec<Range<u64>>,
@@ -96,8 +101,8 @@ impl PagingFile {
         Self {
             owner,
             handle: Handle::default(),
-            end: 0,
-            references: Vec::new(),
+            next_offset: 0,
+            reference_counts: Vec::new(),
             used_blocks: 0,
             holes: Vec::new(),
             pending: VecDeque::new(),
@@ -106,7 +111,7 @@ impl PagingFile {
     }
 
     pub(super) fn has_space(&self) -> bool {
-        self.end < FILE_BYTES_MAX
+        self.next_offset < FILE_BYTES_MAX
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
@@ -121,13 +126,13 @@ impl PagingFile {
     pub(super) fn append(&mut self, file: u64, message: &Arc<Message>, bytes: u32) -> Address {
         let address = Address {
             file,
-            offset: self.end,
+            offset: self.next_offset,
             bytes,
         };
-        self.end = address.end();
+        self.next_offset = address.end();
         let blocks = address.blocks();
-        self.references.resize(blocks.end, 0);
-        for count in self.references.get_mut(blocks).unwrap_or_default() {
+        self.reference_counts.resize(blocks.end, 0);
+        for count in self.reference_counts.get_mut(blocks).unwrap_or_default() {
             if *count == 0 {
                 self.used_blocks += 1;
             }
@@ -139,17 +144,17 @@ impl PagingFile {
     }
 
     /// Whether all blocks of the record are in use, so that it is, or will be, readable.
-    fn is_kept(&self, address: Address) -> bool {
-        let counts = self.references.get(address.blocks());
+    fn is_in_use(&self, address: Address) -> bool {
+        let counts = self.reference_counts.get(address.blocks());
         counts.is_some_and(|counts| !counts.contains(&0))
     }
 
     /// Adds a reference to a record. Returns false if its space was already freed.
     pub(super) fn retain(&mut self, address: Address) -> bool {
-        if !self.is_kept(address) {
+        if !self.is_in_use(address) {
             return false;
         }
-        let counts = self.references.get_mut(address.blocks());
+        let counts = self.reference_counts.get_mut(address.blocks());
         for count in counts.unwrap_or_default() {
             *count += 1;
         }
@@ -159,7 +164,7 @@ impl PagingFile {
     /// Removes a reference to a record. Returns the bytes that this frees.
     pub(super) fn release(&mut self, address: Address) -> u64 {
         let before = self.used_bytes();
-        let counts = self.references.get_mut(address.blocks());
+        let counts = self.reference_counts.get_mut(address.blocks());
         for (block, count) in (address.offset / BLOCK_BYTES..).zip(counts.unwrap_or_default()) {
             *count -= 1;
             if *count > 0 {
@@ -169,7 +174,7 @@ impl PagingFile {
             let end = (block + 1) * BLOCK_BYTES;
             self.used_blocks -= 1;
             // A freed block is never used again, so later records start after it.
-            self.end = self.end.max(end);
+            self.next_offset = self.next_offset.max(end);
             match self.holes.last_mut() {
                 Some(hole) if hole.end == start => hole.end = end,
                 Some(_) | None => self.holes.push(start..end),
@@ -202,7 +207,7 @@ impl PagingFile {
             }
             count += 1;
             bytes += pending_cost(address.bytes);
-            if self.is_kept(*address) {
+            if self.is_in_use(*address) {
                 records.push((*address, Arc::clone(message)));
             }
         }

@@ -24,7 +24,7 @@ pub(crate) fn shared_bytes(origin: Origin) -> Option<u64> {
 }
 
 /// A record to read, and its index in the results.
-struct Unread {
+struct UnreadRecord {
     position: usize,
     address: Address,
     handle: Handle,
@@ -34,25 +34,25 @@ impl Pager {
     /// Reads the messages at `origins`, and returns one result for each. The buffers of the `spare`
     /// messages are reused where they fit. Blocks the thread.
     ///
-    /// A large record is read through the cache `share`. That gets the record's key and a function
+    /// A large record is read with `read_cached`, which gets the record's cache key and a function
     /// that reads it from disk.
     pub(crate) fn read(
         &self,
         origins: &[Origin],
         spare: &mut Vec<Arc<Message>>,
-        share: impl Fn(u64, &ReadRecord<'_>) -> io::Result<Bytes>,
+        read_cached: impl Fn(u64, &ReadRecord<'_>) -> io::Result<Bytes>,
     ) -> Vec<PagerReadResult> {
         let mut unread = Vec::new();
         let mut messages = Vec::with_capacity(origins.len());
         let state = self.state.lock();
         for (position, origin) in origins.iter().enumerate() {
             let address = Address::from_origin(*origin);
-            let message = state.in_memory(*origin);
+            let message = state.find_in_memory(*origin);
             if message.is_none()
                 && let Some(file) = state.files.get(&address.file)
             {
                 let handle = Arc::clone(&file.handle);
-                unread.push(Unread {
+                unread.push(UnreadRecord {
                     position,
                     address,
                     handle,
@@ -62,11 +62,12 @@ impl Pager {
             messages.push(message.ok_or_else(String::new));
         }
         drop(state);
+
         unread.sort_unstable_by_key(|item| item.address);
-        for group in unread.chunk_by(|item, next| is_adjacent(item.address, next.address)) {
+        for group in unread.chunk_by(|item, next| can_read_together(item.address, next.address)) {
             let mut records = match group {
                 [item] if is_large(item.address) => {
-                    share(item.address.to_origin().index, &|| self.read_group(group))
+                    read_cached(item.address.to_origin().index, &|| self.read_group(group))
                 }
                 _ => self.read_group(group),
             };
@@ -83,7 +84,7 @@ impl Pager {
     }
 
     /// Reads adjacent records of one file with a single call.
-    fn read_group(&self, group: &[Unread]) -> io::Result<Bytes> {
+    fn read_group(&self, group: &[UnreadRecord]) -> io::Result<Bytes> {
         let first = group.first().ok_or(io::ErrorKind::NotFound)?;
         let file = first.handle.get().ok_or(io::ErrorKind::NotFound)?;
         let mut bytes = vec![0; group.iter().map(|item| item.address.bytes as usize).sum()];
@@ -102,7 +103,7 @@ fn decode(address: Address, records: &mut Bytes, spare: Option<Arc<Message>>) ->
 
 impl State {
     /// A message that is not written yet, or a large one that another queue still holds.
-    fn in_memory(&self, origin: Origin) -> Option<Arc<Message>> {
+    fn find_in_memory(&self, origin: Origin) -> Option<Arc<Message>> {
         let address = Address::from_origin(origin);
         if let Some(message) = self.files.get(&address.file)?.pending_message(address) {
             return Some(Arc::clone(message));
@@ -110,7 +111,7 @@ impl State {
         if !is_large(address) {
             return None;
         }
-        self.shared
+        self.recent_large
             .iter()
             .rev()
             .filter(|stored| stored.origin == origin)
@@ -123,7 +124,7 @@ fn is_large(address: Address) -> bool {
 }
 
 /// Whether two records are read together. A large one is read alone.
-fn is_adjacent(previous: Address, next: Address) -> bool {
+fn can_read_together(previous: Address, next: Address) -> bool {
     previous.file == next.file
         && previous.end() == next.offset
         && !is_large(previous)

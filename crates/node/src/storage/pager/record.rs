@@ -17,22 +17,22 @@ use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Message, Name};
 
 const PIECE_OVERHEAD_BYTES: u64 = 8;
-const LENGTHS_BYTES: u64 = 10;
+const HEAD_LENGTHS_BYTES: u64 = 10;
 
 /// The size of a message's record; `None` if it is too large for one.
 pub(super) fn encoded_size(message: &Message) -> Option<u32> {
     let pieces = 1 + message.chunks().len() as u64;
-    u32::try_from(message.total_bytes() + LENGTHS_BYTES + pieces * PIECE_OVERHEAD_BYTES).ok()
+    u32::try_from(message.total_bytes() + HEAD_LENGTHS_BYTES + pieces * PIECE_OVERHEAD_BYTES).ok()
 }
 
 /// Appends the first piece of a message's record.
 pub(super) fn put_head(out: &mut Vec<u8>, message: &Message) {
     let [exchange, routing_key, properties] = message.envelope_lengths();
-    let short = |length| u8::try_from(length).unwrap_or(u8::MAX);
+    let length_to_u8 = |length| u8::try_from(length).unwrap_or(u8::MAX);
     let parts = [
-        &[short(exchange), short(routing_key)][..],
-        &length_of(properties).to_be_bytes(),
-        &length_of(message.notes().len()).to_be_bytes(),
+        &[length_to_u8(exchange), length_to_u8(routing_key)][..],
+        &length_to_u32(properties).to_be_bytes(),
+        &length_to_u32(message.notes().len()).to_be_bytes(),
         message.envelope(),
         message.notes(),
         message.inline_body(),
@@ -42,7 +42,7 @@ pub(super) fn put_head(out: &mut Vec<u8>, message: &Message) {
 
 /// Appends a piece.
 pub(super) fn put_piece(out: &mut Vec<u8>, parts: &[&[u8]]) {
-    out.put_u32(length_of(parts.iter().map(|part| part.len()).sum()));
+    out.put_u32(length_to_u32(parts.iter().map(|part| part.len()).sum()));
     let start = out.len();
     for part in parts {
         out.put(part);
@@ -54,7 +54,7 @@ pub(super) fn put_piece(out: &mut Vec<u8>, parts: &[&[u8]]) {
 /// of `spare`, and a large body shares the record's memory.
 pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<Message>> {
     let mut pieces = Reader::new(record);
-    let mut head = Reader::new(piece(&mut pieces)?);
+    let mut head = Reader::new(read_piece(&mut pieces)?);
     let exchange_length = usize::from(head.u8().ok()?);
     let routing_key_length = usize::from(head.u8().ok()?);
     let properties_length = head.u32().ok()? as usize;
@@ -72,7 +72,7 @@ pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<
 
     let mut chunks = Vec::new();
     while !pieces.is_empty() {
-        chunks.push(record.slice_ref(piece(&mut pieces)?));
+        chunks.push(record.slice_ref(read_piece(&mut pieces)?));
     }
 
     let message = if chunks.is_empty() {
@@ -86,7 +86,7 @@ pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<
 }
 
 /// Reads one piece, and verifies its checksum.
-fn piece<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+fn read_piece<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let length = reader.u32().ok()?;
     let bytes = reader.bytes(length as usize).ok()?;
     (reader.u32().ok()? == checksum(bytes)).then_some(bytes)
@@ -98,6 +98,6 @@ fn checksum(bytes: &[u8]) -> u32 {
 }
 
 /// Converts a length that [`encoded_size`] has already checked to fit.
-fn length_of(length: usize) -> u32 {
+fn length_to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }

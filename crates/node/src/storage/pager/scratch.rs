@@ -1,4 +1,4 @@
-//! Scratch space for index pages: a nameless file in the data directory, created on first use, that
+//! Scratch space for index pages: an unnamed file in the data directory, created on first use, that
 //! disappears however the process ends.
 //!
 //! ```text
@@ -28,16 +28,17 @@ use crate::storage::pager::Pager;
 /// The file that holds paged-out index pages.
 #[derive(Debug)]
 pub(crate) struct ScratchFile {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The file, which is created on first use. It is `None` if that failed.
     file: OnceLock<Option<File>>,
-    space: Mutex<Space>,
+    slots: Mutex<SlotAllocator>,
     pager: Option<Arc<Pager>>,
 }
 
 /// The free slots in the file.
 #[derive(Debug, Default)]
-struct Space {
+struct SlotAllocator {
+    /// The offset after the last slot.
     end: u64,
     /// Free slots by size class: 256 bytes, 512 bytes, and so on.
     free: Vec<Vec<u64>>,
@@ -46,10 +47,10 @@ struct Space {
 const SLOT_BYTES_MIN: u64 = 256;
 const CHECKSUM_BYTES: usize = 8;
 
-impl Space {
+impl SlotAllocator {
     fn allocate(&mut self, bytes: u64) -> u64 {
         let size = slot_bytes(bytes);
-        if let Some(offset) = self.free.get_mut(class(size)).and_then(Vec::pop) {
+        if let Some(offset) = self.free.get_mut(size_class(size)).and_then(Vec::pop) {
             return offset;
         }
         let offset = self.end;
@@ -58,11 +59,11 @@ impl Space {
     }
 
     fn release(&mut self, offset: u64, bytes: u64) {
-        let class = class(slot_bytes(bytes));
-        if self.free.len() <= class {
-            self.free.resize_with(class + 1, Vec::new);
+        let size_class = size_class(slot_bytes(bytes));
+        if self.free.len() <= size_class {
+            self.free.resize_with(size_class + 1, Vec::new);
         }
-        if let Some(free) = self.free.get_mut(class) {
+        if let Some(free) = self.free.get_mut(size_class) {
             free.push(offset);
         }
     }
@@ -75,8 +76,8 @@ fn slot_bytes(bytes: u64) -> u64 {
         .max(SLOT_BYTES_MIN)
 }
 
-/// Returns the size class of a slot, which is its index in `Space::free`.
-fn class(slot_bytes: u64) -> usize {
+/// Returns the size class of a slot, which is its index in `SlotAllocator::free`.
+fn size_class(slot_bytes: u64) -> usize {
     (slot_bytes / SLOT_BYTES_MIN).trailing_zeros() as usize
 }
 
@@ -89,31 +90,31 @@ fn checksum_of(offset: u64, page: &[u8]) -> [u8; CHECKSUM_BYTES] {
 }
 
 /// Creates an unnamed file in the directory's file system, which disappears when it is closed.
-pub(crate) fn create_unnamed_file(folder: &Path) -> std::io::Result<File> {
-    static CREATED: AtomicU64 = AtomicU64::new(0);
+pub(crate) fn create_unnamed_file(directory: &Path) -> std::io::Result<File> {
+    static NEXT_FILE_NUMBER: AtomicU64 = AtomicU64::new(0);
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     #[cfg(target_os = "linux")]
     {
         let flags = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
-        if let Ok(file) = options.clone().custom_flags(flags).open(folder) {
+        if let Ok(file) = options.clone().custom_flags(flags).open(directory) {
             return Ok(file);
         }
     }
     // Not every file system has `O_TMPFILE`.
-    let number = CREATED.fetch_add(1, Ordering::Relaxed);
-    let path = folder.join(format!("scratch-{}-{number}", std::process::id()));
+    let number = NEXT_FILE_NUMBER.fetch_add(1, Ordering::Relaxed);
+    let path = directory.join(format!("scratch-{}-{number}", std::process::id()));
     let file = options.create_new(true).open(&path)?;
     std::fs::remove_file(&path)?;
     Ok(file)
 }
 
 impl ScratchFile {
-    pub(crate) fn new(folder: PathBuf) -> Self {
+    pub(crate) fn new(directory: PathBuf) -> Self {
         Self {
-            folder,
+            directory,
             file: OnceLock::new(),
-            space: Mutex::default(),
+            slots: Mutex::default(),
             pager: None,
         }
     }
@@ -127,12 +128,12 @@ impl ScratchFile {
     fn file(&self) -> Option<&File> {
         let file = self
             .file
-            .get_or_init(|| match create_unnamed_file(&self.folder) {
+            .get_or_init(|| match create_unnamed_file(&self.directory) {
                 Ok(file) => Some(file),
                 Err(error) => {
                     log::warn(
                         "cannot create a scratch file; index pages stay in memory",
-                        &[("data_dir", &self.folder.display()), ("why", &error)],
+                        &[("data_dir", &self.directory.display()), ("why", &error)],
                     );
                     None
                 }
@@ -158,7 +159,7 @@ impl ScratchFile {
 impl Scratch for ScratchFile {
     fn store(&self, page: &[u8]) -> Option<u64> {
         let file = self.file()?;
-        let offset = self.space.lock().allocate(page.len() as u64);
+        let offset = self.slots.lock().allocate(page.len() as u64);
         let mut stored = Vec::with_capacity(CHECKSUM_BYTES + page.len());
         stored.extend_from_slice(&checksum_of(offset, page));
         stored.extend_from_slice(page);
@@ -192,7 +193,7 @@ impl Scratch for ScratchFile {
     }
 
     fn free(&self, offset: u64, bytes: u64) {
-        self.space.lock().release(offset, bytes);
+        self.slots.lock().release(offset, bytes);
     }
 
     fn pager(&self) -> Option<Box<dyn menzil_core::Pager>> {
@@ -225,38 +226,38 @@ mod tests {
 
     #[test]
     fn pages_are_read_back_and_slots_are_reused() {
-        let folder = tempfile::tempdir().unwrap();
-        let scratch = ScratchFile::new(folder.path().to_owned());
-        let mut kept = Vec::new();
+        let directory = tempfile::tempdir().unwrap();
+        let scratch = ScratchFile::new(directory.path().to_owned());
+        let mut stored = Vec::new();
         for round in 0..3 {
             for first in 1..40 {
                 let page = page(first, 10 * first);
                 let offset = scratch.store(page.as_bytes()).unwrap();
-                kept.push((offset, page));
+                stored.push((offset, page));
             }
-            for (offset, page) in kept.drain(..) {
+            for (offset, page) in stored.drain(..) {
                 let bytes = page.as_bytes().len() as u64;
                 scratch.announce(offset, bytes);
                 assert_eq!(scratch.load(offset, bytes), page, "round {round}");
                 scratch.free(offset, bytes);
             }
         }
-        let end = scratch.space.lock().end;
-        let once: u64 = (1..40)
+        let end = scratch.slots.lock().end;
+        let one_round_bytes: u64 = (1..40)
             .map(|first| slot_bytes(page(first, 10 * first).as_bytes().len() as u64))
             .sum();
-        assert_eq!(end, once);
+        assert_eq!(end, one_round_bytes);
         assert_eq!(
-            folder.path().read_dir().unwrap().count(),
+            directory.path().read_dir().unwrap().count(),
             0,
-            "it has a name"
+            "the scratch file must not be listed in the directory"
         );
     }
 
     #[test]
     fn a_page_that_changed_is_noticed() {
-        let folder = tempfile::tempdir().unwrap();
-        let scratch = ScratchFile::new(folder.path().to_owned());
+        let directory = tempfile::tempdir().unwrap();
+        let scratch = ScratchFile::new(directory.path().to_owned());
         let page = page(1, 100);
         let bytes = page.as_bytes().len() as u64;
         let offset = scratch.store(page.as_bytes()).unwrap();

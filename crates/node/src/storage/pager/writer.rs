@@ -23,18 +23,18 @@ const WRITE_BYTES: usize = 512 << 10;
 /// How long a few messages wait for more. Those consumed meanwhile are often not written at all.
 const GATHER_DELAY: Duration = Duration::from_millis(50);
 
-/// Time between attempts while the disk has no room.
+/// Time between attempts while the disk has no space.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Pager {
-    /// Runs the writer until [`Pager::stop`] is called. Nothing is written while `is_disk_short`
+    /// Runs the writer until [`Pager::stop`] is called. Nothing is written while `is_disk_low`
     /// returns true. `on_progress` is called when waiting publishers may be able to continue.
-    pub(crate) fn run(&self, is_disk_short: impl Fn() -> bool, on_progress: impl Fn()) {
+    pub(crate) fn run(&self, is_disk_low: impl Fn() -> bool, on_progress: impl Fn()) {
         let mut buffer = Vec::new();
         let mut last_file = 0;
-        while self.wait(&mut buffer) {
+        while self.wait_for_work(&mut buffer) {
             self.reclaim_space();
-            let result = if is_disk_short() {
+            let result = if is_disk_low() {
                 Err(io::ErrorKind::StorageFull.into())
             } else {
                 self.write_batch(&mut buffer, &mut last_file)
@@ -47,27 +47,27 @@ impl Pager {
     /// Ends [`Pager::run`].
     pub(crate) fn stop(&self) {
         self.state.lock().is_stopping = true;
-        self.work.notify_one();
+        self.wake_writer.notify_one();
     }
 
     /// Waits until there is work. Returns false if the pager is stopping.
-    fn wait(&self, buffer: &mut Vec<u8>) -> bool {
+    fn wait_for_work(&self, buffer: &mut Vec<u8>) -> bool {
         let mut state = self.state.lock();
         let pending = || self.pending_bytes.load(Ordering::Acquire);
         if state.is_stopping {
             return false;
         }
         if self.is_stalled() {
-            self.work.wait_for(&mut state, RETRY_DELAY);
+            self.wake_writer.wait_for(&mut state, RETRY_DELAY);
             return !state.is_stopping;
         }
         while pending() == 0 && !state.has_space_to_free() && !state.is_stopping {
             // Release the buffer's memory while the writer is idle.
             *buffer = Vec::new();
-            self.work.wait(&mut state);
+            self.wake_writer.wait(&mut state);
         }
         if pending() < WRITE_AT_BYTES && !state.is_stopping {
-            self.work.wait_for(&mut state, GATHER_DELAY);
+            self.wake_writer.wait_for(&mut state, GATHER_DELAY);
         }
         !state.is_stopping
     }
@@ -75,7 +75,7 @@ impl Pager {
     /// Closes unused files and punches holes in the others.
     pub(super) fn reclaim_space(&self) {
         let mut state = self.state.lock();
-        let closed = std::mem::take(&mut state.closed);
+        let files_to_close = std::mem::take(&mut state.files_to_close);
         let mut holes = Vec::new();
         if state.has_holes {
             state.has_holes = false;
@@ -84,7 +84,7 @@ impl Pager {
         }
         drop(state);
         // Closing files may take long, so it happens after the lock is released.
-        drop(closed);
+        drop(files_to_close);
         for (handle, holes) in holes {
             let Some(file) = handle.get() else { continue };
             for hole in holes {
@@ -97,18 +97,16 @@ impl Pager {
     /// `last_file`.
     pub(super) fn write_batch(&self, buffer: &mut Vec<u8>, last_file: &mut u64) -> io::Result<()> {
         let state = self.state.lock();
-        let Some((&number, file)) = state
-            .files
-            .range(*last_file + 1..)
-            .chain(&state.files)
-            .find(|(_, file)| file.pending_bytes() > 0)
-        else {
+        let round_robin = state.files.range(*last_file + 1..).chain(&state.files);
+        let mut with_pending = round_robin.filter(|(_, file)| file.pending_bytes() > 0);
+        let Some((&number, file)) = with_pending.next() else {
             return Ok(());
         };
         *last_file = number;
         let (records, count) = file.next_write(WRITE_BYTES as u64);
         let handle = Arc::clone(&file.handle);
         drop(state);
+
         for run in records.chunk_by(|(previous, _), (next, _)| previous.end() == next.offset) {
             self.write_run(self.open(&handle)?, run, buffer)?;
         }
@@ -124,7 +122,7 @@ impl Pager {
         if let Some(file) = handle.get() {
             return Ok(file);
         }
-        let file = create_unnamed_file(&self.folder)?;
+        let file = create_unnamed_file(&self.data_dir)?;
         Ok(handle.get_or_init(|| file))
     }
 
@@ -163,7 +161,7 @@ impl Pager {
         match result {
             Err(error) if !was_stalled => log::warn(
                 "cannot page messages to disk; they stay in memory until space is freed",
-                &[("data_dir", &self.folder.display()), ("why", error)],
+                &[("data_dir", &self.data_dir.display()), ("why", error)],
             ),
             Ok(()) if was_stalled => log::info("messages are paged to disk again", &[]),
             Ok(()) | Err(_) => {}

@@ -18,11 +18,11 @@ use crate::driver::Node;
 use crate::feature_level;
 
 const SERVICE: &str = "log-lines";
-const LINES_AT_ONCE_MAX: usize = 64;
+const BATCH_LINES_MAX: usize = 64;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two batches. Publishing can cause further log lines, and the pause limits that
 /// feedback.
-const PAUSE: Duration = Duration::from_millis(10);
+const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Deserialize, Serialize)]
 struct Lines {
@@ -45,24 +45,24 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
             std::future::ready(())
         });
     }
-    let rounds = async {
+    let publishing = async {
         while let Some(lines) = next_lines(&node, &mut receiver).await {
             if node.shards.get(vhost.as_bytes()).is_some() {
                 publish(&node, vhost, lines);
-            } else if forward(&node, vhost, &lines).await.is_none() {
+            } else if !try_forward(&node, vhost, &lines).await {
                 count_dropped(&node, lines.lines.len() as u64);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(BATCH_PAUSE).await;
         }
     };
-    node.until_stopped(rounds).await;
+    node.until_stopped(publishing).await;
 }
 
 /// Waits for a line, and returns it with others that are already queued. Returns `None` if the
 /// log's channel is closed.
 async fn next_lines(node: &Node, receiver: &mut Receiver<(LogLevel, String)>) -> Option<Lines> {
     let mut lines = Vec::new();
-    while lines.is_empty() || lines.len() < LINES_AT_ONCE_MAX && !receiver.is_empty() {
+    while lines.is_empty() || (lines.len() < BATCH_LINES_MAX && !receiver.is_empty()) {
         match receiver.recv().await {
             Ok(line) => lines.push(line),
             Err(RecvError::Lagged(count)) => count_dropped(node, count),
@@ -76,18 +76,21 @@ async fn next_lines(node: &Node, receiver: &mut Receiver<(LogLevel, String)>) ->
     })
 }
 
-/// Sends the lines to the leader of the virtual host. Returns `None` if the leader has not
-/// confirmed them.
-async fn forward(node: &Node, vhost: &Name, lines: &Lines) -> Option<()> {
-    let cluster = node.cluster.as_ref()?;
+/// Sends the lines to the leader of the virtual host. Returns whether it has confirmed them.
+async fn try_forward(node: &Node, vhost: &Name, lines: &Lines) -> bool {
+    let Some(cluster) = &node.cluster else {
+        return false;
+    };
     if !node.has_feature_level(feature_level::RELEASE_0_3) {
-        return None;
+        return false;
     }
-    let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
-    let mut answers = cluster
-        .query_nodes(&[leader], SERVICE, lines, ANSWER_TIMEOUT)
+    let Ok(leader) = cluster.leader_of(vhost.as_bytes()) else {
+        return false;
+    };
+    let answers = cluster
+        .query_nodes::<()>(&[leader], SERVICE, lines, ANSWER_TIMEOUT)
         .await;
-    answers.remove(&leader)
+    answers.contains_key(&leader)
 }
 
 fn publish(node: &Node, vhost: &Name, batch: Lines) {
@@ -109,7 +112,7 @@ fn publish(node: &Node, vhost: &Name, batch: Lines) {
             ..Notice::event(routing_key).text("node", batch.node.as_bytes())
         }
     });
-    super::announce(node, vhost, notices.collect());
+    super::publish_locally(node, vhost, notices.collect());
 }
 
 fn count_dropped(node: &Node, count: u64) {

@@ -5,8 +5,9 @@
 //!      ◄── one byte: whether it leads ──
 //! ```
 //! Invariant: an event is published at most once, and one that may be lost is counted as dropped.
-//! Waiting events stay in the mailbox, which bounds them.
+//! Waiting events stay in the node's event queue, which bounds them.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The function that publishes notices in a virtual host that this node leads.
-type Announce = fn(&Node, &Name, Vec<Notice>);
+type PublishLocally = fn(&Node, &Name, Vec<Notice>);
 
 #[derive(Default)]
 pub(super) struct EventForwarder {
@@ -47,7 +48,7 @@ struct LeaderStream {
 }
 
 /// The outcome of sending events to a leader.
-enum Outcome {
+enum SendOutcome {
     Accepted,
     /// No leader has taken the events, so they may be sent again.
     NoLeader,
@@ -57,14 +58,14 @@ enum Outcome {
 
 impl EventForwarder {
     /// Registers the service that publishes other nodes' events, and returns the sending side.
-    pub(super) fn start(node: &Arc<Node>, announce: Announce) -> Self {
+    pub(super) fn start(node: &Arc<Node>, publish_locally: PublishLocally) -> Self {
         if let Some(cluster) = &node.cluster {
             let node = Arc::clone(node);
             cluster.peers.serve(SERVICE, move |from, stream| {
                 let node = Arc::clone(&node);
                 async move {
                     if let Some(cluster) = &node.cluster {
-                        let received = receive(&node, stream, announce);
+                        let received = receive(&node, stream, publish_locally);
                         cluster.while_alive(from, received).await;
                     }
                 }
@@ -73,43 +74,43 @@ impl EventForwarder {
         Self::default()
     }
 
-    /// Sends the events among `due` to the leader. Returns the notices that this node must publish
-    /// itself, or count as dropped. If this node leads, it also returns the admission that delays a
-    /// move until they are published.
+    /// Sends the events among `notices` to the leader. Returns the notices that this node must
+    /// publish itself, or count as dropped. If this node leads, it also returns a guard that delays
+    /// a planned change of leader until they are published.
     pub(super) async fn forward(
         &mut self,
         node: &Node,
         vhost: &Name,
-        due: Vec<Notice>,
+        notices: Vec<Notice>,
     ) -> (Vec<Notice>, Option<AdmissionGuard>) {
         let is_event = |notice: &Notice| notice.kind == NoticeKind::Event;
         let Some(cluster) = &node.cluster else {
-            return (due, None);
+            return (notices, None);
         };
-        if !due.iter().any(is_event) {
-            return (due, None);
+        if !notices.iter().any(is_event) {
+            return (notices, None);
         }
 
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
             if let Some(admission) = admit(node, vhost) {
                 self.is_failing = false;
-                return (due, Some(admission));
+                return (notices, Some(admission));
             }
 
-            let frame = || encode(due.iter().filter(|notice| is_event(notice)));
+            let frame = || encode(notices.iter().filter(|notice| is_event(notice)));
             match self.send(cluster, vhost, frame).await {
-                Outcome::Accepted => {
+                SendOutcome::Accepted => {
                     self.is_failing = false;
-                    let others = due.into_iter().filter(|notice| !is_event(notice));
+                    let others = notices.into_iter().filter(|notice| !is_event(notice));
                     return (others.collect(), None);
                 }
-                Outcome::NoLeader if !self.is_failing && Instant::now() < deadline => {
+                SendOutcome::NoLeader if !self.is_failing && Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await;
                 }
-                Outcome::NoLeader | Outcome::Unknown => {
+                SendOutcome::NoLeader | SendOutcome::Unknown => {
                     self.is_failing = true;
-                    return (due, None);
+                    return (notices, None);
                 }
             }
         }
@@ -120,27 +121,28 @@ impl EventForwarder {
         cluster: &Cluster,
         vhost: &Name,
         frame: impl FnOnce() -> Table,
-    ) -> Outcome {
+    ) -> SendOutcome {
         let Some((leader, mut stream)) = self.connect(cluster, vhost).await else {
-            return Outcome::NoLeader;
+            return SendOutcome::NoLeader;
         };
         let frame = frame();
-        let exchange = async {
+        let round_trip = async {
             write_frame(&mut stream, frame.as_bytes()).await.ok()?;
             read_frame(&mut stream, 1).await.ok()
         };
-        let Ok(Some(answer)) = timeout(LEADER_TIMEOUT, exchange).await else {
-            return Outcome::Unknown;
+        let Ok(Some(answer)) = timeout(LEADER_TIMEOUT, round_trip).await else {
+            return SendOutcome::Unknown;
         };
         self.stream = Some(LeaderStream {
             leader,
             last_used: Instant::now(),
             stream,
         });
-        if answer.first() == Some(&1) {
-            Outcome::Accepted
+        let is_leader = answer.first() == Some(&1);
+        if is_leader {
+            SendOutcome::Accepted
         } else {
-            Outcome::NoLeader
+            SendOutcome::NoLeader
         }
     }
 
@@ -165,19 +167,24 @@ impl EventForwarder {
     }
 }
 
-/// Publishes the events that another node sends, until the stream ends or is malformed. The result
-/// is always `None`, and only allows the use of `?`.
-async fn receive(node: &Node, mut stream: PeerStream, announce: Announce) -> Option<()> {
+/// Publishes the events that another node sends, until the stream ends or is malformed.
+async fn receive(
+    node: &Node,
+    mut stream: PeerStream,
+    publish_locally: PublishLocally,
+) -> Option<Infallible> {
     let vhost = crate::monitoring::events::virtual_host(&node.settings)?;
     loop {
         let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
         let admission = admit(node, &vhost);
-        let leads = admission.is_some();
-        if leads {
-            announce(node, &vhost, decode(&Table::new(frame).ok()?)?);
+        let is_leader = admission.is_some();
+        if is_leader {
+            publish_locally(node, &vhost, decode(&Table::new(frame).ok()?)?);
         }
         drop(admission);
-        write_frame(&mut stream, &[u8::from(leads)]).await.ok()?;
+        write_frame(&mut stream, &[u8::from(is_leader)])
+            .await
+            .ok()?;
     }
 }
 

@@ -1,17 +1,21 @@
-//! Chooses the audit records that a category evicts.
+//! Chooses the audit records to evict when a category of records is over its limit.
 //!
-//! A share is the records of one user in one virtual host. Invariant: whatever one user or one
-//! virtual host does, the others lose nothing while they have at most `records_max` records together.
+//! A *share* is the records of one user in one virtual host. A share is *full* when it has
+//! `records_max` records.
+//!
+//! Invariant: whatever one user or one virtual host does, the others lose nothing while they have
+//! at most `records_max` records together.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::Record;
 
-/// A category holds this many full shares. With three, a user or virtual host that fills it has more
-/// records than any other can have, even one with which it has a share in common.
+/// A category holds this many full shares. With three, a user or virtual host that fills it has
+/// more records than any other can have, even one with which it has a share in common.
 pub(crate) const FULL_SHARES_MAX: usize = 3;
-/// Shares below this fraction of the limit count as equal, so that old ones make way for active ones.
+/// Shares below this fraction of the limit count as equal, so that old ones make way for active
+/// ones.
 const SMALL_SHARE_DIVISOR: usize = 50;
 
 /// Returns the positions of the records to evict. `records` are of one category, oldest first.
@@ -20,7 +24,7 @@ pub(crate) fn select_evictions<'a>(
     records_max: u64,
 ) -> Vec<usize> {
     let records_max = usize::try_from(records_max).unwrap_or(usize::MAX);
-    let mut shares = shares_of(records);
+    let mut shares = group_into_shares(records);
     let mut evicted = Vec::new();
     // First limit each share, and then the category as a whole.
     for share in &mut shares {
@@ -54,8 +58,7 @@ struct Share<'a> {
     holders: [Holder<'a>; 2],
     positions_by_action: BTreeMap<&'a str, VecDeque<usize>>,
     count: usize,
-    /// The position of the share's newest record.
-    newest: usize,
+    newest_position: usize,
 }
 
 impl Share<'_> {
@@ -71,7 +74,7 @@ impl Share<'_> {
     }
 }
 
-fn shares_of<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<Share<'a>> {
+fn group_into_shares<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<Share<'a>> {
     let mut shares = HashMap::new();
     for (position, record) in records.enumerate() {
         let holders = [
@@ -82,12 +85,12 @@ fn shares_of<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<Share<'a>> {
             holders,
             positions_by_action: BTreeMap::new(),
             count: 0,
-            newest: 0,
+            newest_position: 0,
         });
         let positions = share.positions_by_action.entry(record.action.as_str());
         positions.or_default().push_back(position);
         share.count += 1;
-        share.newest = position;
+        share.newest_position = position;
     }
     shares.into_values().collect()
 }
@@ -108,15 +111,20 @@ fn evict_from_largest<'a>(
     counts: &mut BTreeMap<Holder<'a>, usize>,
     small_share_max: usize,
 ) -> Option<usize> {
-    let (&largest, &count) = counts.iter().max_by_key(|(_, count)| **count)?;
-    // If even the largest holder is small, every share is a candidate. Among small or equal shares,
-    // the one that has been inactive for longest loses a record.
+    let (&largest_holder, &largest_count) = counts.iter().max_by_key(|(_, count)| **count)?;
+    let are_all_small = largest_count <= small_share_max;
+
+    // Among small or equal shares, the one that has been inactive for longest loses a record.
     let share = shares
         .iter_mut()
-        .filter(|share| {
-            share.count > 0 && (count <= small_share_max || share.holders.contains(&largest))
-        })
-        .max_by_key(|share| (share.count.max(small_share_max), Reverse(share.newest)))?;
+        .filter(|share| share.count > 0)
+        .filter(|share| are_all_small || share.holders.contains(&largest_holder))
+        .max_by_key(|share| {
+            (
+                share.count.max(small_share_max),
+                Reverse(share.newest_position),
+            )
+        })?;
     for holder in share.holders {
         counts.entry(holder).and_modify(|count| *count -= 1);
     }

@@ -75,18 +75,20 @@ impl AuditTrail {
         let category = record.category();
         let id = Name::truncated_from(format!("{:016}", ids_used + 1).as_bytes());
         self.records.set([Name::from(category.name()), id], record);
-        self.update(category, |counts| counts.records += 1);
+        self.update_counts(category, |counts| counts.records += 1);
     }
 
     /// Adds records in the order of their times. Each replaces the earlier stage of its request.
     pub(crate) fn merge(&mut self, records: Vec<Record>) {
-        let stored: HashMap<u64, [Name; 2]> = self
+        let keys_by_request: HashMap<u64, [Name; 2]> = self
             .records
             .iter()
             .filter_map(|(key, record)| Some((record.request()?, key.clone())))
             .collect();
         for record in latest_stages(records) {
-            let key = record.request().and_then(|request| stored.get(&request));
+            let key = record
+                .request()
+                .and_then(|request| keys_by_request.get(&request));
             match (key.cloned(), record.stage()) {
                 (None, Stage::Begun | Stage::Finished) => self.append(record),
                 (Some(key), Stage::Finished) => {
@@ -100,15 +102,15 @@ impl AuditTrail {
 
     fn withdraw(&mut self, key: [Name; 2], category: Category) {
         self.records.remove(key);
-        self.update(category, |counts| {
+        self.update_counts(category, |counts| {
             counts.records -= 1;
             *counts.withdrawn.get_or_insert(0) += 1;
         });
     }
 
     /// Counts records that were evicted before they reached the catalog.
-    pub(crate) fn add_evictions(&mut self, category: Category, lost: Counts) {
-        self.update(category, |counts| counts.add_evictions(lost));
+    pub(crate) fn add_evictions(&mut self, category: Category, evicted: Counts) {
+        self.update_counts(category, |counts| counts.add_evictions(evicted));
     }
 
     /// Applies the limits to the categories that have changed, with at most `evictions_max`
@@ -125,23 +127,23 @@ impl AuditTrail {
 
     fn evict(&mut self, category: Category, records_max: u64, evictions_max: usize) {
         // Iterate over a cheap copy, because the loop removes records from the original.
-        let before = self.records.clone();
-        let entries: Vec<_> = before.iter_prefix(category.name().as_bytes()).collect();
-        let chosen =
+        let snapshot = self.records.clone();
+        let entries: Vec<_> = snapshot.iter_prefix(category.name().as_bytes()).collect();
+        let positions =
             eviction::select_evictions(entries.iter().map(|(_, record)| *record), records_max);
-        let evicted = chosen
+        let evicted = positions
             .into_iter()
             .filter_map(|position| entries.get(position));
         for (key, record) in evicted.take(evictions_max) {
             self.records.remove(key.each_ref());
-            self.update(category, |counts| {
+            self.update_counts(category, |counts| {
                 counts.records -= 1;
                 counts.count_eviction(record.time_ms);
             });
         }
     }
 
-    fn update(&mut self, category: Category, change: impl FnOnce(&mut Counts)) {
+    fn update_counts(&mut self, category: Category, change: impl FnOnce(&mut Counts)) {
         let mut counts = self.counts(category);
         change(&mut counts);
         self.counts.set([Name::from(category.name())], counts);

@@ -2,7 +2,7 @@ use super::*;
 
 const READ_BYTES: u64 = 64 << 10;
 const SHARED_READS: u64 = SHARED_BYTES_MIN / READ_BYTES;
-const ALONE_READS: u64 = SHARED_READS * ALONE_FACTOR;
+const ALONE_READS: u64 = SHARED_READS * UNSHARED_LIMIT_FACTOR;
 
 /// A client with a shard of its own.
 struct Publisher<'a> {
@@ -15,7 +15,7 @@ impl<'a> Publisher<'a> {
     fn new(turns: &'a CommitQuotaPolicy, id: u64) -> Self {
         let last = AppendedBatch {
             connection: ConnectionId(id),
-            appended_at: turns.created,
+            appended_at: turns.created_at,
             last_index: 0,
             bytes: 0,
             committed_index: 0,
@@ -34,7 +34,7 @@ impl<'a> Publisher<'a> {
     /// Commits everything, then returns how many batches of that size it takes to reach the limit.
     fn fill(&mut self, bytes: u64) -> u64 {
         self.last.committed_index = self.last.last_index;
-        self.turn.awaited.store(0, Relaxed);
+        self.turn.awaited_index.store(0, Relaxed);
         while !self.turn.must_wait() {
             self.publish(bytes);
             assert!(self.last.last_index < 1_000_000, "there is no limit");
@@ -53,12 +53,12 @@ fn the_limit_is_low_only_while_a_quiet_client_waits_for_commits() {
     for _ in 0..3 {
         assert_eq!(bulk.fill(READ_BYTES), SHARED_READS);
         assert_eq!(
-            bulk.turn.awaited.load(Relaxed),
+            bulk.turn.awaited_index.load(Relaxed),
             bulk.last.committed_index + 1
         );
     }
     assert!(!quiet.turn.must_wait());
-    bulk.last.appended_at += Duration::from_millis(MEMORY_MS);
+    bulk.last.appended_at += Duration::from_millis(CLASSIFICATION_MS);
     assert_eq!(bulk.fill(READ_BYTES), ALONE_READS);
 }
 
@@ -68,13 +68,13 @@ fn bulk_publishers_and_publishers_without_confirms_do_not_lower_the_limit() {
     let [mut first, mut second, mut third] = [1, 2, 3].map(|id| Publisher::new(&turns, id));
     third.last.is_awaited = false;
     for seconds in 0..6 {
-        let at = turns.created + Duration::from_secs(seconds);
+        let at = turns.created_at + Duration::from_secs(seconds);
         first.last.appended_at = at;
         second.last.appended_at = at;
         third.last.appended_at = at;
         third.publish(100);
         let reads = [first.fill(READ_BYTES), second.fill(READ_BYTES)];
-        assert!(seconds * 1000 < MEMORY_MS || reads == [ALONE_READS; 2]);
+        assert!(seconds * 1000 < CLASSIFICATION_MS || reads == [ALONE_READS; 2]);
     }
 }
 
