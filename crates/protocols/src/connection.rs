@@ -1,6 +1,6 @@
 //! The connection loop, shared by all protocols.
 //!
-//! Each connection is one task. It wakes for input, for room in a full socket, for its timer and
+//! Each connection is one task. It wakes for input, for space in a full socket, for its timer and
 //! for a notification on its handle, but never for a message: the thread that produces output
 //! writes it. A protocol supplies the decisions by implementing [`Handler`] or the smaller
 //! [`FrameHandler`].
@@ -20,6 +20,7 @@ mod entry;
 mod events;
 mod framed;
 mod gathering;
+mod handler;
 pub(crate) mod isolation;
 mod permissions;
 mod pipe;
@@ -41,13 +42,8 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_base::login::LoginRefused;
-use menzil_base::websocket::WebSocket;
-use menzil_core::resume::Relay;
-use menzil_node::auth::access::PermissionCache;
 use menzil_node::auth::sessions::cleared_passwords;
-use menzil_node::cluster::moves::ExportedConnection;
 use menzil_node::cluster::state::DeferredStep;
-use menzil_node::driver::connection::ShardClosure;
 use tokio::time::{Instant, Sleep};
 
 use self::closing::OrderlyClose;
@@ -59,6 +55,7 @@ pub(crate) use boundary::{FrameTracker, read_big_endian};
 pub(crate) use closing::take_control_message;
 pub(crate) use entry::accept_offer;
 pub(crate) use framed::{FrameHandler, FramedState, WaitReason};
+pub(crate) use handler::{ConnectionEnd, Handler, Logger, ServerClose};
 pub(crate) use permissions::{Permissions, Revocation, begin_review, end_review};
 pub use restoration::ResumingClient;
 pub(crate) use restoration::{OfferedClient, PendingStart, StartBarrier};
@@ -69,191 +66,12 @@ pub(crate) use virtual_host::{OpenFailure, describe_open_error, log_denial};
 
 const WRITE_FAILED: &str = "writing to the socket failed";
 
-/// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end_reason`].
-pub(crate) trait Handler: Send + Sync + Sized + 'static {
-    /// Why the protocol session closed the connection.
-    type CloseReason: Send;
-
-    /// Whether input is still processed after writing to the socket has failed.
-    const READS_AFTER_WRITE_ERROR: bool;
-
-    /// Whether a tunnel can continue on another leader. It then needs [`Handler::new_relay`].
-    const IS_RESUMABLE: bool = false;
-
-    fn state(&mut self) -> &mut ConnectionState<Self::CloseReason>;
-
-    /// The permission cache; `None` if the user may do everything.
-    fn permission_cache(&mut self) -> Option<&mut PermissionCache>;
-
-    /// Whether to read from the socket.
-    fn wants_input(&self) -> bool;
-
-    /// Whether input that was read has yet to be executed. An incomplete frame does not count.
-    fn has_waiting_input(&self) -> bool;
-
-    /// Tells the protocol that reading has stopped or resumed. Keep-alive timeouts must not run
-    /// while reading is stopped.
-    fn set_paused(&mut self, now_ms: u64, is_paused: bool);
-
-    fn receive(&mut self, bytes: &mut [u8]);
-
-    /// Continues with work that had to wait. Returns whether it did any.
-    fn resume(&mut self) -> bool;
-
-    /// Whether the session waits for [`Handler::authenticate`]. It gets no input meanwhile.
-    fn wants_authentication(&self) -> bool;
-
-    /// Decides on a login or on access to a virtual host.
-    fn authenticate(&mut self) -> impl Future<Output = ()> + Send;
-
-    /// Restarts the handshake's timeout, because a delay by the server must not count against it.
-    fn restart_handshake_timer(&mut self, now_ms: u64);
-
-    /// Applies changes to the user or its permissions, if there are any.
-    fn review_permissions(&mut self);
-
-    /// When the credentials expire. The loop then has the permissions reviewed.
-    fn expires_at_ms(&self) -> Option<u64>;
-
-    /// Applies the answers that the backend has given so far.
-    fn on_permission_results(&mut self);
-
-    /// Acts on [`ConnectionState::check_alarms`]. Returns whether the loop must start its round
-    /// again.
-    fn handle_alarms(&mut self) -> bool;
-
-    /// Handles the shard's notice that it has closed a channel, the session or the connection.
-    fn on_refusal(&mut self, _refused: ShardClosure) {}
-
-    /// Closes the connection if its outbound has met something that it cannot send.
-    fn check_outbound(&mut self) {}
-
-    /// When [`Handler::on_timer`] is due, in the node's milliseconds.
-    fn deadline_ms(&self) -> Option<u64>;
-
-    /// Handles the timeouts that are due. This may be called before the deadline.
-    fn on_timer(&mut self, now_ms: u64);
-
-    /// Turns off rate limits when an orderly close begins, so that the input that has already
-    /// arrived is executed in time.
-    fn disable_rate_limits(&mut self) {}
-
-    /// Starts the protocol's closing handshake. Its frame must follow the pending confirms.
-    fn close(&mut self, cause: ServerClose<'_>);
-
-    /// Whether the broker has sent its close, and keeps the socket open for the client's answer.
-    fn awaits_close_reply(&self) -> bool {
-        false
-    }
-
-    /// Releases what the connection holds in its shard. May be called more than once.
-    fn leave_shard(&mut self);
-
-    /// Queues the transport's final output, after the last output of the protocol session.
-    fn before_linger(&mut self) {}
-
-    /// In a tunnel, this is called for each byte of the head of a frame from the leader. Once
-    /// [`FrameTracker::head`] is complete, it returns how many bytes of the frame follow.
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize>;
-
-    /// Observes the client's input in a tunnel that cannot resume. The first call has no bytes.
-    fn on_forwarded(&mut self, _bytes: &[u8]) {}
-
-    /// The bytes that close a client whose connection is tunnelled to another node. `is_open` says
-    /// whether that node has answered the last frame of the handshake.
-    fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
-
-    /// As [`Self::closing_bytes`], when a tunnel that cannot resume has lost its leader.
-    fn failover_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
-        self.closing_bytes(is_open, text)
-    }
-
-    /// Creates the relay for a client that is tunnelled to another node. Returns `None` if the
-    /// protocol cannot be resumed.
-    fn new_relay(&self) -> Option<Box<dyn Relay>> {
-        None
-    }
-
-    /// Gives up the transport's decoder, because a resumable tunnel carries the plain protocol.
-    /// [`Handler::closing_bytes`] then returns plain bytes too.
-    fn take_websocket(&mut self) -> Option<Box<WebSocket>> {
-        None
-    }
-
-    /// What the handshake has established. `None` unless the connection is open, is not closing,
-    /// and can continue on another leader.
-    fn negotiation(&mut self) -> Option<Negotiation> {
-        None
-    }
-
-    /// Whether all decoded input is executed or can be handed over, so that a move can begin.
-    fn can_suspend(&self) -> bool {
-        false
-    }
-
-    /// Stops the session after its shard's export, when all of its output is encoded. After that,
-    /// [`Handler::leave_shard`] executes no command. Returns `None`, and changes nothing, if the session
-    /// cannot be suspended.
-    fn suspend(&mut self, _exported: &ExportedConnection) -> Option<SuspendedConnection> {
-        None
-    }
-
-    fn log_end(&self, end: &ConnectionEnd<Self::CloseReason>);
-
-    /// Ends the connection once pending output is sent, and logs the reason at that level.
-    fn end(&mut self, level: Logger, reason: &str) {
-        self.state().end_reason = Some(ConnectionEnd::ClosedWithReason(level, reason.to_owned()));
-    }
-}
-
-/// How a connection ends.
-#[derive(Debug)]
-pub(crate) enum ConnectionEnd<R> {
-    /// The protocol session closed it. Pending output is still sent.
-    Closed(R),
-    /// Like `Closed`, but with the log level and the text of the reason.
-    ClosedWithReason(Logger, String),
-    /// The transport (WebSocket) closed it. Pending output is still sent.
-    Transport(String),
-    /// The peer is gone or is dropped. It gets no closing frame, and no time to read.
-    Aborted(String),
-}
-
-/// The log function of a level, such as [`log::info`].
-pub(crate) type Logger = fn(&str, &[log::Field<'_>]);
-
-/// Why the server closes a healthy connection.
-#[derive(Clone, Copy)]
-pub(crate) enum ServerClose<'a> {
-    Shutdown,
-    Maintenance,
-    /// An operator has closed the connection with this reason.
-    Operator(&'a str),
-    /// The connection cannot follow its virtual host to the next leader, and should reconnect.
-    Transfer(&'a str),
-    /// The authorization backend is unavailable, so the client should reconnect.
-    BackendUnavailable(&'a str),
-}
-
-impl<'a> ServerClose<'a> {
-    /// The reason in RabbitMQ's words.
-    pub(crate) fn text(self) -> &'a str {
-        match self {
-            Self::Shutdown => "broker forced connection closure with reason 'shutdown'",
-            Self::Maintenance => menzil_node::connections::maintenance::CLOSE_TEXT,
-            Self::Operator(reason) | Self::Transfer(reason) | Self::BackendUnavailable(reason) => {
-                reason
-            }
-        }
-    }
-}
-
-/// Starts the connection's task. `first` is input that was read before.
-pub(crate) fn spawn<H: Handler>(mut handler: H, first: &mut [u8]) {
+/// Starts the connection's task. `initial_input` is input that was read before.
+pub(crate) fn spawn<H: Handler>(mut handler: H, initial_input: &mut [u8]) {
     if let Some(recording) = &mut handler.state().recorded_handshake {
         recording.is_resumable = H::IS_RESUMABLE;
     }
-    Task { handler }.spawn(first);
+    Task { handler }.spawn(initial_input);
 }
 
 /// The size of the future that [`spawn`] starts.
@@ -299,10 +117,11 @@ pub(crate) fn apply_pending_changes(handler: &mut impl Handler) {
 
 /// Whether input waits for a permission lookup. The connection handles all other events meanwhile.
 fn awaits_backend(handler: &mut impl Handler) -> bool {
-    handler
+    let needs_lookup = handler
         .permission_cache()
-        .is_some_and(|cache| cache.needs_lookup())
-        && (!handler.awaits_close_reply() || handler.has_waiting_input())
+        .is_some_and(|cache| cache.needs_lookup());
+    // A closing connection needs the answer only for input that it has already read.
+    needs_lookup && (!handler.awaits_close_reply() || handler.has_waiting_input())
 }
 
 fn review_if_expired(handler: &mut impl Handler) {
@@ -316,8 +135,8 @@ fn review_if_expired(handler: &mut impl Handler) {
 }
 
 fn apply_refusals(handler: &mut impl Handler) {
-    for refused in handler.state().connection.take_closures() {
-        handler.on_refusal(refused);
+    for closure in handler.state().connection.take_closures() {
+        handler.on_refusal(closure);
     }
 }
 
@@ -378,9 +197,9 @@ struct Task<H: Handler> {
 }
 
 impl<H: Handler> Task<H> {
-    fn spawn(mut self, first: &mut [u8]) {
-        if !first.is_empty() {
-            receive(&mut self.handler, first);
+    fn spawn(mut self, initial_input: &mut [u8]) {
+        if !initial_input.is_empty() {
+            receive(&mut self.handler, initial_input);
         }
         tokio::spawn(self.into_future());
     }
@@ -431,12 +250,13 @@ impl<H: Handler> Task<H> {
             &self.handler.state().connection.log_fields(&[]),
         );
         let connection = Arc::clone(&self.handler.state().connection);
-        // Gathering briefly delays reads, so that many small writes of a client are read together.
-        let mut gathering = gathering::ReadCoalescer::new(std::time::Instant::now());
-        let woken = pin!(connection.wake.notified());
+        // The coalescer briefly delays reads, so that many small writes of a client are read
+        // together.
+        let mut coalescer = gathering::ReadCoalescer::new(std::time::Instant::now());
+        let notified = pin!(connection.wake.notified());
         let timer = pin!(tokio::time::sleep_until(deadline(&mut self.handler)));
-        let mut events = Events::new(&connection, woken, timer);
-        let mut should_gather = false;
+        let mut events = Events::new(&connection, notified, timer);
+        let mut should_coalesce_reads = false;
         let mut should_yield = false;
         let mut has_sent_confirms = false;
         let mut closing = None;
@@ -447,8 +267,8 @@ impl<H: Handler> Task<H> {
         }
 
         while self.handler.state().end_reason.is_none() {
-            if should_gather {
-                should_gather = false;
+            if should_coalesce_reads {
+                should_coalesce_reads = false;
                 Box::pin(gathering::wait_for_more_input(connection.writer())).await;
             }
             if should_yield {
@@ -490,17 +310,17 @@ impl<H: Handler> Task<H> {
             // This precedes the timer, because resuming changes the deadline.
             self.update_paused(&mut events);
             self.arm_timer(&mut events, closing.is_some());
-            // A publisher may have to wait for its turn at the journal before it is read again.
+            // A publisher with too many uncommitted bytes is not read until some are committed.
             events.awaits_quota = events
                 .quota_wait
                 .start_if_needed(&self.handler.state().node, &connection);
             match poll_fn(|cx| self.poll_event(cx, &mut events)).await {
                 Event::QuotaAvailable => {}
                 Event::PermissionReview => self.continue_review(),
-                Event::PermissionLookup(outcome) => self.after_lookup(outcome),
+                Event::PermissionLookup(outcome) => self.on_lookup_result(outcome),
                 Event::Read(bytes) => {
-                    should_gather = self.handler.state().node.settings.gather_small_writes
-                        && gathering.after_read(bytes, std::time::Instant::now);
+                    should_coalesce_reads = self.handler.state().node.settings.gather_small_writes
+                        && coalescer.after_read(bytes, std::time::Instant::now);
                 }
                 Event::Writable => {
                     connection.is_write_blocked.store(false, Ordering::Release);
@@ -557,7 +377,7 @@ impl<H: Handler> Task<H> {
             self.close_if_due(closing);
         }
         if self.handler.state().end_reason.is_none() {
-            self.on_wake(closing.is_some());
+            self.apply_notified_changes(closing.is_some());
         }
     }
 
@@ -587,10 +407,11 @@ impl<H: Handler> Task<H> {
 
     /// Applies the backend's answers. If the lookup failed, this closes the connection, because its
     /// input can be neither executed nor denied.
-    fn after_lookup(&mut self, outcome: Result<(), LoginRefused>) {
+    fn on_lookup_result(&mut self, outcome: Result<(), LoginRefused>) {
         let connection = &self.handler.state().connection;
         if connection.has_write_failed.load(Ordering::Acquire) {
-            // `on_wake` ignores a failed write while a lookup is pending, so it must run again now.
+            // `apply_notified_changes` ignores a failed write while a lookup is pending, so it must
+            // run again now.
             connection.wake.notify_one();
         }
         match outcome {
@@ -634,19 +455,14 @@ impl<H: Handler> Task<H> {
     }
 
     /// Applies the changes that other tasks have made to the connection, and flushes its output.
-    fn on_wake(&mut self, is_closing: bool) {
+    fn apply_notified_changes(&mut self, is_closing: bool) {
         let handler = &mut self.handler;
         if handler.state().is_entry_node_lost() {
             return lose_socket(handler.state(), "the client's node is unreachable");
         }
         let keeps_reading = H::READS_AFTER_WRITE_ERROR || is_closing || awaits_backend(handler);
-        if !keeps_reading
-            && handler
-                .state()
-                .connection
-                .has_write_failed
-                .load(Ordering::Acquire)
-        {
+        let connection = &handler.state().connection;
+        if !keeps_reading && connection.has_write_failed.load(Ordering::Acquire) {
             return lose_socket(handler.state(), WRITE_FAILED);
         }
         apply_refusals(handler);
