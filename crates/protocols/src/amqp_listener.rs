@@ -19,41 +19,44 @@ pub(crate) struct Service {
 }
 
 impl service::Service for Service {
-    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, initial_input: &mut [u8]) {
         let outbound = Outbound::Amqp(Box::new(menzil_amqp::Outbound::new(
             incoming.node.clock.now_ms(),
         )));
         let Some(mut state) = incoming.admit(Protocol::Amqp, outbound, None) else {
             return;
         };
-        let mut input = first.to_vec();
-        let since_ms = state.now_ms();
+        let mut input = initial_input.to_vec();
+        let accepted_at_ms = state.now_ms();
         tokio::spawn(async move {
-            let deadline_ms = since_ms.saturating_add(self.listener.config.handshake_ms);
+            let deadline_ms = accepted_at_ms.saturating_add(self.listener.config.handshake_ms);
             state
                 .read_ahead(&mut input, PROTOCOL_HEADER_BYTES, deadline_ms)
                 .await;
             if menzil_amqp1::is_protocol_header(&input) {
-                spawn(crate::amqp1::Connection::new(state, since_ms), &mut input);
+                spawn(
+                    crate::amqp1::Connection::new(state, accepted_at_ms),
+                    &mut input,
+                );
             } else {
                 let listener = Arc::clone(&self.listener);
-                spawn(Connection::new(state, listener, since_ms), &mut input);
+                spawn(Connection::new(state, listener, accepted_at_ms), &mut input);
             }
         });
     }
 
-    fn restore(self: Arc<Self>, arrival: ResumingClient) -> Result<(), String> {
-        Connection::restore(Arc::clone(&self.listener), arrival)
+    fn restore(self: Arc<Self>, client: ResumingClient) -> Result<(), String> {
+        Connection::restore(Arc::clone(&self.listener), client)
     }
 }
 
 impl Service {
     pub(crate) fn new(settings: &Settings, name: &str) -> Self {
+        let has_client_certificate = false;
         let config = Arc::new(SessionConfig {
             product: settings.product.clone(),
             version: menzil_base::host::RABBITMQ_VERSION.to_owned(),
-            // These are the mechanisms for a client without a TLS certificate.
-            mechanisms: sasl::offered_mechanisms(settings, false),
+            mechanisms: sasl::offered_mechanisms(settings, has_client_certificate),
             channel_max: settings.channel_max,
             frame_bytes_max: settings.frame_max.as_u32(),
             frame_bytes_max_before_tune: settings.initial_frame_max.as_u32(),

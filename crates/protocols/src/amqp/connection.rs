@@ -50,11 +50,11 @@ pub(crate) struct Connection {
     /// The login or the opening of a virtual host that the session is waiting for.
     auth_request: Option<AuthRequest>,
     /// The state to restore after a crash of the previous leader, until the shard has taken it.
-    rejoining: Option<Box<RejoinState>>,
+    rejoin_state: Option<Box<RejoinState>>,
     /// The closing handshake has begun: input is always read, and discarded.
     is_closing: bool,
     /// Whether the client was sent `connection.blocked`, and no `connection.unblocked` since.
-    blocked_sent: bool,
+    has_sent_blocked: bool,
 }
 
 impl Handler for Connection {
@@ -72,7 +72,7 @@ impl Handler for Connection {
     }
 
     fn wants_input(&self) -> bool {
-        !self.has_waiting_input() && self.has_room()
+        !self.has_waiting_input() && self.can_accept_input()
     }
 
     fn has_waiting_input(&self) -> bool {
@@ -90,7 +90,7 @@ impl Handler for Connection {
     }
 
     fn resume(&mut self) -> bool {
-        if !self.has_waiting_input() || !self.has_room() {
+        if !self.has_waiting_input() || !self.can_accept_input() {
             return false;
         }
         if self.actions.is_empty() {
@@ -128,7 +128,7 @@ impl Handler for Connection {
 
     fn review_permissions(&mut self) {
         if self.state.connection.take_permission_check() {
-            self.review();
+            self.reload_permissions();
         }
     }
 
@@ -141,8 +141,8 @@ impl Handler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
-        // The closure returns false because AMQP has no connection limit of its own to check.
-        match self.state.check_alarms(|| false) {
+        let is_near_protocol_limit = || false;
+        match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
             Some(CloseCause::NearConnectionLimit) => {
                 // The slot is needed now, so do not wait for `connection.close-ok`.
@@ -157,8 +157,8 @@ impl Handler for Connection {
         true
     }
 
-    fn on_refusal(&mut self, refused: ShardClosure) {
-        match refused {
+    fn on_refusal(&mut self, closure: ShardClosure) {
+        match closure {
             ShardClosure::ClosedByClient(channel) => self.inbound.channel_closed(channel),
             ShardClosure::Channel(channel) => {
                 if let Some(slot) = &mut self.state.slot {
@@ -193,10 +193,10 @@ impl Handler for Connection {
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        let deferred = self.actions.len();
+        let earlier_action_count = self.actions.len();
         self.inbound.timeout(now_ms, &mut self.actions);
         self.state.connection.on_idle(now_ms);
-        if self.actions.len() > deferred {
+        if self.actions.len() > earlier_action_count {
             self.execute_actions();
         }
     }
@@ -213,19 +213,19 @@ impl Handler for Connection {
         self.state.release_limits();
         // The session emits `ConnectionClosed` only once. If that command is still among the
         // deferred actions, it must be executed here.
-        let deferred = self.actions.drain(..).find_map(|action| {
+        let deferred_close = self.actions.drain(..).find_map(|action| {
             let Action::Command(close @ Command::ConnectionClosed { .. }) = action else {
                 return None;
             };
             Some(close)
         });
-        if let Some(command) = self.inbound.disconnected().or(deferred) {
+        if let Some(command) = self.inbound.disconnected().or(deferred_close) {
             self.state.leave_shard(Some(command));
         }
     }
 
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
-        super::framing::read_head(boundary)
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize> {
+        super::framing::read_head(tracker)
     }
 
     fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {
@@ -261,11 +261,11 @@ impl Connection {
     pub(crate) fn new(
         state: ConnectionState<CloseReason>,
         listener: Arc<Listener>,
-        since_ms: u64,
+        accepted_at_ms: u64,
     ) -> Self {
         let config = sasl::session_config(&state.node, &listener.config, &state.connection);
         let config = with_cluster_name(&state.node, config);
-        let mut inbound = Inbound::new(config, state.connection.id, since_ms);
+        let mut inbound = Inbound::new(config, state.connection.id, accepted_at_ms);
         inbound.set_offers_import(state.node.has_feature_level(feature_level::RELEASE_0_4));
         if state.connection.tunnel_origin.is_some() {
             // The client is connected to another node, which has already answered its handshake.
@@ -279,15 +279,15 @@ impl Connection {
             permissions: Permissions::default(),
             actions: Vec::new(),
             auth_request: None,
-            rejoining: None,
+            rejoin_state: None,
             is_closing: false,
-            blocked_sent: false,
+            has_sent_blocked: false,
         }
     }
 
     /// Whether flow control allows more input. A closing connection always reads, so that it
     /// receives `connection.close-ok`.
-    fn has_room(&self) -> bool {
+    fn can_accept_input(&self) -> bool {
         self.is_closing || self.state.can_process_input()
     }
 
@@ -345,14 +345,15 @@ impl Connection {
             &mut state.slot,
             self.permissions.cache.as_deref_mut(),
         );
-        let survived = isolation::run_catching_panic(&state.connection, || {
-            work(&mut self.inbound, &mut executor)
+        let has_survived = isolation::run_catching_panic(&state.connection, || {
+            work(&mut self.inbound, &mut executor);
         });
         let outcome = executor.finish();
         state.node.flush(&mut state.flush_list);
-        if !survived {
-            return self.abandon();
+        if !has_survived {
+            return self.abort_after_panic();
         }
+
         self.is_closing |= outcome.is_closing;
         if outcome.auth_request.is_some() {
             self.auth_request = outcome.auth_request;
@@ -375,7 +376,7 @@ impl Connection {
 
     /// Ends the connection after a panic, without trusting the state of its session.
     #[cold]
-    fn abandon(&mut self) {
+    fn abort_after_panic(&mut self) {
         let _ = self.inbound.disconnected();
         let close = Command::ConnectionClosed {
             connection: self.state.connection.id,
@@ -403,7 +404,8 @@ impl Connection {
             };
             self.in_batch(|_, executor| executor.action(Action::Send(close)));
         }
-        if self.actions.iter().any(is_end) {
+
+        if self.actions.iter().any(ends_connection) {
             // The close of the connection is itself among the deferred actions. No reply is sent,
             // because `connection.close-ok` would claim that the actions before it were executed.
             self.leave_shard();
@@ -423,10 +425,10 @@ impl Connection {
             .node
             .alarms
             .blocked_reason(&self.state.connection.flow);
-        if blocked.is_some() == self.blocked_sent {
+        if blocked.is_some() == self.has_sent_blocked {
             return;
         }
-        self.blocked_sent = blocked.is_some();
+        self.has_sent_blocked = blocked.is_some();
         let outgoing = match blocked {
             Some(reason) => Outgoing::Blocked {
                 reason: Name::from(reason),
@@ -438,7 +440,7 @@ impl Connection {
     }
 
     /// Gives the connection the permissions that a new login would get, or closes it.
-    fn review(&mut self) {
+    fn reload_permissions(&mut self) {
         match self.permissions.reload(&self.state) {
             Ok(()) => self.permissions.apply(&mut self.state),
             Err(revocation) => self.force_close(&revocation.text),
@@ -452,7 +454,7 @@ fn forced_end(text: &str) -> ConnectionEnd<CloseReason> {
 }
 
 /// Whether the action ends the connection.
-fn is_end(action: &Action) -> bool {
+fn ends_connection(action: &Action) -> bool {
     matches!(
         action,
         Action::Close { .. } | Action::Command(Command::ConnectionClosed { .. })
@@ -478,13 +480,13 @@ fn describe_close(node: &Node, reason: &CloseReason) -> (Logger, String) {
         CloseReason::Refused(violation)
             if matches!(violation.code, Code::AccessRefused | Code::ConnectionForced) =>
         {
-            return (log::debug, describe("login refused", violation));
+            return (log::debug, describe_violation("login refused", violation));
         }
-        CloseReason::Refused(violation) => &describe("handshake refused", violation),
+        CloseReason::Refused(violation) => &describe_violation("handshake refused", violation),
         CloseReason::Violated(violation) if violation.code == Code::ConnectionForced => {
-            &describe("closed by the server", violation)
+            &describe_violation("closed by the server", violation)
         }
-        CloseReason::Violated(violation) => &describe("protocol violation", violation),
+        CloseReason::Violated(violation) => &describe_violation("protocol violation", violation),
         CloseReason::ProtocolHeader(header) => &describe_header(*header),
         CloseReason::HandshakeTimeout => "handshake timed out",
         CloseReason::HeartbeatTimeout => "missed two heartbeats",
@@ -498,7 +500,7 @@ fn describe_close(node: &Node, reason: &CloseReason) -> (Logger, String) {
 }
 
 /// A violation with the reply text that the client received.
-fn describe(summary: &str, violation: &Violation) -> String {
+fn describe_violation(summary: &str, violation: &Violation) -> String {
     let code = violation.code;
     let detail = text_of(&violation.detail);
     format!("{summary}: {} {} - {detail}", code.number(), code.name())
@@ -506,7 +508,7 @@ fn describe(summary: &str, violation: &Violation) -> String {
 
 /// Describes bytes that are not the AMQP 0-9-1 protocol header.
 fn describe_header(header: [u8; 8]) -> String {
-    let is_plain = header.iter().all(|byte| matches!(byte, b' '..=b'~'));
+    let is_printable = header.iter().all(|byte| matches!(byte, b' '..=b'~'));
     match header {
         // A TLS record with a ClientHello.
         [22, 3, _, _, _, 1, ..] => {
@@ -516,7 +518,7 @@ fn describe_header(header: [u8; 8]) -> String {
             let version = version.map(|byte| byte.to_string()).join("-");
             format!("the client asked for AMQP version {version}, not 0-9-1 or 1.0")
         }
-        _ if is_plain => {
+        _ if is_printable => {
             let text = String::from_utf8_lossy(&header);
             format!("the client sent \"{text}\", not AMQP 0-9-1")
         }

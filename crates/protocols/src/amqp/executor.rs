@@ -1,8 +1,8 @@
 //! Executes the actions that the AMQP session decodes from one read.
 //!
 //! The actions run in one *batch*, during which the shard (the state of the virtual host) is
-//! locked. Each command is followed by [`Batch::pause_reading`], which stops reading from the connection if
-//! one of its channels now waits for the journal.
+//! locked. Each command is followed by [`Batch::pause_reading`], which stops reading from the
+//! connection if one of its channels now waits for the journal.
 
 use std::sync::atomic::Ordering;
 
@@ -28,7 +28,7 @@ pub(crate) struct Executor<'a> {
     /// Further actions are deferred until the client reads some output or a backend answers.
     is_deferring: bool,
     /// The refusals to log after the shard is unlocked.
-    denied: Vec<Refusal>,
+    denials: Vec<Refusal>,
     outcome: Outcome,
 }
 
@@ -63,7 +63,7 @@ impl<'a> Executor<'a> {
             permission_cache,
             has_published: false,
             is_deferring: false,
-            denied: Vec::new(),
+            denials: Vec::new(),
             outcome: Outcome::default(),
         }
     }
@@ -72,27 +72,27 @@ impl<'a> Executor<'a> {
     pub(crate) fn finish(self) -> Outcome {
         let connection = self.batch.connection;
         self.batch.finish();
-        for refusal in &self.denied {
+        for refusal in &self.denials {
             log_denial(connection, refusal);
         }
         self.outcome
     }
 
-    /// Runs the permission check `permit` for a request, or for a publish if `request` is `None`.
+    /// Runs `check` on the permissions for a request, or for a publish if `request` is `None`.
     /// If the authorization backend has yet to answer, all further actions are deferred.
     #[inline(never)]
     fn check_permissions(
         &mut self,
         channel: ChannelKey,
         request: Option<&Request>,
-        permit: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
+        check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
     ) -> PermissionResult {
         let Some(cache) = &mut self.permission_cache else {
             return PermissionResult::Permitted;
         };
         let verdict = self
             .batch
-            .authorize(cache, channel, request, permit, &mut self.denied);
+            .authorize(cache, channel, request, check, &mut self.denials);
         if verdict == PermissionResult::Pending {
             self.is_deferring = true;
         }
@@ -123,7 +123,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Executes a command if it is permitted, or defers it if its permission is not known yet.
-    fn command(&mut self, command: Command) {
+    fn execute_command(&mut self, command: Command) {
         match self.admit(&command) {
             PermissionResult::Permitted => {}
             PermissionResult::Denied => return,
@@ -134,32 +134,32 @@ impl<'a> Executor<'a> {
 
         let node = self.batch.node;
         let connection = self.batch.connection;
-        let is_close = matches!(command, Command::ConnectionClosed { .. });
-        let asks_for_content = is_get(&command);
+        let closes_connection = matches!(command, Command::ConnectionClosed { .. });
+        let is_get_request = is_get(&command);
         let Some((batch, flush_list)) = self.batch.lock() else {
             return;
         };
-        let is_open = matches!(command, Command::ConnectionOpened { .. });
-        if is_open {
+        let opens_connection = matches!(command, Command::ConnectionOpened { .. });
+        if opens_connection {
             batch.add_connection(connection);
         }
         batch.execute(command, flush_list);
-        if is_open && let Some(entry) = &connection.tunnel_origin {
+        if opens_connection && let Some(origin) = &connection.tunnel_origin {
             // The client is connected through another node. Record that node and the client, so
             // that a later leader can resume the connection.
-            batch.set_connection_node(connection.id, entry.node);
+            batch.set_connection_node(connection.id, origin.node);
             batch.register_client(connection);
         }
         batch.pause_reading(connection);
 
-        if asks_for_content
+        if is_get_request
             && let Some(outbound) = batch.outbound(connection, flush_list)
             && node.exceeds_outbox_limit(outbound.pending_bytes(), connection)
         {
             // A small request can fetch a large message, so defer the remaining input until the
             // client has read some output.
             self.is_deferring = true;
-        } else if is_close {
+        } else if closes_connection {
             batch.remove_connection(connection.id);
         }
     }
@@ -193,7 +193,7 @@ impl Sink for Executor<'_> {
                 channel,
                 request: Request::Publish(publish),
             }) => self.publish(channel, &publish.borrowed()),
-            Action::Command(command) => self.command(command),
+            Action::Command(command) => self.execute_command(command),
             Action::Send(outgoing) => self.send(outgoing),
             Action::Authenticate {
                 mechanism,
@@ -225,8 +225,7 @@ impl Sink for Executor<'_> {
                 .is_publisher
                 .store(true, Ordering::Relaxed);
         }
-        // No check is needed for an exchange that is "open", which means that the user is known to
-        // be allowed to publish to it with any routing key.
+
         if let Some(cache) = &mut self.permission_cache
             && !self.is_deferring
             && !cache.allows_any_routing_key(publish.exchange)
@@ -238,6 +237,8 @@ impl Sink for Executor<'_> {
                 return;
             }
         }
+
+        // The permission check may just have begun to defer actions.
         if self.is_deferring {
             let request = Request::Publish(publish.to_owned());
             let command = Command::Request { channel, request };

@@ -1,4 +1,4 @@
-//! Finds the boundaries of AMQP 0-9-1 frames in a tunnel.
+//! Finds the boundaries of AMQP 0-9-1 frames that a node forwards from the leader to a client.
 
 use crate::connection::{FrameTracker, read_big_endian};
 
@@ -15,11 +15,11 @@ const FRAME_END_BYTES: usize = 1;
 ///
 /// The head has the frame's type, channel and size. In a method frame, it also includes the class
 /// and the method (AMQP 0-9-1 §4.2.3).
-pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
-    match boundary.head.as_slice() {
+pub(super) fn read_head(tracker: &mut FrameTracker) -> Option<usize> {
+    match tracker.head.as_slice() {
         [METHOD_FRAME, _, _, size @ .., 0, class, 0, method] if size.len() == SIZE_BYTES => {
             if *class == CONNECTION_CLASS && matches!(*method, CLOSE | CLOSE_OK) {
-                boundary.is_closed = true;
+                tracker.is_closed = true;
             }
             Some((read_big_endian(size) + FRAME_END_BYTES).saturating_sub(CLASS_AND_METHOD_BYTES))
         }

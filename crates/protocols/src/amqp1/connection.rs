@@ -87,22 +87,22 @@ impl FrameHandler for Connection {
 
     fn execute_input(&mut self) {
         let mut input = std::mem::take(&mut self.framed.input);
-        let used = if self.is_open() {
+        let used_bytes = if self.is_open() {
             self.execute(&input)
         } else {
             self.read_handshake(&input)
         };
-        input.drain(..used);
+        input.drain(..used_bytes);
         self.framed.input = input;
     }
 
     /// Complete frames are executed in the read buffer, without a copy.
     fn on_input(&mut self, bytes: &[u8]) {
         if self.is_open() && self.framed.input.is_empty() {
-            let used = self.execute(bytes);
+            let used_bytes = self.execute(bytes);
             self.framed
                 .input
-                .extend_from_slice(bytes.get(used..).unwrap_or_default());
+                .extend_from_slice(bytes.get(used_bytes..).unwrap_or_default());
         } else {
             self.framed.input.extend_from_slice(bytes);
             self.execute_input();
@@ -121,7 +121,7 @@ impl FrameHandler for Connection {
         if revocation.has_expired {
             self.fail(condition::UNAUTHORIZED_ACCESS, &revocation.text);
         } else {
-            self.finish(Some(&forced(&revocation.text)), log::info);
+            self.finish(Some(&forced_close_error(&revocation.text)), log::info);
         }
     }
 
@@ -148,9 +148,9 @@ impl FrameHandler for Connection {
     }
 
     fn handle_alarms(&mut self) -> bool {
-        self.announce_alarm();
-        // The closure returns false because AMQP has no connection limit of its own to check.
-        match self.state.check_alarms(|| false) {
+        self.update_endpoint_alarm();
+        let is_near_protocol_limit = || false;
+        match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::NearConnectionLimit) => {
                 self.fail(condition::RESOURCE_LIMIT_EXCEEDED, NEAR_LIMIT_TEXT);
             }
@@ -163,29 +163,30 @@ impl FrameHandler for Connection {
     /// Executes the actions that remain after the shard has ended a link or a session, even while
     /// input is waiting.
     fn check_outbound(&mut self) {
-        if !matches!(self.framed.wait, Some(WaitReason::Auth(_)))
-            && self.is_open()
-            && self.state.end_reason.is_none()
-            && self.with_endpoint(|endpoint| endpoint.has_actions()) == Some(true)
-        {
+        let awaits_authentication = matches!(self.framed.wait, Some(WaitReason::Auth(_)));
+        let is_active = self.is_open() && self.state.end_reason.is_none();
+        if awaits_authentication || !is_active {
+            return;
+        }
+        if self.with_endpoint(|endpoint| endpoint.has_actions()) == Some(true) {
             self.execute(&[]);
         }
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
-        self.finish(Some(&forced(cause.text())), log::info);
+        self.finish(Some(&forced_close_error(cause.text())), log::info);
     }
 
-    fn read_frame_head(&self, boundary: &mut FrameTracker) -> Option<usize> {
-        super::framing::read_head(boundary)
+    fn read_frame_head(&self, tracker: &mut FrameTracker) -> Option<usize> {
+        super::framing::read_head(tracker)
     }
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
         let mut bytes = Vec::new();
         // A client that has not received `open` gets no frame, so that it retries (see
-        // `explains_refusal`). The argument `true` below says that `open` has been sent.
+        // `explains_refusal`).
         if is_open {
-            write_close(&forced(text), true, &mut bytes);
+            write_close(&forced_close_error(text), is_open, &mut bytes);
         }
         bytes
     }
@@ -201,8 +202,7 @@ impl FrameHandler for Connection {
 }
 
 impl Connection {
-    /// Creates the connection for a socket that was accepted at `since_ms`.
-    pub(crate) fn new(state: ConnectionState<CloseReason>, since_ms: u64) -> Self {
+    pub(crate) fn new(state: ConnectionState<CloseReason>, accepted_at_ms: u64) -> Self {
         state
             .connection
             .switch_to_amqp1(Endpoint::new(opening::endpoint_config(
@@ -214,7 +214,7 @@ impl Connection {
             state,
             user: Name::empty(),
             mechanism: "",
-            framed: FramedState::new(since_ms),
+            framed: FramedState::new(accepted_at_ms),
             executor_state: ExecutorState::default(),
         }
     }
@@ -226,9 +226,10 @@ impl Connection {
     }
 
     /// Tells the endpoint when an alarm has begun or ended.
-    fn announce_alarm(&mut self) {
+    fn update_endpoint_alarm(&mut self) {
         let is_alarmed = self.state.node.alarms.is_past_watermark();
-        if is_alarmed != self.executor_state.bytes_since_alarm.is_some() {
+        let was_alarmed = self.executor_state.bytes_since_alarm.is_some();
+        if is_alarmed != was_alarmed {
             self.executor_state.bytes_since_alarm = is_alarmed.then_some(0);
             self.with_endpoint(|endpoint| endpoint.set_alarm(is_alarmed));
             self.state.flush();
@@ -245,13 +246,14 @@ impl Connection {
         let previous_stage = std::mem::replace(&mut self.stage, Stage::Ended);
         match (previous_stage, fault) {
             (Stage::Ended, _) => return,
-            (Stage::Open, _) => self.close_open(fault),
+            (Stage::Open, _) => self.close_open_connection(fault),
             (Stage::Opening(handshake), Some(fault))
                 if handshake.expects_open() && self.explains_refusal(fault) =>
             {
                 let mut bytes = Vec::new();
                 // The connection is not open yet, so this writes an `open` before the `close`.
-                write_close(fault, false, &mut bytes);
+                let is_open = false;
+                write_close(fault, is_open, &mut bytes);
                 self.with_endpoint(|endpoint| endpoint.send(&bytes));
             }
             (Stage::Opening(_), _) => {}
@@ -273,7 +275,7 @@ impl Connection {
 
     /// Leaves the shard and queues the `close` frame, which is sent once the connection's earlier
     /// commands are committed.
-    fn close_open(&mut self, fault: Option<&Fault>) {
+    fn close_open_connection(&mut self, fault: Option<&Fault>) {
         self.state
             .connection
             .is_closed
@@ -320,10 +322,10 @@ impl Connection {
         // A panic in the protocol code ends only this connection.
         let has_survived =
             isolation::run_catching_panic(connection, || stop = executor.run(&mut rest).err());
-        let assembling = executor.finish();
+        let incomplete_bytes = executor.finish();
         node.flush(flush_list);
         self.state
-            .track_incomplete_bytes(assembling + rest.len() as u64);
+            .track_incomplete_bytes(incomplete_bytes + rest.len() as u64);
 
         if has_survived {
             match stop {
@@ -340,7 +342,7 @@ impl Connection {
 }
 
 /// Returns the error of a forced close. It has RabbitMQ's wording, which some clients look for.
-fn forced(reason: &str) -> Fault {
+fn forced_close_error(reason: &str) -> Fault {
     Fault::new(
         condition::CONNECTION_FORCED,
         format!("Connection forced: {reason}"),

@@ -18,7 +18,7 @@ use crate::connection::{LazyBatch, PermissionResult, WaitReason, log_denial};
 
 /// How many bytes a client may still publish after an alarm has closed its windows, because they
 /// may already have been in transit. Beyond this limit, the socket is no longer read.
-const ALARM_BYTES_MAX: u64 = 256 << 10;
+const BYTES_SINCE_ALARM_MAX: u64 = 256 << 10;
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
@@ -28,7 +28,7 @@ pub(super) struct Executor<'a> {
     permission_cache: Option<&'a mut PermissionCache>,
     state: &'a mut ExecutorState,
     /// The refusals to log after the shard is unlocked.
-    denied: Vec<Refusal>,
+    denials: Vec<Refusal>,
 }
 
 /// A request or a transfer that is executed again once its permission is known.
@@ -60,19 +60,19 @@ impl<'a> Executor<'a> {
             slot,
             permission_cache,
             state,
-            denied: Vec::new(),
+            denials: Vec::new(),
         }
     }
 
     /// Unlocks the shard. Returns the bytes of incomplete messages.
     pub(super) fn finish(mut self) -> u64 {
         let connection = self.batch.connection;
-        let assembling = self.endpoint(|endpoint| Some(endpoint.assembling_bytes()));
+        let incomplete_bytes = self.with_endpoint(|endpoint| Some(endpoint.assembling_bytes()));
         self.batch.finish();
-        for refusal in &self.denied {
+        for refusal in &self.denials {
             log_denial(connection, refusal);
         }
-        assembling.unwrap_or_default()
+        incomplete_bytes.unwrap_or_default()
     }
 
     /// Advances `input` past the frames that it executes. The shard is locked throughout, so that
@@ -104,13 +104,13 @@ impl<'a> Executor<'a> {
         for deferred in std::mem::take(&mut self.state.deferred) {
             let retried = match deferred {
                 DeferredOperation::Request(channel, request) if self.has_link(channel) => {
-                    self.command(Command::Request { channel, request })
+                    self.execute_command(Command::Request { channel, request })
                 }
                 DeferredOperation::Transfer {
                     channel,
                     delivery,
                     publish,
-                } if self.has_link(channel) => self.transfer(&Transfer {
+                } if self.has_link(channel) => self.execute_transfer(&Transfer {
                     channel,
                     delivery,
                     publish: publish.borrowed(),
@@ -124,7 +124,7 @@ impl<'a> Executor<'a> {
     }
 
     fn has_link(&mut self, key: ChannelKey) -> bool {
-        self.endpoint(|endpoint| Some(endpoint.has_link(key.channel))) == Some(true)
+        self.with_endpoint(|endpoint| Some(endpoint.has_link(key.channel))) == Some(true)
     }
 
     fn execute_frames(
@@ -145,7 +145,7 @@ impl<'a> Executor<'a> {
             };
             // Pending actions are executed before the next frame, unless that is a disposition:
             // consecutive dispositions are applied together.
-            let received = self.endpoint(|endpoint| {
+            let received = self.with_endpoint(|endpoint| {
                 if !frame.is_disposition() && endpoint.has_actions() {
                     return None;
                 }
@@ -157,23 +157,23 @@ impl<'a> Executor<'a> {
             };
             *input = rest;
             if let Some(transfer) = transfer {
-                self.transfer(&transfer)?;
+                self.execute_transfer(&transfer)?;
             }
         }
     }
 
     /// Runs `work` on the connection's endpoint.
     #[inline]
-    fn endpoint<T>(&mut self, work: impl FnOnce(&mut Endpoint) -> Option<T>) -> Option<T> {
+    fn with_endpoint<T>(&mut self, work: impl FnOnce(&mut Endpoint) -> Option<T>) -> Option<T> {
         self.batch.with_outbound(|outbound| work(outbound.amqp1()?))
     }
 
     /// Executes the endpoint's pending actions. The end of a link does not wait for deferred
     /// requests.
     fn execute_actions(&mut self) -> Result<(), StopReason> {
-        while let Some(action) = self.endpoint(Endpoint::next_action) {
+        while let Some(action) = self.with_endpoint(Endpoint::next_action) {
             match (action, &mut *self.slot) {
-                (Action::Command(command), _) => self.command(command)?,
+                (Action::Command(command), _) => self.execute_command(command)?,
                 (Action::Acknowledge(channel, tags), _) => {
                     if let Some((batch, flush_list)) = self.batch.lock() {
                         batch.acknowledge(channel, &tags, flush_list);
@@ -205,13 +205,13 @@ impl<'a> Executor<'a> {
     }
 
     /// Executes a command if it is permitted, or defers it if its permission is not known yet.
-    fn command(&mut self, command: Command) -> Result<(), StopReason> {
+    fn execute_command(&mut self, command: Command) -> Result<(), StopReason> {
         if let Command::Request { channel, request } = &command {
             let verdict = if !self.state.deferred.is_empty() && self.has_link(*channel) {
                 // The request must not overtake those that are already deferred.
                 PermissionResult::Pending
             } else {
-                self.permit(*channel, Some(request), |shard, is_permitted| {
+                self.check_permissions(*channel, Some(request), |shard, is_permitted| {
                     shard.permit(*channel, request, is_permitted)
                 })
             };
@@ -229,7 +229,8 @@ impl<'a> Executor<'a> {
         let connection = self.batch.connection;
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.execute(command, flush_list);
-            // This sets `parked`, which stops the input, if the command must wait for the journal.
+            // This sets `is_read_paused`, which stops the input, if the command must wait for the
+            // journal.
             batch.pause_reading(connection);
         }
         if connection.is_read_paused.load(Ordering::Acquire) {
@@ -241,18 +242,16 @@ impl<'a> Executor<'a> {
     /// Publishes a transferred message if it is permitted, or defers it if its permission is not
     /// known yet.
     #[inline]
-    fn transfer(&mut self, transfer: &Transfer<'_>) -> Result<(), StopReason> {
+    fn execute_transfer(&mut self, transfer: &Transfer<'_>) -> Result<(), StopReason> {
         let Transfer {
             channel,
             delivery,
             publish,
         } = transfer;
-        // No check is needed for an exchange that is "open", which means that the user is known to
-        // be allowed to publish to it with any routing key.
         if let Some(cache) = &mut self.permission_cache
             && !cache.allows_any_routing_key(publish.exchange)
         {
-            let verdict = self.permit(*channel, None, |shard, is_permitted| {
+            let verdict = self.check_permissions(*channel, None, |shard, is_permitted| {
                 shard.permit_publish(*channel, publish, is_permitted)
             });
             match verdict {
@@ -277,7 +276,7 @@ impl<'a> Executor<'a> {
         }
         if let Some(bytes) = &mut self.state.bytes_since_alarm {
             *bytes += publish.total_bytes();
-            if *bytes > ALARM_BYTES_MAX {
+            if *bytes > BYTES_SINCE_ALARM_MAX {
                 node.alarms.on_publish(&connection.flow);
                 return Err(StopReason::Wait(WaitReason::FlowControl));
             }
@@ -288,7 +287,7 @@ impl<'a> Executor<'a> {
     /// Checks the permissions for a request, or for a publish if `request` is `None`. If one is
     /// missing, the client is sent the refusal.
     #[inline(never)]
-    fn permit(
+    fn check_permissions(
         &mut self,
         channel: ChannelKey,
         request: Option<&Request>,
@@ -298,6 +297,6 @@ impl<'a> Executor<'a> {
             return PermissionResult::Permitted;
         };
         self.batch
-            .authorize(cache, channel, request, check, &mut self.denied)
+            .authorize(cache, channel, request, check, &mut self.denials)
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the boundaries of AMQP 1.0 frames in a tunnel.
+//! Finds the boundaries of AMQP 1.0 frames that a node forwards from the leader to a client.
 
 use crate::connection::{FrameTracker, read_big_endian};
 
@@ -13,15 +13,15 @@ const CLOSE: u8 = 0x18;
 /// Returns how many bytes of the frame follow its head, or `None` if the head is incomplete.
 ///
 /// The head is the frame header and, unless the frame is empty, the descriptor (AMQP 1.0 §2.3).
-pub(super) fn read_head(boundary: &mut FrameTracker) -> Option<usize> {
-    let size = read_big_endian(boundary.head.get(..SIZE_BYTES)?);
-    let descriptor = boundary.head.get(HEADER_BYTES..)?;
+pub(super) fn read_head(tracker: &mut FrameTracker) -> Option<usize> {
+    let size = read_big_endian(tracker.head.get(..SIZE_BYTES)?);
+    let descriptor = tracker.head.get(HEADER_BYTES..)?;
     match descriptor {
         [] if size <= HEADER_BYTES => Some(0),
         [_, _, code] => {
             match *code {
-                OPEN => boundary.is_open = true,
-                CLOSE => boundary.is_closed = true,
+                OPEN => tracker.is_open = true,
+                CLOSE => tracker.is_closed = true,
                 _ => {}
             }
             Some(size.saturating_sub(HEADER_BYTES + DESCRIPTOR_BYTES))

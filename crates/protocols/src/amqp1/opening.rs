@@ -54,19 +54,20 @@ pub(super) fn endpoint_config(node: &Node, connection: &ConnectionHandle) -> Ter
         node: host::node_name().to_owned(),
         virtual_host: Name::empty(),
         frame_max: settings.frame_max.as_u32(),
+        // These two are the highest allowed numbers, and numbering starts at 0.
         channel_max: settings.amqp1_sessions_max - 1,
         handle_max: u32::from(settings.amqp1_links_max) - 1,
         // Half of the heartbeat interval, in milliseconds.
         idle_ms: u32::from(settings.heartbeat_seconds) * 500,
         message_bytes_max: settings.message_bytes_max.0,
         assembling_bytes_max: settings.assembling_bytes_per_connection.0,
-        describe,
+        describe: describe_refusal,
         entropy: menzil_base::entropy::entropy,
     }
 }
 
 /// Returns the AMQP 0-9-1 reply code and text of a refusal.
-fn describe(refusal: &Refusal, virtual_host: &Name) -> (u16, String) {
+fn describe_refusal(refusal: &Refusal, virtual_host: &Name) -> (u16, String) {
     let violation = menzil_amqp::refusal::violation(refusal, virtual_host.as_bytes());
     (violation.code.number(), text_of(&violation.detail))
 }
@@ -89,15 +90,17 @@ impl Connection {
                     response,
                 }) => {
                     self.mechanism = mechanism;
-                    break Ok(Some(AuthRequest::Login(read_response(mechanism, response))));
+                    break Ok(Some(AuthRequest::Login(parse_sasl_response(
+                        mechanism, response,
+                    ))));
                 }
                 Err(fault) => break Err(fault),
             }
         };
-        self.reply(&replies);
+        self.send_handshake_reply(&replies);
         match request {
             Ok(request) => {
-                self.framed.wait = request.map(|request| WaitReason::Auth(Box::new(request)))
+                self.framed.wait = request.map(|request| WaitReason::Auth(Box::new(request)));
             }
             Err(fault) => self.finish(Some(&fault), log::info),
         }
@@ -105,7 +108,7 @@ impl Connection {
     }
 
     /// Sends a reply that precedes `open`, unless the client's entry node has already sent it.
-    fn reply(&mut self, bytes: &[u8]) {
+    fn send_handshake_reply(&mut self, bytes: &[u8]) {
         if self.state.connection.tunnel_origin.is_none() {
             self.with_endpoint(|endpoint| endpoint.send(bytes));
             self.state.flush();
@@ -115,17 +118,18 @@ impl Connection {
     /// Checks a SASL response and sends the outcome.
     pub(super) async fn log_in(&mut self, response: Option<Response>) {
         // The catalog holds the users, and must be current before a login is checked.
-        let is_ready = await_catalog(&self.state.node, &self.state.connection)
+        let is_catalog_current = await_catalog(&self.state.node, &self.state.connection)
             .await
             .is_ok();
-        let verdict = if !is_ready {
+        let verdict = if !is_catalog_current {
             Some(Err(LoginRefused::Unreachable))
         } else if let Some(response) = response {
-            // The argument `false` says that this is a first login, and not a renewal.
-            response.log_in(self, false).await
+            let is_renewal = false;
+            response.log_in(self, is_renewal).await
         } else {
             Some(Err(LoginRefused::Credentials))
         };
+
         let login = match verdict {
             // The connection has ended during the check.
             None => return,
@@ -141,9 +145,10 @@ impl Connection {
             }
             Some(Err(_)) => Login::Refused,
         };
+
         let mut outcome = Vec::new();
         Handshake::write_outcome(login, &mut outcome);
-        self.reply(&outcome);
+        self.send_handshake_reply(&outcome);
         if login == Login::Refused {
             // Refused logins have their own, rate-limited line.
             self.finish(
@@ -160,8 +165,9 @@ impl Connection {
             user: self.user.as_bytes().to_vec(),
             password,
         };
-        // The argument `true` marks a renewal. The verdict is `None` if the connection has ended.
-        let verdict = response.log_in(self, true).await;
+        let is_renewal = true;
+        // The verdict is `None` if the connection has ended.
+        let verdict = response.log_in(self, is_renewal).await;
         if matches!(verdict, Some(Err(_))) {
             // Tell the shard that the broker causes this close, so that no delivery counts as
             // failed.
@@ -197,7 +203,10 @@ impl Connection {
             Err(OpenFailure::Refused(error)) => {
                 let cause = describe_open_error(error);
                 let reason = format!("cannot open virtual host '{virtual_host}': {cause}");
-                return self.finish(Some(&Fault::new(condition_of(error), reason)), log::debug);
+                return self.finish(
+                    Some(&Fault::new(error_condition(error), reason)),
+                    log::debug,
+                );
             }
             Err(OpenFailure::Maintenance) => ServerClose::Maintenance.text().to_owned(),
             Err(OpenFailure::Unavailable(reason)) => reason,
@@ -206,11 +215,9 @@ impl Connection {
         self.fail(condition::CONNECTION_FORCED, &reason);
     }
 
-    /// Answers `open`, adds the connection to the shard of its virtual host, and makes it visible
-    /// in connection listings.
-    fn enter_shard(&mut self, open: &Open, virtual_host: &Name) {
+    /// Answers the client's `open`, and returns the negotiated highest channel number.
+    fn answer_open(&self, open: &Open, virtual_host: &Name) -> u16 {
         let node = &self.state.node;
-        let connection = &self.state.connection;
         let cluster_name = node.catalog.read().cluster_name().to_owned();
         let mut properties =
             crate::stream::server_properties(&node.settings, &cluster_name).to_vec();
@@ -221,10 +228,17 @@ impl Connection {
             exact_annotations: node.has_feature_level(feature_level::RELEASE_0_3),
         };
         self.with_endpoint(|endpoint| endpoint.set_features(features));
-        let channel_max = self
-            .with_endpoint(|endpoint| endpoint.open(open, virtual_host, &properties))
-            .unwrap_or_default();
+        self.with_endpoint(|endpoint| endpoint.open(open, virtual_host, &properties))
+            .unwrap_or_default()
+    }
 
+    /// Answers `open`, adds the connection to the shard of its virtual host, and makes it visible
+    /// in connection listings.
+    fn enter_shard(&mut self, open: &Open, virtual_host: &Name) {
+        let channel_max = self.answer_open(open, virtual_host);
+
+        let node = &self.state.node;
+        let connection = &self.state.connection;
         if let Some(shard) = connection.shard() {
             let mut batch = shard.batch(node);
             batch.add_connection(connection);
@@ -234,8 +248,8 @@ impl Connection {
                 cancel_notify: false,
             };
             batch.execute(opened, &mut self.state.flush_list);
-            if let Some(entry) = &connection.tunnel_origin {
-                batch.set_connection_node(connection.id, entry.node);
+            if let Some(origin) = &connection.tunnel_origin {
+                batch.set_connection_node(connection.id, origin.node);
             }
         }
 
@@ -257,7 +271,7 @@ impl Connection {
 }
 
 /// Parses a SASL response. Returns `None` if it is malformed or the mechanism is unknown.
-fn read_response(name: &str, mut response: &[u8]) -> Option<Response> {
+fn parse_sasl_response(name: &str, mut response: &[u8]) -> Option<Response> {
     let mechanism = Mechanism::ALL
         .into_iter()
         .find(|mechanism| mechanism.name() == name)?;
@@ -277,7 +291,7 @@ fn read_response(name: &str, mut response: &[u8]) -> Option<Response> {
     })
 }
 
-fn condition_of(error: OpenError) -> &'static str {
+fn error_condition(error: OpenError) -> &'static str {
     match error {
         OpenError::NotFound => condition::NOT_FOUND,
         OpenError::Refused => condition::UNAUTHORIZED_ACCESS,

@@ -1,7 +1,8 @@
 //! The login and the opening of the virtual host in an AMQP 0-9-1 handshake.
 //!
 //! In a cluster, a *resumable* client can continue on the next leader of its virtual host. Its
-//! *ticket* describes its login to that leader.
+//! *ticket* describes its login to that leader, and its *record* is the state that is replicated
+//! for it.
 
 use menzil_amqp::{Action, AuthError, Negotiated, OpenError};
 use menzil_base::log;
@@ -25,6 +26,7 @@ impl Connection {
         if !is_renewal && let Err(reason) = await_catalog(node, connection).await {
             return self.refuse_for_now(&reason);
         }
+
         let claimed_user = Name::truncated_from(&response.user(node, connection));
         // There is no verdict if the connection has ended during the check.
         let Some(verdict) = response.log_in(self, is_renewal).await else {
@@ -35,6 +37,7 @@ impl Connection {
             // failed.
             self.state.interrupt();
         }
+
         self.user = verdict.clone().unwrap_or(claimed_user);
         let now_ms = self.state.now_ms();
         self.inbound.restart_handshake_timer(now_ms);
@@ -79,17 +82,17 @@ impl Connection {
             self.inbound
                 .opened(self.state.now_ms(), verdict, &mut self.actions);
         }
+
         if verdict.is_ok() && self.state.is_resumable() {
-            self.register().await;
+            self.register_for_resumption().await;
         }
         self.execute_actions();
-        // Load the user's permissions in the virtual host.
-        self.review();
+        self.reload_permissions();
     }
 
     /// Holds back `connection.open-ok` until the client's record is committed, so that any next
     /// leader can resume a client that has received it.
-    async fn register(&mut self) {
+    async fn register_for_resumption(&mut self) {
         self.send_ticket();
         let reply = self.actions.pop_if(|last| matches!(last, Action::Send(_)));
         self.execute_actions();
@@ -97,7 +100,8 @@ impl Connection {
             node, connection, ..
         } = &self.state;
         if let Some(shard) = connection.shard() {
-            // If the leadership ends instead, the review that follows closes the connection.
+            // If the leadership ends instead, the permission check that follows closes the
+            // connection.
             let _ = node
                 .until_stopped(node.log.sync(&shard.commit_progress))
                 .await;

@@ -20,7 +20,8 @@ use crate::connection::{
     Negotiation, Permissions, RestoredConnection, ResumeSource, ResumingClient, SuspendedConnection,
 };
 
-const UNREADABLE: &str = "the new leader cannot read the state of the connection; reconnect";
+const UNREADABLE_STATE_TEXT: &str =
+    "the new leader cannot read the state of the connection; reconnect";
 
 /// What the shard needs to create the connection after a crash.
 pub(super) struct RejoinState {
@@ -32,19 +33,19 @@ pub(super) struct RejoinState {
 impl Connection {
     /// Rebuilds the connection of a client of the previous leader, and starts its task. An error is
     /// the reason that the client is given.
-    pub(crate) fn restore(listener: Arc<Listener>, arrival: ResumingClient) -> Result<(), String> {
-        let (session, rejoining) = decode(&arrival).ok_or(UNREADABLE)?;
-        let now_ms = arrival.node.clock.now_ms();
-        let inbound = session.restore_inbound(Arc::clone(&listener.config), arrival.id, now_ms);
+    pub(crate) fn restore(listener: Arc<Listener>, client: ResumingClient) -> Result<(), String> {
+        let (session, rejoin_state) = decode(&client).ok_or(UNREADABLE_STATE_TEXT)?;
+        let now_ms = client.node.clock.now_ms();
+        let inbound = session.restore_inbound(Arc::clone(&listener.config), client.id, now_ms);
         let outbound = Outbound::Amqp(Box::new(session.restore_outbound(now_ms)));
-        let listing = handshake_info(inbound.negotiated());
-        let (mut state, start) = arrival.into_state(Protocol::Amqp, outbound, listing);
+        let handshake = handshake_info(inbound.negotiated());
+        let (mut state, pending_start) = client.into_state(Protocol::Amqp, outbound, handshake);
         if let Some(slot) = &mut state.slot {
             for channel in session.open_channels() {
                 slot.resume_channel(channel);
             }
         }
-        start.spawn(Self {
+        pending_start.spawn(Self {
             state,
             listener,
             inbound,
@@ -52,9 +53,9 @@ impl Connection {
             permissions: Permissions::default(),
             actions: Vec::new(),
             auth_request: None,
-            rejoining,
+            rejoin_state,
             is_closing: false,
-            blocked_sent: session.is_blocked(),
+            has_sent_blocked: session.is_blocked(),
         });
         Ok(())
     }
@@ -109,12 +110,12 @@ impl Connection {
     /// Creates the connection in the shard after a crash of the previous leader.
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
         let state = &mut self.state;
-        let rejoining = self.rejoining.take().ok_or(UNREADABLE)?;
-        let shard = state.connection.shard().ok_or(UNREADABLE)?;
+        let rejoin_state = self.rejoin_state.take().ok_or(UNREADABLE_STATE_TEXT)?;
+        let shard = state.connection.shard().ok_or(UNREADABLE_STATE_TEXT)?;
         let client = ResumedClient {
             user: self.user.clone(),
-            cancel_notify: rejoining.cancel_notify,
-            state: &rejoining.state,
+            cancel_notify: rejoin_state.cancel_notify,
+            state: &rejoin_state.state,
         };
         let mut batch = shard.batch(&state.node);
         let resumed = batch.resume_client(&state.connection, client, &mut state.flush_list);
@@ -132,21 +133,21 @@ impl RestoredConnection for Connection {
 
 /// Decodes the session of an arriving client. Returns `None` if the session is malformed, or does
 /// not belong to the verified user and virtual host.
-fn decode(arrival: &ResumingClient) -> Option<(SuspendedSession, Option<Box<RejoinState>>)> {
-    let (session, rejoining) = match &arrival.origin {
+fn decode(client: &ResumingClient) -> Option<(SuspendedSession, Option<Box<RejoinState>>)> {
+    let (session, rejoin_state) = match &client.origin {
         ResumeSource::Move(state) => (SuspendedSession::decode(state)?, None),
         ResumeSource::Crash(state) => {
-            let mut session = SuspendedSession::decode(&arrival.parameters)?;
+            let mut session = SuspendedSession::decode(&client.parameters)?;
             let state = ClientState::decode(&mut Reader::new(state))?;
             session.add_channels(&state);
-            let rejoining = RejoinState {
+            let rejoin_state = RejoinState {
                 state,
                 cancel_notify: session.cancel_notify(),
             };
-            (session, Some(Box::new(rejoining)))
+            (session, Some(Box::new(rejoin_state)))
         }
     };
     let matches_ticket =
-        *session.user() == arrival.identity.name && session.vhost() == arrival.vhost();
-    matches_ticket.then_some((session, rejoining))
+        *session.user() == client.identity.name && session.vhost() == client.vhost();
+    matches_ticket.then_some((session, rejoin_state))
 }
