@@ -28,7 +28,7 @@ pub(crate) use tunnel::serve as serve_tunnels;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most requests that [`BrokerConnection::call_all`] sends before it reads their replies.
-const CALLS_AT_ONCE: usize = 4096;
+const BATCH_REQUESTS_MAX: usize = 4096;
 
 /// An open source or destination of a link.
 pub(crate) enum BrokerConnection {
@@ -142,35 +142,37 @@ impl From<menzil_client::Error> for LinkError {
 }
 
 impl BrokerConnection {
-    pub(crate) async fn open(uri: &Uri, opener: &ConnectContext) -> Result<Self, LinkError> {
-        let open = Box::pin(async {
-            Ok::<_, LinkError>(match uri.protocol {
-                Protocol::Local => match tunnel::Tunnel::open(&uri.vhost, opener).await? {
-                    Some(tunnel) => Self::Tunnel(Box::new(tunnel)),
-                    None => Self::Local(Box::new(
-                        local::LocalConnection::open(&uri.vhost, opener).await?,
-                    )),
-                },
-                Protocol::Amqp091 => Self::Amqp091(Box::new(
-                    amqp091::Amqp091Connection::open(uri, opener).await?,
-                )),
-                Protocol::Amqp10 => {
-                    Self::Amqp10(Box::new(amqp10::Amqp10Connection::open(uri, opener).await?))
-                }
-            })
-        });
+    pub(crate) async fn open(uri: &Uri, context: &ConnectContext) -> Result<Self, LinkError> {
+        let open = Box::pin(Self::open_without_timeout(uri, context));
         let opened = tokio::time::timeout(OPEN_TIMEOUT, open).await;
         match opened {
-            Ok(Err(mut fault))
-                if fault.reply_code == Some(ACCESS_REFUSED) && uri.protocol != Protocol::Local =>
+            Ok(Err(mut error))
+                if error.reply_code == Some(ACCESS_REFUSED) && uri.protocol != Protocol::Local =>
             {
-                let text = fault.text.trim_end_matches('.');
-                fault.text = format!("{text}; check the user and the password in the URI");
-                Err(fault)
+                let text = error.text.trim_end_matches('.');
+                error.text = format!("{text}; check the user and the password in the URI");
+                Err(error)
             }
             Ok(result) => result,
             Err(_) => Err(format!("no answer within {OPEN_TIMEOUT:?}").into()),
         }
+    }
+
+    async fn open_without_timeout(uri: &Uri, context: &ConnectContext) -> Result<Self, LinkError> {
+        Ok(match uri.protocol {
+            Protocol::Local => match tunnel::Tunnel::open(&uri.vhost, context).await? {
+                Some(tunnel) => Self::Tunnel(Box::new(tunnel)),
+                None => Self::Local(Box::new(
+                    local::LocalConnection::open(&uri.vhost, context).await?,
+                )),
+            },
+            Protocol::Amqp091 => Self::Amqp091(Box::new(
+                amqp091::Amqp091Connection::open(uri, context).await?,
+            )),
+            Protocol::Amqp10 => Self::Amqp10(Box::new(
+                amqp10::Amqp10Connection::open(uri, context).await?,
+            )),
+        })
     }
 
     pub(crate) fn cluster_name(&self) -> Option<Name> {
@@ -217,7 +219,7 @@ impl BrokerConnection {
 
     /// As [`BrokerConnection::call`] for each request, with one round trip and one commit for many.
     pub(crate) async fn call_all(&mut self, requests: Vec<Request>) -> Result<(), LinkError> {
-        for batch in requests.chunks(CALLS_AT_ONCE) {
+        for batch in requests.chunks(BATCH_REQUESTS_MAX) {
             match self {
                 Self::Local(end) => end.call_all(batch).await?,
                 Self::Tunnel(end) => end.call_all(batch).await?,
@@ -228,15 +230,15 @@ impl BrokerConnection {
         Ok(())
     }
 
-    /// Like [`BrokerConnection::call`], but a refusal with the reply code `code` is expected. In that case, this
-    /// opens a new channel and returns `None`.
+    /// Like [`BrokerConnection::call`], but a refusal with the reply code `code` is expected. In
+    /// that case, this opens a new channel and returns `None`.
     pub(crate) async fn try_call(
         &mut self,
         request: Request,
         code: u16,
     ) -> Result<Option<u32>, LinkError> {
         match self.call(request).await {
-            Err(fault) if fault.reply_code == Some(code) => {}
+            Err(error) if error.reply_code == Some(code) => {}
             result => return result.map(Some),
         }
         self.reopen_channel().await.map(|()| None)
@@ -257,12 +259,13 @@ impl BrokerConnection {
         if let Self::Amqp10(end) = self {
             return Box::pin(end.ensure_queue(queue)).await.map(|()| 0);
         }
-        let declare = |passive| Request::QueueDeclare(queue.declare_request(passive));
-        match self.try_call(declare(true), NOT_FOUND).await? {
-            Some(length) => Ok(length),
-            // A queue that must already exist is declared passively again, which yields the error.
-            None => self.call(declare(queue.is_predeclared)).await,
+        let passive_declare = Request::QueueDeclare(queue.passive_declare_request());
+        if let Some(length) = self.try_call(passive_declare, NOT_FOUND).await? {
+            return Ok(length);
         }
+        // A queue that must already exist is declared passively again, which yields the error.
+        let declare = queue.declare_request(queue.is_predeclared);
+        self.call(Request::QueueDeclare(declare)).await
     }
 
     /// Makes a request without waiting for its reply.
@@ -331,7 +334,7 @@ impl BrokerConnection {
             Self::Tunnel(end) => end.receive_events(events, should_read).await,
             Self::Amqp091(end) if should_read => end.receive_events(events).await,
             Self::Amqp091(end) => Err(end.channel.hold().await.into()),
-            Self::Amqp10(end) if should_read => end.events(events).await,
+            Self::Amqp10(end) if should_read => end.receive_events(events).await,
             Self::Amqp10(end) => Err(end.transport.hold().await.into()),
         }
     }

@@ -38,19 +38,23 @@ pub struct Endpoints {
     bridge: Option<Arc<Bridge>>,
     /// The node and the link's consumer, which are needed to count the messages of a local source.
     /// This is `None` for a bridge, and if the link's creator may have lost access to the source.
-    reader: Option<(Arc<Node>, Consumer)>,
+    source_access: Option<(Arc<Node>, Consumer)>,
 }
 
 impl Endpoint {
     /// Creates an endpoint that has only the URI and the virtual host.
-    fn at(uris: &[Uri]) -> Self {
+    fn from_uris(uris: &[Uri]) -> Self {
         let Some(first) = uris.first() else {
             return Self::default();
         };
-        let is_same = |uri: &Uri| uri.protocol == Protocol::Local && uri.vhost == first.vhost;
+        let is_same_local_vhost =
+            |uri: &Uri| uri.protocol == Protocol::Local && uri.vhost == first.vhost;
         Self {
             uri: first.redacted.clone(),
-            vhost: uris.iter().all(is_same).then(|| first.vhost.clone()),
+            vhost: uris
+                .iter()
+                .all(is_same_local_vhost)
+                .then(|| first.vhost.clone()),
             ..Self::default()
         }
     }
@@ -69,7 +73,7 @@ impl Endpoints {
                     source,
                     destination: destination_of(spec),
                     bridge: None,
-                    reader: may_count.then(|| (Arc::clone(node), spec.consumer.clone())),
+                    source_access: may_count.then(|| (Arc::clone(node), spec.consumer.clone())),
                 }
             }
             Ok(TaskKind::Bridge(bridge)) => {
@@ -79,7 +83,7 @@ impl Endpoints {
                     source,
                     destination,
                     bridge: Some(Arc::clone(bridge)),
-                    reader: None,
+                    source_access: None,
                 }
             }
             Ok(TaskKind::Register) | Err(_) => Self::default(),
@@ -94,7 +98,7 @@ impl Endpoints {
     /// Returns how many messages wait at the source, not counting the `pending` ones that the link
     /// holds. Returns `None` if the source is not on this node or cannot be counted.
     pub(crate) fn source_length(&self, pending: u64) -> Option<u64> {
-        let (node, consumer) = self.reader.as_ref()?;
+        let (node, consumer) = self.source_access.as_ref()?;
         let shard = node.shards.get(self.source.vhost.as_ref()?.as_bytes())?;
         let name = self.source.queue.as_ref()?.as_bytes();
         shard.inspect(|shard| match shard.view_queue(name) {
@@ -110,16 +114,16 @@ impl Endpoints {
 /// only if the link starts at `first`.
 fn count_unread(shard: &Shard, stream: &[u8], consumer: &Consumer) -> Option<u64> {
     let queue = shard.view_queue(stream)?;
-    let text = |key: &str| match consumer.arguments.find(key.as_bytes()) {
+    let string_argument = |key: &str| match consumer.arguments.find(key.as_bytes()) {
         Some(Value::LongString(text)) => Some(text),
         _ => None,
     };
-    let name =
-        text("x-stream-consumer-name").map_or_else(|| consumer.name.clone(), Name::truncated_from);
+    let name = string_argument("x-stream-consumer-name")
+        .map_or_else(|| consumer.name.clone(), Name::truncated_from);
     let next = match shard.stored_offset(queue.definition.id, &name) {
         // `u64::MAX` stands for the position before offset 0.
         Some(last) => last.wrapping_add(1),
-        None if text("x-stream-offset").is_some_and(|start| start == b"first") => 0,
+        None if string_argument("x-stream-offset").is_some_and(|start| start == b"first") => 0,
         None => return None,
     };
     let summary = queue.stream?;
@@ -141,26 +145,26 @@ fn source_of(spec: &Spec) -> Endpoint {
         queue: first.map(|uri| spec.source.queue(&uri.vhost).name),
         exchange,
         key,
-        ..Endpoint::at(&spec.source_uris)
+        ..Endpoint::from_uris(&spec.source_uris)
     }
 }
 
 fn destination_of(spec: &Spec) -> Endpoint {
     let exchange = spec.rewrite.exchange.clone();
     let key = spec.rewrite.routing_key.clone();
-    let is_default = exchange.as_ref().is_some_and(Name::is_empty);
-    let declared = spec
+    let is_default_exchange = exchange.as_ref().is_some_and(Name::is_empty);
+    let declared_queue = spec
         .destination
         .queue
         .as_ref()
         .map(|queue| queue.name.clone());
-    let end = Endpoint::at(&spec.destination_uris);
-    if declared.is_some() {
+    let end = Endpoint::from_uris(&spec.destination_uris);
+    if declared_queue.is_some() {
         Endpoint {
-            queue: declared,
+            queue: declared_queue,
             ..end
         }
-    } else if is_default && key.is_some() {
+    } else if is_default_exchange && key.is_some() {
         // The default exchange routes to the queue that the key names.
         Endpoint { queue: key, ..end }
     } else {

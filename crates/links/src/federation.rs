@@ -28,7 +28,7 @@ use crate::spec::Upstream;
 const BOUND_FROM: &str = "x-bound-from";
 const PRECONDITION_FAILED: u16 = 406;
 const COMMAND_INVALID: u16 = 503;
-/// The type of the internal exchange: a fanout exchange that drops what has made its last hop.
+/// The type of the internal exchange: a fanout exchange that drops messages at their hop limit.
 const UPSTREAM_TYPE: &str = "x-federation-upstream";
 pub(crate) const INTERNAL_EXCHANGE_SUFFIXES: [&str; 2] = [" A", " B"];
 
@@ -38,7 +38,7 @@ pub(crate) type Bindings = Arc<BTreeSet<(Name, Vec<u8>)>>;
 /// The bindings that a link has made on its upstream.
 pub(crate) struct UpstreamBindings {
     /// The internal exchange that is in use. Its name ends with `suffix`.
-    internal: Name,
+    internal_exchange: Name,
     suffix: &'static str,
     bindings: BTreeSet<(Name, Vec<u8>)>,
 }
@@ -70,7 +70,7 @@ impl UpstreamBindings {
     /// must exist.
     pub(crate) async fn set_up(
         end: &mut BrokerConnection,
-        opener: &ConnectContext,
+        context: &ConnectContext,
         upstream: &Upstream,
         peer: &Peer,
         queue: &Name,
@@ -81,31 +81,31 @@ impl UpstreamBindings {
             end.call(declare(false)).await?;
         }
 
-        let [mut suffix, mut old] = INTERNAL_EXCHANGE_SUFFIXES;
-        // A passive declaration shows whether the first internal exchange is in use.
-        let check =
-            declare_internal_exchange(upstream, internal_exchange_name(queue, suffix), true);
-        if end.try_call(check, NOT_FOUND).await?.is_some() {
-            std::mem::swap(&mut suffix, &mut old);
+        let [mut suffix, mut old_suffix] = INTERNAL_EXCHANGE_SUFFIXES;
+        let check = passive_declare_request(upstream, internal_exchange_name(queue, suffix));
+        let is_in_use = end.try_call(check, NOT_FOUND).await?.is_some();
+        if is_in_use {
+            std::mem::swap(&mut suffix, &mut old_suffix);
         }
-        let internal = internal_exchange_name(queue, suffix);
-        create_internal(end, opener, upstream, peer, &internal).await?;
+        let internal_exchange = internal_exchange_name(queue, suffix);
+        create_internal_exchange(end, context, upstream, peer, &internal_exchange).await?;
         end.call(Request::QueueBind(queue_bind_request(
             queue,
-            &internal,
+            &internal_exchange,
             &Name::empty(),
         )))
         .await?;
 
-        let mut bound = Self {
-            internal,
+        let mut upstream_bindings = Self {
+            internal_exchange,
             suffix,
             bindings: BTreeSet::new(),
         };
-        end.call_all(bound.update(upstream, peer, bindings)).await?;
-        end.call(delete_exchange(internal_exchange_name(queue, old)))
+        end.call_all(upstream_bindings.update(upstream, peer, bindings))
             .await?;
-        Ok(bound)
+        end.call(delete_exchange(internal_exchange_name(queue, old_suffix)))
+            .await?;
+        Ok(upstream_bindings)
     }
 
     /// Returns the requests that create the bindings again, because they are lost if somebody
@@ -115,21 +115,21 @@ impl UpstreamBindings {
         let binds = self
             .bindings
             .iter()
-            .filter_map(|binding| self.bind(upstream, binding));
-        let check = declare_internal_exchange(upstream, self.internal.clone(), true);
+            .filter_map(|binding| self.bind_request(upstream, binding));
+        let check = passive_declare_request(upstream, self.internal_exchange.clone());
         [check]
             .into_iter()
             .chain(binds.map(Request::ExchangeBind))
             .collect()
     }
 
-    fn bind(
+    fn bind_request(
         &self,
         upstream: &Upstream,
         (key, arguments): &(Name, Vec<u8>),
     ) -> Option<ExchangeBind> {
         Some(ExchangeBind {
-            destination: self.internal.clone(),
+            destination: self.internal_exchange.clone(),
             source: upstream.exchange.name.clone(),
             routing_key: key.clone(),
             nowait: false,
@@ -154,15 +154,15 @@ impl UpstreamBindings {
                 ))
             })
             .collect();
-        let bind = |binding| self.bind(upstream, binding);
+        let bind_request = |binding| self.bind_request(upstream, binding);
         let added = wanted
             .difference(&self.bindings)
-            .filter_map(bind)
+            .filter_map(bind_request)
             .map(Request::ExchangeBind);
         let removed = self
             .bindings
             .difference(&wanted)
-            .filter_map(bind)
+            .filter_map(bind_request)
             .map(Request::ExchangeUnbind);
         let requests = added.chain(removed).collect();
         self.bindings = wanted;
@@ -180,22 +180,7 @@ impl UpstreamBindings {
         let downstream = &upstream.downstream;
         let mut arguments = Headers(arguments.to_vec());
         let path = arguments.array_items(BOUND_FROM);
-        let mut hops = i128::from(downstream.hops_max);
-        if let Some(last) = path.first() {
-            // The loop check is skipped for a namesake. Its bindings travel only one hop, so an
-            // entry with the shared name refers to this broker.
-            if !peer.has_same_cluster_name
-                && let Some(cluster) = &peer.cluster
-                && has_visited(
-                    path.iter().copied(),
-                    [cluster.as_bytes(), peer.uri.vhost.as_bytes()],
-                )
-            {
-                return None;
-            }
-            hops = hops.min(table_field(last, "hops")?.as_integer()? - 1);
-        }
-        let hops = i16::try_from(hops).ok().filter(|hops| *hops > 0)?;
+        let hops = remaining_hops(&path, downstream.hops_max, peer)?;
 
         let exchange = [
             downstream.vhost.as_bytes(),
@@ -212,41 +197,61 @@ impl UpstreamBindings {
             .field("vhost", Value::LongString(downstream.vhost.as_bytes()))
             .field("exchange", Value::LongString(&exchange))
             .field("hops", Value::I16(hops));
-        // The closure keeps all earlier entries of the list.
-        arguments.prepend(BOUND_FROM, &entry.build(), |_| true);
+        arguments.prepend(BOUND_FROM, &entry.build());
         Some(arguments.0)
     }
+}
+
+/// Returns how many more hops a binding may make, given the entries of its `x-bound-from`.
+/// Returns `None` if it must not be forwarded to `peer`.
+fn remaining_hops(path: &[Value<'_>], hops_max: u32, peer: &Peer) -> Option<i16> {
+    let mut hops = i128::from(hops_max);
+    if let Some(latest_hop) = path.first() {
+        // The loop check is skipped for a namesake. Its bindings travel only one hop, so an
+        // entry with the shared name refers to this broker.
+        if !peer.has_same_cluster_name
+            && let Some(cluster) = &peer.cluster
+            && has_visited(
+                path.iter().copied(),
+                [cluster.as_bytes(), peer.uri.vhost.as_bytes()],
+            )
+        {
+            return None;
+        }
+        hops = hops.min(table_field(latest_hop, "hops")?.as_integer()? - 1);
+    }
+    i16::try_from(hops).ok().filter(|hops| *hops > 0)
 }
 
 /// Declares the internal exchange, and replaces an existing one that has other arguments. RabbitMQ
 /// without its federation plugin lacks the exchange type, and gets a fanout exchange. The hop limit
 /// is then applied only by the link.
-async fn create_internal(
+async fn create_internal_exchange(
     end: &mut BrokerConnection,
-    opener: &ConnectContext,
+    context: &ConnectContext,
     upstream: &Upstream,
     peer: &Peer,
     exchange: &Name,
 ) -> Result<(), LinkError> {
-    let mut declare = declare_internal_exchange(upstream, exchange.clone(), false);
-    let Err(fault) = end.call(declare.clone()).await else {
+    let mut declare = internal_exchange_declaration(upstream, exchange.clone());
+    let Err(error) = end.call(Request::ExchangeDeclare(declare.clone())).await else {
         return Ok(());
     };
-    let lacks_type = match fault.reply_code {
+    let lacks_type = match error.reply_code {
         Some(PRECONDITION_FAILED) => {
             end.reopen_channel().await?;
-            fault
+            error
                 .text
                 .contains(&format!("exchange type '{UPSTREAM_TYPE}'"))
         }
         // Older versions close the connection instead.
         Some(COMMAND_INVALID) => {
-            *end = BrokerConnection::open(&peer.uri, opener).await?;
+            *end = BrokerConnection::open(&peer.uri, context).await?;
             true
         }
-        _ => return Err(fault),
+        _ => return Err(error),
     };
-    if lacks_type && let Request::ExchangeDeclare(declare) = &mut declare {
+    if lacks_type {
         let purpose = Value::LongString(b"federation");
         declare.kind = "fanout".into();
         declare.arguments = TableBuilder::new()
@@ -254,14 +259,18 @@ async fn create_internal(
             .build();
     }
     end.call(delete_exchange(exchange.clone())).await?;
-    end.call(declare).await.map(drop)
+    end.call(Request::ExchangeDeclare(declare)).await.map(drop)
 }
 
-pub(crate) fn declare_internal_exchange(
-    upstream: &Upstream,
-    exchange: Name,
-    passive: bool,
-) -> Request {
+/// Returns the request that checks whether an internal exchange exists.
+pub(crate) fn passive_declare_request(upstream: &Upstream, exchange: Name) -> Request {
+    Request::ExchangeDeclare(ExchangeDeclare {
+        passive: true,
+        ..internal_exchange_declaration(upstream, exchange)
+    })
+}
+
+fn internal_exchange_declaration(upstream: &Upstream, exchange: Name) -> ExchangeDeclare {
     let downstream = &upstream.downstream;
     // The exchange drops messages that have visited the named cluster, and would mistake a namesake
     // for this broker. In that case it gets no name, and the link detects loops itself.
@@ -278,14 +287,14 @@ pub(crate) fn declare_internal_exchange(
             Value::LongString(downstream.vhost.as_bytes()),
         )
         .field("x-internal-purpose", Value::LongString(b"federation"));
-    Request::ExchangeDeclare(ExchangeDeclare {
+    ExchangeDeclare {
         exchange,
         kind: UPSTREAM_TYPE.into(),
-        passive,
+        passive: false,
         durable: true,
         auto_delete: true,
         internal: true,
         nowait: false,
         arguments: arguments.build(),
-    })
+    }
 }

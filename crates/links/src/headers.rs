@@ -21,7 +21,7 @@ impl Headers {
     }
 
     pub(crate) fn set(&mut self, name: &str, value: Value<'_>) {
-        self.begin(name);
+        self.start_field(name);
         write_value(&mut self.0, value);
     }
 
@@ -33,26 +33,31 @@ impl Headers {
         }
     }
 
-    /// Puts a table at the front of a list, and keeps the items that `keeps` accepts.
-    pub(crate) fn prepend(
+    /// Puts a table at the front of the array field `name`.
+    pub(crate) fn prepend(&mut self, name: &str, entry: &Table) {
+        self.prepend_and_retain(name, entry, |_| true);
+    }
+
+    /// Puts a table at the front of an array, and keeps the items that `should_keep` accepts.
+    pub(crate) fn prepend_and_retain(
         &mut self,
         name: &str,
         entry: &Table,
-        keeps: impl Fn(&Value<'_>) -> bool,
+        should_keep: impl Fn(&Value<'_>) -> bool,
     ) {
         let mut list = Vec::new();
         write_value(&mut list, Value::Table(entry.fields()));
-        for item in self.array_items(name).into_iter().filter(keeps) {
+        for item in self.array_items(name).into_iter().filter(should_keep) {
             write_value(&mut list, item);
         }
-        self.begin(name);
+        self.start_field(name);
         // `A` is the type tag of an array.
         self.0.put_u8(b'A');
         self.0.put_long_string(&list);
     }
 
     /// Removes the field and appends its name. The caller must then append the new value.
-    fn begin(&mut self, name: &str) {
+    fn start_field(&mut self, name: &str) {
         self.remove(name);
         self.0.put_short_string(name.as_bytes());
     }

@@ -31,14 +31,18 @@ impl History {
     pub(crate) fn record(&mut self, state: State, error: Option<&str>) {
         let error = error.and_then(|text| text.get(..text.floor_char_boundary(ERROR_BYTES_MAX)));
         let now_ms = clock::system_ms();
-        let mut current = self.0.iter_mut().take_while(|change| change.state == state);
-        let is_same = |recorded: Option<&str>| {
-            recorded == error || state != State::Failed && recorded.is_some() && error.is_some()
+        let mut current_state_changes =
+            self.0.iter_mut().take_while(|change| change.state == state);
+        let shares_entry = |recorded: Option<&str>| {
+            let are_both_errors = recorded.is_some() && error.is_some();
+            recorded == error || (are_both_errors && state != State::Failed)
         };
-        if let Some(same) = current.find(|change| is_same(change.error.as_deref())) {
-            same.error = error.map(str::to_owned);
-            same.last_ms = now_ms;
-            same.count += 1;
+        if let Some(entry) =
+            current_state_changes.find(|change| shares_entry(change.error.as_deref()))
+        {
+            entry.error = error.map(str::to_owned);
+            entry.last_ms = now_ms;
+            entry.count += 1;
             return;
         }
         self.0.truncate(CHANGES_MAX - 1);

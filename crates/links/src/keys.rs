@@ -33,17 +33,17 @@ impl DefinitionReader {
         self.0.get(key).is_some_and(|value| !value.is_null())
     }
 
-    /// Removes a key and converts its value with `read`. Returns `None` if the key is absent or
+    /// Removes a key and converts its value with `parse`. Returns `None` if the key is absent or
     /// null.
     pub(crate) fn take<T>(
         &mut self,
         key: &str,
-        read: impl FnOnce(&Value) -> Result<T, String>,
+        parse: impl FnOnce(&Value) -> Result<T, String>,
     ) -> Result<Option<T>, String> {
         let value = self.0.remove(key).filter(|value| !value.is_null());
         value
             .as_ref()
-            .map(read)
+            .map(parse)
             .transpose()
             .map_err(|reason| format!("{key}: {reason}"))
     }
@@ -57,8 +57,8 @@ impl DefinitionReader {
         })
     }
 
-    /// Like [`DefinitionReader::take_name`], but an empty name counts as absent, because forms and templates write
-    /// an unset name as an empty string.
+    /// Like [`Self::take_name`], but an empty name counts as absent, because forms and templates
+    /// write an unset name as an empty string.
     pub(crate) fn take_nonempty_name(&mut self, key: &str) -> Result<Option<Name>, String> {
         Ok(self.take_name(key)?.filter(|name| !name.is_empty()))
     }
@@ -78,9 +78,9 @@ impl DefinitionReader {
     }
 
     pub(crate) fn take_bool_or(&mut self, key: &str, default: bool) -> Result<bool, String> {
-        let read =
+        let parse =
             |value: &Value| parse_bool(value).ok_or_else(|| "it must be true or false".to_owned());
-        Ok(self.take(key, read)?.unwrap_or(default))
+        Ok(self.take(key, parse)?.unwrap_or(default))
     }
 
     pub(crate) fn take_number(
@@ -183,12 +183,12 @@ impl DefinitionReader {
         }
     }
 
-    /// Fails if a key has not been read. `what` names the kind of definition in the error.
-    pub(crate) fn finish(self, what: &str) -> Result<(), String> {
-        let mut left = self.0.iter().filter(|(_, value)| !value.is_null());
-        match left.next() {
+    /// Fails if a key has not been read. `definition_kind` appears in the error.
+    pub(crate) fn finish(self, definition_kind: &str) -> Result<(), String> {
+        let mut unread = self.0.iter().filter(|(_, value)| !value.is_null());
+        match unread.next() {
             Some((key, _)) => Err(format!(
-                "{key}: it is not a key of {what}: check its spelling, or remove it"
+                "{key}: it is not a key of {definition_kind}: check its spelling, or remove it"
             )),
             None => Ok(()),
         }
@@ -197,12 +197,12 @@ impl DefinitionReader {
 
 /// A boolean, or one of its spellings as text.
 pub(crate) fn parse_bool(value: &Value) -> Option<bool> {
-    let spelled = || match value.as_str()?.trim().to_ascii_lowercase().as_str() {
+    let parse_text = || match value.as_str()?.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Some(true),
         "false" | "no" | "off" | "0" => Some(false),
         _ => None,
     };
-    value.as_bool().or_else(spelled)
+    value.as_bool().or_else(parse_text)
 }
 
 /// A whole number, also as text or with a fraction of zero.

@@ -9,7 +9,7 @@ use menzil_model::Name;
 
 use crate::end::{BrokerConnection, ConnectContext, NOT_FOUND};
 use crate::federation::{
-    INTERNAL_EXCHANGE_SUFFIXES, declare_internal_exchange, internal_exchange_name,
+    INTERNAL_EXCHANGE_SUFFIXES, internal_exchange_name, passive_declare_request,
 };
 use crate::rewrite::Peer;
 use crate::spec::Upstream;
@@ -31,25 +31,23 @@ pub(crate) fn is_ambiguous(upstream: &Upstream, peer: &Peer) -> bool {
 /// host that the peer's URI names. Returns `None` if that virtual host is missing or unavailable.
 /// The peer then counts as another broker, which at worst causes a duplicate.
 pub(crate) async fn internal_exchanges_exist_locally(
-    opener: &ConnectContext,
+    context: &ConnectContext,
     upstream: &Upstream,
     peer: &Peer,
     queue: &Name,
 ) -> Option<Vec<bool>> {
     // The check runs without the creator's restrictions, because the creator may have no access to
     // this virtual host. Its result is never shown to a user.
-    let opener = ConnectContext {
+    let context = ConnectContext {
         creator: None,
-        ..opener.clone()
+        ..context.clone()
     };
     let mut uri = peer.uri.clone();
     uri.protocol = Protocol::Local;
-    let mut end = BrokerConnection::open(&uri, &opener).await.ok()?;
+    let mut end = BrokerConnection::open(&uri, &context).await.ok()?;
     let mut found = Vec::new();
     for suffix in INTERNAL_EXCHANGE_SUFFIXES {
-        // The declaration is passive, so it creates nothing.
-        let check =
-            declare_internal_exchange(upstream, internal_exchange_name(queue, suffix), true);
+        let check = passive_declare_request(upstream, internal_exchange_name(queue, suffix));
         found.push(end.try_call(check, NOT_FOUND).await.ok()?.is_some());
     }
     let _ = end.close().await;

@@ -33,10 +33,10 @@ const TUNING_KEYS: [&str; 6] = [
     "channel-use-mode",
 ];
 
-/// Checks that a user may set a definition that [`crate::check`] has accepted.
+/// Checks that a user may set a definition that [`crate::validate_definition`] has accepted.
 pub fn authorize_definition(
     node: &Node,
-    owner: &Owner,
+    creator: &Owner,
     vhost: &str,
     component: &str,
     value: &Value,
@@ -50,21 +50,21 @@ pub fn authorize_definition(
             let reason = "dest-import needs feature level 3: upgrade every node of the cluster";
             return Err(Denial::Refused(reason.to_owned()));
         }
-        check_uris(owner, &spec.source_uris, settings)?;
-        return check_uris(owner, &spec.destination_uris, settings);
+        check_uris(creator, &spec.source_uris, settings)?;
+        return check_uris(creator, &spec.destination_uris, settings);
     }
     if component == UPSTREAM {
         let upstream = Upstream::parse(value, vhost).map_err(Denial::Refused)?;
-        return check_uris(owner, upstream.uris(), settings);
+        return check_uris(creator, upstream.uris(), settings);
     }
     // The definition is that of an upstream set.
     let catalog = node.catalog.read();
     for (name, overrides) in parse_upstream_set(value).map_err(Denial::Refused)? {
         let upstream = catalog.parameters.get([vhost, UPSTREAM, &name]);
         if let Some(Ok(upstream)) = upstream.map(|value| Upstream::parse(value, vhost))
-            && needs_own_rights(owner, &overrides)
+            && needs_override_check(creator, &overrides)
         {
-            check_overrides(owner, upstream.uris(), &overrides, settings)?;
+            check_overrides(creator, upstream.uris(), &overrides, settings)?;
         }
     }
     Ok(())
@@ -72,18 +72,18 @@ pub fn authorize_definition(
 
 /// Checks a link against the current rights of its creator, and restricts its ends to them.
 pub(crate) fn authorize_link(
-    owner: &Owner,
+    creator: &Owner,
     vhost: &Name,
     spec: &mut Spec,
     settings: &Settings,
 ) -> Result<(), Denial> {
-    owner.check_can_create_definitions(vhost.as_bytes())?;
-    if owner.is_administrator() {
+    creator.check_can_create_definitions(vhost.as_bytes())?;
+    if creator.is_administrator() {
         return Ok(());
     }
     let restrictions = Restrictions::for_non_administrator(settings);
     for uris in [&mut spec.source_uris, &mut spec.destination_uris] {
-        check_uris(owner, uris, settings)?;
+        check_uris(creator, uris, settings)?;
         for uri in uris {
             uri.restrictions = restrictions.clone();
         }
@@ -93,33 +93,33 @@ pub(crate) fn authorize_link(
 
 /// As [`authorize_link`], for the creator of a set that replaces keys of the link's upstream.
 pub(crate) fn authorize_set_member(
-    owner: &Owner,
+    creator: &Owner,
     vhost: &Name,
     overrides: &Map<String, Value>,
     spec: &mut Spec,
     settings: &Settings,
 ) -> Result<(), Denial> {
-    if !needs_own_rights(owner, overrides) {
+    if !needs_override_check(creator, overrides) {
         return Ok(());
     }
-    authorize_link(owner, vhost, spec, settings)?;
-    check_overrides(owner, &spec.source_uris, overrides, settings)?;
+    authorize_link(creator, vhost, spec, settings)?;
+    check_overrides(creator, &spec.source_uris, overrides, settings)?;
     for vhost in local_vhosts(&spec.source_uris) {
         match &mut spec.source {
             Source::Queue(queue) => {
                 let name = queue.name.as_bytes();
-                owner.check(vhost, Subject::Queue(name, Right::Read))?;
-                let configure_check = owner.check(vhost, Subject::Queue(name, Right::Configure));
+                creator.check(vhost, Subject::Queue(name, Right::Read))?;
+                let configure_check = creator.check(vhost, Subject::Queue(name, Right::Configure));
                 // Without the configure permission, the link may use the queue but must not create
                 // it.
                 queue.is_predeclared |= configure_check.is_err();
             }
             Source::Upstream(upstream) => {
                 // Federation may bind with any key, so the wildcard `#` must be permitted.
-                owner.check_can_bind(vhost, upstream.exchange.name.as_bytes(), b"#")?;
+                creator.check_can_bind(vhost, upstream.exchange.name.as_bytes(), b"#")?;
             }
             Source::Exchange { exchange, key, .. } => {
-                owner.check_can_bind(vhost, exchange.as_bytes(), key.as_bytes())?;
+                creator.check_can_bind(vhost, exchange.as_bytes(), key.as_bytes())?;
             }
         }
     }
@@ -127,8 +127,8 @@ pub(crate) fn authorize_set_member(
 }
 
 /// Whether the overrides must be checked against the permissions of the set's creator.
-fn needs_own_rights(owner: &Owner, overrides: &Map<String, Value>) -> bool {
-    !owner.is_administrator()
+fn needs_override_check(creator: &Owner, overrides: &Map<String, Value>) -> bool {
+    !creator.is_administrator()
         && overrides
             .keys()
             .any(|key| !TUNING_KEYS.contains(&key.as_str()))
@@ -136,42 +136,42 @@ fn needs_own_rights(owner: &Owner, overrides: &Map<String, Value>) -> bool {
 
 /// Checks that the set's creator may use the upstream's URIs and the objects that the set names.
 fn check_overrides(
-    owner: &Owner,
+    creator: &Owner,
     uris: &[Uri],
     overrides: &Map<String, Value>,
     settings: &Settings,
 ) -> Result<(), Denial> {
-    check_uris(owner, uris, settings)?;
+    check_uris(creator, uris, settings)?;
     if overrides.get("trust-user-id").and_then(parse_bool) == Some(true) {
-        owner.check_tag(Tag::Impersonator)?;
+        creator.check_tag(Tag::Impersonator)?;
     }
-    let named = |key: &str| overrides.get(key)?.as_str().filter(|name| !name.is_empty());
+    let overridden_name = |key: &str| overrides.get(key)?.as_str().filter(|name| !name.is_empty());
     for vhost in local_vhosts(uris) {
-        if let Some(queue) = named("queue") {
-            owner.check(vhost, Subject::Queue(queue.as_bytes(), Right::Read))?;
+        if let Some(queue) = overridden_name("queue") {
+            creator.check(vhost, Subject::Queue(queue.as_bytes(), Right::Read))?;
         }
-        if let Some(exchange) = named("exchange") {
+        if let Some(exchange) = overridden_name("exchange") {
             // The link declares a missing exchange, and binds to it with any key.
-            owner.check(
+            creator.check(
                 vhost,
                 Subject::exchange(exchange.as_bytes(), Right::Configure),
             )?;
-            owner.check_can_bind(vhost, exchange.as_bytes(), b"#")?;
+            creator.check_can_bind(vhost, exchange.as_bytes(), b"#")?;
         }
     }
     Ok(())
 }
 
 /// Checks that the user has access to the local virtual hosts and the TLS files that the URIs name.
-fn check_uris(owner: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), Denial> {
-    if owner.is_administrator() {
+fn check_uris(creator: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), Denial> {
+    if creator.is_administrator() {
         return Ok(());
     }
-    local_vhosts(uris).try_for_each(|vhost| owner.check_vhost_access(vhost))?;
+    local_vhosts(uris).try_for_each(|vhost| creator.check_vhost_access(vhost))?;
     let restrictions = Restrictions::for_non_administrator(settings);
     let mut files = uris.iter().flat_map(Uri::tls_files);
     match files.find(|file| !restrictions.permits_path_lexically(file)) {
-        Some(file) => Err(owner.denial(format_args!(
+        Some(file) => Err(creator.denial(format_args!(
             "is not an administrator, and so may not use the file {file:?}: put it in a directory \
              that the setting link_file_directories lists"
         ))),

@@ -103,9 +103,9 @@ pub(crate) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    pub(crate) fn plans(&self, configured: &[StaticLink]) -> Plans {
+    pub(crate) fn plans(&self, static_links: &[StaticLink]) -> Plans {
         let mut plans = self.shovel_plans(self.parameters(SHOVEL).map(|(name, _)| name));
-        for link in configured
+        for link in static_links
             .iter()
             .filter(|link| link.vhost == self.shard.name)
         {
@@ -116,7 +116,7 @@ impl Planner<'_> {
                     Kind::StaticShovel,
                     &link.name,
                     &link.definition,
-                    self.state(STATIC_SHOVEL, &link.name),
+                    self.stored_state(STATIC_SHOVEL, &link.name),
                     &mut plans,
                 );
             }
@@ -131,8 +131,8 @@ impl Planner<'_> {
     pub(crate) fn shovel_plans<'n>(&self, names: impl IntoIterator<Item = &'n Name>) -> Plans {
         let mut plans = Plans::new();
         for name in names {
-            if let Some(value) = self.catalog.parameters.get(self.key(SHOVEL, name)) {
-                let state = self.state(SHOVEL, name);
+            if let Some(value) = self.catalog.parameters.get(self.catalog_key(SHOVEL, name)) {
+                let state = self.stored_state(SHOVEL, name);
                 self.add_shovel(Kind::DynamicShovel, name, value, state, &mut plans);
             }
         }
@@ -153,7 +153,7 @@ impl Planner<'_> {
             .map(|([.., name], value)| (name, value))
     }
 
-    fn key<'k>(&'k self, component: &'k str, name: &'k Name) -> [&'k [u8]; 3] {
+    fn catalog_key<'k>(&'k self, component: &'k str, name: &'k Name) -> [&'k [u8]; 3] {
         [
             self.shard.name.as_bytes(),
             component.as_bytes(),
@@ -161,12 +161,12 @@ impl Planner<'_> {
         ]
     }
 
-    fn state(&self, component: &str, name: &Name) -> Option<&LinkState> {
-        self.catalog.links.get(self.key(component, name))
+    fn stored_state(&self, component: &str, name: &Name) -> Option<&LinkState> {
+        self.catalog.links.get(self.catalog_key(component, name))
     }
 
     /// Builds the parts of a plan that all links share, and checks the creator's permissions.
-    fn plan(
+    fn base_plan(
         &self,
         mut spec: Result<Spec, String>,
         state: Option<&LinkState>,
@@ -180,7 +180,7 @@ impl Planner<'_> {
         let creator = creator.map(|user| Name::truncated_from(user.as_bytes()));
         let rights = creator
             .as_ref()
-            .map(|user| self.rights(user.as_bytes(), spec.as_ref().ok()))
+            .map(|user| self.encode_rights(user.as_bytes(), spec.as_ref().ok()))
             .unwrap_or_default();
         Plan {
             suspension_reason: denial.map(|reason| format!("{SUSPENDED}: {reason}")),
@@ -198,7 +198,7 @@ impl Planner<'_> {
     }
 
     /// Encodes the user's tags and permissions as text that changes whenever the link must restart.
-    fn rights(&self, user: &[u8], spec: Option<&Spec>) -> String {
+    fn encode_rights(&self, user: &[u8], spec: Option<&Spec>) -> String {
         let tags = self.node.users.with_directory(|users| {
             users
                 .account(user)
@@ -227,14 +227,14 @@ impl Planner<'_> {
     }
 
     fn add_bridge(&self, link: &StaticLink, plans: &mut Plans) {
-        let state = self.state(BRIDGE, &link.name);
+        let state = self.stored_state(BRIDGE, &link.name);
         let host = menzil_node::auth::sessions::bridges::host_name(self.node);
         let bridge = Bridge::parse(&link.definition, &text_of(link.name.as_bytes()), host);
         // A bridge has no `Spec`. The empty error below is a placeholder, which `work` replaces.
         let plan = Plan {
             work: bridge.map(|bridge| TaskKind::Bridge(Arc::new(bridge))),
             is_paused: state.is_some_and(|state| state.is_paused),
-            ..self.plan(Err(String::new()), state, Map::new())
+            ..self.base_plan(Err(String::new()), state, Map::new())
         };
         plans.insert(
             self.link_key(Kind::Bridge, &link.name),
@@ -250,7 +250,7 @@ impl Planner<'_> {
         state: Option<&LinkState>,
         plans: &mut Plans,
     ) {
-        let origin = ShovelContext {
+        let context = ShovelContext {
             cluster: self.catalog.cluster_name(),
             vhost: &text_of(self.shard.name.as_bytes()),
             name: &text_of(name.as_bytes()),
@@ -258,23 +258,15 @@ impl Planner<'_> {
             is_static: kind == Kind::StaticShovel,
             is_predeclared: self.node.settings.shovel_predeclared,
         };
-        let mut route = Map::new();
-        for key in ["src-protocol", "dest-protocol"]
-            .into_iter()
-            .chain(ROUTE_KEYS)
-        {
-            let default = key.ends_with("protocol").then_some("amqp091");
-            if let Some(text) = value.get(key).and_then(Value::as_str).or(default) {
-                route.insert(key.replace('-', "_"), text.into());
-            }
-        }
+        let route = shovel_route(value);
 
-        let spec = shovel::parse_definition(value, &origin).and_then(shovel::check_source_exchange);
+        let spec =
+            shovel::parse_definition(value, &context).and_then(shovel::check_source_exchange);
         let mut plan = Plan {
             definition: value.clone(),
-            ..self.plan(spec, state, route)
+            ..self.base_plan(spec, state, route)
         };
-        if origin.is_static && state.is_none() {
+        if context.is_static && state.is_none() {
             plan.work = Ok(TaskKind::Register);
             plan.is_paused = false;
         }
@@ -293,14 +285,13 @@ impl Planner<'_> {
 
     fn add_federation(&self, plans: &mut Plans) {
         let policies = self.shard.inspect(Shard::view_policies);
-        // The outline has the definitions of the virtual host's exchanges and queues.
-        let outline = self.shard.collect_definitions();
-        for exchange in &outline.exchanges {
+        let definitions = self.shard.collect_definitions();
+        for exchange in &definitions.exchanges {
             // RabbitMQ does not federate internal exchanges either.
             let selected = if exchange.internal {
                 Vec::new()
             } else {
-                self.select(&policies.of_exchange(&exchange.name))
+                self.select_upstreams(&policies.of_exchange(&exchange.name))
             };
             let bindings = if selected.is_empty() {
                 Bindings::default()
@@ -308,11 +299,11 @@ impl Planner<'_> {
                 self.bindings(&exchange.name)
             };
             for selection in selected {
-                let (key, plan) = self.link(
+                let (key, plan) = self.plan_federation_link(
                     Kind::Exchange,
                     &exchange.name,
                     &selection,
-                    |upstream, site| upstream.exchange_link_spec(site, exchange),
+                    |upstream, context| upstream.exchange_link_spec(context, exchange),
                 );
                 plans.insert(key, (plan, Arc::clone(&bindings)));
             }
@@ -321,35 +312,41 @@ impl Planner<'_> {
         let is_link_queue = |queue: &&menzil_model::fact::QueueDefinition| {
             queue.arguments.find(b"x-internal-purpose").is_some()
         };
-        for queue in outline.queues.iter().filter(|queue| !is_link_queue(queue)) {
-            for selection in self.select(&policies.of_queue(queue)) {
-                let (key, plan) =
-                    self.link(Kind::Queue, &queue.name, &selection, |upstream, site| {
-                        upstream.queue_link_spec(site, queue)
-                    });
+        for queue in definitions
+            .queues
+            .iter()
+            .filter(|queue| !is_link_queue(queue))
+        {
+            for selection in self.select_upstreams(&policies.of_queue(queue)) {
+                let (key, plan) = self.plan_federation_link(
+                    Kind::Queue,
+                    &queue.name,
+                    &selection,
+                    |upstream, context| upstream.queue_link_spec(context, queue),
+                );
                 plans.insert(key, (plan, Bindings::default()));
             }
         }
     }
 
     fn bindings(&self, exchange: &Name) -> Bindings {
-        let which = menzil_core::Bindings::From(exchange.clone());
-        let bindings = views::bindings_at_least_once(self.shard, &which)
+        let filter = menzil_core::Bindings::From(exchange.clone());
+        let bindings = views::bindings_at_least_once(self.shard, &filter)
             .map(|binding| (binding.key, binding.arguments.as_bytes().to_vec()));
         Arc::new(bindings.collect::<BTreeSet<_>>())
     }
 
     /// Returns the upstreams that a policy selects by name, by pattern or by set.
-    fn select(&self, policy: &Applied) -> Vec<SelectedUpstream<'_>> {
-        let key = |name: &str| match policy.definition.find(name.as_bytes()) {
+    fn select_upstreams(&self, policy: &Applied) -> Vec<SelectedUpstream<'_>> {
+        let policy_value = |name: &str| match policy.definition.find(name.as_bytes()) {
             Some(Field::LongString(text)) => Some(text),
             _ => None,
         };
 
         match (
-            key("federation-upstream"),
-            key("federation-upstream-pattern"),
-            key("federation-upstream-set"),
+            policy_value("federation-upstream"),
+            policy_value("federation-upstream-pattern"),
+            policy_value("federation-upstream-set"),
         ) {
             (Some(wanted), ..) => self.select_by_name(&|name| name == wanted),
             (_, Some(pattern), _) => {
@@ -376,49 +373,49 @@ impl Planner<'_> {
 
     fn select_set(&self, set: &Name) -> Vec<SelectedUpstream<'_>> {
         let is_paused = self
-            .state(UPSTREAM_SET, set)
+            .stored_state(UPSTREAM_SET, set)
             .is_some_and(|state| state.is_paused);
         let members = self
             .catalog
             .parameters
-            .get(self.key(UPSTREAM_SET, set))
+            .get(self.catalog_key(UPSTREAM_SET, set))
             .and_then(|value| parse_upstream_set(value).ok())
             .unwrap_or_default();
-        let creator = self.catalog.creator(self.key(UPSTREAM_SET, set));
+        let creator = self.catalog.creator(self.catalog_key(UPSTREAM_SET, set));
         let select = |(wanted, overrides): (String, _)| {
-            let plain = self
+            let upstream = self
                 .select_by_name(&|name| name == wanted.as_bytes())
                 .pop()?;
             Some(SelectedUpstream {
                 overrides,
                 is_paused,
                 set: creator.map(|creator| (set.clone(), creator)),
-                ..plain
+                ..upstream
             })
         };
         members.into_iter().filter_map(select).collect()
     }
 
     /// Plans the federation link between the exchange or queue `name` and one upstream.
-    fn link(
+    fn plan_federation_link(
         &self,
         kind: Kind,
         name: &Name,
         selected: &SelectedUpstream<'_>,
-        spec: impl FnOnce(&Upstream, &DownstreamContext<'_>) -> Result<Spec, String>,
+        build_spec: impl FnOnce(&Upstream, &DownstreamContext<'_>) -> Result<Spec, String>,
     ) -> (LinkKey, Plan) {
         let mut value = self
             .catalog
             .parameters
-            .get(self.key(UPSTREAM, selected.name))
+            .get(self.catalog_key(UPSTREAM, selected.name))
             .cloned()
             .unwrap_or_default();
         if let Some(keys) = value.as_object_mut() {
             keys.extend(selected.overrides.clone());
         }
 
-        let state = self.state(UPSTREAM, selected.name);
-        let site = DownstreamContext {
+        let state = self.stored_state(UPSTREAM, selected.name);
+        let context = DownstreamContext {
             cluster: self.catalog.cluster_name(),
             has_cluster_name: self.catalog.global_parameters.get([CLUSTER_NAME]).is_some(),
             vhost: &self.shard.name,
@@ -426,22 +423,9 @@ impl Planner<'_> {
             id: state.map_or(0, |state| state.id),
         };
         let upstream = Upstream::parse(&value, &text_of(self.shard.name.as_bytes()));
-        let mut spec = upstream.and_then(|upstream| spec(&upstream, &site));
+        let mut spec = upstream.and_then(|upstream| build_spec(&upstream, &context));
 
-        let set_suspension = selected.set.as_ref().and_then(|(set, creator)| {
-            let owner = Owner::from_creator(&self.node.users, Some(creator));
-            let reason = authorize_set_member(
-                &owner,
-                &self.shard.name,
-                &selected.overrides,
-                spec.as_mut().ok()?,
-                &self.node.settings,
-            )
-            .err()?;
-            Some(format!(
-                "{SUSPENDED}: set '{set}' replaces keys of the upstream, and {reason}"
-            ))
-        });
+        let set_suspension = self.authorize_set(selected, spec.as_mut().ok());
 
         let route = federation_route(kind, name, spec.as_ref().ok());
         let remote_name = selected.overrides.get(kind.name()).and_then(Value::as_str);
@@ -450,11 +434,49 @@ impl Planner<'_> {
             remote_name: Name::truncated_from(remote_name.unwrap_or_default().as_bytes()),
             ..self.link_key(kind, name)
         };
-        let mut plan = self.plan(spec, state, route);
+        let mut plan = self.base_plan(spec, state, route);
         plan.is_paused |= selected.is_paused;
         plan.suspension_reason = plan.suspension_reason.or(set_suspension);
         (key, plan)
     }
+
+    /// Restricts `spec` to the rights of the creator of the set that selected the upstream. Returns
+    /// the reason for suspending the link if those rights are not enough.
+    fn authorize_set(
+        &self,
+        selected: &SelectedUpstream<'_>,
+        spec: Option<&mut Spec>,
+    ) -> Option<String> {
+        let (set, creator) = selected.set.as_ref()?;
+        let owner = Owner::from_creator(&self.node.users, Some(creator));
+        let reason = authorize_set_member(
+            &owner,
+            &self.shard.name,
+            &selected.overrides,
+            spec?,
+            &self.node.settings,
+        )
+        .err()?;
+        Some(format!(
+            "{SUSPENDED}: set '{set}' replaces keys of the upstream, and {reason}"
+        ))
+    }
+}
+
+/// The names and protocols that the status of a shovel shows.
+fn shovel_route(value: &Value) -> Map<String, Value> {
+    let mut route = Map::new();
+    for key in ["src-protocol", "dest-protocol"]
+        .into_iter()
+        .chain(ROUTE_KEYS)
+    {
+        let default = key.ends_with("protocol").then_some("amqp091");
+        if let Some(text) = value.get(key).and_then(Value::as_str).or(default) {
+            route.insert(key.replace('-', "_"), text.into());
+        }
+    }
+
+    route
 }
 
 /// The names that the status of a federation link shows.

@@ -51,20 +51,14 @@ impl Restrictions {
 impl menzil_client::raw::Restrictions for Restrictions {
     fn read(&self, file: &str) -> Result<Vec<u8>, String> {
         let Some(directories) = &self.directories else {
-            return read_regular(Path::new(file)).map_err(|error| error.to_string());
+            return read_regular_file(Path::new(file)).map_err(|error| error.to_string());
         };
-        let is_inside = |path: &PathBuf| {
-            directories
-                .iter()
-                .filter_map(|directory| directory.canonicalize().ok())
-                .any(|directory| path.starts_with(directory))
+        let path = if self.permits_path_lexically(file) {
+            resolve_within(file, directories)
+        } else {
+            None
         };
-        // The path is checked again after symbolic links are resolved.
-        let path = Some(file)
-            .filter(|file| self.permits_path_lexically(file))
-            .and_then(|file| fs::canonicalize(file).ok())
-            .filter(is_inside);
-        path.and_then(|path| read_regular(&path).ok()).ok_or_else(|| {
+        path.and_then(|path| read_regular_file(&path).ok()).ok_or_else(|| {
             "it must be a readable regular file of at most 1 MiB, in a directory that the setting \
              link_file_directories lists"
                 .to_owned()
@@ -96,9 +90,19 @@ impl menzil_client::raw::Restrictions for Restrictions {
     }
 }
 
+/// Resolves symbolic links, and returns the path if it is still in one of the directories.
+fn resolve_within(file: &str, directories: &[PathBuf]) -> Option<PathBuf> {
+    let path = fs::canonicalize(file).ok()?;
+    let is_inside = directories
+        .iter()
+        .filter_map(|directory| directory.canonicalize().ok())
+        .any(|directory| path.starts_with(directory));
+    is_inside.then_some(path)
+}
+
 /// Reads a regular file of limited size. Its type is checked before it is opened, because opening a
 /// FIFO waits for a writer.
-fn read_regular(path: &Path) -> io::Result<Vec<u8>> {
+fn read_regular_file(path: &Path) -> io::Result<Vec<u8>> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }

@@ -13,6 +13,8 @@ use crate::namesake::OTHER_BROKER_FIELD;
 use crate::spec::Downstream;
 use crate::uri::Uri;
 
+const PERSISTENT_DELIVERY_MODE: u8 = 2;
+
 /// The changes that a shovel or federation link makes to each message.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Rewrite {
@@ -24,7 +26,7 @@ pub(crate) struct Rewrite {
     /// The header entry that records the message's passage through this link.
     pub(crate) forwarding_header: Option<ForwardingHeader>,
     pub(crate) adds_timestamp: bool,
-    /// Whether the mark and the timestamp are also added under RabbitMQ's `x-opt-` annotation
+    /// Whether that entry and the timestamp are also added under RabbitMQ's `x-opt-` annotation
     /// names.
     pub(crate) adds_annotations: bool,
     pub(crate) keeps_user_id: bool,
@@ -75,21 +77,21 @@ impl Rewrite {
     pub(crate) fn apply(
         &self,
         mut message: Publish,
-        delivered: DeliveryFlags,
+        flags: DeliveryFlags,
         peer: &Peer,
     ) -> Result<Publish, &'static str> {
         let mut properties = Properties::of_stored(&message.properties);
         if let Some(ForwardingHeader::Exchange(_, downstream)) = &self.forwarding_header {
-            check_path(&properties, downstream)?;
+            check_hops(&properties, downstream)?;
         }
 
         // On the default exchange, `CC` would send copies to the queues that it names.
         let has_cc = self.exchange.as_ref().is_some_and(Name::is_empty)
             && properties.header_fields().any(|(name, _)| name == b"CC");
         let makes_persistent =
-            delivered.is_durable && !properties.is_persistent() && self.import_into.is_none();
+            flags.is_durable && !properties.is_persistent() && self.import_into.is_none();
         if makes_persistent {
-            properties.delivery_mode = Some(2);
+            properties.delivery_mode = Some(PERSISTENT_DELIVERY_MODE);
         }
 
         let is_edited =
@@ -99,16 +101,7 @@ impl Rewrite {
             if has_cc {
                 headers.rename("CC", "x-original-cc");
             }
-            if let Some(mark) = &self.forwarding_header {
-                mark.add(&mut headers, &message, delivered.is_redelivered, peer);
-            }
-            if self.adds_timestamp {
-                let seconds = menzil_base::clock::system_seconds();
-                headers.set("x-shovelled-timestamp", Value::I64(seconds.into()));
-            }
-            if self.adds_annotations {
-                self.annotate(&mut headers);
-            }
+            self.add_headers(&mut headers, &message, flags, peer);
             // If the new entry makes the headers too deeply nested, the original headers are kept.
             if !headers.0.is_empty() && check_table(&headers.0, 1).is_ok() {
                 properties.headers = Some(&headers.0);
@@ -122,13 +115,14 @@ impl Rewrite {
             if self.properties.is_empty() && !drops_user {
                 encoded = properties.replacing(&message.properties);
             } else {
-                merged(&Properties::of_stored(&self.properties), &properties).write(&mut encoded);
+                merge_properties(&Properties::of_stored(&self.properties), &properties)
+                    .write(&mut encoded);
             }
             message.properties = encoded.into();
         }
 
         if let Some(target) = &self.import_into {
-            return Ok(import_of(message, target));
+            return Ok(wrap_for_import(message, target));
         }
         if let Some(exchange) = &self.exchange {
             message.exchange = exchange.clone();
@@ -137,6 +131,25 @@ impl Rewrite {
             message.routing_key = key.clone();
         }
         Ok(message)
+    }
+
+    fn add_headers(
+        &self,
+        headers: &mut Headers,
+        message: &Publish,
+        flags: DeliveryFlags,
+        peer: &Peer,
+    ) {
+        if let Some(header) = &self.forwarding_header {
+            header.add(headers, message, flags.is_redelivered, peer);
+        }
+        if self.adds_timestamp {
+            let seconds = menzil_base::clock::system_seconds();
+            headers.set("x-shovelled-timestamp", Value::I64(seconds.into()));
+        }
+        if self.adds_annotations {
+            self.annotate(headers);
+        }
     }
 
     fn annotate(&self, headers: &mut Headers) {
@@ -162,7 +175,7 @@ impl ForwardingHeader {
             Value::LongString(name.as_bytes())
         }
         let uri = Value::LongString(peer.uri.redacted.as_bytes());
-        let entry = |kind, name| {
+        let start_entry = |kind, name| {
             let entry = TableBuilder::new()
                 .field("uri", uri)
                 .field(kind, text(name));
@@ -173,10 +186,10 @@ impl ForwardingHeader {
             Self::Shovel(shovel) => {
                 let start = TableBuilder::new().field("src-uri", uri).build();
                 let entry = Table::copy_from(&[shovel.as_bytes(), start.as_bytes()].concat());
-                headers.prepend("x-shovelled", &entry.unwrap_or_default(), |_| true);
+                headers.prepend("x-shovelled", &entry.unwrap_or_default());
             }
             Self::Exchange(name, _) => {
-                let mut entry = entry("exchange", name);
+                let mut entry = start_entry("exchange", name);
                 if let Some(cluster) = &peer.cluster {
                     entry = entry.field("cluster-name", text(cluster));
                 }
@@ -184,24 +197,29 @@ impl ForwardingHeader {
                     entry = entry.field(OTHER_BROKER_FIELD, Value::Bool(true));
                 }
                 let entry = entry.field("vhost", text(&peer.uri.vhost)).build();
-                headers.prepend(RECEIVED_FROM, &entry, |_| true);
+                headers.prepend(RECEIVED_FROM, &entry);
             }
             Self::Queue(name) => {
                 if headers.get(RECEIVED_FROM).is_none() {
                     headers.set("x-original-exchange", text(&message.exchange));
                     headers.set("x-original-routing-key", text(&message.routing_key));
                 }
-                let is_same = |hop: &Value<'_>| {
+                let is_same_upstream = |hop: &Value<'_>| {
                     has_text(hop, "uri", peer.uri.redacted.as_bytes())
                         && has_text(hop, "queue", name.as_bytes())
                 };
-                let before = headers.array_items(RECEIVED_FROM).into_iter().find(is_same);
-                let visits = before
+                let earlier_visit = headers
+                    .array_items(RECEIVED_FROM)
+                    .into_iter()
+                    .find(is_same_upstream);
+                let visits = earlier_visit
                     .and_then(|hop| table_field(&hop, "visit-count")?.as_integer())
                     .and_then(|count| i64::try_from(count + 1).ok());
-                let entry =
-                    entry("queue", name).field("visit-count", Value::I64(visits.unwrap_or(1)));
-                headers.prepend(RECEIVED_FROM, &entry.build(), |hop| !is_same(hop));
+                let entry = start_entry("queue", name)
+                    .field("visit-count", Value::I64(visits.unwrap_or(1)));
+                headers.prepend_and_retain(RECEIVED_FROM, &entry.build(), |hop| {
+                    !is_same_upstream(hop)
+                });
             }
         }
     }
@@ -209,7 +227,7 @@ impl ForwardingHeader {
 
 /// Wraps a message for an import. It is stored on disk whatever its delivery mode, because the
 /// source deletes its copy.
-fn import_of(message: Publish, target: &ImportTarget) -> Publish {
+fn wrap_for_import(message: Publish, target: &ImportTarget) -> Publish {
     let import = ImportedMessage {
         earlier_bytes: 0,
         exchange: message.exchange.as_bytes(),
@@ -224,7 +242,7 @@ fn import_of(message: Publish, target: &ImportTarget) -> Publish {
 }
 
 /// Applies the hop limit and the loop detection of exchange federation.
-fn check_path(properties: &Properties<'_>, downstream: &Downstream) -> Result<(), &'static str> {
+fn check_hops(properties: &Properties<'_>, downstream: &Downstream) -> Result<(), &'static str> {
     let Some(Value::Array(hops)) = find(properties.header_fields(), RECEIVED_FROM) else {
         return Ok(());
     };
@@ -253,7 +271,7 @@ fn has_text(hop: &Value<'_>, key: &str, text: &[u8]) -> bool {
 }
 
 /// Returns `old` with each property that `new` sets replaced. The headers are never replaced.
-fn merged<'a>(new: &Properties<'a>, old: &Properties<'a>) -> Properties<'a> {
+fn merge_properties<'a>(new: &Properties<'a>, old: &Properties<'a>) -> Properties<'a> {
     Properties {
         content_type: new.content_type.or(old.content_type),
         content_encoding: new.content_encoding.or(old.content_encoding),

@@ -45,20 +45,20 @@ pub fn static_links(settings: &Settings) -> Result<Vec<StaticLink>, String> {
                     serde_json::to_value(value).unwrap_or_default(),
                 )
             });
-            let describe = |error: &str| {
+            let describe_error = |error: &str| {
                 format!(
                     "{setting}: entry {number}: {}",
                     respell_key(error, is_bridge)
                 )
             };
-            let link =
-                read(keys.collect(), settings, is_bridge).map_err(|error| describe(&error))?;
-            let is_taken = links
+            let link = parse_entry(keys.collect(), settings, is_bridge)
+                .map_err(|error| describe_error(&error))?;
+            let is_duplicate = links
                 .iter()
                 .skip(first)
                 .any(|other| other.vhost == link.vhost && other.name == link.name);
-            if is_taken {
-                return Err(describe("name: another entry has it"));
+            if is_duplicate {
+                return Err(describe_error("name: another entry has it"));
             }
             links.push(link);
         }
@@ -84,27 +84,27 @@ fn default_bridge_vhost(settings: &Settings) -> &str {
 }
 
 /// Takes the name and the virtual host from an entry, and validates the rest as a definition.
-fn read(
+fn parse_entry(
     mut keys: Map<String, Value>,
     settings: &Settings,
     is_bridge: bool,
 ) -> Result<StaticLink, String> {
-    let mut take = |key, default: Option<&str>| {
+    let mut take_name = |key, default: Option<&str>| {
         let value = keys.remove(key).or_else(|| default.map(Value::from));
         let name = value.and_then(|value| Name::new(value.as_str()?.as_bytes()));
         name.filter(|name| !name.is_empty())
             .ok_or_else(|| format!("{key}: it must be a string of 1 to 255 bytes"))
     };
-    let name = take("name", None)?;
+    let name = take_name("name", None)?;
     let default_vhost = if is_bridge {
         default_bridge_vhost(settings)
     } else {
         "/"
     };
-    let vhost = take("vhost", Some(default_vhost))?;
+    let vhost = take_name("vhost", Some(default_vhost))?;
 
     let definition = Value::Object(keys);
-    // The definition is parsed only to validate it, so the host name and the origin are
+    // The definition is parsed only to validate it, so the host name and the context are
     // placeholders.
     if is_bridge {
         Bridge::parse(&definition, &text_of(name.as_bytes()), "host")?;

@@ -65,38 +65,35 @@ impl ShovelContext<'_> {
 }
 
 /// Parses and validates a definition. An error begins with the key that is wrong.
-pub(crate) fn parse_definition(value: &Value, origin: &ShovelContext<'_>) -> Result<Spec, String> {
+pub(crate) fn parse_definition(value: &Value, context: &ShovelContext<'_>) -> Result<Spec, String> {
     let mut keys = DefinitionReader::from_json(value)?;
     for (old, new) in OLD_NAMES {
         keys.accept_alias(old, new);
     }
 
-    let from = read_protocol(&mut keys, "src-protocol")?;
-    let to = read_protocol(&mut keys, "dest-protocol")?;
-    let source_uris = keys.take_uris("src-uri", from, "/")?;
-    let destination_uris = keys.take_uris("dest-uri", to, "/")?;
-    let source = read_source(&mut keys, from, origin)?;
-    let consumer = Consumer {
-        tag: keys
-            .take_nonempty_name("src-consumer-name")?
-            .unwrap_or_else(|| shorten_name(format!("shovel-{}", origin.name).as_bytes())),
-        name: origin.unique_name(),
-        arguments: keys.take_table("src-consumer-args")?,
-        federated_queue: None,
-    };
+    let source_protocol = read_protocol(&mut keys, "src-protocol")?;
+    let destination_protocol = read_protocol(&mut keys, "dest-protocol")?;
+    let source_uris = keys.take_uris("src-uri", source_protocol, "/")?;
+    let destination_uris = keys.take_uris("dest-uri", destination_protocol, "/")?;
+    let source = read_source(&mut keys, source_protocol, context)?;
+    let consumer = read_consumer(&mut keys, context)?;
 
-    let queue = read_queue(&mut keys, "dest", to, origin)?;
+    let queue = read_queue(&mut keys, "dest", destination_protocol, context)?;
     let import_into = read_import(&mut keys, queue.as_ref(), &source_uris, &destination_uris)?;
     let (exchange, key) = if import_into.is_some() {
         (None, None)
     } else {
-        read_route(&mut keys, queue.as_ref(), to)?
+        read_route(&mut keys, queue.as_ref(), destination_protocol)?
     };
 
-    let is_loop =
-        matches!((&source, &queue), (Source::Queue(from), Some(to)) if from.name == to.name);
-    let lifetime = read_lifetime(&mut keys, from, origin.is_static)?;
-    if is_loop && source_uris == destination_uris && lifetime == DeleteAfter::default() {
+    let has_same_queue_name = match (&source, &queue) {
+        (Source::Queue(source), Some(destination)) => source.name == destination.name,
+        _ => false,
+    };
+    let delete_after = read_delete_after(&mut keys, source_protocol, context.is_static)?;
+    let is_loop = has_same_queue_name && source_uris == destination_uris;
+    let runs_forever = delete_after == DeleteAfter::default();
+    if is_loop && runs_forever {
         return Err("dest-queue: it is the source, so messages would circle forever".to_owned());
     }
 
@@ -108,23 +105,16 @@ pub(crate) fn parse_definition(value: &Value, origin: &ShovelContext<'_>) -> Res
             .unwrap_or_default(),
         forwarding_header: keys
             .take_bool("dest-add-forward-headers")?
-            .then(|| ForwardingHeader::Shovel(forward_header(value, origin, &destination_uris))),
+            .then(|| ForwardingHeader::Shovel(forward_header(value, context, &destination_uris))),
         adds_timestamp: keys.take_bool("dest-add-timestamp-header")?,
-        adds_annotations: to != Protocol::Amqp091,
+        adds_annotations: destination_protocol != Protocol::Amqp091,
         keeps_user_id: true,
         import_into,
     };
     let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
     let options = Options::parse(&mut keys, "src-prefetch-count")?;
 
-    let ignored_keys = IGNORED_AMQP10_KEYS
-        .into_iter()
-        .filter(|key| to == Protocol::Amqp10 && keys.ignore(key))
-        .collect();
-    // RabbitMQ's plugins mark their own shovels with these keys. They are read here only so that
-    // `finish` does not report them as unknown.
-    keys.take_bool("internal")?;
-    keys.ignore("internal_owner");
+    let ignored_keys = take_ignored_keys(&mut keys, destination_protocol)?;
     keys.finish("a shovel with these ends")?;
     Ok(Spec {
         source_uris,
@@ -134,12 +124,12 @@ pub(crate) fn parse_definition(value: &Value, origin: &ShovelContext<'_>) -> Res
         destination: Destination { queue, unroutable },
         rewrite,
         options,
-        lifetime,
+        lifetime: delete_after,
         ignored_keys,
     })
 }
 
-/// Refuses a shovel whose source is the default exchange. This check is separate from [`parse`],
+/// Refuses a shovel whose source is the default exchange. This check is separate from parsing,
 /// because RabbitMQ also stores such a definition and fails only when it runs it.
 pub(crate) fn check_source_exchange(spec: Spec) -> Result<Spec, String> {
     match &spec.source {
@@ -180,6 +170,36 @@ fn read_route(
     }
 }
 
+fn read_consumer(
+    keys: &mut DefinitionReader,
+    context: &ShovelContext<'_>,
+) -> Result<Consumer, String> {
+    Ok(Consumer {
+        tag: keys
+            .take_nonempty_name("src-consumer-name")?
+            .unwrap_or_else(|| shorten_name(format!("shovel-{}", context.name).as_bytes())),
+        name: context.unique_name(),
+        arguments: keys.take_table("src-consumer-args")?,
+        federated_queue: None,
+    })
+}
+
+/// Accepts the keys that have no effect on forwarding, and returns those that the link must log.
+fn take_ignored_keys(
+    keys: &mut DefinitionReader,
+    destination_protocol: Protocol,
+) -> Result<Vec<&'static str>, String> {
+    let ignored_keys = IGNORED_AMQP10_KEYS
+        .into_iter()
+        .filter(|key| destination_protocol == Protocol::Amqp10 && keys.ignore(key))
+        .collect();
+    // RabbitMQ's plugins mark their own shovels with these keys. They are read here only so that
+    // `finish` does not report them as unknown.
+    keys.take_bool("internal")?;
+    keys.ignore("internal_owner");
+    Ok(ignored_keys)
+}
+
 fn read_protocol(keys: &mut DefinitionReader, key: &str) -> Result<Protocol, String> {
     Ok(keys
         .take_choice(key, &Protocol::NAMES)?
@@ -187,12 +207,12 @@ fn read_protocol(keys: &mut DefinitionReader, key: &str) -> Result<Protocol, Str
 }
 
 /// Reads the keys of an import, in which messages enter a local queue with their original exchange
-/// and routing key. `uris` are the destination's. Returns `None` without `dest-import`.
+/// and routing key. Returns `None` without `dest-import`.
 fn read_import(
     keys: &mut DefinitionReader,
     queue: Option<&Queue>,
     source_uris: &[Uri],
-    uris: &[Uri],
+    destination_uris: &[Uri],
 ) -> Result<Option<ImportTarget>, String> {
     if !keys.take_bool("dest-import")? {
         return Ok(None);
@@ -205,7 +225,11 @@ fn read_import(
         return Err("src-consumer-wait: it needs an AMQP 0-9-1 src-uri with a host".to_owned());
     }
     match queue {
-        Some(queue) if uris.iter().all(|uri| uri.protocol == Protocol::Local) => {
+        Some(queue)
+            if destination_uris
+                .iter()
+                .all(|uri| uri.protocol == Protocol::Local) =>
+        {
             Ok(Some(ImportTarget {
                 queue: queue.name.clone(),
                 allows_transient: keys.take_bool("dest-allow-transient")?,
@@ -235,10 +259,10 @@ fn read_queue(
     keys: &mut DefinitionReader,
     side: &str,
     protocol: Protocol,
-    origin: &ShovelContext<'_>,
+    context: &ShovelContext<'_>,
 ) -> Result<Option<Queue>, String> {
     let is_predeclared =
-        keys.take_bool_or(&format!("{side}-predeclared"), origin.is_predeclared)?;
+        keys.take_bool_or(&format!("{side}-predeclared"), context.is_predeclared)?;
     let (name, arguments) = if protocol == Protocol::Amqp10 {
         let key = format!("{side}-address");
         let address = keys
@@ -261,9 +285,9 @@ fn read_queue(
 fn read_source(
     keys: &mut DefinitionReader,
     protocol: Protocol,
-    origin: &ShovelContext<'_>,
+    context: &ShovelContext<'_>,
 ) -> Result<Source, String> {
-    let queue = read_queue(keys, "src", protocol, origin)?;
+    let queue = read_queue(keys, "src", protocol, context)?;
     let key = keys
         .take_name("src-exchange-key")?
         .unwrap_or_else(Name::empty);
@@ -273,7 +297,7 @@ fn read_source(
         }
         (Some(queue), _) => Ok(Source::Queue(queue)),
         (None, Some(exchange)) => Ok(Source::Exchange {
-            queue: Queue::new(origin.unique_name(), Table::empty()),
+            queue: Queue::new(context.unique_name(), Table::empty()),
             exchange,
             key,
         }),
@@ -281,7 +305,7 @@ fn read_source(
     }
 }
 
-fn read_lifetime(
+fn read_delete_after(
     keys: &mut DefinitionReader,
     protocol: Protocol,
     is_static: bool,
@@ -298,14 +322,14 @@ fn read_lifetime(
         }
     })?;
     let seconds = keys.take_number("src-delete-after-duration", 1, u32::MAX)?;
-    let lifetime = DeleteAfter {
+    let delete_after = DeleteAfter {
         messages: messages.flatten(),
         duration: seconds.map(|seconds| Duration::from_secs(seconds.into())),
     };
-    if is_static && lifetime != DeleteAfter::default() {
+    if is_static && delete_after != DeleteAfter::default() {
         return Err("src-delete-after: only a dynamic shovel can delete itself".to_owned());
     }
-    Ok(lifetime)
+    Ok(delete_after)
 }
 
 /// Reads and encodes the properties that replace those of each message.
@@ -350,19 +374,19 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
 }
 
 /// Builds the shovel's entry for the header `x-shovelled`.
-fn forward_header(value: &Value, origin: &ShovelContext<'_>, destinations: &[Uri]) -> Table {
+fn forward_header(value: &Value, context: &ShovelContext<'_>, destinations: &[Uri]) -> Table {
     let identity = [
-        ("shovelled-by", origin.cluster),
+        ("shovelled-by", context.cluster),
         (
             "shovel-type",
-            if origin.is_static {
+            if context.is_static {
                 "static"
             } else {
                 "dynamic"
             },
         ),
-        ("shovel-name", origin.name),
-        ("shovel-vhost", origin.vhost),
+        ("shovel-name", context.name),
+        ("shovel-vhost", context.vhost),
     ];
     let route = ROUTE_KEYS
         .into_iter()

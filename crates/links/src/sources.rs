@@ -30,15 +30,15 @@ use crate::upstream::Upstream;
 use crate::uri::Protocol;
 
 /// A virtual host and the name of a queue.
-type Address = (Name, Name);
+type QueueAddress = (Name, Name);
 
 /// A queue that a link reads, and the link's creator.
-type Claim = (Address, Option<String>);
+type Claim = (QueueAddress, Option<String>);
 
 #[derive(Default)]
 pub(crate) struct Sources {
     /// The claims of the shovels in the settings file.
-    configured: Vec<Claim>,
+    static_claims: Vec<Claim>,
     /// The catalog that `shovels` reflects.
     catalog: Option<Arc<Catalog>>,
     /// The claims of each dynamic shovel, by its virtual host, component and name.
@@ -58,23 +58,23 @@ impl Sources {
         &mut self,
         node: &Node,
         catalog: &Arc<Catalog>,
-        configured: &[StaticLink],
+        static_links: &[StaticLink],
     ) {
         let old = self.catalog.replace(Arc::clone(catalog));
         if old.as_ref().is_some_and(|old| Arc::ptr_eq(old, catalog)) {
             return;
         }
 
-        self.configured.clear();
-        for link in configured.iter().filter(|link| !link.is_bridge) {
+        self.static_claims.clear();
+        for link in static_links.iter().filter(|link| !link.is_bridge) {
             let key = [link.vhost.clone(), STATIC_SHOVEL.into(), link.name.clone()];
-            self.configured
+            self.static_claims
                 .extend(claims_of_shovel(catalog, &key, &link.definition));
         }
 
         // The cluster name is an input of parsing, so a new name invalidates all earlier results.
         let old = old.filter(|old| old.cluster_name() == catalog.cluster_name());
-        let mut known = std::mem::take(&mut self.shovels);
+        let mut previous_claims = std::mem::take(&mut self.shovels);
         let mut shovels = Vec::new();
         for (key @ [_, component, _], value) in catalog.parameters.iter() {
             if component.as_bytes() != SHOVEL.as_bytes() {
@@ -84,7 +84,7 @@ impl Sources {
                 old.parameters.get(key.each_ref()) == Some(value)
                     && old.links.get(key.each_ref()) == catalog.links.get(key.each_ref())
             });
-            let claims = match known.remove(key) {
+            let claims = match previous_claims.remove(key) {
                 Some(claims) if is_unchanged => claims,
                 _ => claims_of_shovel(catalog, key, value),
             };
@@ -104,8 +104,8 @@ impl Sources {
 
     /// Stores the reports that have changed, and updates the shards if there are any.
     pub(crate) fn add_reports(&mut self, node: &Node, mut reports: Reports) {
-        reports.retain(|vhost, new| {
-            self.has_local_upstreams(vhost) && self.reports.get(vhost) != Some(&*new)
+        reports.retain(|vhost, report| {
+            self.has_local_upstreams(vhost) && self.reports.get(vhost) != Some(&*report)
         });
         if !reports.is_empty() {
             self.reports.extend(reports);
@@ -114,13 +114,12 @@ impl Sources {
     }
 
     /// Gives each shard the names of its source queues. A queue counts as a source while the link's
-    /// creator may read it. When the creator loses that permission, the queue is put on hold, so
-    /// that it is not deleted as unused.
+    /// creator may read it.
     fn apply_to_shards(&mut self, node: &Node) {
-        let mut new = LinkSources::default();
+        let mut new_sources = LinkSources::default();
         let mut refused = BTreeSet::new();
         let mut owners = BTreeMap::new();
-        let shovels = self.shovels.values().flatten().chain(&self.configured);
+        let shovels = self.shovels.values().flatten().chain(&self.static_claims);
         for claim @ ((vhost, queue), creator) in shovels.chain(self.reports.values().flatten()) {
             let owner = owners
                 .entry(creator)
@@ -128,7 +127,7 @@ impl Sources {
             let read = Subject::Queue(queue.as_bytes(), Right::Read);
             let may_read = owner.check(vhost.as_bytes(), read).is_ok();
             if may_read || owner.is_administrator() {
-                let sources = new.entry(vhost.clone()).or_default();
+                let sources = new_sources.entry(vhost.clone()).or_default();
                 Arc::make_mut(&mut sources.names).insert(queue.clone());
                 if may_read && let Some(creator) = creator {
                     Arc::make_mut(&mut sources.creators)
@@ -139,22 +138,44 @@ impl Sources {
             }
         }
 
+        self.hold_newly_refused(node, &refused, &new_sources);
+        self.refused = refused;
+        self.mark_unreported(node, &mut new_sources);
+
+        let old = std::mem::replace(&mut *node.link_sources.lock(), new_sources.clone());
+        for shard in node.shards.all() {
+            if old.get(&shard.name) != new_sources.get(&shard.name) {
+                shard.apply_link_sources(node);
+            }
+        }
+    }
+
+    /// Puts a queue on hold when it stops being a source because the link's creator has lost the
+    /// permission to read it. The hold keeps the queue from being deleted as unused.
+    fn hold_newly_refused(
+        &self,
+        node: &Node,
+        refused: &BTreeSet<Claim>,
+        new_sources: &LinkSources,
+    ) {
         for ((vhost, queue), _) in refused.difference(&self.refused) {
-            let is_in = |sources: &LinkSources| {
+            let contains_queue = |sources: &LinkSources| {
                 sources
                     .get(vhost)
                     .is_some_and(|queues| queues.names.contains(queue))
             };
-            let was_kept = is_in(&node.link_sources.lock());
-            if was_kept
-                && !is_in(&new)
+            let was_source = contains_queue(&node.link_sources.lock());
+            if was_source
+                && !contains_queue(new_sources)
                 && let Some(shard) = node.shards.get(vhost.as_bytes())
             {
                 shard.hold_queue(node, queue);
             }
         }
-        self.refused = refused;
+    }
 
+    /// Marks the virtual hosts that may have sources of federation links that are not reported yet.
+    fn mark_unreported(&self, node: &Node, new_sources: &mut LinkSources) {
         for (downstream, vhosts) in &self.upstreams {
             if !self.reports.contains_key(downstream)
                 && node.has_feature_level(feature_level::RELEASE_0_4)
@@ -162,16 +183,9 @@ impl Sources {
                 for vhost in vhosts {
                     // The downstream's leader has not reported yet. The empty name tells the shard
                     // that it may have sources that are still unknown.
-                    Arc::make_mut(&mut new.entry(vhost.clone()).or_default().names)
+                    Arc::make_mut(&mut new_sources.entry(vhost.clone()).or_default().names)
                         .insert(Name::empty());
                 }
-            }
-        }
-
-        let old = std::mem::replace(&mut *node.link_sources.lock(), new.clone());
-        for shard in node.shards.all() {
-            if old.get(&shard.name) != new.get(&shard.name) {
-                shard.apply_link_sources(node);
             }
         }
     }
@@ -197,7 +211,7 @@ fn local_upstreams(catalog: &Catalog) -> BTreeMap<Name, BTreeSet<Name>> {
     upstreams
 }
 
-fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {
+fn link_id(catalog: &Catalog, key: &[Name; 3]) -> u32 {
     catalog
         .links
         .get(key.each_ref())
@@ -206,17 +220,17 @@ fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {
 
 fn claims_of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Claim> {
     let [vhost, component, name] = key;
-    let origin = ShovelContext {
+    let context = ShovelContext {
         cluster: catalog.cluster_name(),
         vhost: &text_of(vhost.as_bytes()),
         name: &text_of(name.as_bytes()),
-        id: id_of(catalog, key),
+        id: link_id(catalog, key),
         is_static: component.as_bytes() == STATIC_SHOVEL.as_bytes(),
         is_predeclared: false,
     };
     let creator = catalog.creator(key.each_ref()).map(str::to_owned);
-    match shovel::parse_definition(definition, &origin).and_then(shovel::check_source_exchange) {
-        Ok(spec) => of_spec(&spec)
+    match shovel::parse_definition(definition, &context).and_then(shovel::check_source_exchange) {
+        Ok(spec) => local_source_queues(&spec)
             .into_iter()
             .map(|address| (address, creator.clone()))
             .collect(),
@@ -225,7 +239,7 @@ fn claims_of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> V
 }
 
 /// Returns the queues of this broker that a link may consume from.
-fn of_spec(spec: &Spec) -> Vec<Address> {
+fn local_source_queues(spec: &Spec) -> Vec<QueueAddress> {
     spec.source_uris
         .iter()
         .filter(|uri| uri.protocol == Protocol::Local)

@@ -11,7 +11,16 @@ use crate::keys::DefinitionReader;
 use crate::rewrite::Rewrite;
 use crate::uri::{Protocol, Uri};
 
-/// The ends and options of a shovel or federation link. The link restarts when they change.
+const DEFAULT_PREFETCH: u32 = 1000;
+const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// The values of `ack-mode`, each with its value of [`Options::acks_on_publish`].
+const ACK_MODES: [(&str, bool); 3] = [
+    ("on-confirm", false),
+    ("on-publish", true),
+    ("no-ack", true),
+];
+
+/// The source, destination and options of a link. The link restarts when they change.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Spec {
     pub(crate) source_uris: Vec<Uri>,
@@ -149,13 +158,9 @@ pub(crate) enum MessageLimit {
 
 impl Options {
     pub(crate) fn parse(keys: &mut DefinitionReader, prefetch_key: &str) -> Result<Self, String> {
-        let prefetch = keys.take_number(prefetch_key, 0, u32::MAX)?.unwrap_or(1000);
-        // Each mode is paired with its value of `acks_on_publish`.
-        let modes = [
-            ("on-confirm", false),
-            ("on-publish", true),
-            ("no-ack", true),
-        ];
+        let prefetch = keys
+            .take_number(prefetch_key, 0, u32::MAX)?
+            .unwrap_or(DEFAULT_PREFETCH);
         let delay = keys.take_seconds("reconnect-delay")?;
         Ok(Self {
             // A count of 0 means no limit, and becomes the largest count that AMQP allows.
@@ -164,8 +169,8 @@ impl Options {
                 .ok()
                 .filter(|count| *count > 0)
                 .unwrap_or(u16::MAX),
-            reconnect_delay: delay.unwrap_or(Duration::from_secs(5)),
-            acks_on_publish: keys.take_choice("ack-mode", &modes)?.unwrap_or(false),
+            reconnect_delay: delay.unwrap_or(DEFAULT_RECONNECT_DELAY),
+            acks_on_publish: keys.take_choice("ack-mode", &ACK_MODES)?.unwrap_or(false),
             rate_limit: keys.take_number("rate-limit", 1, u32::MAX)?,
         })
     }
@@ -188,12 +193,12 @@ impl Source {
 impl Spec {
     /// The queue that exists only for this link, and is deleted with it.
     pub(crate) fn owned_queue(&self, vhost: &Name) -> Option<Name> {
-        let is_own = match &self.source {
+        let is_owned = match &self.source {
             Source::Queue(_) => false,
             Source::Exchange { .. } => true,
             Source::Upstream(upstream) => upstream.deletes_queue_on_removal,
         };
-        is_own.then(|| self.source.queue(vhost).name)
+        is_owned.then(|| self.source.queue(vhost).name)
     }
 }
 
@@ -271,6 +276,10 @@ impl Queue {
             auto_delete: queue.auto_delete,
             ..Self::new(name, queue.arguments.clone())
         }
+    }
+
+    pub(crate) fn passive_declare_request(&self) -> QueueDeclare {
+        self.declare_request(true)
     }
 
     pub(crate) fn declare_request(&self, passive: bool) -> QueueDeclare {

@@ -174,13 +174,12 @@ pub(crate) struct RateSample {
 }
 
 impl Status {
-    /// Computes the rate, given that the count of forwarded messages was `before` at the start of
-    /// `elapsed`.
-    pub(crate) fn set_rate(&mut self, before: u64, elapsed: std::time::Duration) {
-        let ms = u64::try_from(elapsed.as_millis())
+    /// Computes the rate from the messages that were forwarded during `elapsed`.
+    pub(crate) fn set_rate(&mut self, forwarded_before: u64, elapsed: std::time::Duration) {
+        let elapsed_ms = u64::try_from(elapsed.as_millis())
             .unwrap_or(u64::MAX)
             .max(1);
-        self.rate = ((self.forwarded - before) * 1000).div_ceil(ms);
+        self.rate = ((self.forwarded - forwarded_before) * 1000).div_ceil(elapsed_ms);
     }
 
     /// Returns how many messages have yet to be forwarded, if the source reports its length.
@@ -268,10 +267,10 @@ impl Link {
 
     /// Records an error after which the link keeps its state.
     pub(crate) fn record_error(&self, reason: &str) {
-        self.note_error(&mut self.status.lock(), ErrorCause::Other, reason);
+        self.store_error(&mut self.status.lock(), ErrorCause::Other, reason);
     }
 
-    fn note_error(&self, status: &mut Status, cause: ErrorCause, reason: &str) {
+    fn store_error(&self, status: &mut Status, cause: ErrorCause, reason: &str) {
         status.last_error_cause = cause;
         status.last_error = Some((reason.to_owned(), clock::system_ms()));
         status.errors += 1;
@@ -287,24 +286,24 @@ impl Link {
             status.since_ms = clock::system_ms();
         }
         status.blocked_reason = None;
-        let repeats = has_failed
+        let is_repeated = has_failed
             && status
                 .last_error
                 .as_ref()
                 .is_some_and(|(text, _)| text == reason);
-        self.note_error(&mut status, cause, reason);
+        self.store_error(&mut status, cause, reason);
         drop(status);
-        if !repeats {
+        if !is_repeated {
             self.log(log::warn, "link failed", Some(("why", &reason)));
         }
     }
 
-    /// Logs a message with the fields that identify the link, followed by the field `last`.
+    /// Logs a message with the fields that identify the link, followed by `extra_field`.
     pub(crate) fn log(
         &self,
-        level: fn(&str, &[log::Field<'_>]),
+        log_at_level: fn(&str, &[log::Field<'_>]),
         message: &str,
-        last: Option<log::Field<'_>>,
+        extra_field: Option<log::Field<'_>>,
     ) {
         let key = &self.key;
         let kind = if key.kind.family() == Family::Shovel {
@@ -316,7 +315,7 @@ impl Link {
         if !key.upstream.is_empty() {
             fields.push(("upstream", &key.upstream));
         }
-        fields.extend(last);
-        level(message, &fields);
+        fields.extend(extra_field);
+        log_at_level(message, &fields);
     }
 }

@@ -39,11 +39,11 @@ use crate::task::{self, TaskCommand};
 
 /// How often leaderships, policies and bindings are compared while any link is defined. A
 /// comparison that takes long is repeated less often.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The pause after a comparison is this many times its duration.
 const POLL_PAUSE_FACTOR: u32 = 20;
 /// The longest pause. A comparison also seems long if the process was suspended during it.
-const POLL_MAX: Duration = Duration::from_secs(5);
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_SERVICE: &str = "federation-sources";
 /// Reports are sent when they change, and repeated for nodes that have missed them.
@@ -53,17 +53,17 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 pub struct Links {
     node: Arc<Node>,
     /// The links of the settings file.
-    configured: Vec<StaticLink>,
+    static_links: Vec<StaticLink>,
     /// The inputs of the current plans. The lock is held throughout planning, which blocks a
     /// thread.
-    planned: Mutex<Planned>,
-    running: Mutex<BTreeMap<LinkKey, Running>>,
+    planning: Mutex<PlanningState>,
+    running: Mutex<BTreeMap<LinkKey, RunningLink>>,
     /// The reports of the virtual hosts that this node leads.
     reports: watch::Sender<Reports>,
 }
 
 #[derive(Default)]
-struct Planned {
+struct PlanningState {
     inputs: BTreeMap<Name, Inputs>,
     sources: Sources,
     is_stopped: bool,
@@ -76,14 +76,14 @@ struct Inputs {
     topic_rules: Option<Arc<TopicRules>>,
     shard: ShardInstance,
     /// The generation of the topology and the policies, if there are upstreams.
-    federated: Option<(u64, Vec<PolicyDefinition>)>,
+    federation_inputs: Option<(u64, Vec<PolicyDefinition>)>,
 }
 
-struct Running {
+struct RunningLink {
     link: Arc<Link>,
     /// The link's plan, or `None` if the link was removed and its task may still be ending.
     plan: Option<Plan>,
-    order: watch::Sender<TaskCommand>,
+    command: watch::Sender<TaskCommand>,
     bindings: watch::Sender<Bindings>,
     task: JoinHandle<()>,
 }
@@ -91,16 +91,16 @@ struct Running {
 impl Links {
     /// Creates the supervisor. No link starts before [`Links::run`] or [`Links::refresh`] is
     /// called.
-    pub fn new(node: &Arc<Node>, configured: Vec<StaticLink>) -> Arc<Self> {
-        let mut planned = Planned::default();
-        planned
+    pub fn new(node: &Arc<Node>, static_links: Vec<StaticLink>) -> Arc<Self> {
+        let mut planning = PlanningState::default();
+        planning
             .sources
-            .update_shovels(node, &node.catalog.read(), &configured);
+            .update_shovels(node, &node.catalog.read(), &static_links);
         let node = Arc::clone(node);
         Arc::new(Self {
             node,
-            configured,
-            planned: Mutex::new(planned),
+            static_links,
+            planning: Mutex::new(planning),
             running: Mutex::default(),
             reports: watch::Sender::new(Reports::new()),
         })
@@ -116,10 +116,11 @@ impl Links {
             let may_have_links = self.may_have_links();
             if may_have_links {
                 // The guard tells a test that controls the clock that timed work is in progress.
-                let _round = clock.begin_timer_work();
+                let _timer_guard = clock.begin_timer_work();
                 self.refresh().await;
             }
-            let pause = (POLL_PAUSE_FACTOR * clock.elapsed_since(started_ms)).clamp(POLL, POLL_MAX);
+            let pause = (POLL_PAUSE_FACTOR * clock.elapsed_since(started_ms))
+                .clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX);
             let changed = async {
                 tokio::select! {
                     () = self.node.catalog_changed.notified() => {}
@@ -159,8 +160,8 @@ impl Links {
                     .query_nodes::<()>(&view.live_nodes, REPORT_SERVICE, &encoded, REPORT_PERIOD)
                     .await;
             }
-            let due = tokio::time::timeout(REPORT_PERIOD, reports.changed());
-            if self.node.until_stopped(due).await.is_none() {
+            let next_report = tokio::time::timeout(REPORT_PERIOD, reports.changed());
+            if self.node.until_stopped(next_report).await.is_none() {
                 return;
             }
         }
@@ -169,30 +170,30 @@ impl Links {
     /// Stores another node's reports, except for virtual hosts that it no longer leads. This blocks
     /// the thread.
     fn accept_reports(&self, sender: u64, mut reports: Reports) {
-        let mut planned = self.planned.lock();
+        let mut planning = self.planning.lock();
         if let Some(cluster) = &self.node.cluster
-            && !planned.is_stopped
+            && !planning.is_stopped
         {
             reports.retain(|vhost, _| {
                 cluster
                     .leader_of(vhost.as_bytes())
                     .is_ok_and(|leader| leader == sender)
             });
-            planned.sources.add_reports(&self.node, reports);
+            planning.sources.add_reports(&self.node, reports);
         }
     }
 
     /// Whether any link may be defined, running or in need of cleanup. If not, nothing is polled.
     fn may_have_links(&self) -> bool {
         self.node.catalog.read().parameters.iter().len() > 0
-            || !self.configured.is_empty()
+            || !self.static_links.is_empty()
             || !self.running.lock().is_empty()
             || !self.node.link_sources.lock().is_empty()
     }
 
     /// Whether the settings have the link with that virtual host, component and name.
     pub fn is_configured(&self, key: [&str; 3]) -> bool {
-        self.configured.iter().any(|link| {
+        self.static_links.iter().any(|link| {
             let component = if link.is_bridge { BRIDGE } else { SHOVEL };
             [
                 link.vhost.as_bytes(),
@@ -204,7 +205,10 @@ impl Links {
 
     /// The virtual hosts and names of the links of the settings whose virtual host does not exist.
     pub fn links_with_missing_vhost(&self) -> impl Iterator<Item = (&Name, &Name)> {
-        let names = self.configured.iter().map(|link| (&link.vhost, &link.name));
+        let names = self
+            .static_links
+            .iter()
+            .map(|link| (&link.vhost, &link.name));
         names.filter(|(vhost, _)| !self.node.has_vhost(vhost.as_bytes()))
     }
 
@@ -236,10 +240,10 @@ impl Links {
     /// Lets the links settle what they have sent, for a bounded time. Call it while the node still
     /// serves.
     pub async fn stop(&self) {
-        self.planned.lock().is_stopped = true;
+        self.planning.lock().is_stopped = true;
         let running = std::mem::take(&mut *self.running.lock());
         for entry in running.values().filter(|entry| entry.plan.is_some()) {
-            entry.order.send_replace(TaskCommand::Stop);
+            entry.command.send_replace(TaskCommand::Stop);
         }
         let deadline = Instant::now() + STOP_TIMEOUT;
         for entry in running.into_values() {
@@ -249,19 +253,45 @@ impl Links {
 
     /// Plans the virtual hosts whose inputs have changed, and starts and stops tasks to match.
     fn reconcile(&self) {
-        let mut planned = self.planned.lock();
-        if planned.is_stopped {
+        let mut planning = self.planning.lock();
+        if planning.is_stopped {
             return;
         }
         let node = &self.node;
         let catalog = self.node.catalog.read();
         // The source queues are updated before tasks stop, so that a deleted shovel's auto-delete
         // source is no longer protected when its consumer ends.
-        planned
+        planning
             .sources
-            .update_shovels(node, &catalog, &self.configured);
+            .update_shovels(node, &catalog, &self.static_links);
 
-        let mut before = std::mem::take(&mut planned.inputs);
+        let lost_vhosts = self.update_plans(&mut planning, &catalog);
+        for vhost in lost_vhosts.keys() {
+            // The links' queues are removed only if the virtual host was deleted.
+            let has_moved = node.has_vhost(vhost.as_bytes());
+            let command = if has_moved {
+                TaskCommand::Stop
+            } else {
+                TaskCommand::StopAndDeleteQueue
+            };
+            self.apply_plans(vhost, None, Plans::new(), command);
+        }
+
+        let mut running = self.running.lock();
+        running.retain(|_, entry| entry.plan.is_some() || !entry.task.is_finished());
+        drop(running);
+        self.report_sources(&mut planning);
+    }
+
+    /// Updates the links of the virtual hosts that this node leads. Returns the virtual hosts that
+    /// it no longer leads, with their last inputs.
+    fn update_plans(
+        &self,
+        planning: &mut PlanningState,
+        catalog: &Arc<Catalog>,
+    ) -> BTreeMap<Name, Inputs> {
+        let node = &self.node;
+        let mut old_inputs = std::mem::take(&mut planning.inputs);
         for shard in node
             .shards
             .all()
@@ -269,11 +299,11 @@ impl Links {
         {
             let planner = Planner {
                 node,
-                catalog: &catalog,
+                catalog,
                 shard: &shard,
             };
-            let inputs = Inputs::of(node, &catalog, &shard, planner.has_upstreams());
-            let old = before.remove(&shard.name);
+            let inputs = Inputs::capture(node, catalog, &shard, planner.has_upstreams());
+            let old = old_inputs.remove(&shard.name);
             if old.as_ref().is_none_or(|old| old.shard != inputs.shard) {
                 shard.apply_link_sources(node);
             }
@@ -282,51 +312,32 @@ impl Links {
             if shovels.as_ref().is_none_or(|names| !names.is_empty()) {
                 let plans = match &shovels {
                     Some(names) => planner.shovel_plans(names),
-                    None => planner.plans(&self.configured),
+                    None => planner.plans(&self.static_links),
                 };
                 // A shard that was replaced during planning looks empty, so its plans must not be
-                // applied. The loop below stops its links instead.
+                // applied. The caller stops its links instead.
                 if shard.is_deleted() || shard.commit_progress.has_ended() {
-                    before.insert(shard.name.clone(), inputs);
+                    old_inputs.insert(shard.name.clone(), inputs);
                     continue;
                 }
-                self.apply(
+                self.apply_plans(
                     &shard.name,
                     shovels.as_ref(),
                     plans,
                     TaskCommand::StopAndDeleteQueue,
                 );
             }
-            planned.inputs.insert(shard.name.clone(), inputs);
+            planning.inputs.insert(shard.name.clone(), inputs);
         }
 
-        // This node no longer leads the remaining virtual hosts. Their links' queues are removed
-        // only if the virtual host was deleted.
-        for vhost in before.keys() {
-            let has_moved = node.has_vhost(vhost.as_bytes());
-            self.apply(
-                vhost,
-                None,
-                Plans::new(),
-                if has_moved {
-                    TaskCommand::Stop
-                } else {
-                    TaskCommand::StopAndDeleteQueue
-                },
-            );
-        }
-
-        let mut running = self.running.lock();
-        running.retain(|_, entry| entry.plan.is_some() || !entry.task.is_finished());
-        drop(running);
-        self.report_sources(&mut planned);
+        old_inputs
     }
 
-    fn report_sources(&self, planned: &mut Planned) {
-        let mut reports: Reports = planned
+    fn report_sources(&self, planning: &mut PlanningState) {
+        let mut reports: Reports = planning
             .inputs
             .keys()
-            .filter(|vhost| planned.sources.has_local_upstreams(vhost))
+            .filter(|vhost| planning.sources.has_local_upstreams(vhost))
             .map(|vhost| (vhost.clone(), Vec::new()))
             .collect();
         for (key, entry) in &*self.running.lock() {
@@ -339,30 +350,27 @@ impl Links {
         if *self.reports.borrow() != reports {
             self.reports.send_replace(reports.clone());
         }
-        planned.sources.add_reports(&self.node, reports);
+        planning.sources.add_reports(&self.node, reports);
     }
 
     /// Makes the running links of a virtual host match `plans`. A link without a plan is sent
-    /// `order`. If `shovels` is given, only the dynamic shovels with those names are affected.
-    fn apply(
+    /// `command`. If `shovels` is given, only the dynamic shovels with those names are affected.
+    fn apply_plans(
         &self,
         vhost: &Name,
         shovels: Option<&BTreeSet<Name>>,
         plans: Plans,
-        order: TaskCommand,
+        command: TaskCommand,
     ) {
         let mut running = self.running.lock();
         for (key, entry) in &mut *running {
             let is_selected = |names: &BTreeSet<Name>| {
                 key.kind == Kind::DynamicShovel && names.contains(&key.name)
             };
-            if shovels.is_none_or(is_selected)
-                && key.vhost == *vhost
-                && !plans.contains_key(key)
-                && entry.plan.is_some()
-            {
+            let is_affected = shovels.is_none_or(is_selected) && key.vhost == *vhost;
+            if is_affected && !plans.contains_key(key) && entry.plan.is_some() {
                 entry.plan = None;
-                entry.order.send_replace(order);
+                entry.command.send_replace(command);
             }
         }
 
@@ -378,31 +386,31 @@ impl Links {
                 });
             } else {
                 let previous = running.remove(&key);
-                running.insert(key.clone(), self.start(key, plan, bindings, previous));
+                running.insert(key.clone(), self.start_link(key, plan, bindings, previous));
             }
         }
     }
 
     /// Spawns a link's task, which first waits for the `previous` task to end. A link that was only
     /// changed keeps its status and counters.
-    fn start(
+    fn start_link(
         &self,
         key: LinkKey,
         plan: Plan,
         bindings: Bindings,
-        previous: Option<Running>,
-    ) -> Running {
+        previous: Option<RunningLink>,
+    ) -> RunningLink {
         let mut link = Arc::new(Link::new(key));
-        if let Some(Running {
+        if let Some(RunningLink {
             link: existing,
             plan: Some(old),
-            order,
+            command,
             ..
         }) = &previous
         {
-            order.send_replace(match (old.spec(), plan.spec()) {
+            command.send_replace(match (old.spec(), plan.spec()) {
                 (Some(old), Some(new)) => {
-                    order_for_old_task(&old.source, &new.source, &existing.key.vhost)
+                    command_for_old_task(&old.source, &new.source, &existing.key.vhost)
                 }
                 _ => TaskCommand::Stop,
             });
@@ -411,11 +419,11 @@ impl Links {
         link.route.lock().clone_from(&plan.route);
         *link.endpoints.lock() = Arc::new(Endpoints::from_plan(&self.node, &plan));
 
-        let order = watch::Sender::new(TaskCommand::Run);
+        let command = watch::Sender::new(TaskCommand::Run);
         let bindings = watch::Sender::new(bindings);
-        let order_receiver = order.subscribe();
+        let command_receiver = command.subscribe();
         let bindings_receiver = bindings.subscribe();
-        let opener = ConnectContext {
+        let connect_context = ConnectContext {
             node: Arc::clone(&self.node),
             creator: plan.creator.clone(),
             connection_name: link.key.connection_name(),
@@ -434,25 +442,25 @@ impl Links {
             task::run(
                 task_link,
                 task_plan,
-                opener,
-                order_receiver,
+                connect_context,
+                command_receiver,
                 bindings_receiver,
             )
             .await;
         });
-        Running {
+        RunningLink {
             link,
             plan: Some(plan),
-            order,
+            command,
             bindings,
             task,
         }
     }
 }
 
-/// Returns the order that stops a changed link's old task. It says what happens to the queue that
+/// Returns the command that stops a changed link's old task. It says what happens to the queue that
 /// the link had created on its source.
-fn order_for_old_task(old: &Source, new: &Source, vhost: &Name) -> TaskCommand {
+fn command_for_old_task(old: &Source, new: &Source, vhost: &Name) -> TaskCommand {
     match old {
         _ if old.queue(vhost).name != new.queue(vhost).name => TaskCommand::StopAndAbandonQueue,
         Source::Exchange { .. } if old != new => TaskCommand::StopAndUnbind,
@@ -463,15 +471,15 @@ fn order_for_old_task(old: &Source, new: &Source, vhost: &Name) -> TaskCommand {
 /// Sets the status with which a plan begins.
 fn set_initial_status(link: &Link, plan: &Plan) {
     if let Some(spec) = plan.spec() {
-        let first = |uris: &[crate::uri::Uri]| {
+        let first_uri = |uris: &[crate::uri::Uri]| {
             uris.first()
                 .map(|uri| uri.redacted.clone())
                 .unwrap_or_default()
         };
         let mut status = link.status.lock();
         status.is_limited_to_one_hop = spec.source.is_limited_to_one_hop();
-        status.source_uri = first(&spec.source_uris);
-        status.destination_uri = first(&spec.destination_uris);
+        status.source_uri = first_uri(&spec.source_uris);
+        status.destination_uri = first_uri(&spec.destination_uris);
     }
     match (&plan.work, &plan.suspension_reason) {
         _ if plan.is_paused => link.set_state(State::Paused),
@@ -482,7 +490,7 @@ fn set_initial_status(link: &Link, plan: &Plan) {
 }
 
 impl Inputs {
-    fn of(
+    fn capture(
         node: &Node,
         catalog: &Arc<Catalog>,
         shard: &Arc<ShardDriver>,
@@ -493,7 +501,7 @@ impl Inputs {
             users: node.users.table(),
             topic_rules: node.topic_rules.lock().clone(),
             shard: ShardInstance(Arc::clone(shard)),
-            federated: has_upstreams.then(|| {
+            federation_inputs: has_upstreams.then(|| {
                 (
                     shard.inspect(|shard| shard.topology().generation()),
                     shard.policies(),
@@ -502,19 +510,24 @@ impl Inputs {
         }
     }
 
+    /// Whether the inputs on which all links of the virtual host depend are unchanged.
+    fn has_same_shared_inputs(&self, old: &Self) -> bool {
+        let catalog = &self.catalog;
+        Arc::ptr_eq(&self.users, &old.users)
+            && self.topic_rules.as_ref().map(Arc::as_ptr)
+                == old.topic_rules.as_ref().map(Arc::as_ptr)
+            && self.shard == old.shard
+            && self.federation_inputs == old.federation_inputs
+            && catalog.has_same_rights(&old.catalog)
+            && catalog.global_parameters.get([CLUSTER_NAME])
+                == old.catalog.global_parameters.get([CLUSTER_NAME])
+    }
+
     /// The dynamic shovels that have changed since `old`, or `None` if something else has too.
     fn changed_shovels(&self, old: &Self) -> Option<BTreeSet<Name>> {
         let catalog = &self.catalog;
         let vhost = self.shard.0.name.as_bytes();
-        let is_same = Arc::ptr_eq(&self.users, &old.users)
-            && self.topic_rules.as_ref().map(Arc::as_ptr)
-                == old.topic_rules.as_ref().map(Arc::as_ptr)
-            && self.shard == old.shard
-            && self.federated == old.federated
-            && catalog.has_same_rights(&old.catalog)
-            && catalog.global_parameters.get([CLUSTER_NAME])
-                == old.catalog.global_parameters.get([CLUSTER_NAME]);
-        if !is_same {
+        if !self.has_same_shared_inputs(old) {
             return None;
         }
 
@@ -526,9 +539,13 @@ impl Inputs {
         for [_, component, name] in keys {
             let component = component.as_bytes();
             if component == SHOVEL.as_bytes() {
-                // Ingest rules and captures are parameters too, but do not affect links.
                 shovels.insert(name.clone());
-            } else if component != INGEST_RULE.as_bytes() && component != CAPTURE.as_bytes() {
+                continue;
+            }
+            // Ingest rules and captures are parameters too, but do not affect links.
+            let affects_links =
+                component != INGEST_RULE.as_bytes() && component != CAPTURE.as_bytes();
+            if affects_links {
                 return None;
             }
         }

@@ -25,7 +25,7 @@ use crate::federation::{
 };
 use crate::plan::{Plan, TaskKind};
 use crate::pump::{DisconnectReason, Forwarder};
-use crate::spec::{MessageLimit, Source, Spec};
+use crate::spec::{MessageLimit, Queue, Source, Spec};
 use crate::status::{Link, State};
 use crate::uri::Uri;
 
@@ -39,7 +39,7 @@ pub(crate) enum TaskCommand {
     Stop,
     /// Stop, and remove the bindings of the link's own queue, which its successor uses.
     StopAndUnbind,
-    /// As `StopAndUnbind`, but no link uses the queue any more. It is deleted unless it has messages.
+    /// As `StopAndUnbind`, but no link uses the queue any more. It is deleted if it is empty.
     StopAndAbandonQueue,
     /// Stop, and delete the link's own queue with its messages.
     StopAndDeleteQueue,
@@ -116,26 +116,26 @@ impl Context {
         ))
     }
 
-    /// Returns the fault with the side's name and URI added to its text.
-    pub(crate) fn add_error_context(&self, side: Side, fault: &LinkError) -> LinkError {
+    /// Returns the error with the side's name and URI added to its text.
+    pub(crate) fn add_error_context(&self, side: Side, error: &LinkError) -> LinkError {
         let status = self.link.status.lock();
         // Released versions of `menzil migrate` depend on the wording: they match the prefixes
-        // "source" and "destination", and ": 404 NOT_FOUND" where the fault's text begins.
+        // "source" and "destination", and ": 404 NOT_FOUND" where the error's text begins.
         let text = match side {
-            Side::Source => format!("source {}: {}", status.source_uri, fault.text),
-            Side::Destination if fault.cause == ErrorCause::UserIdMismatch => format!(
+            Side::Source => format!("source {}: {}", status.source_uri, error.text),
+            Side::Destination if error.cause == ErrorCause::UserIdMismatch => format!(
                 "destination {}: {}; give that user the tag impersonator",
-                status.destination_uri, fault.text
+                status.destination_uri, error.text
             ),
-            Side::Destination => format!("destination {}: {}", status.destination_uri, fault.text),
+            Side::Destination => format!("destination {}: {}", status.destination_uri, error.text),
         };
-        LinkError { text, ..*fault }
+        LinkError { text, ..*error }
     }
 
     /// Puts the link into the failed state because of its destination.
-    pub(crate) fn fail_destination(&self, fault: &LinkError) {
-        let fault = self.add_error_context(Side::Destination, fault);
-        self.link.fail(fault.cause, &fault.text);
+    pub(crate) fn fail_destination(&self, error: &LinkError) {
+        let error = self.add_error_context(Side::Destination, error);
+        self.link.fail(error.cause, &error.text);
     }
 
     /// Completes when the link is to disconnect. It is cancel safe.
@@ -147,13 +147,13 @@ impl Context {
 /// Completes when the supervisor stops the link, an operator restarts it, or `ends_at` is reached.
 pub(crate) async fn wait_for_interrupt(
     link: &Link,
-    order: &watch::Receiver<TaskCommand>,
+    command: &watch::Receiver<TaskCommand>,
     ends_at: Option<Instant>,
 ) -> DisconnectReason {
-    let mut order = order.clone();
+    let mut command = command.clone();
     tokio::select! {
         biased;
-        _ = order.wait_for(|order| *order != TaskCommand::Run) => DisconnectReason::Stopped,
+        _ = command.wait_for(|command| *command != TaskCommand::Run) => DisconnectReason::Stopped,
         () = link.restart.notified() => DisconnectReason::Restarted,
         () = sleep_until_or_forever(ends_at) => DisconnectReason::Finished,
     }
@@ -167,12 +167,12 @@ pub(crate) async fn sleep_until_or_forever(time: Option<Instant>) {
     }
 }
 
-/// Runs a link until the supervisor stops it, and then cleans up its own queue if ordered to.
+/// Runs a link until the supervisor stops it, and then cleans up its own queue if told to.
 pub(crate) async fn run(
     link: Arc<Link>,
     plan: Plan,
-    opener: ConnectContext,
-    mut order: watch::Receiver<TaskCommand>,
+    connect_context: ConnectContext,
+    mut command: watch::Receiver<TaskCommand>,
     bindings: watch::Receiver<Bindings>,
 ) {
     let spec = match &plan.work {
@@ -182,24 +182,13 @@ pub(crate) async fn run(
                 &link,
                 bridge,
                 plan.is_paused,
-                &opener.node,
+                &connect_context.node,
                 &plan.shard.0,
-                &order,
+                &command,
             ))
             .await;
         }
-        // A new shovel of the settings file only stores its state. The supervisor then restarts it.
-        Ok(TaskKind::Register) => {
-            let register = move |vhost: &str, name: &str| {
-                let key = [vhost, STATIC_SHOVEL, name];
-                let actor = Name::from(SHOVEL);
-                changes::change_catalog(&opener.node, &actor, |draft| {
-                    draft.set_static_link(key, None)
-                })
-                .map_err(|reason| reason.to_string())
-            };
-            return retry_change(&link, &order, "its state cannot be stored", register).await;
-        }
+        Ok(TaskKind::Register) => return register_shovel(&link, connect_context, &command).await,
         // The supervisor has already reported the invalid definition.
         Err(_) => return,
     };
@@ -208,8 +197,8 @@ pub(crate) async fn run(
         link,
         spec: Arc::clone(spec),
         shard: Arc::clone(&plan.shard.0),
-        connect_context: opener,
-        command: order.clone(),
+        connect_context,
+        command: command.clone(),
         bindings,
         ends_at: spec
             .lifetime
@@ -224,36 +213,57 @@ pub(crate) async fn run(
         }
     }
 
-    let order = order
-        .wait_for(|order| *order != TaskCommand::Run)
+    let command = command
+        .wait_for(|command| *command != TaskCommand::Run)
         .await
-        .map(|order| *order);
-    // The virtual host affects only the queue's name, which is not needed here.
-    let has_own_queue = spec.owned_queue(&Name::empty()).is_some();
-    if let Ok(
-        order @ (TaskCommand::StopAndUnbind
-        | TaskCommand::StopAndAbandonQueue
-        | TaskCommand::StopAndDeleteQueue),
-    ) = order
-        && plan.has_run
-        && has_own_queue
+        .map(|command| *command);
+    if let Ok(command) = command
+        && needs_cleanup(spec, &plan, command)
     {
-        // The outer result is the timeout's. A suspended link must not connect, so its cleanup
-        // fails.
-        let cleaned = match &plan.suspension_reason {
-            Some(reason) => Ok(Err(reason.as_str().into())),
-            None => tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(&cx, order))).await,
-        };
-        if let Err(fault) = cleaned.unwrap_or_else(|_| Err("no answer".into())) {
-            let reason = cx.add_error_context(Side::Source, &fault).text;
-            let message =
-                "a link could not remove its queue or bindings: delete them on the source";
-            cx.link.log(log::warn, message, Some(("why", &reason)));
-        }
+        clean_up_or_warn(&cx, &plan, command).await;
     }
 }
 
-/// Connects and pumps until the link stops. Returns whether it has reached the end of its lifetime.
+fn needs_cleanup(spec: &Spec, plan: &Plan, command: TaskCommand) -> bool {
+    // The virtual host affects only the queue's name, which is not needed here.
+    let has_own_queue = spec.owned_queue(&Name::empty()).is_some();
+    let is_requested = !matches!(command, TaskCommand::Run | TaskCommand::Stop);
+    is_requested && plan.has_run && has_own_queue
+}
+
+async fn clean_up_or_warn(cx: &Context, plan: &Plan, command: TaskCommand) {
+    let result = match &plan.suspension_reason {
+        // A link that is suspended for lack of a permission must not connect.
+        Some(reason) => Err(reason.as_str().into()),
+        None => tokio::time::timeout(CLEANUP_TIMEOUT, Box::pin(clean_up(cx, command)))
+            .await
+            .unwrap_or_else(|_| Err("no answer".into())),
+    };
+    if let Err(error) = result {
+        let reason = cx.add_error_context(Side::Source, &error).text;
+        let message = "a link could not remove its queue or bindings: delete them on the source";
+        cx.link.log(log::warn, message, Some(("why", &reason)));
+    }
+}
+
+/// Stores the state of a new shovel of the settings file. The supervisor then restarts the shovel.
+async fn register_shovel(
+    link: &Link,
+    connect_context: ConnectContext,
+    command: &watch::Receiver<TaskCommand>,
+) {
+    let register = move |vhost: &str, name: &str| {
+        let key = [vhost, STATIC_SHOVEL, name];
+        let actor = Name::from(SHOVEL);
+        changes::change_catalog(&connect_context.node, &actor, |draft| {
+            draft.set_static_link(key, None)
+        })
+        .map_err(|reason| reason.to_string())
+    };
+    retry_change(link, command, "its state cannot be stored", register).await;
+}
+
+/// Connects and forwards until the link stops. Returns whether it must now delete itself.
 async fn keep_connected(cx: &Arc<Context>) -> bool {
     let link = &cx.link;
     let delay = cx.spec.options.reconnect_delay;
@@ -269,46 +279,51 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
     loop {
         let connected = tokio::select! {
             biased;
-            ending = cx.wait_for_interrupt() => Err(ending),
-            pump = Box::pin(Forwarder::connect(cx, remaining)) => pump.map_err(DisconnectReason::Failed),
+            reason = cx.wait_for_interrupt() => Err(reason),
+            result = Box::pin(Forwarder::connect(cx, remaining)) => {
+                result.map_err(DisconnectReason::Failed)
+            }
         };
 
         let started_ms = clock.now_ms();
-        let before = link.status.lock().forwarded;
-        let mut ending = match connected {
-            Ok(pump) => {
+        let forwarded_before = link.status.lock().forwarded;
+        let mut disconnect_reason = match connected {
+            Ok(forwarder) => {
                 connections_left = connections_left.map(|count| count.saturating_sub(1));
-                let ending = Box::pin(pump.run(&mut remaining)).await;
+                let disconnect_reason = Box::pin(forwarder.run(&mut remaining)).await;
                 link.status.lock().source_disconnects += 1;
-                ending
+                disconnect_reason
             }
-            Err(ending) => ending,
+            Err(disconnect_reason) => disconnect_reason,
         };
         // A connection that lasted or moved messages was healthy, so the next pause is short again.
-        if clock.elapsed_since(started_ms) > delay || link.status.lock().forwarded > before {
+        if clock.elapsed_since(started_ms) > delay
+            || link.status.lock().forwarded > forwarded_before
+        {
             backoff.reset();
         }
 
-        if let DisconnectReason::Failed(fault) = &ending {
-            let reason = &fault.text;
+        if let DisconnectReason::Failed(error) = &disconnect_reason {
+            let reason = &error.text;
             let is_exhausted = connections_left == Some(0);
             if is_exhausted {
-                link.fail(fault.cause, &format!(
+                link.fail(error.cause, &format!(
                     "src-disconnects-max is reached, and the source could discard messages that are \
                      returned again; give its queue a dead-letter exchange or no delivery limit, and \
                      restart the shovel (last error: {reason})"
                 ));
             } else {
-                link.fail(fault.cause, reason);
+                link.fail(error.cause, reason);
             }
-            ending = tokio::select! {
-                ending = cx.wait_for_interrupt() => ending,
-                _ = clock.sleep(backoff.next_delay()), if !delay.is_zero() && !is_exhausted => continue,
+            let may_reconnect = !delay.is_zero() && !is_exhausted;
+            disconnect_reason = tokio::select! {
+                disconnect_reason = cx.wait_for_interrupt() => disconnect_reason,
+                _ = clock.sleep(backoff.next_delay()), if may_reconnect => continue,
             };
         }
-        match ending {
+        match disconnect_reason {
             DisconnectReason::Restarted | DisconnectReason::Failed(_) => {
-                link.set_state(State::Starting)
+                link.set_state(State::Starting);
             }
             DisconnectReason::Stopped => return false,
             DisconnectReason::Finished => return true,
@@ -357,38 +372,38 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
         });
         deleted.map(drop).map_err(|reason| reason.to_string())
     };
-    let failure = "it has finished, but cannot be deleted";
-    retry_change(&cx.link, &cx.command, failure, delete).await;
+    let error_prefix = "it has finished, but cannot be deleted";
+    retry_change(&cx.link, &cx.command, error_prefix, delete).await;
 }
 
 /// Calls `change` on a blocking thread with the link's virtual host and name, until it succeeds or
-/// the link stops. Each error is shown in the link's status, after the text `failure`.
+/// the link stops. Each error is shown in the link's status, after the text `error_prefix`.
 async fn retry_change(
     link: &Link,
-    order: &watch::Receiver<TaskCommand>,
-    failure: &str,
+    command: &watch::Receiver<TaskCommand>,
+    error_prefix: &str,
     change: impl Fn(&str, &str) -> Result<(), String> + Send + Sync + 'static,
 ) {
     let vhost = text_of(link.key.vhost.as_bytes());
     let name = text_of(link.key.name.as_bytes());
     let change = Arc::new(move || change(&vhost, &name));
     let mut backoff = Backoff::new(Duration::from_secs(5));
-    while *order.borrow() == TaskCommand::Run {
+    while *command.borrow() == TaskCommand::Run {
         let change = Arc::clone(&change);
         match tokio::task::spawn_blocking(move || change()).await {
-            Ok(Err(reason)) => link.fail(ErrorCause::Other, &format!("{failure}: {reason}")),
+            Ok(Err(reason)) => link.fail(ErrorCause::Other, &format!("{error_prefix}: {reason}")),
             Ok(Ok(())) | Err(_) => return,
         }
         tokio::select! {
-            DisconnectReason::Stopped = wait_for_interrupt(link, order, None) => {}
+            DisconnectReason::Stopped = wait_for_interrupt(link, command, None) => {}
             () = sleep(backoff.next_delay()) => {}
         }
     }
 }
 
-/// Removes the bindings of the link's own queue, and deletes the queue if `order` requires it.
-async fn clean_up(cx: &Context, order: TaskCommand) -> Result<(), LinkError> {
-    // Each call of `open` uses the next URI, so this tries every URI once.
+/// Removes the bindings of the link's own queue, and deletes the queue if `command` requires it.
+async fn clean_up(cx: &Context, command: TaskCommand) -> Result<(), LinkError> {
+    // Each call of `connect` uses the next URI, so this tries every URI once.
     let mut opened = cx.connect(Side::Source).await;
     for _ in 1..cx.spec.source_uris.len() {
         if opened.is_err() {
@@ -415,18 +430,29 @@ async fn clean_up(cx: &Context, order: TaskCommand) -> Result<(), LinkError> {
         end.try_call(request, NOT_FOUND).await?;
     }
 
+    delete_queue_if_required(cx, &mut end, &queue, command).await?;
+    end.close().await
+}
+
+async fn delete_queue_if_required(
+    cx: &Context,
+    end: &mut BrokerConnection,
+    queue: &Queue,
+    command: TaskCommand,
+) -> Result<(), LinkError> {
     // A passive declaration returns the queue's length, or `None` if the queue is gone.
     let length = end
         .try_call(
-            Request::QueueDeclare(queue.declare_request(true)),
+            Request::QueueDeclare(queue.passive_declare_request()),
             NOT_FOUND,
         )
         .await?;
     let warn = |message, count: u32| {
-        let what = format!("{count} in queue '{}'", queue.name);
-        cx.link.log(log::warn, message, Some(("messages", &what)));
+        let description = format!("{count} in queue '{}'", queue.name);
+        cx.link
+            .log(log::warn, message, Some(("messages", &description)));
     };
-    match (order, length) {
+    match (command, length) {
         (TaskCommand::StopAndAbandonQueue, Some(count @ 1..)) => warn(
             "a changed link has left messages on its source: move or delete them",
             count,
@@ -449,5 +475,5 @@ async fn clean_up(cx: &Context, order: TaskCommand) -> Result<(), LinkError> {
         }
         _ => {}
     }
-    end.close().await
+    Ok(())
 }

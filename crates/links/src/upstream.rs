@@ -29,7 +29,7 @@ pub(crate) struct Upstream {
     queue_arguments: Table,
     trusts_user_id: bool,
     /// Whether a link's queue on the upstream is deleted when the link is removed.
-    cleans_up: bool,
+    deletes_queue_on_removal: bool,
 }
 
 /// The downstream side of a federation link, which is this broker.
@@ -49,9 +49,9 @@ pub(crate) struct DownstreamContext<'a> {
 type Member = (String, Map<String, Value>);
 
 pub(crate) fn parse_upstream_set(value: &Value) -> Result<Vec<Member>, String> {
-    const FORM: &str = r#"value: it must be a list such as [{"upstream": "NAME"}]"#;
-    let member = |member: &Value| {
-        let mut keys = member.as_object().ok_or(FORM)?.clone();
+    const FORMAT_ERROR: &str = r#"value: it must be a list such as [{"upstream": "NAME"}]"#;
+    let parse_member = |member: &Value| {
+        let mut keys = member.as_object().ok_or(FORMAT_ERROR)?.clone();
         let Some(Value::String(name)) = keys.remove("upstream") else {
             return Err("upstream: every member needs the name of an upstream".to_owned());
         };
@@ -59,12 +59,17 @@ pub(crate) fn parse_upstream_set(value: &Value) -> Result<Vec<Member>, String> {
             return Err("uri: a set cannot replace it: define another upstream".to_owned());
         }
         // Validate the overrides by parsing them as an upstream with a placeholder URI.
-        let mut whole = keys.clone();
-        whole.insert("uri".to_owned(), "amqp://".into());
-        Upstream::parse(&whole.into(), "/")?;
+        let mut definition = keys.clone();
+        definition.insert("uri".to_owned(), "amqp://".into());
+        Upstream::parse(&definition.into(), "/")?;
         Ok((name, keys))
     };
-    value.as_array().ok_or(FORM)?.iter().map(member).collect()
+    value
+        .as_array()
+        .ok_or(FORMAT_ERROR)?
+        .iter()
+        .map(parse_member)
+        .collect()
 }
 
 /// Returns the first URI of an upstream without its user and password, or `None` if the definition
@@ -78,22 +83,8 @@ impl Upstream {
     pub(crate) fn parse(value: &Value, vhost: &str) -> Result<Self, String> {
         let mut keys = DefinitionReader::from_json(value)?;
         let uris = keys.take_uris("uri", Protocol::Amqp091, vhost)?;
-        let mut arguments = TableBuilder::new();
-        for (key, min) in [("expires", 1), ("message-ttl", 0)] {
-            if let Some(ms) = keys.take_u64(key, min, TTL_MS_MAX)? {
-                arguments = arguments.field(&format!("x-{key}"), Field::I64(ms.cast_signed()));
-            }
-        }
-        let kind = keys.take_choice(
-            "queue-type",
-            &[("classic", "classic"), ("quorum", "quorum")],
-        )?;
-        let arguments = arguments
-            .field("x-internal-purpose", Field::LongString(b"federation"))
-            .field(
-                "x-queue-type",
-                Field::LongString(kind.unwrap_or("classic").as_bytes()),
-            );
+        let queue_arguments = take_queue_arguments(&mut keys)?;
+
         // This key configured mirrored queues, which RabbitMQ 4 has removed.
         keys.ignore("ha-policy");
         // These two keys are validated but have no effect. A link has one channel, and never waits
@@ -111,9 +102,9 @@ impl Upstream {
             consumer_tag: keys.take_nonempty_name("consumer-tag")?,
             options: Options::parse(&mut keys, "prefetch-count")?,
             hops_max: keys.take_number("max-hops", 1, HOPS_MAX)?.unwrap_or(1),
-            queue_arguments: arguments.build(),
+            queue_arguments,
             trusts_user_id: keys.take_bool("trust-user-id")?,
-            cleans_up: cleanup.unwrap_or(true),
+            deletes_queue_on_removal: cleanup.unwrap_or(true),
         };
         keys.finish("a federation upstream")?;
         Ok(upstream)
@@ -126,21 +117,21 @@ impl Upstream {
     /// Describes the link that federates `exchange` from this upstream.
     pub(crate) fn exchange_link_spec(
         &self,
-        site: &DownstreamContext<'_>,
+        context: &DownstreamContext<'_>,
         exchange: &ExchangeDefinition,
     ) -> Result<Spec, String> {
         // Loops are detected by cluster name, so without one a link is limited to one hop. That is
         // unnecessary within one broker, where the names of the virtual hosts are enough.
         let is_local = self.uris.iter().all(|uri| uri.protocol == Protocol::Local);
-        let is_limited = self.hops_max > 1 && !site.has_cluster_name && !is_local;
+        let is_limited = self.hops_max > 1 && !context.has_cluster_name && !is_local;
         let name = self
             .exchange
             .clone()
             .unwrap_or_else(|| exchange.name.clone());
         let downstream = Downstream {
-            cluster: Name::truncated_from(site.cluster.as_bytes()),
-            has_cluster_name: site.has_cluster_name,
-            vhost: site.vhost.clone(),
+            cluster: Name::truncated_from(context.cluster.as_bytes()),
+            has_cluster_name: context.has_cluster_name,
+            vhost: context.vhost.clone(),
             exchange: exchange.name.clone(),
             hops_max: if is_limited { 1 } else { self.hops_max },
         };
@@ -151,15 +142,19 @@ impl Upstream {
             },
             queue_arguments: self.queue_arguments.clone(),
             downstream: downstream.clone(),
-            downstream_label: if site.has_cluster_name {
-                site.cluster.to_owned()
+            downstream_label: if context.has_cluster_name {
+                context.cluster.to_owned()
             } else {
-                format!("{}-{:08x}", site.cluster, site.id)
+                format!("{}-{:08x}", context.cluster, context.id)
             },
-            deletes_queue_on_removal: self.cleans_up,
+            deletes_queue_on_removal: self.deletes_queue_on_removal,
             is_limited_to_one_hop: is_limited,
         }));
-        let mut spec = self.spec(site, source, ForwardingHeader::Exchange(name, downstream))?;
+        let mut spec = self.base_spec(
+            context,
+            source,
+            ForwardingHeader::Exchange(name, downstream),
+        )?;
         spec.rewrite.exchange = Some(exchange.name.clone());
         Ok(spec)
     }
@@ -167,17 +162,17 @@ impl Upstream {
     /// Describes the link that federates `queue` from this upstream.
     pub(crate) fn queue_link_spec(
         &self,
-        site: &DownstreamContext<'_>,
+        context: &DownstreamContext<'_>,
         queue: &QueueDefinition,
     ) -> Result<Spec, String> {
         let name = self.queue.clone().unwrap_or_else(|| queue.name.clone());
         let source = Source::Queue(Queue::from_template(name.clone(), queue));
-        let mut spec = self.spec(site, source, ForwardingHeader::Queue(name))?;
+        let mut spec = self.base_spec(context, source, ForwardingHeader::Queue(name))?;
         // The negative priority lets the upstream's own consumers get messages first.
         spec.consumer.arguments = TableBuilder::new()
             .field("x-priority", Field::I64(-1))
             .build();
-        spec.consumer.name = consumer_name(site, &queue.name.to_string());
+        spec.consumer.name = consumer_name(context, &queue.name.to_string());
         spec.consumer.federated_queue = Some(queue.name.clone());
         spec.destination.unroutable = UnroutableAction::Retry;
         spec.rewrite.exchange = Some(Name::empty());
@@ -185,22 +180,21 @@ impl Upstream {
         Ok(spec)
     }
 
-    /// Builds what exchange links and queue links have in common. `mark` is the header entry that
-    /// the link adds to each message.
-    fn spec(
+    /// Builds what exchange links and queue links have in common.
+    fn base_spec(
         &self,
-        site: &DownstreamContext<'_>,
+        context: &DownstreamContext<'_>,
         source: Source,
-        mark: ForwardingHeader,
+        forwarding_header: ForwardingHeader,
     ) -> Result<Spec, String> {
-        let tag = || spec::shorten_name(format!("federation-link-{}", site.upstream).as_bytes());
-        let vhost = menzil_model::text_of(site.vhost.as_bytes());
+        let tag = || spec::shorten_name(format!("federation-link-{}", context.upstream).as_bytes());
+        let vhost = menzil_model::text_of(context.vhost.as_bytes());
         Ok(Spec {
             source_uris: self.uris.clone(),
             source,
             consumer: Consumer {
                 tag: self.consumer_tag.clone().unwrap_or_else(tag),
-                name: consumer_name(site, site.upstream),
+                name: consumer_name(context, context.upstream),
                 arguments: Table::empty(),
                 federated_queue: None,
             },
@@ -213,7 +207,7 @@ impl Upstream {
                 exchange: None,
                 routing_key: None,
                 properties: Vec::new(),
-                forwarding_header: Some(mark),
+                forwarding_header: Some(forwarding_header),
                 adds_timestamp: false,
                 adds_annotations: false,
                 keeps_user_id: self.trusts_user_id,
@@ -226,6 +220,27 @@ impl Upstream {
     }
 }
 
-fn consumer_name(site: &DownstreamContext<'_>, name: &str) -> Name {
-    spec::shorten_name(format!("federation-{:08x}: {name}", site.id).as_bytes())
+/// Reads the keys that become arguments of an exchange link's queue on the upstream.
+fn take_queue_arguments(keys: &mut DefinitionReader) -> Result<Table, String> {
+    let mut arguments = TableBuilder::new();
+    for (key, min) in [("expires", 1), ("message-ttl", 0)] {
+        if let Some(ms) = keys.take_u64(key, min, TTL_MS_MAX)? {
+            arguments = arguments.field(&format!("x-{key}"), Field::I64(ms.cast_signed()));
+        }
+    }
+    let kind = keys.take_choice(
+        "queue-type",
+        &[("classic", "classic"), ("quorum", "quorum")],
+    )?;
+    let arguments = arguments
+        .field("x-internal-purpose", Field::LongString(b"federation"))
+        .field(
+            "x-queue-type",
+            Field::LongString(kind.unwrap_or("classic").as_bytes()),
+        );
+    Ok(arguments.build())
+}
+
+fn consumer_name(context: &DownstreamContext<'_>, name: &str) -> Name {
+    spec::shorten_name(format!("federation-{:08x}: {name}", context.id).as_bytes())
 }

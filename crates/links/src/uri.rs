@@ -15,7 +15,8 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::restrictions::Restrictions;
 
-const FORMS: &str = "write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker";
+const SYNTAX_ADVICE: &str =
+    "write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -59,7 +60,7 @@ impl Uri {
         protocol: Protocol,
         default_vhost: &str,
     ) -> Result<Self, String> {
-        let url = AmqpUrl::split(text, Syntax::WithQuery).map_err(|_| FORMS)?;
+        let url = AmqpUrl::split(text, Syntax::WithQuery).map_err(|_| SYNTAX_ADVICE)?;
         let vhost = url
             .vhost_or(default_vhost)
             .map_err(|_| "the virtual host is not UTF-8")?;
@@ -99,7 +100,7 @@ impl Uri {
         }
         // Validate the host before the parameters. An unescaped `?` in a password makes the start
         // of the login look like the host, and the rest of the password look like a query.
-        uri.options()?;
+        uri.parse_options()?;
         if protocol == Protocol::Local {
             // As in RabbitMQ, a local end uses only the virtual host of its URI.
             return Self::parse(&format!("amqp://{}", url.path), protocol, default_vhost);
@@ -109,13 +110,13 @@ impl Uri {
             uri.set_parameter(parameter)?;
         }
         // Validate the URL again, now with the parameters that were passed on to the client.
-        uri.options()?;
+        uri.parse_options()?;
         Ok(uri)
     }
 
     /// Returns the options to connect with. The TLS files are read again at each call.
     pub(crate) async fn load_options(&self) -> Result<ConnectOptions, String> {
-        let mut options = self.options()?;
+        let mut options = self.parse_options()?;
         if let Some(tls) = self.tls.clone() {
             let restrictions = self.restrictions.clone();
             let load = move || tls.config(|file| restrictions.read(file));
@@ -131,16 +132,16 @@ impl Uri {
     }
 
     /// Parses the URL into the client's options, without reading any file.
-    fn options(&self) -> Result<ConnectOptions, String> {
+    fn parse_options(&self) -> Result<ConnectOptions, String> {
         let mut options = ConnectOptions::new(&self.url).map_err(|error| error.text)?;
         let (user, is_external) = options.login().unwrap_or_default();
         let mut restrictions = self.restrictions.clone();
-        // The restriction on `guest` matters only if this URI may log in as that user.
-        restrictions.refuses_local_guest &= match (self.protocol, self.mechanism) {
+        let may_log_in_as_guest = match (self.protocol, self.mechanism) {
             (Protocol::Amqp10, "ANONYMOUS") => true,
             (Protocol::Amqp10, mechanism) => mechanism == "PLAIN" && user == GUEST,
             _ => !is_external && user == GUEST,
         };
+        restrictions.refuses_local_guest &= may_log_in_as_guest;
         options.restrict(Arc::new(restrictions));
         Ok(options)
     }

@@ -1,4 +1,4 @@
-//! The messages that a link has received and not yet seen confirmed, in their order. No I/O.
+//! The messages that a link has received and not yet seen confirmed, in their order.
 //!
 //! Invariants: a message leaves only when the destination has confirmed and not returned it, or has
 //! returned it to a link that drops such messages. After a refusal nothing is sent until
@@ -26,12 +26,12 @@ pub(crate) struct Window {
     count_max: usize,
     bytes: u64,
     /// The position of the first entry, which is also the number of entries that were removed.
-    start: u64,
+    first_position: u64,
     /// The position of the next entry to send.
-    next: u64,
+    send_position: u64,
     /// The position from which entries are never sent, so that their bodies are not kept. It is
     /// `u64::MAX` until [`Window::close`] is called.
-    end: u64,
+    closed_position: u64,
     /// The entry's position for each sequence from `first_sequence` on, or `None` once that
     /// sequence is confirmed.
     sent: VecDeque<Option<u64>>,
@@ -62,12 +62,12 @@ struct Entry {
     id: u64,
     /// The message, or `None` once the entry is done.
     message: Option<Publish>,
-    returned: Option<Returned>,
+    returned: Option<ReturnOutcome>,
 }
 
 /// What becomes of a returned message when its confirm arrives.
 #[derive(Clone, Copy)]
-enum Returned {
+enum ReturnOutcome {
     Resent,
     Dropped,
 }
@@ -78,9 +78,9 @@ impl Window {
             entries: VecDeque::new(),
             count_max,
             bytes: 0,
-            start: 0,
-            next: 0,
-            end: u64::MAX,
+            first_position: 0,
+            send_position: 0,
+            closed_position: u64::MAX,
             sent: VecDeque::new(),
             first_sequence: 1,
             in_flight: 0,
@@ -114,38 +114,37 @@ impl Window {
     pub(crate) fn can_send(&self) -> bool {
         self.refusal.is_none()
             && self.in_flight < self.in_flight_max
-            && self.next < self.end.min(self.start + self.entries.len() as u64)
+            && self.send_position < self.closed_position.min(self.end_position())
     }
 
     /// Leaves all later deliveries unsent and unacknowledged.
     pub(crate) fn close(&mut self) {
-        self.end = self.end.min(self.start + self.entries.len() as u64);
+        self.closed_position = self.closed_position.min(self.end_position());
     }
 
     /// Whether only the deliveries after [`Window::close`] are left.
     pub(crate) fn is_drained(&self) -> bool {
-        self.start >= self.end
+        self.first_position >= self.closed_position
     }
 
     /// Adds a delivery. If `message` is `None`, the link has dropped it, and it only needs to be
     /// acknowledged.
     pub(crate) fn push(&mut self, tag: u64, id: u64, mut message: Option<Publish>) {
-        if self.end != u64::MAX
-            && let Some(message) = &mut message
-        {
+        let is_closed = self.closed_position != u64::MAX;
+        if is_closed && let Some(message) = &mut message {
             // The message will never be sent, so free its content. The properties must go too,
             // because they can share their buffer with the body.
             message.properties = Bytes::new();
             message.body.clear();
         }
-        self.bytes += message.as_ref().map_or(0, size);
+        self.bytes += message.as_ref().map_or(0, message_bytes);
         self.entries.push_back(Entry {
             tag,
             id,
             message,
             returned: None,
         });
-        self.trim();
+        self.remove_done_entries();
     }
 
     /// The next messages to publish, which count as sent, and their identifiers.
@@ -157,21 +156,22 @@ impl Window {
             return (batch, ids);
         }
         let count_max = count_max.min(self.in_flight_max - self.in_flight);
-        let first = usize::try_from(self.next - self.start).unwrap_or(usize::MAX);
+        let first = usize::try_from(self.send_position - self.first_position).unwrap_or(usize::MAX);
         for entry in self.entries.iter_mut().skip(first) {
-            if batch.len() == count_max || bytes >= BATCH_BYTES_MAX || self.next >= self.end {
+            let is_batch_full = batch.len() == count_max || bytes >= BATCH_BYTES_MAX;
+            if is_batch_full || self.send_position >= self.closed_position {
                 break;
             }
             if let Some(message) = &entry.message {
                 ids.push(entry.id);
                 entry.id |= RESENT;
-                bytes += size(message);
+                bytes += message_bytes(message);
                 batch.push(message);
                 self.sent_tag = self.sent_tag.max(entry.tag);
-                self.sent.push_back(Some(self.next));
+                self.sent.push_back(Some(self.send_position));
                 self.in_flight += 1;
             }
-            self.next += 1;
+            self.send_position += 1;
         }
         (batch, ids)
     }
@@ -189,31 +189,31 @@ impl Window {
         };
         let last = usize::try_from(last).unwrap_or(usize::MAX);
         let end = self.sent.len().min(last.saturating_add(1));
-        let mut completed = 0;
+        let mut accepted_count = 0;
         let first = if multiple { 0 } else { last };
         for index in first..end {
             let Some(position) = self.sent.get_mut(index).and_then(Option::take) else {
                 continue;
             };
             self.in_flight -= 1;
-            let Some(entry) = self.entry(position) else {
+            let Some(entry) = self.entry_mut(position) else {
                 continue;
             };
             let is_dropped = match (entry.returned.take(), is_accepted) {
                 (None, true) => false,
-                (Some(Returned::Dropped), _) => true,
-                (Some(Returned::Resent), _) | (None, false) => {
+                (Some(ReturnOutcome::Dropped), _) => true,
+                (Some(ReturnOutcome::Resent), _) | (None, false) => {
                     self.refusal.get_or_insert(Refusal::Rejected);
                     continue;
                 }
             };
             if let Some(message) = entry.message.take() {
-                self.bytes -= size(&message);
+                self.bytes -= message_bytes(&message);
                 self.in_flight_max = self.count_max.min(self.in_flight_max + 1);
                 if is_dropped {
                     self.dropped += 1;
                 } else {
-                    completed += 1;
+                    accepted_count += 1;
                 }
             }
         }
@@ -222,8 +222,8 @@ impl Window {
             self.sent.pop_front();
             self.first_sequence += 1;
         }
-        self.trim();
-        completed
+        self.remove_done_entries();
+        accepted_count
     }
 
     /// Records a `basic.return`, which does not say which publish it answers. If `drops_unroutable`
@@ -232,16 +232,16 @@ impl Window {
     /// return could belong to one of its candidates.
     pub(crate) fn record_return(&mut self, returned: &Publish, drops_unroutable: bool) {
         let candidates = self.candidates_for(returned);
-        let is_in_doubt = self
+        let has_ambiguous_return = self
             .sent_entries()
-            .any(|(_, entry)| matches!(entry.returned, Some(Returned::Resent)));
-        let outcome = if drops_unroutable && candidates.len() == 1 && !is_in_doubt {
-            Returned::Dropped
+            .any(|(_, entry)| matches!(entry.returned, Some(ReturnOutcome::Resent)));
+        let outcome = if drops_unroutable && candidates.len() == 1 && !has_ambiguous_return {
+            ReturnOutcome::Dropped
         } else {
-            Returned::Resent
+            ReturnOutcome::Resent
         };
         for position in candidates {
-            if let Some(entry) = self.entry(position) {
+            if let Some(entry) = self.entry_mut(position) {
                 entry.returned = Some(outcome);
             }
         }
@@ -258,7 +258,7 @@ impl Window {
     /// those with its route and body, or else all. A duplicate is better than a loss.
     fn candidates_for(&self, returned: &Publish) -> Vec<u64> {
         let body = returned.body.concat();
-        let mut alike = Vec::new();
+        let mut same_route_and_body = Vec::new();
         let mut unreturned = Vec::new();
         for (position, entry) in self.sent_entries() {
             let Some(message) = &entry.message else {
@@ -280,15 +280,19 @@ impl Window {
             if sent_properties == returned_properties {
                 return vec![position];
             }
-            alike.push(position);
+            same_route_and_body.push(position);
         }
-        if alike.is_empty() { unreturned } else { alike }
+        if same_route_and_body.is_empty() {
+            unreturned
+        } else {
+            same_route_and_body
+        }
     }
 
     /// The entries that wait for a confirm, with their positions.
     fn sent_entries(&self) -> impl Iterator<Item = (u64, &Entry)> {
         self.sent.iter().flatten().filter_map(|position| {
-            let index = usize::try_from(position - self.start).ok()?;
+            let index = usize::try_from(position - self.first_position).ok()?;
             Some((*position, self.entries.get(index)?))
         })
     }
@@ -296,7 +300,7 @@ impl Window {
     /// Makes all unconfirmed messages ready to be sent again. No publish may be in flight.
     pub(crate) fn retry(&mut self) {
         self.refusal = None;
-        self.next = self.start;
+        self.send_position = self.first_position;
         self.in_flight_max = 1;
     }
 
@@ -312,8 +316,8 @@ impl Window {
     }
 
     /// The tag up to which the source may be acknowledged.
-    pub(crate) fn ack_tag(&self, acks_early: bool) -> u64 {
-        if acks_early {
+    pub(crate) fn ack_tag(&self, acks_on_publish: bool) -> u64 {
+        if acks_on_publish {
             self.done_tag.max(self.sent_tag)
         } else {
             self.done_tag
@@ -334,22 +338,27 @@ impl Window {
         self.sent.shrink_to_fit();
     }
 
-    fn entry(&mut self, position: u64) -> Option<&mut Entry> {
+    /// Returns the position after the last entry.
+    fn end_position(&self) -> u64 {
+        self.first_position + self.entries.len() as u64
+    }
+
+    fn entry_mut(&mut self, position: u64) -> Option<&mut Entry> {
         self.entries
-            .get_mut(usize::try_from(position.checked_sub(self.start)?).ok()?)
+            .get_mut(usize::try_from(position.checked_sub(self.first_position)?).ok()?)
     }
 
     /// Removes the entries at the front that are done.
-    fn trim(&mut self) {
+    fn remove_done_entries(&mut self) {
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.message.is_none()) {
             self.done_tag = entry.tag;
-            self.start += 1;
+            self.first_position += 1;
         }
-        self.next = self.next.max(self.start);
+        self.send_position = self.send_position.max(self.first_position);
     }
 }
 
-fn size(message: &Publish) -> u64 {
+fn message_bytes(message: &Publish) -> u64 {
     message.borrowed().total_bytes()
 }
 

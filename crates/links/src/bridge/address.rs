@@ -20,7 +20,7 @@ pub(super) struct Address {
 impl Address {
     /// Parses `HOST` or `HOST:PORT`. Mosquitto writes an IPv6 address without brackets, and then
     /// always with a port.
-    pub(super) fn read(text: &str, is_tls: bool) -> Result<Self, String> {
+    pub(super) fn parse(text: &str, is_tls: bool) -> Result<Self, String> {
         // In `[::1]`, the last colon is part of the host and does not begin a port.
         let (host, port) = text
             .rsplit_once(':')
@@ -32,13 +32,14 @@ impl Address {
         let host = bracketed.unwrap_or(host);
         let is_allowed =
             |character: char| character.is_ascii_alphanumeric() || ".-_:%".contains(character);
-        let port = port
-            .parse::<u16>()
-            .ok()
-            .filter(|port| *port > 0 && !host.is_empty() && host.chars().all(is_allowed))
-            .ok_or("write HOST or HOST:PORT")?;
+        let is_valid_host = !host.is_empty() && host.chars().all(is_allowed);
+        let port = match port.parse::<u16>() {
+            Ok(port) if port > 0 && is_valid_host => port,
+            _ => return Err("write HOST or HOST:PORT".to_owned()),
+        };
+
         let scheme = if is_tls { "mqtts" } else { "mqtt" };
-        let shown = if host.contains(':') {
+        let display_uri = if host.contains(':') {
             format!("{scheme}://[{host}]:{port}")
         } else {
             format!("{scheme}://{host}:{port}")
@@ -47,7 +48,7 @@ impl Address {
         Ok(Self {
             host,
             port,
-            display_uri: shown,
+            display_uri,
         })
     }
 
@@ -69,14 +70,14 @@ impl Address {
 
     /// Connects from the local address `source`, trying each address of the broker in turn.
     async fn connect_from(&self, source: &str) -> io::Result<TcpStream> {
-        let unusable = |reason: &dyn std::fmt::Display| {
+        let bind_error = |reason: &dyn std::fmt::Display| {
             io::Error::other(format!("cannot use bridge_bind_address {source}: {reason}"))
         };
         let sources: Vec<SocketAddr> = lookup_host((source, 0))
             .await
-            .map_err(|error| unusable(&error))?
+            .map_err(|error| bind_error(&error))?
             .collect();
-        let mut failure = unusable(&"the broker has no address of the same IP version");
+        let mut last_error = bind_error(&"the broker has no address of the same IP version");
         for peer in lookup_host((self.host.as_str(), self.port)).await? {
             let Some(source) = sources
                 .iter()
@@ -89,13 +90,13 @@ impl Address {
             } else {
                 TcpSocket::new_v6()?
             };
-            socket.bind(*source).map_err(|error| unusable(&error))?;
+            socket.bind(*source).map_err(|error| bind_error(&error))?;
             match socket.connect(peer).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => failure = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(failure)
+        Err(last_error)
     }
 }
 
@@ -105,16 +106,19 @@ mod tests {
 
     #[test]
     fn addresses_are_read_as_in_mosquitto() {
-        for (text, shown) in [
+        for (text, display_uri) in [
             ("hub", "mqtt://hub:1883"),
             ("hub:1", "mqtt://hub:1"),
             ("::1:2", "mqtt://[::1]:2"),
             ("[::1]", "mqtt://[::1]:1883"),
         ] {
-            assert_eq!(Address::read(text, false).unwrap().display_uri, shown);
+            assert_eq!(
+                Address::parse(text, false).unwrap().display_uri,
+                display_uri
+            );
         }
         for text in ["", ":1", "hub:0", "hub:x", "u:secret@hub", "mqtt://hub:1"] {
-            assert!(Address::read(text, false).is_err(), "{text}");
+            assert!(Address::parse(text, false).is_err(), "{text}");
         }
     }
 }

@@ -11,7 +11,7 @@ use menzil_node::driver::Node;
 
 use super::address::Address;
 use super::packets::{decode, describe_reason, remote_state_topic};
-use super::{Bridge, Direction};
+use super::{Bridge, Direction, STATE_DISCONNECTED};
 use crate::end::LinkError;
 use crate::status::Link;
 
@@ -21,7 +21,7 @@ const IN_FLIGHT_MAX: u16 = 100;
 /// MQTT 5.0.
 pub(super) const IN_FLIGHT_QOS_2_MAX: u16 = 20;
 /// An encoded PINGREQ.
-const PING: [u8; 2] = [0xC0, 0];
+const PINGREQ: [u8; 2] = [0xC0, 0];
 /// The CONNACK of MQTT 3 that refuses the protocol version.
 const VERSION_REFUSED: [u8; 4] = [0x20, 2, 0, UNACCEPTABLE_VERSION];
 const UNACCEPTABLE_VERSION: u8 = 1;
@@ -61,9 +61,9 @@ pub(super) struct Handshake<'a> {
     pub(super) address: &'a Address,
     version: Version,
     /// Whether CONNECT marks the client as a bridge (mosquitto's `try_private`).
-    is_private: bool,
+    identifies_as_bridge: bool,
     will_qos: Qos,
-    retains: bool,
+    uses_retain: bool,
     client_id: ClientId,
     has_connected: bool,
     /// The warnings of the last connection, which are not logged again.
@@ -86,9 +86,9 @@ impl<'a> Handshake<'a> {
             bridge,
             address,
             version: bridge.version,
-            is_private: bridge.is_private,
+            identifies_as_bridge: bridge.identifies_as_bridge,
             will_qos: Qos::AtLeastOnce,
-            retains: bridge.keeps_retain,
+            uses_retain: bridge.keeps_retain,
             client_id: ClientId::Configured,
             has_connected: false,
             warnings: Vec::new(),
@@ -104,14 +104,8 @@ impl<'a> Handshake<'a> {
     ) -> Result<(Transport, Limits), LinkError> {
         loop {
             let mut transport = self.address.connect(self.bridge).await?;
-            self.encode(node, transport.output())?;
-            // An MQTT 3 broker refuses MQTT 5.0 in its own format, which the decoder would reject.
-            while !transport.input().starts_with(&VERSION_REFUSED)
-                && decode(transport.input(), self.version, node)?.is_none()
-            {
-                let transferred = transport.transfer().await;
-                transferred.map_err(|error| self.describe_missing_connack(&error.text))?;
-            }
+            self.encode_connect(node, transport.output())?;
+            self.wait_for_first_packet(&mut transport, node).await?;
             if self.version.is_5() && transport.input().starts_with(&VERSION_REFUSED) {
                 self.version = Version::V3_1_1;
                 continue;
@@ -121,22 +115,37 @@ impl<'a> Handshake<'a> {
             let Some((Packet::ConnAck(connack), bytes)) = packet else {
                 return Err("the broker did not answer with CONNACK".into());
             };
-            if self.adapt(&connack) {
+            if self.downgrade_options(&connack) {
                 continue;
             }
             if connack.code != 0 {
-                return Err(refusal(&connack));
+                return Err(refusal_error(&connack));
             }
 
-            let limits = self.limits(&connack);
-            self.warn(link, &connack, &limits);
+            let limits = self.negotiate_limits(&connack);
+            self.log_limitations(link, &connack, &limits);
             let keepalive = u16_property(&connack, PropertyId::ServerKeepAlive)
                 .filter(|seconds| *seconds > 0)
                 .unwrap_or(self.bridge.keepalive_seconds);
             transport.input().advance(bytes);
-            transport.start_heartbeats(keepalive, keepalive, &PING);
+            transport.start_heartbeats(keepalive, keepalive, &PINGREQ);
             return Ok((transport, limits));
         }
+    }
+
+    async fn wait_for_first_packet(
+        &self,
+        transport: &mut Transport,
+        node: &Node,
+    ) -> Result<(), LinkError> {
+        // An MQTT 3 broker refuses MQTT 5.0 in its own format, which the decoder would reject.
+        while !transport.input().starts_with(&VERSION_REFUSED)
+            && decode(transport.input(), self.version, node)?.is_none()
+        {
+            let transferred = transport.transfer().await;
+            transferred.map_err(|error| self.describe_missing_connack(&error.text))?;
+        }
+        Ok(())
     }
 
     fn client_id(&self) -> &[u8] {
@@ -146,7 +155,7 @@ impl<'a> Handshake<'a> {
         }
     }
 
-    fn encode(&self, node: &Node, out: &mut Vec<u8>) -> Result<(), LinkError> {
+    fn encode_connect(&self, node: &Node, out: &mut Vec<u8>) -> Result<(), LinkError> {
         let bridge = self.bridge;
         let mut properties = PropertyList::default();
         let default_max = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
@@ -159,17 +168,16 @@ impl<'a> Handshake<'a> {
             properties.push(Property::Long(PropertyId::SessionExpiryInterval, seconds));
         }
 
-        // The will publishes the state `0`, which means that the bridge is disconnected.
         let will = |topic| Will {
             qos: self.will_qos,
-            retain: self.retains,
+            retain: self.uses_retain,
             properties: Properties::EMPTY,
             topic,
-            payload: b"0",
+            payload: STATE_DISCONNECTED,
         };
         let connect = Connect {
             version: self.version,
-            is_bridge: self.is_private && !self.version.is_5(),
+            is_bridge: self.identifies_as_bridge && !self.version.is_5(),
             clean_start: bridge.is_clean,
             keep_alive_s: bridge.keepalive_seconds,
             properties: properties.as_properties(),
@@ -200,7 +208,7 @@ impl<'a> Handshake<'a> {
 
     /// Adjusts the options to the broker's CONNACK. Returns whether an option was given up, so that
     /// the bridge should connect again at once.
-    fn adapt(&mut self, connack: &ConnAck<'_>) -> bool {
+    fn downgrade_options(&mut self, connack: &ConnAck<'_>) -> bool {
         let assigned = connack
             .properties
             .bytes(PropertyId::AssignedClientIdentifier)
@@ -217,23 +225,26 @@ impl<'a> Handshake<'a> {
         }
 
         match reason {
-            // Turn the retain flag off, and retry only if it was on.
-            Some(ReasonCode::RetainNotSupported) => std::mem::take(&mut self.retains),
+            Some(ReasonCode::RetainNotSupported) => {
+                let used_retain = self.uses_retain;
+                self.uses_retain = false;
+                used_retain
+            }
             Some(ReasonCode::QosNotSupported) => {
                 let is_lowered = self.will_qos != Qos::AtMostOnce;
                 self.will_qos = Qos::AtMostOnce;
                 is_lowered
             }
             // A bridge is marked by a nonstandard protocol level, which only some brokers accept.
-            _ if connack.code == UNACCEPTABLE_VERSION && self.is_private => {
-                self.is_private = false;
+            _ if connack.code == UNACCEPTABLE_VERSION && self.identifies_as_bridge => {
+                self.identifies_as_bridge = false;
                 true
             }
             _ => false,
         }
     }
 
-    fn limits(&self, connack: &ConnAck<'_>) -> Limits {
+    fn negotiate_limits(&self, connack: &ConnAck<'_>) -> Limits {
         let bridge = self.bridge;
         let number = |id| connack.properties.number(id);
         let qos_max = match number(PropertyId::MaximumQos) {
@@ -247,6 +258,7 @@ impl<'a> Handshake<'a> {
         } else {
             IN_FLIGHT_MAX
         };
+        let is_session_assumed = self.version == Version::V3_1 && !bridge.is_clean;
         let bytes_max = number(PropertyId::MaximumPacketSize).unwrap_or(u32::MAX);
         Limits {
             version: self.version,
@@ -254,20 +266,19 @@ impl<'a> Handshake<'a> {
                 .map_or(default_max, |count| count.clamp(1, IN_FLIGHT_MAX)),
             qos_max,
             packet_bytes_max: bytes_max.min(bridge.packet_bytes_max) as usize,
-            is_retain_available: self.retains && number(PropertyId::RetainAvailable) != Some(0),
+            is_retain_available: self.uses_retain && number(PropertyId::RetainAvailable) != Some(0),
             has_wildcards: number(PropertyId::WildcardSubscriptionAvailable) != Some(0),
             has_shared_subscriptions: number(PropertyId::SharedSubscriptionAvailable) != Some(0),
             is_session_present: connack.is_session_present,
-            may_be_resumed: connack.is_session_present
-                || self.version == Version::V3_1 && !bridge.is_clean,
+            may_be_resumed: connack.is_session_present || is_session_assumed,
         }
     }
 
     /// Logs where the connection gives less than the settings ask for.
-    fn warn(&mut self, link: &Link, connack: &ConnAck<'_>, limits: &Limits) {
+    fn log_limitations(&mut self, link: &Link, connack: &ConnAck<'_>, limits: &Limits) {
         let bridge = self.bridge;
         let mut warnings = Vec::new();
-        let receives = bridge.routes(Direction::In).next().is_some();
+        let has_incoming_routes = bridge.routes(Direction::In).next().is_some();
         if self.version != bridge.version {
             warnings.push("it has no MQTT 5.0, so messages lose their properties".to_owned());
         }
@@ -279,7 +290,7 @@ impl<'a> Handshake<'a> {
         }
         let expiry = connack.properties.number(PropertyId::SessionExpiryInterval);
         if let Some(seconds) = expiry
-            && receives
+            && has_incoming_routes
             && seconds < bridge.session_expiry_seconds
         {
             warnings.push(format!(
@@ -294,7 +305,9 @@ impl<'a> Handshake<'a> {
             let message = "the other broker limits a bridge";
             link.log(log::warn, message, Some(("why", reason)));
         }
-        if self.has_connected && receives && !bridge.is_clean && !limits.may_be_resumed {
+        let expects_session = self.has_connected && !bridge.is_clean;
+        let is_session_lost = expects_session && !limits.may_be_resumed;
+        if is_session_lost && has_incoming_routes {
             let message = "the other broker has lost a bridge's session, and any messages in it";
             link.log(log::warn, message, None);
         }
@@ -307,7 +320,7 @@ fn u16_property(connack: &ConnAck<'_>, id: PropertyId) -> Option<u16> {
     connack.properties.number(id)?.try_into().ok()
 }
 
-fn refusal(connack: &ConnAck<'_>) -> LinkError {
+fn refusal_error(connack: &ConnAck<'_>) -> LinkError {
     // Codes below 0x80 are those of MQTT 3, and the others are those of MQTT 5.0.
     let advice = match connack.code {
         1 | 0x84 => "check bridge_protocol_version",

@@ -55,14 +55,14 @@ impl<'a> LocalSession<'a> {
     pub(super) fn open(&mut self, receive_max: u16) -> Session {
         let bridge = self.bridge;
         let client_id = bridge.local_client_id.as_bytes();
-        let mut stored = self
+        let mut stored_subscriptions = self
             .shard
             .inspect(|shard| shard.view_subscriptions(client_id, usize::MAX));
         if bridge.is_locally_clean {
-            stored = None;
+            stored_subscriptions = None;
         }
-        self.is_new |= stored.is_none();
-        let mut old_filters: Vec<Bytes> = stored
+        self.is_new |= stored_subscriptions.is_none();
+        let mut old_filters: Vec<Bytes> = stored_subscriptions
             .into_iter()
             .flatten()
             .map(|subscription| subscription.filter)
@@ -79,13 +79,13 @@ impl<'a> LocalSession<'a> {
         let summary = self.shard.inspect(|shard| shard.view_session(client_id));
         let dropped = summary.map_or(0, |summary| summary.dropped_offline);
         let routes = || bridge.routes(Direction::Out);
-        let is_for = |route: &Route, filter: &Bytes| route.filter.as_bytes() == filter;
+        let has_filter = |route: &Route, filter: &Bytes| route.filter.as_bytes() == filter;
         let has_new_route =
-            routes().any(|route| !old_filters.iter().any(|filter| is_for(route, filter)));
+            routes().any(|route| !old_filters.iter().any(|filter| has_filter(route, filter)));
         self.needs_retained_sync |= dropped != self.dropped_offline || has_new_route;
         self.dropped_offline = dropped;
 
-        old_filters.retain(|filter| !routes().any(|route| is_for(route, filter)));
+        old_filters.retain(|filter| !routes().any(|route| has_filter(route, filter)));
         if !old_filters.is_empty() {
             session.send([SessionRequest::Unsubscribe {
                 packet_id: 1,
@@ -99,22 +99,22 @@ impl<'a> LocalSession<'a> {
 
     /// Queues the retained messages in the session, by subscribing again.
     pub(super) fn send_retained(&mut self, session: &Session) {
-        let is_behind = std::mem::take(&mut self.needs_retained_sync);
+        let needs_sync = std::mem::take(&mut self.needs_retained_sync);
         let routes = self
             .bridge
             .routes(Direction::Out)
-            .filter(|route| is_behind || !route.is_two_way);
+            .filter(|route| needs_sync || !route.is_two_way);
         subscribe(session, routes, RetainHandling::Send);
     }
 
     /// Publishes the bridge's state on this broker: `1` if it is connected, and `0` if not.
     pub(super) fn publish_state(&self, session: &Session, state: &[u8]) {
-        if let Some((topic, _)) = &self.bridge.state_topic {
+        if let Some(topic) = &self.bridge.state_topic {
             session.publish(&TopicPublish {
                 packet_id: 0,
                 qos: 0,
                 retain: true,
-                topic: topic.as_bytes(),
+                topic: topic.name.as_bytes(),
                 properties: &[],
                 expiry: None,
                 payload: Body::Whole(state),

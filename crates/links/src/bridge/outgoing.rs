@@ -3,8 +3,7 @@
 //! Invariant: a message leaves the session when the broker has acknowledged it, when it was sent
 //! with QoS 0, or when it can never be sent and that has been reported.
 //!
-//! The *local session* is the MQTT session that a bridge has on this broker. A *copy* is one
-//! message as that session delivers it, with its QoS and packet identifier.
+//! The *local session* is the MQTT session that a bridge has on this broker.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +38,14 @@ pub(super) struct OutgoingPublishes<'a> {
     /// Whether the broker has answered a message of QoS 2 with PUBACK, which is logged once.
     lacks_qos_2: bool,
     /// When a dropped message was last logged.
-    logged_at: Option<Instant>,
+    drop_logged_at: Option<Instant>,
+}
+
+/// The packet with which the broker has answered a PUBLISH.
+#[derive(Clone, Copy)]
+pub(super) enum AckKind {
+    PubAck,
+    PubRec,
 }
 
 impl<'a> OutgoingPublishes<'a> {
@@ -51,7 +57,7 @@ impl<'a> OutgoingPublishes<'a> {
             unanswered: BTreeMap::new(),
             has_answers: false,
             lacks_qos_2: false,
-            logged_at: None,
+            drop_logged_at: None,
         }
     }
 
@@ -67,42 +73,42 @@ impl<'a> OutgoingPublishes<'a> {
     pub(super) fn publish(
         &mut self,
         session: &Session,
-        copy: OwnedTopicDelivery,
+        delivery: OwnedTopicDelivery,
         out: &mut Vec<u8>,
     ) {
         // The notes are the message's MQTT topic and properties. Only they are read, so the
         // connection and the journal index are placeholders.
-        let borrowed = copy.borrowed(ConnectionId(0), 0);
+        let borrowed = delivery.borrowed(ConnectionId(0), 0);
         let notes = borrowed.notes();
         // The bridge sends its state itself, and the retained copy may be out of date.
-        if copy.retain && self.bridge.is_state_topic(notes.topic) {
-            return settle(session, &copy);
+        if delivery.retain && self.bridge.is_state_topic(notes.topic) {
+            return remove_from_session(session, &delivery);
         }
-        let Some(topic) = self.bridge.map(Direction::Out, notes.topic) else {
-            return self.discard(session, &copy, "its topic line was removed");
+        let Some(topic) = self.bridge.map_topic(Direction::Out, notes.topic) else {
+            return self.discard(session, &delivery, "its topic line was removed");
         };
         let Ok(topic) = topic_name(&topic) else {
-            return self.discard(session, &copy, "the prefixes leave no valid topic");
+            return self.discard(session, &delivery, "the prefixes leave no valid topic");
         };
 
         let mut properties = notes.properties.to_vec();
-        if let Some(seconds) = copy.expiry {
+        if let Some(seconds) = delivery.expiry {
             Property::Long(PropertyId::MessageExpiryInterval, seconds).write(&mut properties);
         }
         let properties =
             Properties::parse(&properties, Place::PublishFromClient, TextPolicy::default());
-        let payload = copy.message.body_parts().collect::<Vec<_>>().concat();
-        let qos = Qos::new(copy.qos)
+        let payload = delivery.message.body_parts().collect::<Vec<_>>().concat();
+        let qos = Qos::new(delivery.qos)
             .unwrap_or(Qos::AtLeastOnce)
             .min(self.limits.qos_max);
         let needs_ack = qos != Qos::AtMostOnce;
         let packet = Packet::Publish(Publish {
-            dup: copy.dup && needs_ack,
+            dup: delivery.dup && needs_ack,
             qos,
-            retain: copy.retain && self.limits.is_retain_available,
+            retain: delivery.retain && self.limits.is_retain_available,
             topic,
             packet_id: if needs_ack {
-                PacketId::new(copy.packet_id)
+                PacketId::new(delivery.packet_id)
             } else {
                 None
             },
@@ -112,12 +118,12 @@ impl<'a> OutgoingPublishes<'a> {
 
         let encoded = packet.encode(self.limits.version, out);
         if !encoded.is_ok_and(|bytes| self.limits.keep_packet_if_fits(out, bytes)) {
-            self.discard_oversized(session, &copy);
+            self.discard_oversized(session, &delivery);
         } else if needs_ack {
-            self.unanswered.insert(copy.packet_id, copy);
+            self.unanswered.insert(delivery.packet_id, delivery);
         } else {
             self.link.status.lock().forwarded += 1;
-            settle(session, &copy);
+            remove_from_session(session, &delivery);
         }
     }
 
@@ -138,54 +144,54 @@ impl<'a> OutgoingPublishes<'a> {
         Ok(())
     }
 
-    /// Handles PUBACK or PUBREC. Returns the error if the message is refused and stays in the session.
+    /// Handles PUBACK or PUBREC. Fails if the broker refuses a message, which stays in the session.
     pub(super) fn on_ack(
         &mut self,
         session: &Session,
         ack: &Ack<'_>,
-        is_pubrec: bool,
-    ) -> Option<String> {
+        kind: AckKind,
+    ) -> Result<(), String> {
         let packet_id = ack.packet_id.number();
-        let copy = self.unanswered.remove(&packet_id);
+        let delivery = self.unanswered.remove(&packet_id);
         self.has_answers = true;
-        match &copy {
-            Some(copy) if ack.reason == ReasonCode::PacketTooLarge => {
-                self.discard_oversized(session, copy);
+        match &delivery {
+            Some(delivery) if ack.reason == ReasonCode::PacketTooLarge => {
+                self.discard_oversized(session, delivery);
             }
-            Some(copy) if ack.reason.is_error() => {
+            Some(delivery) if ack.reason.is_error() => {
                 let reason = ack.reason.name();
                 let details = describe_reason(&ack.properties);
-                let message = describe(copy);
-                return Some(format!(
+                let message = describe_message(delivery);
+                return Err(format!(
                     "the broker refuses a message: {reason}{details}: {message}"
                 ));
             }
             // The error is for a packet identifier that is not in flight, so it is ignored.
             _ if ack.reason.is_error() => {}
-            _ if is_pubrec => session.send([SessionRequest::Received {
+            _ if matches!(kind, AckKind::PubRec) => session.send([SessionRequest::Received {
                 packet_id,
                 is_refused: false,
             }]),
-            Some(copy) => {
-                self.check_qos(copy);
-                settle(session, copy);
+            Some(delivery) => {
+                self.warn_if_qos_2_unsupported(delivery);
+                remove_from_session(session, delivery);
             }
             None => {}
         }
-        if copy.is_some() && !ack.reason.is_error() {
+        if delivery.is_some() && !ack.reason.is_error() {
             self.link.status.lock().forwarded += 1;
         }
-        None
+        Ok(())
     }
 
     /// Adds the first unanswered message to a connection error, because before MQTT 5.0 a broker
     /// refuses a message by closing the connection.
     pub(super) fn add_error_context(&self, error: String) -> LinkError {
         match self.unanswered.values().next() {
-            Some(copy) if !self.has_answers => format!(
+            Some(delivery) if !self.has_answers => format!(
                 "{error}, without answering {}; if that repeats, check the QoS of the topic line, \
                  bridge_outgoing_retain, bridge_max_packet_size and the broker's permissions",
-                describe(copy)
+                describe_message(delivery)
             )
             .into(),
             _ => error.into(),
@@ -194,8 +200,9 @@ impl<'a> OutgoingPublishes<'a> {
 
     /// Warns once about a PUBACK for QoS 2. RabbitMQ treats QoS 2 as QoS 1, and cannot announce
     /// that before MQTT 5.0.
-    fn check_qos(&mut self, copy: &OwnedTopicDelivery) {
-        if copy.qos == 2 && self.limits.qos_max == Qos::ExactlyOnce && !self.lacks_qos_2 {
+    fn warn_if_qos_2_unsupported(&mut self, delivery: &OwnedTopicDelivery) {
+        let was_sent_with_qos_2 = delivery.qos == 2 && self.limits.qos_max == Qos::ExactlyOnce;
+        if was_sent_with_qos_2 && !self.lacks_qos_2 {
             self.lacks_qos_2 = true;
             let reason = "it answers QoS 2 with PUBACK, so its maximum QoS is 1";
             let message = "the other broker limits a bridge";
@@ -203,29 +210,32 @@ impl<'a> OutgoingPublishes<'a> {
         }
     }
 
-    fn discard_oversized(&mut self, session: &Session, copy: &OwnedTopicDelivery) {
+    fn discard_oversized(&mut self, session: &Session, delivery: &OwnedTopicDelivery) {
         session.report_oversized();
         let reason = "it exceeds the broker's size limit or bridge_max_packet_size";
-        self.discard(session, copy, reason);
+        self.discard(session, delivery, reason);
     }
 
-    fn discard(&mut self, session: &Session, copy: &OwnedTopicDelivery, reason: &str) {
-        let reason = format!("dropped {}: {reason}", describe(copy));
-        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PERIOD) {
-            self.logged_at = Some(Instant::now());
+    fn discard(&mut self, session: &Session, delivery: &OwnedTopicDelivery, reason: &str) {
+        let reason = format!("dropped {}: {reason}", describe_message(delivery));
+        if self
+            .drop_logged_at
+            .is_none_or(|at| at.elapsed() >= LOG_PERIOD)
+        {
+            self.drop_logged_at = Some(Instant::now());
             let message = "a bridge cannot send a message";
             self.link.log(log::warn, message, Some(("why", &reason)));
         }
         self.link.status.lock().dropped += 1;
         self.link.record_error(&reason);
-        settle(session, copy);
+        remove_from_session(session, delivery);
     }
 }
 
 /// Removes a message from the session, without the PUBREL of QoS 2.
-fn settle(session: &Session, copy: &OwnedTopicDelivery) {
-    let packet_id = copy.packet_id;
-    match copy.qos {
+fn remove_from_session(session: &Session, delivery: &OwnedTopicDelivery) {
+    let packet_id = delivery.packet_id;
+    match delivery.qos {
         0 => {}
         1 => session.send([SessionRequest::Acknowledge { packet_id }]),
         // A PUBREC that refuses the message ends its exchange at once.
@@ -236,10 +246,10 @@ fn settle(session: &Session, copy: &OwnedTopicDelivery) {
     }
 }
 
-fn describe(copy: &OwnedTopicDelivery) -> String {
-    let topic = quote_for_error(copy.borrowed(ConnectionId(0), 0).notes().topic);
-    let qos = copy.qos;
-    let bytes = copy.message.body_bytes();
-    let retained = if copy.retain { ", retained" } else { "" };
+fn describe_message(delivery: &OwnedTopicDelivery) -> String {
+    let topic = quote_for_error(delivery.borrowed(ConnectionId(0), 0).notes().topic);
+    let qos = delivery.qos;
+    let bytes = delivery.message.body_bytes();
+    let retained = if delivery.retain { ", retained" } else { "" };
     format!("the message on {topic} (QoS {qos}, {bytes} bytes{retained})")
 }

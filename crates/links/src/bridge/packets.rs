@@ -20,6 +20,8 @@ const PUBACK: u8 = 0x40;
 const PUBREC: u8 = 0x50;
 /// The reason code "Packet too large".
 const TOO_LARGE: u8 = 0x95;
+/// The size of a fixed header whose length field has one byte, which holds values below 0x80.
+const SHORT_HEADER_BYTES: usize = 2;
 
 impl From<Oversize> for LinkError {
     fn from(_: Oversize) -> Self {
@@ -45,7 +47,7 @@ pub(super) fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, LinkError> {
 /// Returns the topic for the bridge's connection state, if that is published on the other broker.
 pub(super) fn remote_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, LinkError> {
     match &bridge.state_topic {
-        Some((topic, is_shared)) if *is_shared => topic_name(topic.as_bytes()).map(Some),
+        Some(topic) if topic.is_published_remotely => topic_name(topic.name.as_bytes()).map(Some),
         _ => Ok(None),
     }
 }
@@ -83,11 +85,14 @@ pub(super) fn decode<'a>(
     // standard does not allow in PUBACK or PUBREC. Such a packet is decoded by hand: it has the
     // type, a one-byte length, the packet identifier and the code.
     if let [PUBACK | PUBREC, length @ 3..0x80, high, low, TOO_LARGE, ..] = *input
-        && input.len() >= 2 + usize::from(length)
+        && input.len() >= SHORT_HEADER_BYTES + usize::from(length)
     {
         let mut ack = Ack::success(to_packet_id(u16::from_be_bytes([high, low]))?);
         ack.reason = ReasonCode::PacketTooLarge;
-        return Ok(Some((Packet::PubAck(ack), 2 + usize::from(length))));
+        return Ok(Some((
+            Packet::PubAck(ack),
+            SHORT_HEADER_BYTES + usize::from(length),
+        )));
     }
     let advice = match violation.rule {
         Rule::PacketTooLarge => "; raise mqtt_packet_bytes_max",

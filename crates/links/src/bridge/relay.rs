@@ -3,9 +3,9 @@
 //! The relay stores nothing. Packet identifiers and acknowledgements pass through in both
 //! directions, so each side keeps a message until the other has taken it, also with QoS 2.
 //!
-//! The bridge's *state* is a retained message, which is `1` while it is connected and `0`
-//! otherwise. A *release* is the PUBREL of QoS 2, and a *copy* is a message that the local session
-//! delivers.
+//! *Incoming* messages come from the other broker, and *outgoing* messages go to it. The bridge's
+//! *state* is a retained message that says whether it is connected. A *release* is the PUBREL of
+//! QoS 2.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,11 +22,11 @@ use tokio::time::{Instant, timeout};
 
 use super::handshake::{IN_FLIGHT_QOS_2_MAX, Limits};
 use super::local::LocalSession;
-use super::outgoing::OutgoingPublishes;
+use super::outgoing::{AckKind, OutgoingPublishes};
 use super::packets::{decode, describe_reason, remote_state_topic, to_packet_id, topic_name};
 use super::subscriptions::Subscriptions;
 use super::waiting::RateLimitedQueue;
-use super::{Bridge, Direction};
+use super::{Bridge, Direction, FAILURE_CODE_MIN, STATE_CONNECTED, STATE_DISCONNECTED};
 use crate::end::LinkError;
 use crate::pump::DisconnectReason;
 use crate::status::{Link, RateSample, State};
@@ -34,9 +34,12 @@ use crate::task::sleep_until_or_forever;
 
 /// How long a stopping bridge may take to finish the messages in flight and disconnect.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-const BLOCKED_POLL: Duration = Duration::from_millis(20);
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often the bridge's rate is measured. A connection that ends sooner counts as short-lived.
 pub(super) const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+
+/// A future that completes when the bridge must disconnect.
+pub(super) type StopFuture<'a> = dyn Future<Output = DisconnectReason> + Send + Unpin + 'a;
 
 pub(super) struct Relay<'a, 'b> {
     bridge: &'a Bridge,
@@ -49,12 +52,12 @@ pub(super) struct Relay<'a, 'b> {
     subscriptions: Subscriptions<'a>,
     outgoing: OutgoingPublishes<'a>,
     /// The number of incoming messages of QoS 1 and 2 that the local session has not answered.
-    incoming: u64,
+    unanswered_incoming: u64,
     /// Incoming messages of QoS 2 that were published and have no PUBCOMP yet.
-    incomplete: BTreeSet<u16>,
-    /// The number of releases that `start` has made up and the local session has yet to answer.
+    awaiting_pubcomp: BTreeSet<u16>,
+    /// The number of releases that `start` has generated and the local session has yet to answer.
     /// Those answers must not be sent to the other broker.
-    own_releases: usize,
+    synthetic_releases: usize,
     is_stopping: bool,
     /// Why a message was refused. The bridge then stops cleanly: otherwise the messages that were
     /// accepted would lose their answers, and come again with every connection.
@@ -63,11 +66,35 @@ pub(super) struct Relay<'a, 'b> {
     /// connected.
     is_running: bool,
     /// When to send the retained messages, or `None` once they are sent.
-    retained_at: Option<Instant>,
+    send_retained_at: Option<Instant>,
     /// The messages that wait in each direction. They are buffered here, so that a blocked
     /// direction does not hold up the acknowledgements of the other.
     waiting_out: RateLimitedQueue<SessionOutput>,
     waiting_in: RateLimitedQueue<Bytes>,
+}
+
+/// When to publish more incoming messages. The default means that no timer is needed.
+#[derive(Default)]
+struct PublishDelay {
+    resume_at: Option<Instant>,
+    /// The reason, if this node blocks publishers.
+    blocked_reason: Option<&'static str>,
+}
+
+impl PublishDelay {
+    fn until(resume_at: Instant) -> Self {
+        Self {
+            resume_at: Some(resume_at),
+            blocked_reason: None,
+        }
+    }
+}
+
+/// How a relay has ended.
+pub(super) struct RelayOutcome {
+    pub(super) reason: DisconnectReason,
+    /// Whether it ended because one of the brokers refused a message.
+    pub(super) is_refused: bool,
 }
 
 impl<'a, 'b> Relay<'a, 'b> {
@@ -95,38 +122,32 @@ impl<'a, 'b> Relay<'a, 'b> {
             transport,
             session,
             outgoing: OutgoingPublishes::new(bridge, link, limits),
-            incoming: 0,
-            incomplete: BTreeSet::new(),
-            own_releases: 0,
+            unanswered_incoming: 0,
+            awaiting_pubcomp: BTreeSet::new(),
+            synthetic_releases: 0,
             is_stopping: false,
             refusal: None,
             is_running: false,
-            retained_at: Some(Instant::now() + delay),
+            send_retained_at: Some(Instant::now() + delay),
             waiting_out: RateLimitedQueue::new(bridge.rate_limit),
             waiting_in: RateLimitedQueue::new(bridge.rate_limit),
         }
     }
 
-    /// Relays until `stop` completes or the connection fails. Returns the ending, and whether a
-    /// refused message caused it.
-    pub(super) async fn run(
-        mut self,
-        stop: &mut (impl Future<Output = DisconnectReason> + Unpin),
-    ) -> (DisconnectReason, bool) {
+    /// Relays until `stop` completes or the connection fails.
+    pub(super) async fn run(mut self, stop: &mut StopFuture<'_>) -> RelayOutcome {
         let started = Instant::now();
         let relayed = match self.start() {
             Ok(()) => tokio::select! {
-                ending = stop => Ok(ending),
-                relayed = self.relay() => {
-                    relayed.map(|()| DisconnectReason::Failed(self.refusal.take().unwrap_or_default().into()))
-                }
+                reason = stop => Ok(reason),
+                result = self.relay() => result.map(|()| self.take_refusal()),
             },
-            Err(fault) => Err(fault),
+            Err(error) => Err(error),
         };
 
         let is_refused = matches!(relayed, Ok(DisconnectReason::Failed(_)));
-        self.local.delays_retained =
-            (is_refused || self.outgoing.in_flight() > 0) && started.elapsed() < SAMPLE_PERIOD;
+        let has_undelivered = is_refused || self.outgoing.in_flight() > 0;
+        self.local.delays_retained = has_undelivered && started.elapsed() < SAMPLE_PERIOD;
         if relayed.is_ok() {
             self.is_stopping = true;
             self.waiting_out.remove_rate_limit();
@@ -134,12 +155,17 @@ impl<'a, 'b> Relay<'a, 'b> {
             let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
         }
 
-        self.local.publish_state(&self.session, b"0");
+        self.local.publish_state(&self.session, STATE_DISCONNECTED);
         let mut status = self.link.status.lock();
         status.pending = 0;
         status.rate = 0;
-        let ending = relayed.unwrap_or_else(DisconnectReason::Failed);
-        (ending, is_refused)
+        let reason = relayed.unwrap_or_else(DisconnectReason::Failed);
+        RelayOutcome { reason, is_refused }
+    }
+
+    fn take_refusal(&mut self) -> DisconnectReason {
+        let refusal = self.refusal.take().unwrap_or_default();
+        DisconnectReason::Failed(refusal.into())
     }
 
     fn start(&mut self) -> Result<(), LinkError> {
@@ -148,7 +174,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         // therefore released first.
         let mut routes = self.bridge.routes(Direction::In);
         if !self.limits.may_be_resumed && routes.any(|route| route.qos == Qos::ExactlyOnce) {
-            self.own_releases = u16::MAX.into();
+            self.synthetic_releases = u16::MAX.into();
             self.session
                 .send((1..=u16::MAX).map(|packet_id| SessionRequest::Release { packet_id }));
         }
@@ -161,8 +187,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         if self.is_stopping {
             return Ok(None);
         }
-        if self.retained_at.is_some_and(|at| at <= Instant::now()) {
-            self.retained_at = None;
+        if self.send_retained_at.is_some_and(|at| at <= Instant::now()) {
+            self.send_retained_at = None;
             self.local.send_retained(&self.session);
         }
         let is_in_use = |packet_id| self.outgoing.uses_packet_id(packet_id);
@@ -170,13 +196,16 @@ impl<'a, 'b> Relay<'a, 'b> {
             .subscriptions
             .subscribe(is_in_use, self.transport.output())?;
         if !self.is_running && self.subscriptions.are_all_acknowledged() {
-            self.local.publish_state(&self.session, b"1");
-            self.send_state(b"1")?;
+            self.local.publish_state(&self.session, STATE_CONNECTED);
+            self.send_state(STATE_CONNECTED)?;
             self.link.set_state(State::Running);
             self.is_running = true;
             self.local.is_new = false;
         }
-        Ok([self.retained_at, retry_at].into_iter().flatten().min())
+        Ok([self.send_retained_at, retry_at]
+            .into_iter()
+            .flatten()
+            .min())
     }
 
     fn send_state(&mut self, payload: &[u8]) -> Result<(), LinkError> {
@@ -212,9 +241,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         loop {
             // Wait if too many published bytes have yet to be committed.
             self.session.wait_until_publish_allowed().await;
-            self.read()?;
-            while self.waiting_out.has_capacity()
-                && !self.transport.is_full()
+            self.handle_input()?;
+            while self.may_take_output()
                 && let Some(output) = self.session.try_next_output()
             {
                 self.on_output(output)?;
@@ -224,10 +252,9 @@ impl<'a, 'b> Relay<'a, 'b> {
             }
 
             let subscribe_at = self.subscribe()?;
-            let (blocked, publish_at) = self.publish_waiting()?;
+            let delay = self.publish_waiting()?;
             let forward_at = self.forward_waiting()?;
-            let in_flight = self.outgoing.in_flight() + self.incoming;
-            if self.is_stopping && in_flight == 0 && self.waiting_out.len() == 0 {
+            if self.is_stopping && self.is_drained() {
                 return Ok(());
             }
 
@@ -238,36 +265,57 @@ impl<'a, 'b> Relay<'a, 'b> {
                 continue;
             }
 
-            let report_at = self.update_status(&mut sample, blocked);
-            let times = [report_at, subscribe_at, publish_at, forward_at];
+            let report_at = self.update_status(&mut sample, delay.blocked_reason);
+            let times = [report_at, subscribe_at, delay.resume_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
-            let may_take_output = self.waiting_out.has_capacity() && !self.transport.is_full();
-            let transport = &mut self.transport;
-            let transfer = async {
-                if may_read {
-                    transport.transfer().await
-                } else {
-                    // Keep the connection alive without reading. This returns only if it fails.
-                    Err(transport.hold().await)
-                }
-            };
-            tokio::select! {
-                result = transfer => result.map_err(|error| self.outgoing.add_error_context(error.text))?,
-                output = self.session.next_output(), if may_take_output => self.on_output(output?)?,
-                () = sleep_until_or_forever(wake_at) => {}
-            }
+            self.wait_for_progress(wake_at).await?;
         }
     }
 
+    /// Whether there is buffer space for more output of the local session.
+    fn may_take_output(&self) -> bool {
+        self.waiting_out.has_capacity() && !self.transport.is_full()
+    }
+
+    fn is_drained(&self) -> bool {
+        let in_flight = self.outgoing.in_flight() + self.unanswered_incoming;
+        in_flight == 0 && self.waiting_out.len() == 0
+    }
+
+    /// Waits for the socket, for output of the local session, or until `wake_at`.
+    async fn wait_for_progress(&mut self, wake_at: Option<Instant>) -> Result<(), LinkError> {
+        let may_read = self.waiting_in.has_capacity();
+        let may_take_output = self.may_take_output();
+        let transport = &mut self.transport;
+        let transfer = async {
+            if may_read {
+                transport.transfer().await
+            } else {
+                // Keep the connection alive without reading. This returns only if it fails.
+                Err(transport.hold().await)
+            }
+        };
+        tokio::select! {
+            result = transfer => result.map_err(|error| self.outgoing.add_error_context(error.text))?,
+            output = self.session.next_output(), if may_take_output => self.on_output(output?)?,
+            () = sleep_until_or_forever(wake_at) => {}
+        }
+        Ok(())
+    }
+
     /// Updates the status, and returns when to do so again.
-    fn update_status(&self, sample: &mut RateSample, blocked: Option<&str>) -> Option<Instant> {
+    fn update_status(
+        &self,
+        sample: &mut RateSample,
+        blocked_reason: Option<&str>,
+    ) -> Option<Instant> {
         let now = Instant::now();
         let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
-        status.pending = self.outgoing.in_flight() + self.incoming + waiting as u64;
-        let problem = self.subscriptions.failure_reason();
-        status.lacks_subscription = blocked.is_none() && problem.is_some();
-        status.blocked_reason = blocked.or(problem).map(str::to_owned);
+        status.pending = self.outgoing.in_flight() + self.unanswered_incoming + waiting as u64;
+        let subscription_failure = self.subscriptions.failure_reason();
+        status.lacks_subscription = blocked_reason.is_none() && subscription_failure.is_some();
+        status.blocked_reason = blocked_reason.or(subscription_failure).map(str::to_owned);
         if now >= sample.at + SAMPLE_PERIOD {
             status.set_rate(sample.forwarded, now - sample.at);
             sample.at = now;
@@ -281,7 +329,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     /// closes.
     async fn disconnect(&mut self) -> Result<(), LinkError> {
         self.relay().await?;
-        self.send_state(b"0")?;
+        self.send_state(STATE_DISCONNECTED)?;
         self.send(&Packet::Disconnect(Disconnect {
             reason: ReasonCode::Success,
             properties: Properties::EMPTY,
@@ -295,7 +343,7 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Handles the packets that have arrived. Each PUBLISH is queued, and other packets take effect
     /// at once.
-    fn read(&mut self) -> Result<(), LinkError> {
+    fn handle_input(&mut self) -> Result<(), LinkError> {
         let mut input = std::mem::take(self.transport.input());
         while self.waiting_in.has_capacity()
             && let Some((packet, bytes)) = decode(&input, self.limits.version, self.node)?
@@ -312,18 +360,20 @@ impl<'a, 'b> Relay<'a, 'b> {
         Ok(())
     }
 
-    /// Publishes the incoming messages that wait. Returns the reason if this node blocks
-    /// publishers, and the time at which to continue.
-    fn publish_waiting(&mut self) -> Result<(Option<&'static str>, Option<Instant>), LinkError> {
+    /// Publishes the incoming messages that wait, until one of them must be delayed.
+    fn publish_waiting(&mut self) -> Result<PublishDelay, LinkError> {
         while self.waiting_in.len() > 0 && !self.awaits_release() {
             if let Some(reason) = self.session.blocked_reason() {
-                return Ok((Some(reason), Some(Instant::now() + BLOCKED_POLL)));
+                return Ok(PublishDelay {
+                    blocked_reason: Some(reason),
+                    resume_at: Some(Instant::now() + BLOCKED_POLL_INTERVAL),
+                });
             }
             if self.session.must_wait_for_turn() {
-                return Ok((None, Some(Instant::now())));
+                return Ok(PublishDelay::until(Instant::now()));
             }
             if let Some(at) = self.waiting_in.throttled_until() {
-                return Ok((None, Some(at)));
+                return Ok(PublishDelay::until(at));
             }
             // Every item here is a message, and so counts against the rate limit.
             let packet = self.waiting_in.pop(|_| true).unwrap_or_default();
@@ -333,7 +383,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 self.on_publish(&publish)?;
             }
         }
-        Ok((None, None))
+        Ok(PublishDelay::default())
     }
 
     /// Whether incoming messages must wait for the PUBREL of earlier ones.
@@ -342,7 +392,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     /// again, even those that it has released. The bridge does not wait if its input buffer is
     /// full, because it could then not read as far as the PUBREL.
     fn awaits_release(&self) -> bool {
-        self.incomplete.len() >= IN_FLIGHT_QOS_2_MAX.into()
+        self.awaiting_pubcomp.len() >= IN_FLIGHT_QOS_2_MAX.into()
             && self.waiting_in.has_capacity()
             && !self.is_stopping
     }
@@ -365,9 +415,9 @@ impl<'a, 'b> Relay<'a, 'b> {
             {
                 // A stopping bridge sends only messages of QoS 0. Those of a higher QoS stay in the
                 // session.
-                Some(SessionOutput::Copy(copy)) if !self.is_stopping || copy.qos == 0 => {
+                Some(SessionOutput::Copy(delivery)) if !self.is_stopping || delivery.qos == 0 => {
                     self.outgoing
-                        .publish(&self.session, copy, self.transport.output());
+                        .publish(&self.session, delivery, self.transport.output());
                 }
                 Some(SessionOutput::Release { packet_id, .. }) => {
                     self.outgoing
@@ -382,10 +432,13 @@ impl<'a, 'b> Relay<'a, 'b> {
     fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), LinkError> {
         let request = match packet {
             Packet::PubAck(ack) | Packet::PubRec(ack) => {
-                let is_pubrec = matches!(packet, Packet::PubRec(_));
-                let refusal = self.outgoing.on_ack(&self.session, ack, is_pubrec);
-                if self.refusal.is_none() {
-                    self.refusal = refusal;
+                let kind = if matches!(packet, Packet::PubRec(_)) {
+                    AckKind::PubRec
+                } else {
+                    AckKind::PubAck
+                };
+                if let Err(refusal) = self.outgoing.on_ack(&self.session, ack, kind) {
+                    self.refusal.get_or_insert(refusal);
                 }
                 return Ok(());
             }
@@ -415,7 +468,7 @@ impl<'a, 'b> Relay<'a, 'b> {
         if self.is_stopping && publish.packet_id.is_some() {
             return Ok(());
         }
-        if self.incoming > u16::MAX.into() || publish.topic.is_aliased() {
+        if self.unanswered_incoming > u16::MAX.into() || publish.topic.is_aliased() {
             return Err("the broker ignores the limits of the connection".into());
         }
 
@@ -423,17 +476,33 @@ impl<'a, 'b> Relay<'a, 'b> {
         let topic = publish.topic.as_bytes();
         let mapped = self
             .bridge
-            .map(Direction::In, topic)
+            .map_topic(Direction::In, topic)
             .filter(|mapped| topic_name(mapped).is_ok());
         let topic = mapped.as_deref().unwrap_or(topic);
-        // The other broker's retained state may be the `0` of the last connection's will. It is
+        // The other broker's retained state may come from the last connection's will. It is
         // corrected, because the bridge is connected now.
         let payload: &[u8] = if publish.retain && self.bridge.is_state_topic(topic) {
-            b"1"
+            STATE_CONNECTED
         } else {
             publish.payload
         };
 
+        self.publish_locally(publish, topic, payload);
+
+        match publish.packet_id {
+            Some(packet_id) => {
+                self.unanswered_incoming += 1;
+                if publish.qos == Qos::ExactlyOnce {
+                    self.awaiting_pubcomp.insert(packet_id.number());
+                }
+            }
+            None => self.link.status.lock().forwarded += 1,
+        }
+        Ok(())
+    }
+
+    /// Publishes an incoming message through the local session, with a large payload in chunks.
+    fn publish_locally(&self, publish: &Publish<'_>, topic: &[u8], payload: &[u8]) {
         let mut properties = Vec::new();
         publish.properties.write_forwarded(&mut properties);
         let chunks = payload.chunks(self.node.settings.chunk_bytes());
@@ -455,29 +524,18 @@ impl<'a, 'b> Relay<'a, 'b> {
                 Body::Parts(&parts)
             },
         });
-
-        match publish.packet_id {
-            Some(packet_id) => {
-                self.incoming += 1;
-                if publish.qos == Qos::ExactlyOnce {
-                    self.incomplete.insert(packet_id.number());
-                }
-            }
-            None => self.link.status.lock().forwarded += 1,
-        }
-        Ok(())
     }
 
     /// Handles a message or an acknowledgement from the local session.
     fn on_output(&mut self, output: SessionOutput) -> Result<(), LinkError> {
         let ack = |packet_id| to_packet_id(packet_id).map(Ack::success);
         match output {
-            SessionOutput::Copy(ref copy) => {
+            SessionOutput::Copy(ref delivery) => {
                 // A retained message that is sent with QoS 0 may be lost, so the next connection
                 // must send the retained messages again.
-                let is_unconfirmed = copy.qos.min(self.limits.qos_max.number()) == 0;
-                self.local.needs_retained_sync |= copy.retain && is_unconfirmed;
-                let bytes = copy.message.total_bytes();
+                let is_unconfirmed = delivery.qos.min(self.limits.qos_max.number()) == 0;
+                self.local.needs_retained_sync |= delivery.retain && is_unconfirmed;
+                let bytes = delivery.message.total_bytes();
                 self.waiting_out.push(output, bytes);
                 Ok(())
             }
@@ -485,33 +543,36 @@ impl<'a, 'b> Relay<'a, 'b> {
                 verdict: Verdict::Full,
                 ..
             } => {
-                self.incoming = self.incoming.saturating_sub(1);
+                self.unanswered_incoming = self.unanswered_incoming.saturating_sub(1);
                 self.refusal =
                     Some("a local queue or session is full, and refuses a message".into());
                 Ok(())
             }
             SessionOutput::Published { packet_id, qos, .. } => {
-                self.incoming = self.incoming.saturating_sub(1);
+                self.unanswered_incoming = self.unanswered_incoming.saturating_sub(1);
                 self.link.status.lock().forwarded += 1;
-                self.send(&if qos == 1 {
+                let answer = if qos == 1 {
                     Packet::PubAck(ack(packet_id)?)
                 } else {
                     Packet::PubRec(ack(packet_id)?)
-                })
+                };
+                self.send(&answer)
             }
             SessionOutput::Release { .. } => {
                 self.waiting_out.push(output, 0);
                 Ok(())
             }
-            SessionOutput::Completed { .. } if self.own_releases > 0 => {
-                self.own_releases -= 1;
+            SessionOutput::Completed { .. } if self.synthetic_releases > 0 => {
+                self.synthetic_releases -= 1;
                 Ok(())
             }
             SessionOutput::Completed { packet_id, .. } => {
-                self.incomplete.remove(&packet_id);
+                self.awaiting_pubcomp.remove(&packet_id);
                 self.send(&Packet::PubComp(ack(packet_id)?))
             }
-            SessionOutput::Subscribed { codes, .. } if codes.iter().any(|code| *code >= 0x80) => {
+            SessionOutput::Subscribed { codes, .. }
+                if codes.iter().any(|code| *code >= FAILURE_CODE_MIN) =>
+            {
                 Err(
                     "this broker refuses a subscription of the bridge: check the MQTT limits"
                         .into(),

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::handshake::Limits;
 use super::packets::{describe_reason, quote_for_error, to_packet_id};
 use super::topic::Route;
-use super::{Bridge, Direction};
+use super::{Bridge, Direction, FAILURE_CODE_MIN};
 use crate::end::LinkError;
 use crate::status::Link;
 
@@ -26,13 +26,18 @@ pub(super) struct Subscriptions<'a> {
     limits: &'a Limits,
     /// Whether to request all retained messages, because this broker may have none of them.
     wants_all_retained: bool,
-    /// The route of each unanswered request by packet identifier, or `None` for an UNSUBSCRIBE.
-    unanswered: BTreeMap<u16, Option<&'a Route>>,
-    /// The routes to subscribe to at `due_at`.
-    due: Vec<&'a Route>,
-    due_at: Option<Instant>,
+    /// The unanswered requests, by packet identifier.
+    unanswered: BTreeMap<u16, Request<'a>>,
+    /// The routes to subscribe to at `subscribe_at`.
+    routes_to_subscribe: Vec<&'a Route>,
+    subscribe_at: Option<Instant>,
     /// For each filter that has no subscription, the reason.
-    problems: BTreeMap<&'a str, String>,
+    failure_reasons: BTreeMap<&'a str, String>,
+}
+
+enum Request<'a> {
+    Subscribe(&'a Route),
+    Unsubscribe,
 }
 
 impl<'a> Subscriptions<'a> {
@@ -48,9 +53,9 @@ impl<'a> Subscriptions<'a> {
             limits,
             wants_all_retained,
             unanswered: BTreeMap::new(),
-            due: bridge.routes(Direction::In).collect(),
-            due_at: Some(Instant::now()),
-            problems: BTreeMap::new(),
+            routes_to_subscribe: bridge.routes(Direction::In).collect(),
+            subscribe_at: Some(Instant::now()),
+            failure_reasons: BTreeMap::new(),
         }
     }
 
@@ -61,7 +66,7 @@ impl<'a> Subscriptions<'a> {
 
     /// Returns why a route has no subscription, if there is such a route.
     pub(super) fn failure_reason(&self) -> Option<&str> {
-        self.problems.values().next().map(String::as_str)
+        self.failure_reasons.values().next().map(String::as_str)
     }
 
     /// Ends the subscriptions of lines that have changed from `in` or `both` to `out`.
@@ -71,69 +76,69 @@ impl<'a> Subscriptions<'a> {
             return Ok(());
         }
         let filters = bridge.routes(Direction::Out).map(Route::destination_filter);
-        for (number, text) in (1..=u16::MAX).zip(filters) {
+        for (packet_id, text) in (1..=u16::MAX).zip(filters) {
             let is_wanted = bridge
                 .routes(Direction::In)
                 .any(|route| route.filter == text);
             if is_wanted {
                 continue;
             }
-            let Ok(filter) = self.filter(&text) else {
+            let Ok(filter) = self.parse_supported_filter(&text) else {
                 continue;
             };
             let version = self.limits.version;
             let bytes = codec::unsubscribe(
-                to_packet_id(number)?,
+                to_packet_id(packet_id)?,
                 &Properties::EMPTY,
                 [filter],
                 version,
                 out,
             )?;
             if self.limits.keep_packet_if_fits(out, bytes) {
-                self.unanswered.insert(number, None);
+                self.unanswered.insert(packet_id, Request::Unsubscribe);
             }
         }
         Ok(())
     }
 
     /// Sends the SUBSCRIBE packets if they are due, and otherwise returns when they are.
-    /// `is_in_use` says whether an outgoing message has a packet identifier.
+    /// `is_in_use` says whether an outgoing message already uses the given packet identifier.
     pub(super) fn subscribe(
         &mut self,
         is_in_use: impl Fn(u16) -> bool,
         out: &mut Vec<u8>,
     ) -> Result<Option<Instant>, LinkError> {
-        if self.due_at.is_none_or(|at| at > Instant::now()) {
-            return Ok(self.due_at);
+        if self.subscribe_at.is_none_or(|at| at > Instant::now()) {
+            return Ok(self.subscribe_at);
         }
-        self.due_at = None;
+        self.subscribe_at = None;
 
-        for route in std::mem::take(&mut self.due) {
-            let filter = match self.filter(&route.filter) {
+        for route in std::mem::take(&mut self.routes_to_subscribe) {
+            let filter = match self.parse_supported_filter(&route.filter) {
                 Ok(filter) => filter,
                 Err(reason) => {
-                    self.fail(route, reason)?;
+                    self.record_failure(route, reason)?;
                     continue;
                 }
             };
             let is_free = |packet_id: &u16| {
                 !is_in_use(*packet_id) && !self.unanswered.contains_key(packet_id)
             };
-            let number = (1..=u16::MAX).find(is_free).unwrap_or_default();
+            let packet_id = (1..=u16::MAX).find(is_free).unwrap_or_default();
             let options = self.options(route, &filter);
             let subscriptions = [Subscription { filter, options }];
             let version = self.limits.version;
             let bytes = codec::subscribe(
-                to_packet_id(number)?,
+                to_packet_id(packet_id)?,
                 &Properties::EMPTY,
                 subscriptions,
                 version,
                 out,
             )?;
             if self.limits.keep_packet_if_fits(out, bytes) {
-                self.unanswered.insert(number, Some(route));
+                self.unanswered.insert(packet_id, Request::Subscribe(route));
             } else {
-                self.fail(route, "it exceeds the maximum packet size")?;
+                self.record_failure(route, "it exceeds the maximum packet size")?;
             }
         }
         Ok(None)
@@ -142,25 +147,25 @@ impl<'a> Subscriptions<'a> {
     /// Handles SUBACK or UNSUBACK.
     pub(super) fn on_ack(&mut self, answer: &SubAck<'_>) -> Result<(), LinkError> {
         // The answer to an UNSUBSCRIBE, or to an unknown request, needs no action.
-        let Some(Some(route)) = self.unanswered.remove(&answer.packet_id.number()) else {
+        let Some(Request::Subscribe(route)) = self.unanswered.remove(&answer.packet_id.number())
+        else {
             return Ok(());
         };
-        // Reason codes from 0x80 on are failures.
-        let Some(code) = answer.codes.iter().find(|code| **code >= 0x80) else {
-            self.problems.remove(route.filter.as_str());
+        let Some(code) = answer.codes.iter().find(|code| **code >= FAILURE_CODE_MIN) else {
+            self.failure_reasons.remove(route.filter.as_str());
             return Ok(());
         };
-        self.due.push(route);
-        self.due_at = Some(Instant::now() + self.bridge.pause_max);
+        self.routes_to_subscribe.push(route);
+        self.subscribe_at = Some(Instant::now() + self.bridge.pause_max);
         let details = describe_reason(&answer.properties);
-        self.fail(
+        self.record_failure(
             route,
             &format!("code {code}{details}; check its permissions"),
         )
     }
 
     /// Parses a topic filter, and checks that the other broker supports it.
-    fn filter<'t>(&self, text: &'t str) -> Result<TopicFilter<'t>, &'static str> {
+    fn parse_supported_filter<'t>(&self, text: &'t str) -> Result<TopicFilter<'t>, &'static str> {
         let filter = TopicFilter::parse(text.as_bytes(), TextPolicy::default(), u16::MAX)
             .map_err(|_| "it is not a topic filter")?;
         if filter.has_wildcard() && !self.limits.has_wildcards {
@@ -190,15 +195,16 @@ impl<'a> Subscriptions<'a> {
 
     /// Records that a route has no subscription. This fails the connection if the bridge needs all
     /// subscriptions, or if it has no working route left.
-    fn fail(&mut self, route: &'a Route, reason: &str) -> Result<(), LinkError> {
+    fn record_failure(&mut self, route: &'a Route, reason: &str) -> Result<(), LinkError> {
         let filter = quote_for_error(route.filter.as_bytes());
         let reason = format!("the broker refuses the subscription {filter}: {reason}");
         let is_new = self
-            .problems
+            .failure_reasons
             .insert(&route.filter, reason.clone())
             .is_none();
         let has_failed = |route: &Route| {
-            route.direction == Direction::In && self.problems.contains_key(route.filter.as_str())
+            route.direction == Direction::In
+                && self.failure_reasons.contains_key(route.filter.as_str())
         };
         if self.bridge.needs_all_subscriptions || self.bridge.routes.iter().all(has_failed) {
             return Err(reason.into());

@@ -4,32 +4,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_client::raw::Transport;
 use menzil_node::auth::sessions::bridges::Bridges;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::Bridge;
-use super::handshake::Handshake;
+use super::handshake::{Handshake, Limits};
 use super::local::LocalSession;
-use super::relay::{Relay, SAMPLE_PERIOD};
+use super::relay::{Relay, SAMPLE_PERIOD, StopFuture};
+use super::{Bridge, STATE_DISCONNECTED};
 use crate::pump::DisconnectReason;
 use crate::status::{Link, State};
 use crate::task::{Backoff, TaskCommand, wait_for_interrupt};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a bridge that is connected to a fallback address checks its first, primary address.
-const PRIMARY_PERIOD: Duration = Duration::from_secs(5);
+const PRIMARY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs the bridge until the supervisor's `order` stops it.
+/// Runs the bridge until a command from the supervisor stops it.
 pub(crate) async fn run(
     link: &Link,
     bridge: &Bridge,
     is_paused: bool,
     node: &Arc<Node>,
     shard: &Arc<ShardDriver>,
-    order: &watch::Receiver<TaskCommand>,
+    commands: &watch::Receiver<TaskCommand>,
 ) {
     // A bridge that already has a stored session keeps that session's client identifier.
     let bridge = &Box::new(Bridge {
@@ -39,12 +40,12 @@ pub(crate) async fn run(
     });
     let work = async {
         if is_paused {
-            let _ = order
+            let _ = commands
                 .clone()
-                .wait_for(|order| *order != TaskCommand::Run)
+                .wait_for(|command| *command != TaskCommand::Run)
                 .await;
         } else {
-            keep_connected(link, bridge, node, shard, order).await;
+            keep_connected(link, bridge, node, shard, commands).await;
         }
     };
     tokio::select! {
@@ -71,14 +72,13 @@ async fn keep_connected(
     bridge: &Bridge,
     node: &Arc<Node>,
     shard: &Arc<ShardDriver>,
-    order: &watch::Receiver<TaskCommand>,
+    commands: &watch::Receiver<TaskCommand>,
 ) {
     let mut local = LocalSession::new(bridge, node, shard);
     // Open the local session once, so that it collects messages even while the other broker is
-    // down. No message is taken, so a Receive Maximum of 1 is enough. The state `0` means
-    // disconnected.
+    // down. No message is taken, so a Receive Maximum of 1 is enough.
     let session = local.open(1);
-    local.publish_state(&session, b"0");
+    local.publish_state(&session, STATE_DISCONNECTED);
     drop(session);
 
     let mut handshakes: Vec<_> = bridge
@@ -87,78 +87,110 @@ async fn keep_connected(
         .map(|address| Handshake::new(bridge, address))
         .collect();
     let mut backoff = Backoff::new(bridge.pause_max);
-    let mut next = 0;
-    while let Some(handshake) = handshakes.get_mut(next) {
+    let mut address_index = 0;
+    while let Some(handshake) = handshakes.get_mut(address_index) {
         let uri = &handshake.address.display_uri;
-        let is_primary = next == 0;
-        next = (next + 1) % bridge.addresses.len();
+        let is_fallback = address_index != 0 && !bridge.is_round_robin;
+        address_index = (address_index + 1) % bridge.addresses.len();
         uri.clone_into(&mut link.status.lock().destination_uri);
 
-        let mut stop = Box::pin(wait_for_interrupt(link, order, None));
-        // The guard tells a test that controls the clock that timed work is in progress.
-        let round = node.clock.begin_timer_work();
-        let connected = tokio::select! {
-            biased;
-            ending = &mut stop => Err(ending),
-            result = timeout(CONNECT_TIMEOUT, Box::pin(handshake.connect(link, node))) => {
-                let result = result.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
-                result.map_err(DisconnectReason::Failed)
-            }
-        };
-        drop(round);
+        let mut stop = Box::pin(wait_for_interrupt(link, commands, None));
+        let connected = connect(handshake, link, node, &mut stop).await;
 
-        let mut ending = match connected {
+        let mut reason = match connected {
             Ok((transport, limits)) => {
-                let mut leave = Box::pin(async {
+                let mut stop_or_fail_back = Box::pin(async {
                     tokio::select! {
-                        ending = &mut stop => ending,
-                        () = primary_is_back(bridge), if !is_primary && !bridge.is_round_robin => DisconnectReason::Restarted,
+                        reason = &mut stop => reason,
+                        () = wait_for_primary(bridge), if is_fallback => DisconnectReason::Restarted,
                     }
                 });
-                let started_ms = node.clock.now_ms();
-                let forwarded = link.status.lock().forwarded;
-                let relay = Relay::new(&mut local, link, transport, &limits);
-                let (ending, is_refused) = Box::pin(relay.run(&mut leave)).await;
-                // If messages were forwarded before one was refused, the destination was only full,
-                // so the next attempt follows soon. Progress before other failures does not count,
-                // because it may be the same messages on every connection.
-                let has_progress = is_refused && link.status.lock().forwarded > forwarded;
-                if has_progress || node.clock.elapsed_since(started_ms) > SAMPLE_PERIOD {
-                    backoff.reset();
-                }
-                ending
+                relay_messages(
+                    &mut local,
+                    link,
+                    transport,
+                    &limits,
+                    &mut backoff,
+                    &mut stop_or_fail_back,
+                )
+                .await
             }
-            Err(ending) => ending,
+            Err(reason) => reason,
         };
 
-        if let DisconnectReason::Failed(fault) = &ending {
+        if let DisconnectReason::Failed(error) = &reason {
             let note = if bridge.reconnects {
                 ""
             } else {
                 "; start_type is once, so pause and resume the bridge to connect again"
             };
-            link.fail(fault.cause, &format!("{uri}: {}{note}", fault.text));
+            link.fail(error.cause, &format!("{uri}: {}{note}", error.text));
             let pause = backoff.next_delay().max(bridge.pause_min);
-            ending = tokio::select! {
-                ending = &mut stop => ending,
+            reason = tokio::select! {
+                reason = &mut stop => reason,
                 _ = node.clock.sleep(pause), if bridge.reconnects => continue,
             };
         }
-        if matches!(ending, DisconnectReason::Stopped) {
+        if matches!(reason, DisconnectReason::Stopped) {
             return;
         }
         if !bridge.is_round_robin {
-            next = 0;
+            address_index = 0;
         }
         link.set_state(State::Starting);
     }
 }
 
+/// Makes one attempt to connect, unless `stop` completes first.
+async fn connect(
+    handshake: &mut Handshake<'_>,
+    link: &Link,
+    node: &Node,
+    stop: &mut StopFuture<'_>,
+) -> Result<(Transport, Limits), DisconnectReason> {
+    // The guard tells a test that controls the clock that timed work is in progress.
+    let _timer_guard = node.clock.begin_timer_work();
+    tokio::select! {
+        biased;
+        reason = stop => Err(reason),
+        result = timeout(CONNECT_TIMEOUT, Box::pin(handshake.connect(link, node))) => {
+            let result = result.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
+            result.map_err(DisconnectReason::Failed)
+        }
+    }
+}
+
+/// Relays messages until the connection ends, and resets `backoff` if the connection has worked.
+async fn relay_messages(
+    local: &mut LocalSession<'_>,
+    link: &Link,
+    transport: Transport,
+    limits: &Limits,
+    backoff: &mut Backoff,
+    stop: &mut StopFuture<'_>,
+) -> DisconnectReason {
+    let node = local.node;
+    let started_ms = node.clock.now_ms();
+    let forwarded = link.status.lock().forwarded;
+    let relay = Relay::new(local, link, transport, limits);
+    let outcome = Box::pin(relay.run(stop)).await;
+    // If messages were forwarded before one was refused, the destination was only full,
+    // so the next attempt follows soon. Progress before other failures does not count,
+    // because it may be the same messages on every connection.
+    let has_progress = outcome.is_refused && link.status.lock().forwarded > forwarded;
+    if has_progress || node.clock.elapsed_since(started_ms) > SAMPLE_PERIOD {
+        backoff.reset();
+    }
+    outcome.reason
+}
+
 /// Completes when the first address accepts a connection.
-async fn primary_is_back(bridge: &Bridge) {
-    // This repeats the first address forever.
-    for primary in bridge.addresses.iter().take(1).cycle() {
-        sleep(PRIMARY_PERIOD).await;
+async fn wait_for_primary(bridge: &Bridge) {
+    let Some(primary) = bridge.addresses.first() else {
+        return;
+    };
+    loop {
+        sleep(PRIMARY_CHECK_INTERVAL).await;
         if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, Box::pin(primary.connect(bridge))).await {
             return;
         }

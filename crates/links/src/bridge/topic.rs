@@ -23,9 +23,9 @@ pub(super) struct Route {
     /// The length of `$share/GROUP/` in the filter.
     share_bytes: usize,
     /// The length of the source's prefix in the filter.
-    prefix_bytes: usize,
+    source_prefix_bytes: usize,
     /// The destination's prefix, which replaces that of the source.
-    new_prefix: String,
+    destination_prefix: String,
 }
 
 impl Route {
@@ -36,7 +36,7 @@ impl Route {
                 "{line:?}: {reason}; write PATTERN [out|in|both [QOS [LOCAL-PREFIX REMOTE-PREFIX]]]"
             )
         };
-        let mut words = words(line).into_iter();
+        let mut words = split_words(line).into_iter();
         let pattern = words.next().unwrap_or_default();
         let single_direction = match words.next().map(str::to_ascii_lowercase).as_deref() {
             None | Some("out") => Some(Direction::Out),
@@ -51,10 +51,10 @@ impl Route {
             .ok()
             .and_then(Qos::new)
             .ok_or_else(|| invalid("the QoS must be 0, 1 or 2"))?;
-        let local = words.next().unwrap_or_default();
-        let remote = words.next().unwrap_or_default();
+        let local_prefix = words.next().unwrap_or_default();
+        let remote_prefix = words.next().unwrap_or_default();
 
-        let route = |direction, prefix: &str, new_prefix: &str| {
+        let route = |direction, prefix: &str, destination_prefix: &str| {
             let filter = format!("{prefix}{pattern}");
             let parsed = TopicFilter::parse(filter.as_bytes(), TextPolicy::default(), u16::MAX);
             let parsed = match parsed {
@@ -67,15 +67,15 @@ impl Route {
                 qos,
                 share_bytes: filter.len() - parsed.levels().len(),
                 filter,
-                prefix_bytes: prefix.len(),
-                new_prefix: new_prefix.to_owned(),
+                source_prefix_bytes: prefix.len(),
+                destination_prefix: destination_prefix.to_owned(),
             })
         };
 
         // Both directions are built first, so that both prefixes are validated.
         let mut routes = vec![
-            route(Direction::Out, local, remote)?,
-            route(Direction::In, remote, local)?,
+            route(Direction::Out, local_prefix, remote_prefix)?,
+            route(Direction::In, remote_prefix, local_prefix)?,
         ];
         routes
             .retain(|route| single_direction.is_none_or(|direction| direction == route.direction));
@@ -84,8 +84,11 @@ impl Route {
 
     /// The filter with the destination's prefix.
     pub(super) fn destination_filter(&self) -> String {
-        let pattern = self.filter.get(self.prefix_bytes..).unwrap_or_default();
-        format!("{}{pattern}", self.new_prefix)
+        let pattern = self
+            .filter
+            .get(self.source_prefix_bytes..)
+            .unwrap_or_default();
+        format!("{}{pattern}", self.destination_prefix)
     }
 
     fn matches(&self, topic: &[u8]) -> bool {
@@ -95,7 +98,8 @@ impl Route {
 
     /// Whether the route changes topics. Mosquitto applies no prefixes to a shared subscription.
     fn is_remapping(&self) -> bool {
-        self.share_bytes == 0 && (self.prefix_bytes > 0 || !self.new_prefix.is_empty())
+        self.share_bytes == 0
+            && (self.source_prefix_bytes > 0 || !self.destination_prefix.is_empty())
     }
 }
 
@@ -111,16 +115,20 @@ pub(super) fn map_topic<'a>(
         return Some(topic.to_vec());
     };
     // `a/#` also matches `a`, which is shorter than the prefix `a/`.
-    let rest = topic.get(route.prefix_bytes..).unwrap_or(topic);
-    Some([route.new_prefix.as_bytes(), rest].concat())
+    let rest = topic.get(route.source_prefix_bytes..).unwrap_or(topic);
+    Some([route.destination_prefix.as_bytes(), rest].concat())
 }
 
 /// Splits a line into words, each of which may be in double quotes. From the third word on, a `#`
 /// begins a comment. Earlier, it is a wildcard of the pattern.
-fn words(line: &str) -> Vec<&str> {
+fn split_words(line: &str) -> Vec<&str> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
-    while !rest.is_empty() && (words.len() < 2 || !rest.starts_with('#')) {
+    while !rest.is_empty() {
+        let is_comment = words.len() >= 2 && rest.starts_with('#');
+        if is_comment {
+            break;
+        }
         let quoted = rest.strip_prefix('"').and_then(|rest| rest.split_once('"'));
         let (word, after) = quoted
             .or_else(|| rest.split_once(char::is_whitespace))

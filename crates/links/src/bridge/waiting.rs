@@ -15,7 +15,7 @@ pub(super) struct RateLimitedQueue<T> {
     /// The items, oldest first, each with the number of bytes that was counted for it.
     items: VecDeque<(T, u64)>,
     bytes: u64,
-    pace: Throttle,
+    throttle: Throttle,
 }
 
 impl<T> RateLimitedQueue<T> {
@@ -23,7 +23,7 @@ impl<T> RateLimitedQueue<T> {
         Self {
             items: VecDeque::new(),
             bytes: 0,
-            pace: Throttle::new(rate_limit),
+            throttle: Throttle::new(rate_limit),
         }
     }
 
@@ -42,20 +42,20 @@ impl<T> RateLimitedQueue<T> {
 
     /// Returns when the rate limit allows the next message, or `None` if it allows one now.
     pub(super) fn throttled_until(&self) -> Option<Instant> {
-        self.pace.throttled_until()
+        self.throttle.throttled_until()
     }
 
     /// Removes the oldest item, which counts against the rate limit if it `is_message`.
     pub(super) fn pop(&mut self, is_message: impl FnOnce(&T) -> bool) -> Option<T> {
         let (item, bytes) = self.items.pop_front()?;
         self.bytes -= bytes;
-        self.pace.record_sent(is_message(&item).into());
+        self.throttle.record_sent(is_message(&item).into());
         Some(item)
     }
 
     /// Removes the rate limit when the bridge stops, because waiting messages of QoS 0 are stored
     /// nowhere else.
     pub(super) fn remove_rate_limit(&mut self) {
-        self.pace = Throttle::new(None);
+        self.throttle = Throttle::new(None);
     }
 }

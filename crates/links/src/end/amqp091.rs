@@ -2,7 +2,7 @@
 //! reached over AMQP 0-9-1.
 
 use bytes::Bytes;
-use menzil_client::raw::{self, Channel, Method, Received, methods as m};
+use menzil_client::raw::{self, Channel, Method, Received, methods};
 use menzil_core::forwarding::{MessageId, is_transient};
 use menzil_core::{Publish, Request};
 use menzil_model::{Name, Properties};
@@ -22,11 +22,11 @@ pub(crate) struct QueueCounts {
 }
 
 impl Amqp091Connection {
-    pub(super) async fn open(uri: &Uri, opener: &ConnectContext) -> Result<Self, LinkError> {
+    pub(super) async fn open(uri: &Uri, context: &ConnectContext) -> Result<Self, LinkError> {
         let mut options = uri.load_options().await?;
-        options.name = Some(opener.connection_name.clone());
+        options.name = Some(context.connection_name.clone());
         let mut channel = Channel::open(&options, usize::MAX).await?;
-        channel.discard_bodies_over(opener.body_bytes_max());
+        channel.discard_bodies_over(context.body_bytes_max());
         Ok(Self { channel })
     }
 
@@ -43,7 +43,7 @@ impl Amqp091Connection {
     /// Returns the queue's counts from a passive declaration. This may be used only before messages
     /// flow.
     pub(crate) async fn queue_counts(&mut self, queue: &Queue) -> Result<QueueCounts, LinkError> {
-        let request = Request::QueueDeclare(queue.declare_request(true));
+        let request = Request::QueueDeclare(queue.passive_declare_request());
         let reply = self.channel.call(&request_to_method(&request)?).await?;
         match raw::decode(&reply)? {
             Method::QueueDeclareOk(reply) => Ok(QueueCounts {
@@ -67,7 +67,7 @@ impl Amqp091Connection {
     /// Queues a request without waiting for its reply.
     pub(super) fn send(&mut self, request: &Request) -> Result<(), LinkError> {
         let ids: Vec<u8>;
-        self.channel.send(&match request {
+        let method = match request {
             // This Menzil extension announces the identifiers of the next publishes, so that the
             // broker can recognize duplicates.
             Request::Identify(identify) => {
@@ -76,19 +76,20 @@ impl Amqp091Connection {
                     .iter()
                     .flat_map(|id| id.to_be_bytes())
                     .collect();
-                Method::ConfirmIdentify(m::ConfirmIdentify {
+                Method::ConfirmIdentify(methods::ConfirmIdentify {
                     link: identify.link,
                     prefetch_count: identify.prefetch,
                     ids: &ids,
                 })
             }
             other => request_to_method(other)?,
-        });
+        };
+        self.channel.send(&method);
         Ok(())
     }
 
     pub(super) fn publish(&mut self, message: &Publish) -> Result<(), LinkError> {
-        let method = m::BasicPublish {
+        let method = methods::BasicPublish {
             ticket: 0,
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
@@ -120,7 +121,7 @@ impl Amqp091Connection {
 
     fn collect_events(&mut self, events: &mut Vec<Event>) -> Result<(), LinkError> {
         while let Some(received) = self.channel.receive()? {
-            events.push(match received {
+            let event = match received {
                 Received::Confirm {
                     sequence,
                     multiple,
@@ -134,14 +135,15 @@ impl Amqp091Connection {
                     method,
                     properties,
                     body,
-                } => message(&method, properties, body, self.channel.is_body_discarded())?,
+                } => content_to_event(&method, properties, body, self.channel.is_body_discarded())?,
                 Received::Other(method) => match raw::decode(&method)? {
                     Method::BasicConsumeOk(_) => Event::ConsumerStarted,
                     Method::QueueDeclareOk(reply) => Event::QueueLength(reply.message_count),
                     Method::BasicCancel(_) => return Err(LinkError::consumer_cancelled()),
                     _ => continue,
                 },
-            });
+            };
+            events.push(event);
         }
         Ok(())
     }
@@ -149,7 +151,7 @@ impl Amqp091Connection {
     /// Closes the channel before the connection. RabbitMQ handles a channel's methods in order, but
     /// may close the connection before it has handled them.
     pub(super) async fn close(mut self) -> Result<(), LinkError> {
-        let close = m::ChannelClose {
+        let close = methods::ChannelClose {
             reply_code: 200,
             reply_text: b"OK",
             class_id: 0,
@@ -171,13 +173,13 @@ impl Amqp091Connection {
 }
 
 /// Converts a `basic.deliver` or a `basic.return`, with its content, to an event.
-fn message(
+fn content_to_event(
     method: &[u8],
     properties: Bytes,
     body: Bytes,
     is_too_large: bool,
 ) -> Result<Event, LinkError> {
-    let message = |exchange, key| Publish {
+    let to_publish = |exchange, key| Publish {
         exchange: Name::truncated_from(exchange),
         routing_key: Name::truncated_from(key),
         mandatory: false,
@@ -196,13 +198,13 @@ fn message(
             id: MessageId::of_tag(deliver.consumer_tag),
             is_transient: is_transient(deliver.consumer_tag),
             is_too_large,
-            message: message(deliver.exchange, deliver.routing_key),
+            message: to_publish(deliver.exchange, deliver.routing_key),
         }),
         // Without its body, a return could be matched with the wrong publish.
         Method::BasicReturn(_) if is_too_large => {
             Err("a returned message is too large: raise message_bytes_max".into())
         }
-        Method::BasicReturn(returned) => Ok(Event::Returned(message(
+        Method::BasicReturn(returned) => Ok(Event::Returned(to_publish(
             returned.exchange,
             returned.routing_key,
         ))),
@@ -216,7 +218,7 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
     let nowait = false;
     macro_rules! binding {
         ($method:ident, $bind:ident) => {
-            Method::$method(m::$method {
+            Method::$method(methods::$method {
                 ticket,
                 destination: $bind.destination.as_bytes(),
                 source: $bind.source.as_bytes(),
@@ -227,7 +229,7 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
         };
     }
     Ok(match request {
-        Request::ExchangeDeclare(declare) => Method::ExchangeDeclare(m::ExchangeDeclare {
+        Request::ExchangeDeclare(declare) => Method::ExchangeDeclare(methods::ExchangeDeclare {
             ticket,
             exchange: declare.exchange.as_bytes(),
             kind: declare.kind.as_bytes(),
@@ -242,7 +244,7 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
             exchange,
             if_unused,
             ..
-        } => Method::ExchangeDelete(m::ExchangeDelete {
+        } => Method::ExchangeDelete(methods::ExchangeDelete {
             ticket,
             exchange: exchange.as_bytes(),
             if_unused: *if_unused,
@@ -250,7 +252,7 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
         }),
         Request::ExchangeBind(bind) => binding!(ExchangeBind, bind),
         Request::ExchangeUnbind(bind) => binding!(ExchangeUnbind, bind),
-        Request::QueueDeclare(declare) => Method::QueueDeclare(m::QueueDeclare {
+        Request::QueueDeclare(declare) => Method::QueueDeclare(methods::QueueDeclare {
             ticket,
             queue: declare.queue.as_bytes(),
             passive: declare.passive,
@@ -260,7 +262,7 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
             nowait,
             arguments: declare.arguments.as_bytes(),
         }),
-        Request::QueueBind(bind) => Method::QueueBind(m::QueueBind {
+        Request::QueueBind(bind) => Method::QueueBind(methods::QueueBind {
             ticket,
             queue: bind.queue.as_bytes(),
             exchange: bind.exchange.as_bytes(),
@@ -268,7 +270,7 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
             nowait,
             arguments: bind.arguments.as_bytes(),
         }),
-        Request::QueueUnbind(bind) => Method::QueueUnbind(m::QueueUnbind {
+        Request::QueueUnbind(bind) => Method::QueueUnbind(methods::QueueUnbind {
             ticket,
             queue: bind.queue.as_bytes(),
             exchange: bind.exchange.as_bytes(),
@@ -280,7 +282,7 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
             if_unused,
             if_empty,
             ..
-        } => Method::QueueDelete(m::QueueDelete {
+        } => Method::QueueDelete(methods::QueueDelete {
             ticket,
             queue: queue.as_bytes(),
             if_unused: *if_unused,
@@ -291,12 +293,12 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
             prefetch_size,
             prefetch_count,
             global,
-        } => Method::BasicQos(m::BasicQos {
+        } => Method::BasicQos(methods::BasicQos {
             prefetch_size,
             prefetch_count,
             global,
         }),
-        Request::Consume(consume) => Method::BasicConsume(m::BasicConsume {
+        Request::Consume(consume) => Method::BasicConsume(methods::BasicConsume {
             ticket,
             queue: consume.queue.as_bytes(),
             consumer_tag: consume.consumer_tag.as_bytes(),
@@ -306,14 +308,14 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
             nowait,
             arguments: consume.arguments.as_bytes(),
         }),
-        Request::Cancel { consumer_tag, .. } => Method::BasicCancel(m::BasicCancel {
+        Request::Cancel { consumer_tag, .. } => Method::BasicCancel(methods::BasicCancel {
             consumer_tag: consumer_tag.as_bytes(),
             nowait,
         }),
         &Request::Ack {
             delivery_tag,
             multiple,
-        } => Method::BasicAck(m::BasicAck {
+        } => Method::BasicAck(methods::BasicAck {
             delivery_tag: delivery_tag.0,
             multiple,
         }),
@@ -322,12 +324,12 @@ pub(super) fn request_to_method(request: &Request) -> Result<Method<'_>, LinkErr
             multiple,
             requeue,
             ..
-        } => Method::BasicNack(m::BasicNack {
+        } => Method::BasicNack(methods::BasicNack {
             delivery_tag: delivery_tag.0,
             multiple,
             requeue,
         }),
-        Request::ConfirmSelect { .. } => Method::ConfirmSelect(m::ConfirmSelect { nowait }),
+        Request::ConfirmSelect { .. } => Method::ConfirmSelect(methods::ConfirmSelect { nowait }),
         _ => return Err("links do not make this request".into()),
     })
 }

@@ -30,11 +30,20 @@ use crate::uri::Uri;
 const WINDOW: u32 = i32::MAX as u32;
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes reserved in a transfer frame for everything but the message.
-const TRANSFER_BYTES: usize = 64;
+const TRANSFER_OVERHEAD_BYTES: usize = 64;
 /// The bytes reserved in a flow frame for everything but the message identifiers.
-const IDENTIFY_BYTES: usize = 128;
+const FLOW_OVERHEAD_BYTES: usize = 128;
 /// The size limit for the sections of a message other than its body.
 const ENVELOPE_BYTES_MAX: usize = 1 << 20;
+
+// These are values for the fields of performatives.
+const LINK_HANDLE: Value<'_> = Value::U32(0);
+const ROLE_SENDER: Value<'_> = Value::Bool(false);
+const ROLE_RECEIVER: Value<'_> = Value::Bool(true);
+const SETTLED: Value<'_> = Value::Bool(true);
+const UNSETTLED: Value<'_> = Value::Bool(false);
+const SENDER_SETTLE_MODE_UNSETTLED: Value<'_> = Value::U8(0);
+const RECEIVER_SETTLE_MODE_FIRST: Value<'_> = Value::U8(0);
 
 pub(crate) struct Amqp10Connection {
     pub(super) transport: Transport,
@@ -48,18 +57,20 @@ pub(crate) struct Amqp10Connection {
     next_incoming: u32,
     next_outgoing: u32,
     /// The first outgoing transfer ID that is outside the peer's window.
-    outgoing_end: u32,
+    outgoing_window_end: u32,
     /// Transfers that wait for the peer's window.
     backlog: VecDeque<Vec<u8>>,
     /// The number of deliveries that were received or published.
-    count: u64,
+    delivery_count: u64,
     is_consuming: bool,
     role: Role,
 }
 
 enum Role {
-    /// The link publishes. The number is the delivery count at which its credit is used up.
-    Sender(u32),
+    Sender {
+        /// The delivery count at which the link's credit is used up.
+        credit_end: u32,
+    },
     Receiver(Receiver),
 }
 
@@ -70,11 +81,11 @@ struct Receiver {
     is_released: bool,
     prefetch: u32,
     /// The sender's initial delivery count.
-    first_count: u32,
+    initial_delivery_count: u32,
     /// The delivery ID of the first delivery.
     first_id: u32,
     /// The delivery tag up to which all deliveries are settled.
-    settled: u64,
+    settled_tag: u64,
     /// The delivery that has not arrived in full.
     partial: Option<Vec<u8>>,
     /// The size of the partial delivery so far, including the bytes that were discarded.
@@ -85,7 +96,7 @@ struct Receiver {
 
 /// Converts a count to a serial number, which wraps around.
 #[expect(clippy::cast_possible_truncation, reason = "serial arithmetic")]
-fn serial(count: u64) -> u32 {
+fn to_serial(count: u64) -> u32 {
     count as u32
 }
 
@@ -103,7 +114,7 @@ fn is_first_acquirer(message: &[u8]) -> bool {
 }
 
 /// Begins a session. Returns the peer's first transfer number and its window.
-async fn begin(transport: &mut Transport) -> Result<(u32, u32), LinkError> {
+async fn begin_session(transport: &mut Transport) -> Result<(u32, u32), LinkError> {
     let window = Value::U32(WINDOW);
     // The fields are remote-channel, next-outgoing-id, incoming-window and outgoing-window.
     Performative::new(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
@@ -115,27 +126,27 @@ async fn begin(transport: &mut Transport) -> Result<(u32, u32), LinkError> {
 }
 
 impl Amqp10Connection {
-    pub(super) async fn open(uri: &Uri, opener: &ConnectContext) -> Result<Self, LinkError> {
+    pub(super) async fn open(uri: &Uri, context: &ConnectContext) -> Result<Self, LinkError> {
         let mut transport = Transport::open(&uri.load_options().await?).await?;
         let PeerCapabilities {
             frame_bytes_max,
-            supports_message_ids: has_ids,
+            supports_message_ids,
             has_management,
-        } = frames::handshake(&mut transport, uri, &opener.connection_name).await?;
-        let (next_incoming, outgoing_end) = begin(&mut transport).await?;
+        } = frames::handshake(&mut transport, uri, &context.connection_name).await?;
+        let (next_incoming, outgoing_window_end) = begin_session(&mut transport).await?;
         Ok(Self {
             transport,
-            supports_message_ids: has_ids,
+            supports_message_ids,
             has_management,
             frame_bytes_max,
-            message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(opener.body_bytes_max()),
+            message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(context.body_bytes_max()),
             next_incoming,
             next_outgoing: 0,
-            outgoing_end,
+            outgoing_window_end,
             backlog: VecDeque::new(),
-            count: 0,
+            delivery_count: 0,
             is_consuming: false,
-            role: Role::Sender(0),
+            role: Role::Sender { credit_end: 0 },
         })
     }
 
@@ -149,7 +160,8 @@ impl Amqp10Connection {
         }
         let declared = async {
             management::declare(&mut self.transport, self.next_incoming, address).await?;
-            (self.next_incoming, self.outgoing_end) = begin(&mut self.transport).await?;
+            (self.next_incoming, self.outgoing_window_end) =
+                begin_session(&mut self.transport).await?;
             Ok(())
         };
         let declared = tokio::time::timeout(ATTACH_TIMEOUT, declared).await;
@@ -160,7 +172,8 @@ impl Amqp10Connection {
     pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), LinkError> {
         let name = format!("shovel-{:016x}", fastrand::u64(..));
         let target = [Value::String(address.map_or(b"", Name::as_bytes))];
-        Self::attach(name.as_bytes(), false, &[], &target).write(self.transport.output());
+        Self::build_attach(name.as_bytes(), ROLE_SENDER, &[], &target)
+            .write(self.transport.output());
         let attached = async {
             let attach = frames::wait_for_frame(&mut self.transport, code::ATTACH).await?;
             let (fields, _) = attach.fields()?;
@@ -177,20 +190,18 @@ impl Amqp10Connection {
     }
 
     /// Builds the `attach` for handle 0, with its fields up to an initial delivery count of 0.
-    fn attach(
+    fn build_attach(
         name: &[u8],
-        is_receiver: bool,
+        role: Value<'_>,
         source: &[Value<'_>],
         target: &[Value<'_>],
     ) -> Performative {
-        let unsettled = Value::U8(0);
-        let first = Value::U8(0);
         let start = [
             Value::String(name),
-            Value::U32(0),
-            Value::Bool(is_receiver),
-            unsettled,
-            first,
+            LINK_HANDLE,
+            role,
+            SENDER_SETTLE_MODE_UNSETTLED,
+            RECEIVER_SETTLE_MODE_FIRST,
         ];
         Performative::new(code::ATTACH, &start)
             .with_described_list(code::SOURCE, source)
@@ -209,7 +220,7 @@ impl Amqp10Connection {
                 });
             }
             (Request::Consume(consume), _) => self.attach_receiver(consume),
-            (Request::Identify(identify), _) => self.identify(identify),
+            (Request::Identify(identify), _) => self.send_message_ids(identify),
             (
                 Request::Ack {
                     delivery_tag,
@@ -219,18 +230,17 @@ impl Amqp10Connection {
             ) => {
                 let last = delivery_tag.0;
                 let first = if *multiple {
-                    receiver.settled + 1
+                    receiver.settled_tag + 1
                 } else {
                     last
                 };
-                let id = |tag: u64| Value::U32(receiver.first_id.wrapping_add(serial(tag - 1)));
-                // The fields are role (receiver), first, last and settled.
-                let fields = [Value::Bool(true), id(first), id(last), Value::Bool(true)];
+                let id = |tag: u64| Value::U32(receiver.first_id.wrapping_add(to_serial(tag - 1)));
+                let fields = [ROLE_RECEIVER, id(first), id(last), SETTLED];
                 Performative::new(code::DISPOSITION, &fields)
                     .with_described_list(code::ACCEPTED, &[])
                     .write(self.transport.output());
                 if *multiple {
-                    receiver.settled = last;
+                    receiver.settled_tag = last;
                     self.grant_credit();
                 }
             }
@@ -246,7 +256,8 @@ impl Amqp10Connection {
         let [address, .., filter] = &mut source;
         *address = Value::String(consume.queue.as_bytes());
         *filter = filters.as_deref().map_or(Value::Null, Value::encoded);
-        let mut attach = Self::attach(consume.consumer_tag.as_bytes(), true, &source, &[]);
+        let mut attach =
+            Self::build_attach(consume.consumer_tag.as_bytes(), ROLE_RECEIVER, &source, &[]);
         if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
             // The nulls skip max-message-size and the two lists of capabilities.
             attach = attach
@@ -267,27 +278,30 @@ impl Amqp10Connection {
         let Role::Receiver(receiver) = &self.role else {
             return;
         };
-        let delivery_count = receiver.first_count.wrapping_add(serial(self.count));
+        let delivery_count = receiver
+            .initial_delivery_count
+            .wrapping_add(to_serial(self.delivery_count));
         let credit = receiver
             .prefetch
-            .saturating_sub(serial(self.count - receiver.settled));
-        self.flow()
+            .saturating_sub(to_serial(self.delivery_count - receiver.settled_tag));
+        self.start_flow()
             .with_fields(&[Value::U32(delivery_count), Value::U32(credit)])
             .write(self.transport.output());
     }
 
     /// Sends the identifiers of the next messages, in the properties of a `flow`. That frame cannot
-    /// overtake a transfer, because the backlog is empty whenever [`Amqp10Connection::publish_capacity`] is not 0.
-    fn identify(&mut self, identify: &Identify) {
-        self.flow()
-            .with_fields(&[Value::U32(serial(self.count))])
+    /// overtake a transfer, because the backlog is empty whenever messages may be published.
+    fn send_message_ids(&mut self, identify: &Identify) {
+        self.start_flow()
+            .with_fields(&[Value::U32(to_serial(self.delivery_count))])
+            // The nulls skip link-credit, available, drain and echo.
             .with_fields(&[Value::Null; 4])
             .with_property(ARGUMENT, Value::Binary(&identify.encode()))
             .write(self.transport.output());
     }
 
     /// Starts a flow performative, with its fields up to the link's handle.
-    fn flow(&self) -> Performative {
+    fn start_flow(&self) -> Performative {
         let fields = [self.next_incoming, WINDOW, self.next_outgoing, WINDOW, 0];
         Performative::new(code::FLOW, &fields.map(Value::U32))
     }
@@ -295,11 +309,11 @@ impl Amqp10Connection {
     /// Returns how many messages may be published now. Their identifiers must fit into one frame.
     pub(super) fn publish_capacity(&self) -> usize {
         match self.role {
-            Role::Sender(end) if self.backlog.is_empty() && !self.transport.is_full() => {
-                let ids_max = (self.frame_bytes_max - IDENTIFY_BYTES) / size_of::<u64>();
-                ids_max.min(serial_distance(end, serial(self.count)) as usize)
+            Role::Sender { credit_end } if self.backlog.is_empty() && !self.transport.is_full() => {
+                let ids_max = (self.frame_bytes_max - FLOW_OVERHEAD_BYTES) / size_of::<u64>();
+                ids_max.min(serial_distance(credit_end, to_serial(self.delivery_count)) as usize)
             }
-            Role::Sender(_) | Role::Receiver(_) => 0,
+            Role::Sender { .. } | Role::Receiver(_) => 0,
         }
     }
 
@@ -309,11 +323,12 @@ impl Amqp10Connection {
         // A message that was published over AMQP 1.0 keeps its original sections. If they exceed
         // Menzil's limit, a Menzil broker gets the converted properties instead.
         let (original, converted) = Properties::split(&message.properties);
-        let is_refused = self.supports_message_ids && original.len() > SECTIONS_BYTES_MAX;
+        let has_oversized_sections =
+            self.supports_message_ids && original.len() > SECTIONS_BYTES_MAX;
         wrapping.fill(&Envelope {
             exchange: message.exchange.as_bytes(),
             routing_key: message.routing_key.as_bytes(),
-            properties: if is_refused {
+            properties: if has_oversized_sections {
                 converted
             } else {
                 &message.properties
@@ -329,35 +344,39 @@ impl Amqp10Connection {
             .into());
         }
 
-        let id = Value::U32(serial(self.count));
-        let tag = self.count.to_be_bytes();
+        self.queue_transfers(&encoded);
+        self.delivery_count += 1;
+        self.send_backlog();
+        Ok(())
+    }
+
+    /// Splits an encoded message into transfer frames, and appends them to the backlog.
+    fn queue_transfers(&mut self, encoded: &[u8]) {
+        let id = Value::U32(to_serial(self.delivery_count));
+        let tag = self.delivery_count.to_be_bytes();
         let mut parts = encoded
-            .chunks(self.frame_bytes_max - TRANSFER_BYTES)
+            .chunks(self.frame_bytes_max - TRANSFER_OVERHEAD_BYTES)
             .peekable();
         while let Some(part) = parts.next() {
-            let handle = Value::U32(0);
             let message_format = Value::U32(0);
             let more = Value::Bool(parts.peek().is_some());
             let fields = [
-                handle,
+                LINK_HANDLE,
                 id,
                 Value::Binary(&tag),
                 message_format,
-                Value::Bool(false),
+                UNSETTLED,
                 more,
             ];
             let mut frame = Vec::new();
             Performative::new(code::TRANSFER, &fields).write_with_payload(part, &mut frame);
             self.backlog.push_back(frame);
         }
-        self.count += 1;
-        self.flush();
-        Ok(())
     }
 
     /// Sends the transfers of the backlog for which the peer's window has room.
-    fn flush(&mut self) {
-        while serial_distance(self.outgoing_end, self.next_outgoing) > 0
+    fn send_backlog(&mut self) {
+        while serial_distance(self.outgoing_window_end, self.next_outgoing) > 0
             && let Some(frame) = self.backlog.pop_front()
         {
             self.transport.output().extend(frame);
@@ -365,101 +384,123 @@ impl Amqp10Connection {
         }
     }
 
-    pub(super) async fn events(&mut self, events: &mut Vec<Event>) -> Result<(), LinkError> {
-        if !self.take(events)? {
+    pub(super) async fn receive_events(
+        &mut self,
+        events: &mut Vec<Event>,
+    ) -> Result<(), LinkError> {
+        if !self.handle_input(events)? {
             self.transport.transfer().await?;
         }
-        self.take(events).map(drop)
+        self.handle_input(events).map(drop)
     }
 
     /// Handles the frames that have arrived, and returns whether there were any.
-    fn take(&mut self, events: &mut Vec<Event>) -> Result<bool, LinkError> {
+    fn handle_input(&mut self, events: &mut Vec<Event>) -> Result<bool, LinkError> {
         let mut has_frame = false;
         while let Some(frame) = frames::take_frame_checked(&mut self.transport)? {
             has_frame = true;
-            self.handle(&frame, events)?;
+            self.on_frame(&frame, events)?;
         }
         Ok(has_frame)
     }
 
-    fn handle(&mut self, frame: &Frame, events: &mut Vec<Event>) -> Result<(), LinkError> {
+    fn on_frame(&mut self, frame: &Frame, events: &mut Vec<Event>) -> Result<(), LinkError> {
         let (fields, payload) = frame.fields()?;
         match (frame.code, &mut self.role) {
             (code::ATTACH, Role::Receiver(receiver)) => {
                 let [_, _, _, _, _, source, _, _, _, count] = fields.fields();
                 if source != Value::Null {
-                    receiver.first_count = as_u32(count).unwrap_or(0);
+                    receiver.initial_delivery_count = as_u32(count).unwrap_or(0);
                     events.push(Event::ConsumerStarted);
                     self.grant_credit();
                 }
             }
-            (code::FLOW, Role::Sender(end)) => {
+            (code::FLOW, Role::Sender { credit_end }) => {
                 let [next, window, _, _, handle, count, credit] = fields.fields().map(as_u32);
-                self.outgoing_end = next
+                self.outgoing_window_end = next
                     .unwrap_or(0)
                     .wrapping_add(window.unwrap_or(0).min(WINDOW));
                 if let (Some(_), Some(credit)) = (handle, credit) {
-                    *end = count.unwrap_or(0).wrapping_add(credit.min(WINDOW));
+                    *credit_end = count.unwrap_or(0).wrapping_add(credit.min(WINDOW));
                 }
-                self.flush();
+                self.send_backlog();
             }
-            (code::DISPOSITION, Role::Sender(_)) => self.confirm(fields, events)?,
-            (code::TRANSFER, Role::Receiver(receiver)) => {
-                let [_, id, tag, _, _, more, _, _, _, aborted] = fields.fields();
-                self.next_incoming = self.next_incoming.wrapping_add(1);
-                if receiver.partial.is_none() {
-                    let id = as_u32(id).ok_or("a delivery has no id")?;
-                    if self.count == 0 {
-                        receiver.first_id = id;
-                    }
-                    if id != receiver.first_id.wrapping_add(serial(self.count)) {
-                        return Err("the broker's delivery ids are not consecutive".into());
-                    }
-                    receiver.tag.clear();
-                    if self.supports_message_ids
-                        && let Value::Binary(tag) = tag
-                    {
-                        receiver.tag.extend(tag);
-                    }
-                }
-                if aborted == Value::Bool(true) {
-                    return Err("the broker aborted a delivery".into());
-                }
-
-                let partial = receiver.partial.get_or_insert_default();
-                receiver.partial_bytes = receiver.partial_bytes.saturating_add(payload.len());
-                let is_discarded = receiver.partial_bytes > self.message_bytes_max;
-                if is_discarded {
-                    *partial = Vec::new();
-                } else {
-                    partial.extend(payload);
-                }
-
-                if more != Value::Bool(true)
-                    && let Some(whole) = receiver.partial.take()
-                {
-                    self.count += 1;
-                    receiver.partial_bytes = 0;
-                    let message = message_to_publish(&to_basic(&whole, b""), None);
-                    let body_bytes_max = (self.message_bytes_max - ENVELOPE_BYTES_MAX) as u64;
-                    events.push(Event::Delivery {
-                        tag: self.count,
-                        is_redelivered: !is_first_acquirer(&whole),
-                        id: MessageId::of_tag(&receiver.tag),
-                        is_transient: is_transient(&receiver.tag),
-                        is_too_large: is_discarded
-                            || message.borrowed().body_bytes() > body_bytes_max,
-                        message,
-                    });
-                }
-            }
+            (code::DISPOSITION, Role::Sender { .. }) => self.on_disposition(fields, events)?,
+            (code::TRANSFER, _) => self.on_transfer(fields, payload, events)?,
             _ => {}
         }
         Ok(())
     }
 
+    /// Adds a `transfer` to the partial delivery, and emits the delivery once it is complete.
+    fn on_transfer(
+        &mut self,
+        fields: Items<'_>,
+        payload: &[u8],
+        events: &mut Vec<Event>,
+    ) -> Result<(), LinkError> {
+        let Role::Receiver(receiver) = &mut self.role else {
+            return Ok(());
+        };
+        let [_, id, tag, _, _, more, _, _, _, aborted] = fields.fields();
+        self.next_incoming = self.next_incoming.wrapping_add(1);
+        if receiver.partial.is_none() {
+            let id = as_u32(id).ok_or("a delivery has no id")?;
+            if self.delivery_count == 0 {
+                receiver.first_id = id;
+            }
+            if id
+                != receiver
+                    .first_id
+                    .wrapping_add(to_serial(self.delivery_count))
+            {
+                return Err("the broker's delivery ids are not consecutive".into());
+            }
+            receiver.tag.clear();
+            if self.supports_message_ids
+                && let Value::Binary(tag) = tag
+            {
+                receiver.tag.extend(tag);
+            }
+        }
+        if aborted == Value::Bool(true) {
+            return Err("the broker aborted a delivery".into());
+        }
+
+        let partial = receiver.partial.get_or_insert_default();
+        receiver.partial_bytes = receiver.partial_bytes.saturating_add(payload.len());
+        let is_discarded = receiver.partial_bytes > self.message_bytes_max;
+        if is_discarded {
+            *partial = Vec::new();
+        } else {
+            partial.extend(payload);
+        }
+
+        if more != Value::Bool(true)
+            && let Some(whole) = receiver.partial.take()
+        {
+            self.delivery_count += 1;
+            receiver.partial_bytes = 0;
+            let message = message_to_publish(&to_basic(&whole, b""), None);
+            let body_bytes_max = (self.message_bytes_max - ENVELOPE_BYTES_MAX) as u64;
+            events.push(Event::Delivery {
+                tag: self.delivery_count,
+                is_redelivered: !is_first_acquirer(&whole),
+                id: MessageId::of_tag(&receiver.tag),
+                is_transient: is_transient(&receiver.tag),
+                is_too_large: is_discarded || message.borrowed().body_bytes() > body_bytes_max,
+                message,
+            });
+        }
+        Ok(())
+    }
+
     /// Converts a `disposition` into one confirm for each delivery in its range.
-    fn confirm(&mut self, mut fields: Items<'_>, events: &mut Vec<Event>) -> Result<(), LinkError> {
+    fn on_disposition(
+        &mut self,
+        mut fields: Items<'_>,
+        events: &mut Vec<Event>,
+    ) -> Result<(), LinkError> {
         let mut start = [Value::Null; 4];
         for field in &mut start {
             *field = fields.field()?;
@@ -474,28 +515,27 @@ impl Amqp10Connection {
             return Ok(());
         }
 
-        // Recover the 64-bit count of a delivery from its 32-bit ID, which wraps around.
-        let sequence = |id: u32| {
-            self.count
-                .checked_sub(serial(self.count).wrapping_sub(id).into())
+        // Recover the 64-bit index of a delivery from its 32-bit ID, which wraps around.
+        let index_of = |id: u32| {
+            self.delivery_count
+                .checked_sub(to_serial(self.delivery_count).wrapping_sub(id).into())
         };
-        let from = as_u32(first).and_then(sequence);
-        let to = as_u32(last).or_else(|| as_u32(first)).and_then(sequence);
-        let (Some(from), Some(to)) = (from, to) else {
+        let first_index = as_u32(first).and_then(index_of);
+        let last_index = as_u32(last).or_else(|| as_u32(first)).and_then(index_of);
+        let (Some(first_index), Some(last_index)) = (first_index, last_index) else {
             return Err("the broker settled a delivery that was not sent".into());
         };
 
         // Bound the range, because a shovel never has more than `u16::MAX` deliveries in flight.
-        let from = from.max(to.saturating_sub(u16::MAX.into()));
+        let first_index = first_index.max(last_index.saturating_sub(u16::MAX.into()));
         let is_accepted = state == Some(code::ACCEPTED);
-        events.extend((from..=to).map(|count| Event::Confirm {
-            sequence: count + 1,
+        events.extend((first_index..=last_index).map(|index| Event::Confirm {
+            sequence: index + 1,
             multiple: false,
             is_accepted,
         }));
         if is_settled != Value::Bool(true) {
-            // The fields are role (sender), first, last and settled.
-            let fields = [Value::Bool(false), first, last, Value::Bool(true)];
+            let fields = [ROLE_SENDER, first, last, SETTLED];
             Performative::new(code::DISPOSITION, &fields).write(self.transport.output());
         }
         Ok(())
@@ -508,11 +548,8 @@ impl Amqp10Connection {
         if self.is_consuming {
             let is_released =
                 matches!(&self.role, Role::Receiver(receiver) if receiver.is_released);
-            // The fields are handle and closed.
-            let fields = [
-                Value::U32(0),
-                Value::Bool(is_released || !self.supports_message_ids),
-            ];
+            let closes_link = is_released || !self.supports_message_ids;
+            let fields = [LINK_HANDLE, Value::Bool(closes_link)];
             Performative::new(code::DETACH, &fields).write(self.transport.output());
         }
         for code in [code::END, code::CLOSE] {

@@ -40,9 +40,9 @@ impl From<ClientError> for LinkError {
 }
 
 impl LocalConnection {
-    pub(super) async fn open(vhost: &Name, opener: &ConnectContext) -> Result<Self, LinkError> {
-        let node = Arc::clone(&opener.node);
-        let identity = current_identity(&node, opener.creator.as_ref(), vhost)?;
+    pub(super) async fn open(vhost: &Name, context: &ConnectContext) -> Result<Self, LinkError> {
+        let node = Arc::clone(&context.node);
+        let identity = current_identity(&node, context.creator.as_ref(), vhost)?;
         let shard = node.shards.get(vhost.as_bytes()).ok_or_else(|| {
             if node.has_vhost(vhost.as_bytes()) {
                 lost_leader_text(vhost)
@@ -55,7 +55,7 @@ impl LocalConnection {
             client,
             node,
             shard,
-            creator: opener.creator.clone(),
+            creator: context.creator.clone(),
         })
     }
 
@@ -161,7 +161,7 @@ impl LocalConnection {
                 });
             }
             Output::Return { message } => {
-                events.push(Event::Returned(message_to_publish(&message, None)))
+                events.push(Event::Returned(message_to_publish(&message, None)));
             }
             Output::Reply(Reply::ConsumeOk { .. }) => events.push(Event::ConsumerStarted),
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => {

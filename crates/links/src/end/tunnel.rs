@@ -2,7 +2,8 @@
 //! the permissions of the link's creator, and this one sends it the requests.
 //!
 //! An *end* is the source or the destination of a shovel or federation link. The methods here
-//! implement those of [`super::End`], by sending an [`TunnelRequest`] and reading the leader's [`TunnelResponse`]s.
+//! implement those of [`super::BrokerConnection`]. They send a [`TunnelRequest`] and read the
+//! leader's [`TunnelResponse`]s.
 
 mod leader;
 mod pipe;
@@ -26,23 +27,29 @@ const SERVICE: &str = "link-end";
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Tunnel {
-    pipe: FramedStream,
+    connection: FramedStream,
     pub(super) cluster_name: Name,
     /// The queue that was last declared, if it is a stream.
-    stream: Option<Name>,
+    declared_stream: Option<Name>,
     /// The number of published messages that the leader has not confirmed yet.
     unconfirmed: u64,
     /// Why the leader blocks publishers.
-    blocked: Option<String>,
+    blocked_reason: Option<String>,
+}
+
+/// The result of a successful request. The fields are meaningful only for a queue's declaration.
+struct Outcome {
+    message_count: u32,
+    is_stream: bool,
 }
 
 impl Tunnel {
     /// Connects to the leader of the virtual host. Returns `None` unless that is another node.
     pub(super) async fn open(
         vhost: &Name,
-        opener: &ConnectContext,
+        context: &ConnectContext,
     ) -> Result<Option<Self>, LinkError> {
-        let node = &opener.node;
+        let node = &context.node;
         let Some(cluster) = &node.cluster else {
             return Ok(None);
         };
@@ -66,65 +73,69 @@ impl Tunnel {
             .await
             .map_err(|reason| format!("cannot reach the leader of vhost '{vhost}': {reason}"))?;
         let mut tunnel = Self {
-            pipe: FramedStream::new(cluster, leader, stream),
+            connection: FramedStream::new(cluster, leader, stream),
             cluster_name: Name::truncated_from(node.catalog.read().cluster_name().as_bytes()),
-            stream: None,
+            declared_stream: None,
             unconfirmed: 0,
-            blocked: None,
+            blocked_reason: None,
         };
         let vhost = vhost.clone();
-        let creator = opener.creator.clone();
-        tunnel.ask(&TunnelRequest::Open { vhost, creator }).await?;
+        let creator = context.creator.clone();
+        tunnel
+            .round_trip(&TunnelRequest::Open { vhost, creator })
+            .await?;
         Ok(Some(tunnel))
     }
 
     pub(super) async fn reopen_channel(&mut self) -> Result<(), LinkError> {
-        self.ask(&TunnelRequest::ReopenChannel).await.map(drop)
+        self.round_trip(&TunnelRequest::ReopenChannel)
+            .await
+            .map(drop)
     }
 
     pub(super) fn is_stream(&self, queue: &Name) -> bool {
-        self.stream.as_ref() == Some(queue)
+        self.declared_stream.as_ref() == Some(queue)
     }
 
     /// Executes a request on the leader. Returns the message count for a queue's declaration.
     pub(super) async fn call(&mut self, request: Request) -> Result<u32, LinkError> {
         let declared = declared_queue(&request);
-        let (count, is_stream) = self.ask(&TunnelRequest::Call(request)).await?;
+        let outcome = self.round_trip(&TunnelRequest::Call(request)).await?;
         if declared.is_some() {
-            self.stream = if is_stream { declared } else { None };
+            self.declared_stream = if outcome.is_stream { declared } else { None };
         }
-        Ok(count)
+        Ok(outcome.message_count)
     }
 
     pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), LinkError> {
         for request in requests {
-            self.pipe
+            self.connection
                 .queue_frame(|out| TunnelRequest::Call(request.clone()).encode(out))?;
         }
         for _ in requests {
-            self.await_done().await?;
+            self.wait_for_outcome().await?;
         }
         Ok(())
     }
 
     pub(super) fn send(&mut self, request: Request) -> Result<(), LinkError> {
-        self.pipe
+        self.connection
             .queue_frame(|out| TunnelRequest::Send(request).encode(out))
     }
 
     /// Returns how many messages may be published now, or why the leader blocks publishers.
     pub(super) fn publish_capacity(&self) -> Result<usize, &str> {
-        let room = UNCONFIRMED_MAX.saturating_sub(self.unconfirmed);
-        match &self.blocked {
+        let credit = UNCONFIRMED_MAX.saturating_sub(self.unconfirmed);
+        match &self.blocked_reason {
             Some(reason) => Err(reason),
-            None if self.pipe.is_output_full() => Ok(0),
-            None => Ok(room.try_into().unwrap_or(usize::MAX)),
+            None if self.connection.is_output_full() => Ok(0),
+            None => Ok(credit.try_into().unwrap_or(usize::MAX)),
         }
     }
 
     pub(super) fn publish(&mut self, message: &Publish) -> Result<(), LinkError> {
         self.unconfirmed += 1;
-        self.pipe
+        self.connection
             .queue_frame(|out| TunnelRequest::Publish(message.clone()).encode(out))
     }
 
@@ -137,23 +148,22 @@ impl Tunnel {
     ) -> Result<(), LinkError> {
         if !should_read {
             loop {
-                self.pipe.drive_io(false).await?;
+                self.connection.drive_io(should_read).await?;
             }
         }
-        if !self.pipe.has_frame() {
-            // The argument makes the transfer read as well as write.
-            self.pipe.drive_io(true).await?;
+        if !self.connection.has_frame() {
+            self.connection.read_and_write().await?;
         }
-        while let Some(answer) = self.pipe.take_frame(TunnelResponse::decode)? {
-            match answer {
+        while let Some(response) = self.connection.take_frame(TunnelResponse::decode)? {
+            match response {
                 TunnelResponse::Event(event) => {
                     if matches!(event, Event::Confirm { .. }) {
                         self.unconfirmed = self.unconfirmed.saturating_sub(1);
                     }
                     events.push(event);
                 }
-                TunnelResponse::Blocked(reason) => self.blocked = reason,
-                TunnelResponse::Failed(fault) => return Err(fault),
+                TunnelResponse::Blocked(reason) => self.blocked_reason = reason,
+                TunnelResponse::Failed(error) => return Err(error),
                 TunnelResponse::Done { .. } => {}
             }
         }
@@ -162,24 +172,28 @@ impl Tunnel {
 
     /// Closes the end. `Ok` means that the leader has committed everything that was sent.
     pub(super) async fn close(mut self) -> Result<(), LinkError> {
-        self.ask(&TunnelRequest::Close).await.map(drop)
+        self.round_trip(&TunnelRequest::Close).await.map(drop)
     }
 
-    /// Sends an order and waits for its result, as [`Self::await_done`] does.
-    async fn ask(&mut self, order: &TunnelRequest) -> Result<(u32, bool), LinkError> {
-        self.pipe.queue_frame(|out| order.encode(out))?;
-        self.await_done().await
+    /// Sends a request and waits for its outcome.
+    async fn round_trip(&mut self, request: &TunnelRequest) -> Result<Outcome, LinkError> {
+        self.connection.queue_frame(|out| request.encode(out))?;
+        self.wait_for_outcome().await
     }
 
-    /// Waits for the next [`TunnelResponse::Done`]. Returns the declared queue's message count and whether
-    /// it is a stream. Both are meaningful only after a declaration.
-    async fn await_done(&mut self) -> Result<(u32, bool), LinkError> {
+    /// Waits for the next [`TunnelResponse::Done`], and discards the events before it.
+    async fn wait_for_outcome(&mut self) -> Result<Outcome, LinkError> {
         loop {
-            match self.pipe.take_frame(TunnelResponse::decode)? {
-                Some(TunnelResponse::Done { count, is_stream }) => return Ok((count, is_stream)),
-                Some(TunnelResponse::Failed(fault)) => return Err(fault),
+            match self.connection.take_frame(TunnelResponse::decode)? {
+                Some(TunnelResponse::Done { count, is_stream }) => {
+                    return Ok(Outcome {
+                        message_count: count,
+                        is_stream,
+                    });
+                }
+                Some(TunnelResponse::Failed(error)) => return Err(error),
                 Some(TunnelResponse::Event(_) | TunnelResponse::Blocked(_)) => {}
-                None => self.pipe.drive_io(true).await?,
+                None => self.connection.read_and_write().await?,
             }
         }
     }

@@ -15,7 +15,7 @@ use crate::end::{BrokerConnection, LinkError};
 use crate::spec::Queue;
 use crate::task::Context;
 
-const CONSUMER_POLL: Duration = Duration::from_millis(250);
+const CONSUMER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Logs one warning per connection if a redelivered message follows a new one. Waiting cannot rule
 /// that out, because a former leader's `basic.consume` can reach the source after the consumers
@@ -64,7 +64,7 @@ pub(super) async fn wait_for_no_consumers(
         );
     }
     while counts.consumers > 0 && Instant::now() < deadline {
-        sleep(CONSUMER_POLL).await;
+        sleep(CONSUMER_POLL_INTERVAL).await;
         counts = source.queue_counts(queue).await?;
     }
     check_leadership(cx)?;

@@ -18,11 +18,11 @@ pub(crate) struct KnownStreams {
     source: Option<Name>,
     destination: Option<Name>,
     /// The source stream, if it was deleted or missing since the link last consumed from it.
-    deleted: Option<Name>,
+    deleted_source: Option<Name>,
 }
 
 impl KnownStreams {
-    fn at(&mut self, side: Side) -> &mut Option<Name> {
+    fn side_mut(&mut self, side: Side) -> &mut Option<Name> {
         match side {
             Side::Source => &mut self.source,
             Side::Destination => &mut self.destination,
@@ -46,13 +46,13 @@ pub(super) async fn ensure_queue(
     let mut result = end.ensure_queue(&wanted).await;
     match (&mut result, end.is_stream(&queue.name)) {
         (Ok(_), Some(is_stream)) => {
-            *cx.link.streams.lock().at(side) = is_stream.then(|| queue.name.clone());
+            *cx.link.streams.lock().side_mut(side) = is_stream.then(|| queue.name.clone());
         }
-        (Err(fault), _) if must_exist && fault.reply_code == Some(NOT_FOUND) => {
+        (Err(error), _) if must_exist && error.reply_code == Some(NOT_FOUND) => {
             if matches!(side, Side::Source) {
-                detect_deleted_stream(cx, queue, fault);
+                detect_deleted_stream(cx, queue, error);
             }
-            fault.text += "; a link does not declare a stream by itself: declare it";
+            error.text += "; a link does not declare a stream by itself: declare it";
         }
         _ => {}
     }
@@ -62,7 +62,7 @@ pub(super) async fn ensure_queue(
 /// Whether the queue was seen to be a stream, or is a source with stream consumer arguments.
 fn is_stream(cx: &Context, side: Side, queue: &Queue) -> bool {
     let mut arguments = cx.spec.consumer.arguments.fields();
-    cx.link.streams.lock().at(side).as_ref() == Some(&queue.name)
+    cx.link.streams.lock().side_mut(side).as_ref() == Some(&queue.name)
         || matches!(side, Side::Source) && arguments.any(|(name, _)| name.starts_with(b"x-stream-"))
 }
 
@@ -79,12 +79,12 @@ pub(super) fn detect_stream(
     }
 }
 
-/// Records that the source stream is gone, if the source's fault shows that.
-pub(super) fn detect_deleted_stream(cx: &Context, queue: &Queue, fault: &LinkError) {
+/// Records that the source stream is gone, if the source's error shows that.
+pub(super) fn detect_deleted_stream(cx: &Context, queue: &Queue, error: &LinkError) {
     let is_gone =
-        fault.reply_code == Some(NOT_FOUND) || fault.cause == ErrorCause::ConsumerCancelled;
+        error.reply_code == Some(NOT_FOUND) || error.cause == ErrorCause::ConsumerCancelled;
     if is_gone && is_stream(cx, Side::Source, queue) {
-        cx.link.streams.lock().deleted = Some(queue.name.clone());
+        cx.link.streams.lock().deleted_source = Some(queue.name.clone());
     }
 }
 
@@ -92,13 +92,12 @@ pub(super) fn detect_deleted_stream(cx: &Context, queue: &Queue, fault: &LinkErr
 /// again. The default, `next`, would skip what was published before the link reconnected. If it is
 /// still the old stream, the link's stored offset takes precedence.
 pub(super) fn reset_offset_if_recreated(cx: &Context, queue: &Queue, arguments: &mut Headers) {
-    let is_new = cx.link.streams.lock().deleted.take().as_ref() == Some(&queue.name);
-    if is_new
-        && matches!(
-            arguments.get(OFFSET),
-            None | Some(Value::LongString(b"next"))
-        )
-    {
+    let was_deleted = cx.link.streams.lock().deleted_source.take().as_ref() == Some(&queue.name);
+    let starts_at_next = matches!(
+        arguments.get(OFFSET),
+        None | Some(Value::LongString(b"next"))
+    );
+    if was_deleted && starts_at_next {
         arguments.set(OFFSET, Value::LongString(b"first"));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::{Name, text_of};
 
-use super::{Claim, of_spec};
+use super::{Claim, local_source_queues};
 use crate::plan::Plan;
 use crate::status::{Kind, LinkKey};
 
@@ -23,7 +23,7 @@ pub(crate) fn local_sources(key: &LinkKey, plan: &Plan) -> Vec<Claim> {
     let creator = plan.creator.as_ref().map(|name| text_of(name.as_bytes()));
     plan.spec()
         .into_iter()
-        .flat_map(|spec| of_spec(spec))
+        .flat_map(|spec| local_source_queues(spec))
         .map(|address| (address, creator.clone()))
         .collect()
 }

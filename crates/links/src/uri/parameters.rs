@@ -9,6 +9,13 @@ use super::{Protocol, Uri};
 
 const NAME_BYTES_MAX: usize = 64;
 
+/// What remains to be done with a parameter that has been applied.
+enum Handling {
+    Complete,
+    /// The parameter must also be added to the URL that `menzil-client` reads.
+    PassToClient,
+}
+
 impl Uri {
     /// Applies `NAME=VALUE`.
     pub(super) fn set_parameter(&mut self, parameter: &str) -> Result<(), String> {
@@ -25,21 +32,25 @@ impl Uri {
         let value = percent_decode_str(value)
             .decode_utf8()
             .map_err(|_| "is not UTF-8");
-        let is_passed_on = value.and_then(|value| self.apply(name, &value));
-        if is_passed_on.map_err(|reason| format!("the parameter {name} {reason}"))? {
+        let handling = value
+            .and_then(|value| self.apply(name, &value))
+            .map_err(|reason| format!("the parameter {name} {reason}"))?;
+        if matches!(handling, Handling::PassToClient) {
             self.url.extend([parameter, "&"]);
         }
         Ok(())
     }
 
-    /// Applies a decoded parameter. Returns whether `menzil-client` must also get it.
-    fn apply(&mut self, name: &str, value: &str) -> Result<bool, &'static str> {
+    /// Applies a decoded parameter.
+    fn apply(&mut self, name: &str, value: &str) -> Result<Handling, &'static str> {
         let is_amqp10 = self.protocol == Protocol::Amqp10;
         match name {
-            "heartbeat" | "connection_timeout" | "auth_mechanism" => return Ok(true),
+            "heartbeat" | "connection_timeout" | "auth_mechanism" => {
+                return Ok(Handling::PassToClient);
+            }
             "hostname" if is_amqp10 => self.hostname = Some(value.to_owned()),
             "container_id" if is_amqp10 => self.container_id = Some(value.to_owned()),
-            "idle_time_out" if is_amqp10 => self.idle_timeout_ms = Some(number(value)?),
+            "idle_time_out" if is_amqp10 => self.idle_timeout_ms = Some(parse_number(value)?),
             "sasl" if is_amqp10 => match value {
                 "plain" => self.mechanism = "PLAIN",
                 "anon" => self.mechanism = "ANONYMOUS",
@@ -54,7 +65,7 @@ impl Uri {
             // These are validated and ignored. A link has one channel, and uses the broker's frame
             // size and its own flow control.
             "channel_max" | "frame_max" | "max_frame_size" | "transfer_limit_margin" => {
-                number(value)?;
+                parse_number(value)?;
             }
             "cacertfile" | "certfile" | "keyfile" | "server_name_indication" => {
                 let tls = self.tls.as_mut().ok_or("needs amqps://")?;
@@ -67,13 +78,12 @@ impl Uri {
             }
             _ => return Err("is unknown: check its spelling, or remove it"),
         }
-        Ok(false)
+        Ok(Handling::Complete)
     }
 }
 
-/// Sets a TLS file or the server name. Returns whether `menzil-client` must also get the parameter,
-/// which is false only for the special server name `disable`.
-fn set_tls_file_or_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
+/// Sets a TLS file or the server name. The special server name `disable` is not passed on.
+fn set_tls_file_or_name(tls: &mut LinkTls, name: &str, value: &str) -> Handling {
     let file = Some(value.to_owned());
     match name {
         "cacertfile" => tls.ca = file,
@@ -82,10 +92,12 @@ fn set_tls_file_or_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
         // The parameter is `server_name_indication`.
         _ => {
             tls.ignores_host_name = value == "disable";
-            return !tls.ignores_host_name;
+            if tls.ignores_host_name {
+                return Handling::Complete;
+            }
         }
     }
-    true
+    Handling::PassToClient
 }
 
 fn set_tls_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static str> {
@@ -106,13 +118,13 @@ fn set_tls_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'st
                 }
             };
         }
-        ("depth", _) => tls.depth = Some(number(value)?),
+        ("depth", _) => tls.depth = Some(parse_number(value)?),
         // The parameter is `password`.
         _ => value.clone_into(&mut tls.key_password),
     }
     Ok(())
 }
 
-fn number(value: &str) -> Result<u32, &'static str> {
+fn parse_number(value: &str) -> Result<u32, &'static str> {
     value.parse().map_err(|_| "must be a whole number")
 }

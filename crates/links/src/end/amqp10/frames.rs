@@ -12,10 +12,15 @@ use menzil_model::Escaped;
 use crate::end::LinkError;
 use crate::uri::Uri;
 
+const SASL_PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x03\x01\x00\x00";
+const AMQP_PROTOCOL_HEADER: [u8; 8] = *b"AMQP\x00\x01\x00\x00";
+const FRAME_HEADER_BYTES: u32 = 8;
+/// The unit of a frame's data offset, which says where its body begins.
+const WORD_BYTES: u32 = 4;
 const FRAME_BYTES_MIN: u32 = 512;
 const FRAME_BYTES_MAX: u32 = 128 << 10;
 /// An empty frame: a size of 8 bytes, a data offset of 2 words, frame type 0 and channel 0.
-const HEARTBEAT: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
+const HEARTBEAT_FRAME: [u8; 8] = [0, 0, 0, 8, 2, 0, 0, 0];
 const HEARTBEAT_SECONDS: u16 = 15;
 const ERROR_BYTES_MAX: usize = 512;
 
@@ -29,7 +34,7 @@ impl From<Malformed> for LinkError {
 pub(super) struct Performative {
     code: u16,
     fields: Vec<u8>,
-    count: usize,
+    field_count: usize,
 }
 
 impl Performative {
@@ -37,7 +42,7 @@ impl Performative {
         Self {
             code,
             fields: Vec::new(),
-            count: 0,
+            field_count: 0,
         }
         .with_fields(fields)
     }
@@ -46,21 +51,21 @@ impl Performative {
         for field in fields {
             write_value(&mut self.fields, *field);
         }
-        self.count += fields.len();
+        self.field_count += fields.len();
         self
     }
 
     /// Adds a field that is a described list.
     pub(super) fn with_described_list(mut self, code: u16, fields: &[Value<'_>]) -> Self {
         write_list(&mut self.fields, code, fields);
-        self.count += 1;
+        self.field_count += 1;
         self
     }
 
     /// Adds the field `properties`, with one entry.
     pub(super) fn with_property(mut self, key: &str, value: Value<'_>) -> Self {
         write_map(&mut self.fields, [(Value::symbol(key), value)]);
-        self.count += 1;
+        self.field_count += 1;
         self
     }
 
@@ -74,9 +79,10 @@ impl Performative {
         write_descriptor(&mut body, self.code);
         let list = Compound::list(&mut body);
         body.extend(&self.fields);
-        list.end(&mut body, self.count);
+        list.end(&mut body, self.field_count);
         // The 8-byte header has the size, a data offset of 2 words, the frame type and the channel.
-        let size = u32::try_from(8 + body.len() + payload.len()).unwrap_or(u32::MAX);
+        let size = u32::try_from(FRAME_HEADER_BYTES as usize + body.len() + payload.len())
+            .unwrap_or(u32::MAX);
         let is_sasl = u8::from(self.code >= code::SASL_MECHANISMS);
         for part in [
             &size.to_be_bytes(),
@@ -105,21 +111,21 @@ impl Frame {
 
     /// Returns the peer's reason if the frame is a `detach`, an `end` or a `close`.
     pub(super) fn close_reason(&self) -> Option<LinkError> {
-        let (what, error_index) = match self.code {
+        let (scope, error_index) = match self.code {
             code::DETACH => ("link", 2),
             code::END => ("session", 0),
             code::CLOSE => ("connection", 0),
             _ => return None,
         };
-        let error = self.error_at(error_index).unwrap_or_default();
+        let error = self.format_error_field(error_index).unwrap_or_default();
         Some(LinkError::of_reply(
             None,
-            format!("the broker closed the {what}{error}"),
+            format!("the broker closed the {scope}{error}"),
         ))
     }
 
     /// Formats the error in the field with this index.
-    fn error_at(&self, index: usize) -> Result<String, Malformed> {
+    fn format_error_field(&self, index: usize) -> Result<String, Malformed> {
         let (mut fields, _) = self.fields()?;
         for _ in 0..index {
             fields.field()?;
@@ -143,8 +149,8 @@ pub(super) fn take_frame(transport: &mut Transport) -> Result<Option<Frame>, Lin
     let input = transport.input();
     while let Some(&[a, b, c, d, offset]) = input.first_chunk() {
         let size = u32::from_be_bytes([a, b, c, d]);
-        let offset = 4 * u32::from(offset);
-        if size > FRAME_BYTES_MAX || !(8..=size).contains(&offset) {
+        let offset = WORD_BYTES * u32::from(offset);
+        if size > FRAME_BYTES_MAX || !(FRAME_HEADER_BYTES..=size).contains(&offset) {
             return Err(Malformed.into());
         }
         if input.len() < size as usize {
@@ -167,7 +173,7 @@ pub(super) fn take_frame(transport: &mut Transport) -> Result<Option<Frame>, Lin
 pub(super) fn take_frame_checked(transport: &mut Transport) -> Result<Option<Frame>, LinkError> {
     let frame = take_frame(transport)?;
     match frame.as_ref().and_then(Frame::close_reason) {
-        Some(fault) => Err(fault),
+        Some(error) => Err(error),
         None => Ok(frame),
     }
 }
@@ -229,7 +235,7 @@ async fn log_in(
     user: &str,
     password: &str,
 ) -> Result<(), LinkError> {
-    exchange_headers(transport, *b"AMQP\x03\x01\x00\x00").await?;
+    exchange_headers(transport, SASL_PROTOCOL_HEADER).await?;
     wait_for_frame(transport, code::SASL_MECHANISMS).await?;
     let response = if uri.mechanism == "PLAIN" {
         format!("\0{user}\0{password}")
@@ -255,17 +261,17 @@ async fn log_in(
 pub(super) async fn handshake(
     transport: &mut Transport,
     uri: &Uri,
-    title: &str,
+    connection_name: &str,
 ) -> Result<PeerCapabilities, LinkError> {
     let [host, user, password] = transport.login().map(str::to_owned);
     log_in(transport, uri, &user, &password).await?;
 
-    exchange_headers(transport, *b"AMQP\x00\x01\x00\x00").await?;
+    exchange_headers(transport, AMQP_PROTOCOL_HEADER).await?;
     let container = uri
         .container_id
         .clone()
-        .unwrap_or_else(|| format!("{title} {:08x}", fastrand::u32(..)));
-    let own_idle_ms = uri
+        .unwrap_or_else(|| format!("{connection_name} {:08x}", fastrand::u32(..)));
+    let local_idle_ms = uri
         .idle_timeout_ms
         .unwrap_or_else(|| 1000 * u32::from(HEARTBEAT_SECONDS));
     // The fields are container-id, hostname, max-frame-size and channel-max.
@@ -276,46 +282,64 @@ pub(super) async fn handshake(
         Value::U16(0),
     ];
     Performative::new(code::OPEN, &open)
-        .with_fields(&[Value::U32(own_idle_ms)])
+        .with_fields(&[Value::U32(local_idle_ms)])
         .write(transport.output());
 
     let reply = wait_for_frame(transport, code::OPEN).await?;
+    on_open(transport, &reply, local_idle_ms)
+}
+
+/// Reads the broker's `open`, and starts the heartbeats.
+fn on_open(
+    transport: &mut Transport,
+    reply: &Frame,
+    local_idle_ms: u32,
+) -> Result<PeerCapabilities, LinkError> {
     let (fields, _) = reply.fields()?;
     let [
         _,
         _,
         frame_bytes,
         _,
-        idle_ms,
+        peer_idle_ms,
         _,
         _,
         capabilities,
         _,
         properties,
     ] = fields.fields();
-    let [frame_bytes, idle_ms] = [frame_bytes, idle_ms].map(as_u32);
+    let [frame_bytes, peer_idle_ms] = [frame_bytes, peer_idle_ms].map(as_u32);
 
-    let idle_seconds = idle_ms
+    start_heartbeats(transport, local_idle_ms, peer_idle_ms);
+
+    let frame_bytes = frame_bytes.map_or(FRAME_BYTES_MAX, |bytes| {
+        bytes.clamp(FRAME_BYTES_MIN, FRAME_BYTES_MAX)
+    });
+    let supports_message_ids = capabilities.has_symbol(CAPABILITY);
+    let is_rabbitmq =
+        matches!(properties, Value::Map(map) if map.get(b"product") == Value::string("RabbitMQ"));
+    Ok(PeerCapabilities {
+        frame_bytes_max: frame_bytes as usize,
+        supports_message_ids,
+        has_management: supports_message_ids || is_rabbitmq,
+    })
+}
+
+/// Derives the heartbeat period from the broker's idle timeout, and enforces the local one.
+fn start_heartbeats(transport: &mut Transport, local_idle_ms: u32, peer_idle_ms: Option<u32>) {
+    let idle_seconds = peer_idle_ms
         .filter(|ms| *ms > 0)
         .and_then(|ms| u16::try_from(ms / 1000).ok());
     let period = idle_seconds.map_or(HEARTBEAT_SECONDS, |seconds| {
         seconds.clamp(1, HEARTBEAT_SECONDS)
     });
     // With a timeout of zero, the broker may stay silent.
-    let timeout_seconds = u16::try_from(own_idle_ms.div_ceil(1000))
+    let timeout_seconds = u16::try_from(local_idle_ms.div_ceil(1000))
         .ok()
         .filter(|seconds| *seconds > 0);
-    transport.start_heartbeats(period, timeout_seconds.unwrap_or(u16::MAX), &HEARTBEAT);
-
-    let frame_bytes = frame_bytes.map_or(FRAME_BYTES_MAX, |bytes| {
-        bytes.clamp(FRAME_BYTES_MIN, FRAME_BYTES_MAX)
-    });
-    let has_ids = capabilities.has_symbol(CAPABILITY);
-    let is_rabbitmq =
-        matches!(properties, Value::Map(map) if map.get(b"product") == Value::string("RabbitMQ"));
-    Ok(PeerCapabilities {
-        frame_bytes_max: frame_bytes as usize,
-        supports_message_ids: has_ids,
-        has_management: has_ids || is_rabbitmq,
-    })
+    transport.start_heartbeats(
+        period,
+        timeout_seconds.unwrap_or(u16::MAX),
+        &HEARTBEAT_FRAME,
+    );
 }

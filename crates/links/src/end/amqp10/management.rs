@@ -12,9 +12,8 @@ use super::WINDOW;
 use super::frames::{self, Frame, Performative};
 use crate::end::LinkError;
 
-/// The handles of the two links.
-const SENDER: Value<'_> = Value::U32(0);
-const RECEIVER: Value<'_> = Value::U32(1);
+const SENDER_HANDLE: Value<'_> = Value::U32(0);
+const RECEIVER_HANDLE: Value<'_> = Value::U32(1);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Response {
@@ -25,7 +24,7 @@ enum Response {
 
 impl Response {
     /// Reads the status, which is the subject in the properties that begin a response.
-    fn of(payload: &[u8]) -> Self {
+    fn parse(payload: &[u8]) -> Self {
         if let Ok((_, properties, _)) = read_composite(payload)
             && let [_, _, _, Value::String(b"404")] = properties.fields()
         {
@@ -39,7 +38,7 @@ impl Response {
 struct Session<'a> {
     transport: &'a mut Transport,
     /// The number of requests sent so far, which is also the ID of the next one.
-    requests: u8,
+    request_count: u8,
     has_peer_ended: bool,
 }
 
@@ -52,7 +51,7 @@ pub(super) async fn declare(
 ) -> Result<(), LinkError> {
     let mut session = Session {
         transport,
-        requests: 0,
+        request_count: 0,
         has_peer_ended: false,
     };
     session.attach(next_incoming);
@@ -74,32 +73,41 @@ impl Session<'_> {
     fn attach(&mut self, next_incoming: u32) {
         let name = Value::string("management");
         let node = [Value::string("/management")];
-        let settled = Value::U8(1);
-        let first = Value::U8(0);
-        for handle in [SENDER, RECEIVER] {
-            let is_receiver = Value::Bool(handle == RECEIVER);
+        let sender_mode_settled = Value::U8(1);
+        let receiver_mode_first = Value::U8(0);
+        for handle in [SENDER_HANDLE, RECEIVER_HANDLE] {
+            let is_receiver = Value::Bool(handle == RECEIVER_HANDLE);
             // After the target come unsettled, incomplete-unsettled and initial-delivery-count. The
             // three nulls skip max-message-size and the capabilities.
-            Performative::new(code::ATTACH, &[name, handle, is_receiver, settled, first])
-                .with_described_list(code::SOURCE, &node)
-                .with_described_list(code::TARGET, &node)
-                .with_fields(&[Value::Null, Value::Bool(false), Value::U32(0)])
-                .with_fields(&[Value::Null; 3])
-                .with_property("paired", Value::Bool(true))
-                .write(self.transport.output());
+            Performative::new(
+                code::ATTACH,
+                &[
+                    name,
+                    handle,
+                    is_receiver,
+                    sender_mode_settled,
+                    receiver_mode_first,
+                ],
+            )
+            .with_described_list(code::SOURCE, &node)
+            .with_described_list(code::TARGET, &node)
+            .with_fields(&[Value::Null, Value::Bool(false), Value::U32(0)])
+            .with_fields(&[Value::Null; 3])
+            .with_property("paired", Value::Bool(true))
+            .write(self.transport.output());
         }
         // The session's transfer IDs and windows precede handle, delivery-count and link-credit.
         Performative::new(
             code::FLOW,
             &[next_incoming, WINDOW, 0, WINDOW].map(Value::U32),
         )
-        .with_fields(&[RECEIVER, Value::Null, Value::U32(2)])
+        .with_fields(&[RECEIVER_HANDLE, Value::Null, Value::U32(2)])
         .write(self.transport.output());
     }
 
     /// Makes a request, and waits for the whole response.
     async fn request(&mut self, method: &str, address: &[u8]) -> Result<Response, LinkError> {
-        let id = [self.requests];
+        let id = [self.request_count];
         let mut message = Vec::new();
         let to = Value::String(address);
         let subject = Value::string(method);
@@ -122,27 +130,30 @@ impl Session<'_> {
             write_value(&mut message, Value::Null);
         }
 
-        let number = Value::U32(self.requests.into());
+        let delivery_id = Value::U32(self.request_count.into());
         let format = Value::U32(0);
         // The fields are handle, delivery-id, delivery-tag, message-format and settled.
         Performative::new(
             code::TRANSFER,
             &[
-                SENDER,
-                number,
+                SENDER_HANDLE,
+                delivery_id,
                 Value::Binary(&id),
                 format,
                 Value::Bool(true),
             ],
         )
         .write_with_payload(&message, self.transport.output());
-        self.requests += 1;
+        self.request_count += 1;
+        self.read_response().await
+    }
 
+    async fn read_response(&mut self) -> Result<Response, LinkError> {
         // A response may span several frames. Its status is in the first.
-        let mut first_part = None;
+        let mut status = None;
         while let Some(frame) = self.wait_for(code::TRANSFER).await? {
             let (fields, payload) = frame.fields()?;
-            let response = *first_part.get_or_insert_with(|| Response::of(payload));
+            let response = *status.get_or_insert_with(|| Response::parse(payload));
             let [.., more] = fields.fields::<6>();
             if more != Value::Bool(true) {
                 return Ok(response);
@@ -161,7 +172,7 @@ impl Session<'_> {
             };
             self.has_peer_ended = frame.code == code::END;
             match frame.close_reason() {
-                Some(fault) if frame.code == code::CLOSE => return Err(fault),
+                Some(error) if frame.code == code::CLOSE => return Err(error),
                 Some(_) => return Ok(None),
                 None if frame.code == wanted => return Ok(Some(frame)),
                 None => {}

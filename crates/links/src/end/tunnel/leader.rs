@@ -1,10 +1,10 @@
 //! Runs the source or destination (an *end*) of a shovel or federation link on behalf of another
-//! node, because this node leads the end's virtual host. The link sends requests, called *orders*,
-//! and gets *answers*.
+//! node, because this node leads the end's virtual host. The link sends a stream of requests.
 //!
-//! Invariant: orders are carried out in sequence, and deliveries and confirms keep flowing while a
-//! publish waits for room.
+//! Invariant: requests are executed in sequence, and deliveries and confirms keep flowing while a
+//! publish waits for credit.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,20 +20,20 @@ use crate::end::local::LocalConnection;
 use crate::end::{ConnectContext, LinkError, OPEN_TIMEOUT};
 
 /// How often a waiting batch checks whether flow control lets it be published.
-const ROOM_POLL: Duration = Duration::from_millis(10);
-/// How long the link may take to read the last answer.
-const LINGER: Duration = Duration::from_secs(5);
+const CREDIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the link may take to read the last response.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct ServedEnd<'a> {
     node: &'a Node,
-    pipe: &'a mut FramedStream,
+    connection: &'a mut FramedStream,
     end: LocalConnection,
     /// The publishes that wait for flow control.
     batch: Vec<Publish>,
-    /// The order that was read after the publishes of `batch`, and must wait for them.
-    next: Option<TunnelRequest>,
+    /// The request that was read after the publishes of `batch`, and must wait for them.
+    next_request: Option<TunnelRequest>,
     /// The reason for blocking publishers that was last sent to the link.
-    blocked: Option<&'static str>,
+    blocked_reason: Option<&'static str>,
 }
 
 /// Accepts the ends of other nodes' links. Does nothing on a single node.
@@ -44,37 +44,38 @@ pub(crate) fn serve(node: &Arc<Node>) {
         let node = Arc::clone(&node);
         async move {
             let Some(cluster) = &node.cluster else { return };
-            let mut pipe = FramedStream::new(cluster, from, stream);
-            let last = match Box::pin(run(&node, &mut pipe)).await {
+            let mut connection = FramedStream::new(cluster, from, stream);
+            let final_response = match Box::pin(serve_end(&node, &mut connection)).await {
                 Ok(()) => DONE,
-                Err(fault) => TunnelResponse::Failed(fault),
+                Err(error) => TunnelResponse::Failed(error),
             };
-            answer(&mut pipe, &last);
-            let _ = timeout(LINGER, linger(&mut pipe)).await;
+            queue_response(&mut connection, &final_response);
+            let _ = timeout(LINGER_TIMEOUT, linger(&mut connection)).await;
         }
     });
 }
 
-/// Serves one end until the link closes it or a fault occurs.
-async fn run(node: &Arc<Node>, pipe: &mut FramedStream) -> Result<(), LinkError> {
-    let Ok(Ok(TunnelRequest::Open { vhost, creator })) = timeout(OPEN_TIMEOUT, receive(pipe)).await
+/// Serves one end until the link closes it or an error occurs.
+async fn serve_end(node: &Arc<Node>, connection: &mut FramedStream) -> Result<(), LinkError> {
+    let Ok(Ok(TunnelRequest::Open { vhost, creator })) =
+        timeout(OPEN_TIMEOUT, receive(connection)).await
     else {
         return Err("the end was not opened".into());
     };
-    let opener = ConnectContext {
+    let context = ConnectContext {
         node: Arc::clone(node),
         creator,
         connection_name: String::new(),
     };
     let mut served = ServedEnd {
-        end: LocalConnection::open(&vhost, &opener).await?,
+        end: LocalConnection::open(&vhost, &context).await?,
         node,
-        pipe,
+        connection,
         batch: Vec::new(),
-        next: None,
-        blocked: None,
+        next_request: None,
+        blocked_reason: None,
     };
-    answer(served.pipe, &DONE);
+    queue_response(served.connection, &DONE);
     let result = served.run().await;
     // If this node has lost its leadership, report that instead of the error that it caused.
     if result.is_err() && served.end.shard.commit_progress.has_ended() {
@@ -84,22 +85,22 @@ async fn run(node: &Arc<Node>, pipe: &mut FramedStream) -> Result<(), LinkError>
 }
 
 impl ServedEnd<'_> {
-    /// Executes orders and forwards events until `Close`, and then waits for the last commit.
+    /// Executes requests and forwards events until `Close`, and then waits for the last commit.
     async fn run(&mut self) -> Result<(), LinkError> {
         let mut events = Vec::new();
-        while self.execute().await? {
+        while self.execute_requests().await?.is_continue() {
             let is_waiting = !self.batch.is_empty();
-            let should_read = !is_waiting || !self.pipe.is_input_full();
-            let has_room = !self.pipe.is_output_full();
+            let should_read = !is_waiting || !self.connection.is_input_full();
+            let has_output_capacity = !self.connection.is_output_full();
             tokio::select! {
-                result = self.pipe.drive_io(should_read) => result?,
-                result = self.end.receive_events(&mut events), if has_room => {
+                result = self.connection.drive_io(should_read) => result?,
+                result = self.end.receive_events(&mut events), if has_output_capacity => {
                     for event in events.drain(..) {
-                        answer(self.pipe, &TunnelResponse::Event(event));
+                        queue_response(self.connection, &TunnelResponse::Event(event));
                     }
                     result?;
                 }
-                () = sleep(ROOM_POLL), if is_waiting => {}
+                () = sleep(CREDIT_POLL_INTERVAL), if is_waiting => {}
             }
         }
         self.node
@@ -109,40 +110,31 @@ impl ServedEnd<'_> {
             .map_err(|reason| reason.to_string().into())
     }
 
-    /// Carries out the orders that have arrived, until a publish must wait. Returns whether the end
-    /// is still open, which is false after `Close`.
-    async fn execute(&mut self) -> Result<bool, LinkError> {
+    /// Carries out the requests that have arrived, until a publish must wait. Breaks at `Close`.
+    async fn execute_requests(&mut self) -> Result<ControlFlow<()>, LinkError> {
         loop {
-            // No further orders are taken while a batch waits, so that back-pressure reaches the
-            // link.
-            if self.batch.is_empty() && self.next.is_none() {
-                self.next = self.pipe.take_frame(TunnelRequest::decode)?;
+            self.fill_batch()?;
+            if !self.try_publish_batch().await? {
+                return Ok(ControlFlow::Continue(()));
             }
-            while let Some(TunnelRequest::Publish(message)) = self
-                .next
-                .take_if(|order| matches!(order, TunnelRequest::Publish(_)))
-            {
-                self.batch.push(message);
-                self.next = self.pipe.take_frame(TunnelRequest::decode)?;
-            }
-            if !self.publish().await? {
-                return Ok(true);
-            }
-            match self.next.take() {
-                None if self.pipe.has_frame() => {}
-                None => return Ok(true),
-                Some(TunnelRequest::Close) => return Ok(false),
+            match self.next_request.take() {
+                None if self.connection.has_frame() => {}
+                None => return Ok(ControlFlow::Continue(())),
+                Some(TunnelRequest::Close) => return Ok(ControlFlow::Break(())),
                 Some(TunnelRequest::Send(request)) => self.end.client.send(request).await?,
                 Some(TunnelRequest::Call(request)) => {
                     let declared = declared_queue(&request);
                     let result = self.end.call(request).await;
                     let is_stream = declared.is_some_and(|queue| self.end.is_stream(&queue));
                     let done = |count| TunnelResponse::Done { count, is_stream };
-                    answer(self.pipe, &result.map_or_else(TunnelResponse::Failed, done));
+                    queue_response(
+                        self.connection,
+                        &result.map_or_else(TunnelResponse::Failed, done),
+                    );
                 }
                 Some(TunnelRequest::ReopenChannel) => {
                     self.end.reopen_channel().await?;
-                    answer(self.pipe, &DONE);
+                    queue_response(self.connection, &DONE);
                 }
                 Some(TunnelRequest::Open { .. } | TunnelRequest::Publish(_)) => {
                     return Err("the end is already open".into());
@@ -151,20 +143,37 @@ impl ServedEnd<'_> {
         }
     }
 
-    /// Publishes the batch if there is room. Returns false if the batch must still wait.
-    async fn publish(&mut self) -> Result<bool, LinkError> {
+    /// Moves consecutive publishes into the batch, and stops at the first other request.
+    fn fill_batch(&mut self) -> Result<(), LinkError> {
+        // No further requests are taken while a batch waits, so that back-pressure reaches the
+        // link.
+        if self.batch.is_empty() && self.next_request.is_none() {
+            self.next_request = self.connection.take_frame(TunnelRequest::decode)?;
+        }
+        while let Some(TunnelRequest::Publish(message)) = self
+            .next_request
+            .take_if(|request| matches!(request, TunnelRequest::Publish(_)))
+        {
+            self.batch.push(message);
+            self.next_request = self.connection.take_frame(TunnelRequest::decode)?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the batch if there is enough credit. Returns false if the batch must still wait.
+    async fn try_publish_batch(&mut self) -> Result<bool, LinkError> {
         if self.batch.is_empty() {
             return Ok(true);
         }
-        let room = self.end.client.publish_credit();
-        if self.blocked != room.err() {
-            self.blocked = room.err();
-            answer(
-                self.pipe,
-                &TunnelResponse::Blocked(room.err().map(str::to_owned)),
+        let credit = self.end.client.publish_credit();
+        if self.blocked_reason != credit.err() {
+            self.blocked_reason = credit.err();
+            queue_response(
+                self.connection,
+                &TunnelResponse::Blocked(credit.err().map(str::to_owned)),
             );
         }
-        if room.unwrap_or(0) < self.batch.len() as u64 {
+        if credit.unwrap_or(0) < self.batch.len() as u64 {
             return Ok(false);
         }
         self.end.publish(std::mem::take(&mut self.batch)).await?;
@@ -172,29 +181,29 @@ impl ServedEnd<'_> {
     }
 }
 
-async fn receive(pipe: &mut FramedStream) -> Result<TunnelRequest, LinkError> {
+async fn receive(connection: &mut FramedStream) -> Result<TunnelRequest, LinkError> {
     loop {
-        match pipe.take_frame(TunnelRequest::decode)? {
-            Some(order) => return Ok(order),
-            None => pipe.drive_io(true).await?,
+        match connection.take_frame(TunnelRequest::decode)? {
+            Some(request) => return Ok(request),
+            None => connection.read_and_write().await?,
         }
     }
 }
 
-/// Reads until the link closes, because closing with unread input could destroy the last answer.
-async fn linger(pipe: &mut FramedStream) {
-    while receive(pipe).await.is_ok() {}
+/// Reads until the link closes, because closing with unread input could destroy the last response.
+async fn linger(connection: &mut FramedStream) {
+    while receive(connection).await.is_ok() {}
 }
 
-fn answer(pipe: &mut FramedStream, answer: &TunnelResponse) {
+fn queue_response(connection: &mut FramedStream, response: &TunnelResponse) {
     // The only possible error is a frame of over 4 GiB, and no message is that large.
-    let _ = pipe.queue_frame(|out| {
-        answer.encode(out);
+    let _ = connection.queue_frame(|out| {
+        response.encode(out);
         Ok(())
     });
 }
 
-/// The answer to a successful order that declares no queue.
+/// The response to a successful request that declares no queue.
 const DONE: TunnelResponse = TunnelResponse::Done {
     count: 0,
     is_stream: false,

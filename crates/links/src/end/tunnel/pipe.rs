@@ -29,7 +29,7 @@ pub(super) struct FramedStream {
     /// The frames to send. The buffer is cleared once all of it is written and flushed.
     output: Vec<u8>,
     /// How many bytes at the start of `output` have been written.
-    written: usize,
+    written_bytes: usize,
 }
 
 impl FramedStream {
@@ -42,7 +42,7 @@ impl FramedStream {
             writer,
             input: BytesMut::new(),
             output: Vec::new(),
-            written: 0,
+            written_bytes: 0,
         }
     }
 
@@ -59,7 +59,7 @@ impl FramedStream {
         });
         // Fill in the length, or remove the partial frame after an error.
         match (&length, self.output.get_mut(start..start + LENGTH_BYTES)) {
-            (Ok(length), Some(place)) => place.copy_from_slice(&length.to_be_bytes()),
+            (Ok(length), Some(length_field)) => length_field.copy_from_slice(&length.to_be_bytes()),
             _ => self.output.truncate(start),
         }
         length.map(drop)
@@ -76,7 +76,7 @@ impl FramedStream {
     }
 
     pub(super) fn has_frame(&self) -> bool {
-        self.frame().is_some()
+        self.peek_frame().is_some()
     }
 
     /// Decodes the next frame, if it has arrived.
@@ -84,7 +84,7 @@ impl FramedStream {
         &mut self,
         decode: fn(&[u8]) -> Option<T>,
     ) -> Result<Option<T>, LinkError> {
-        let Some(frame) = self.frame() else {
+        let Some(frame) = self.peek_frame() else {
             return Ok(None);
         };
         let item = decode(frame);
@@ -98,27 +98,31 @@ impl FramedStream {
             .ok_or_else(|| "another node has sent a malformed frame".into())
     }
 
-    fn frame(&self) -> Option<&[u8]> {
+    fn peek_frame(&self) -> Option<&[u8]> {
         let (length, rest) = self.input.split_first_chunk()?;
         rest.get(..u32::from_be_bytes(*length) as usize)
+    }
+
+    pub(super) async fn read_and_write(&mut self) -> Result<(), LinkError> {
+        self.drive_io(true).await
     }
 
     /// Writes pending output and, if `should_read` is set, reads input. Completes when all output
     /// is written or when something was read. It is cancel safe.
     pub(super) async fn drive_io(&mut self, should_read: bool) -> Result<(), LinkError> {
         let peer = self.peer;
-        let writes = !self.output.is_empty();
+        let has_output = !self.output.is_empty();
         let write = async {
-            while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
+            while let Some(rest @ [_, ..]) = self.output.get(self.written_bytes..) {
                 match self.writer.write(rest).await? {
                     0 => return Err(io::ErrorKind::WriteZero.into()),
-                    count => self.written += count,
+                    count => self.written_bytes += count,
                 }
             }
             self.writer.flush().await?;
             self.output.clear();
             self.output.shrink_to(2 * BUFFER_BYTES);
-            self.written = 0;
+            self.written_bytes = 0;
             Ok(())
         };
         let read = async {
@@ -128,17 +132,17 @@ impl FramedStream {
                 _ => Ok(()),
             }
         };
-        let lost = async {
+        let peer_lost = async {
             drop(
                 self.view
                     .wait_for(|view| !view.live_nodes.contains(&peer))
                     .await,
-            )
+            );
         };
         let result: io::Result<()> = tokio::select! {
-            result = write, if writes => result,
+            result = write, if has_output => result,
             result = read, if should_read => result,
-            () = lost => Err(io::ErrorKind::HostUnreachable.into()),
+            () = peer_lost => Err(io::ErrorKind::HostUnreachable.into()),
         };
         result.map_err(|reason| {
             format!("the connection to the virtual host's leader failed: {reason}").into()

@@ -2,13 +2,14 @@
 //! the link's source or destination (its *end*).
 //!
 //! ```text
-//! order  := Open vhost [creator] | Reopen | Call method | Send method | Identify ids
-//!         | Publish message | Close
-//! answer := Done count is_stream | Failed code text | Blocked text | Delivery tag flags [id] message
-//!         | Confirm sequence is_accepted | Returned message | Consuming | Length count
+//! request  := Open vhost [creator] | ReopenChannel | Call method | Send method | Identify ids
+//!           | Publish message | Close
+//! response := Done is_stream count | Failed code text | Blocked text
+//!           | Delivery flags [id] tag message | Confirm multiple is_accepted sequence
+//!           | Returned message | ConsumerStarted | QueueLength count
 //! ```
-//! `Open`, `ReopenChannel`, `Call` and `Close` are answered with `Done` or `Failed`. A method is encoded as
-//! in AMQP 0-9-1.
+//! `Open`, `ReopenChannel`, `Call` and `Close` are answered with `Done` or `Failed`. A method is
+//! encoded as in AMQP 0-9-1.
 
 use bytes::Bytes;
 use menzil_client::raw;
@@ -38,7 +39,7 @@ pub(super) enum TunnelRequest {
 
 /// A reply or a notification from the leader to the link.
 pub(super) enum TunnelResponse {
-    /// An order has succeeded. After a queue's declaration, the fields are the queue's message
+    /// A request has succeeded. After a queue's declaration, the fields are the queue's message
     /// count and whether it is a stream.
     Done {
         count: u32,
@@ -59,7 +60,7 @@ impl TunnelRequest {
                     out.put_short_string(name.as_bytes());
                 }
             }
-            Self::ReopenChannel => out.put_u8(REOPEN),
+            Self::ReopenChannel => out.put_u8(REOPEN_CHANNEL),
             Self::Send(Request::Identify(identify)) => {
                 out.put_u8(IDENTIFY);
                 out.put(&identify.encode());
@@ -82,25 +83,25 @@ impl TunnelRequest {
     }
 
     pub(super) fn decode(frame: &[u8]) -> Option<Self> {
-        let (tag, rest) = frame.split_first()?;
+        let (kind, rest) = frame.split_first()?;
         let reader = &mut Reader::new(rest);
         // The conversion takes a source of randomness for server-generated names.
         let request =
             || menzil_amqp::to_shard_request(raw::decode(rest).ok()?, &mut || fastrand::u128(..));
-        Some(match *tag {
+        Some(match *kind {
             OPEN => Self::Open {
-                vhost: name(reader)?,
+                vhost: read_name(reader)?,
                 creator: if reader.is_empty() {
                     None
                 } else {
-                    Some(name(reader)?)
+                    Some(read_name(reader)?)
                 },
             },
-            REOPEN => Self::ReopenChannel,
+            REOPEN_CHANNEL => Self::ReopenChannel,
             CALL => Self::Call(request()?),
             SEND => Self::Send(request()?),
             IDENTIFY => Self::Send(Request::Identify(Identify::decode(rest)?)),
-            PUBLISH => Self::Publish(message(reader)?),
+            PUBLISH => Self::Publish(read_message(reader)?),
             CLOSE => Self::Close,
             _ => return None,
         })
@@ -114,10 +115,10 @@ impl TunnelResponse {
                 out.put(&[DONE, (*is_stream).into()]);
                 out.put_u32(*count);
             }
-            Self::Failed(fault) => {
+            Self::Failed(error) => {
                 out.put_u8(FAILED);
-                out.put_u16(fault.reply_code.unwrap_or(0));
-                out.put(fault.text.as_bytes());
+                out.put_u16(error.reply_code.unwrap_or(0));
+                out.put(error.text.as_bytes());
             }
             Self::Blocked(reason) => {
                 out.put_u8(BLOCKED);
@@ -128,9 +129,9 @@ impl TunnelResponse {
     }
 
     pub(super) fn decode(frame: &[u8]) -> Option<Self> {
-        let (tag, rest) = frame.split_first()?;
+        let (kind, rest) = frame.split_first()?;
         let reader = &mut Reader::new(rest);
-        Some(match *tag {
+        Some(match *kind {
             DONE => Self::Done {
                 is_stream: read_flag(reader)?,
                 count: reader.u32().ok()?,
@@ -146,7 +147,7 @@ impl TunnelResponse {
                 })
             }
             BLOCKED => Self::Blocked((!rest.is_empty()).then(|| text_of(rest))),
-            tag => Self::Event(event(tag, reader)?),
+            kind => Self::Event(read_event(kind, reader)?),
         })
     }
 }
@@ -186,16 +187,16 @@ fn put_event(event: &Event, out: &mut Vec<u8>) {
             out.put_u8(RETURNED);
             put_message(message, out);
         }
-        Event::ConsumerStarted => out.put_u8(CONSUMING),
+        Event::ConsumerStarted => out.put_u8(CONSUMER_STARTED),
         Event::QueueLength(count) => {
-            out.put_u8(LENGTH);
+            out.put_u8(QUEUE_LENGTH);
             out.put_u32(*count);
         }
     }
 }
 
-fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
-    Some(match tag {
+fn read_event(kind: u8, reader: &mut Reader<'_>) -> Option<Event> {
+    Some(match kind {
         DELIVERY => Event::Delivery {
             is_redelivered: read_flag(reader)?,
             is_transient: read_flag(reader)?,
@@ -209,16 +210,16 @@ fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
                 None
             },
             tag: reader.u64().ok()?,
-            message: message(reader)?,
+            message: read_message(reader)?,
         },
         CONFIRM => Event::Confirm {
             multiple: read_flag(reader)?,
             is_accepted: read_flag(reader)?,
             sequence: reader.u64().ok()?,
         },
-        RETURNED => Event::Returned(message(reader)?),
-        CONSUMING => Event::ConsumerStarted,
-        LENGTH => Event::QueueLength(reader.u32().ok()?),
+        RETURNED => Event::Returned(read_message(reader)?),
+        CONSUMER_STARTED => Event::ConsumerStarted,
+        QUEUE_LENGTH => Event::QueueLength(reader.u32().ok()?),
         _ => return None,
     })
 }
@@ -234,10 +235,10 @@ fn put_message(message: &Publish, out: &mut Vec<u8>) {
 }
 
 /// Reads a message, whose body is the rest of the frame.
-fn message(reader: &mut Reader<'_>) -> Option<Publish> {
+fn read_message(reader: &mut Reader<'_>) -> Option<Publish> {
     Some(Publish {
-        exchange: name(reader)?,
-        routing_key: name(reader)?,
+        exchange: read_name(reader)?,
+        routing_key: read_name(reader)?,
         mandatory: read_flag(reader)?,
         properties: Bytes::copy_from_slice(reader.long_string().ok()?),
         body: if reader.is_empty() {
@@ -248,7 +249,7 @@ fn message(reader: &mut Reader<'_>) -> Option<Publish> {
     })
 }
 
-fn name(reader: &mut Reader<'_>) -> Option<Name> {
+fn read_name(reader: &mut Reader<'_>) -> Option<Name> {
     Name::new(reader.short_string().ok()?)
 }
 
@@ -256,21 +257,21 @@ fn read_flag(reader: &mut Reader<'_>) -> Option<bool> {
     Some(reader.u8().ok()? != 0)
 }
 
-// The first byte of each kind of order.
+// The first byte of each kind of request.
 const OPEN: u8 = 1;
-const REOPEN: u8 = 2;
+const REOPEN_CHANNEL: u8 = 2;
 const CALL: u8 = 3;
 const SEND: u8 = 4;
 const IDENTIFY: u8 = 5;
 const PUBLISH: u8 = 6;
 const CLOSE: u8 = 7;
 
-// The first byte of each kind of answer.
+// The first byte of each kind of response.
 const DONE: u8 = 1;
 const FAILED: u8 = 2;
 const BLOCKED: u8 = 3;
 const DELIVERY: u8 = 4;
 const CONFIRM: u8 = 5;
 const RETURNED: u8 = 6;
-const CONSUMING: u8 = 7;
-const LENGTH: u8 = 8;
+const CONSUMER_STARTED: u8 = 7;
+const QUEUE_LENGTH: u8 = 8;
