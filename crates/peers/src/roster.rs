@@ -35,7 +35,7 @@ pub(crate) struct StoredRoster {
     pub(crate) files: ClusterFiles,
     roster: Mutex<Roster>,
     /// Orders the writes, so that readers of `roster` never wait for the disk.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl StoredRoster {
@@ -49,7 +49,7 @@ impl StoredRoster {
         Ok(Self {
             files,
             roster: Mutex::new(roster),
-            writing: Mutex::new(()),
+            write_lock: Mutex::new(()),
         })
     }
 
@@ -60,7 +60,7 @@ impl StoredRoster {
     /// Writes the list. A failure is only logged: a node with a full disk must still reach its
     /// peers.
     pub(crate) fn store(&self) {
-        let _writing = self.writing.lock();
+        let _write_guard = self.write_lock.lock();
         let roster = self.lock().clone();
         if let Err(error) = self.files.write(files::MEMBERS, &roster) {
             log::error(

@@ -3,7 +3,7 @@
 //! A [`Boot`] identifies a process, and counts the starts of its data directory. A new process is a
 //! *copy* if the previous one still runs, and an *old copy* if its count has not increased.
 //!
-//! Both sides of a connection screen each other. Invariant: a refused process changes nothing
+//! Both sides of a connection check each other. Invariant: a refused process changes nothing
 //! here, so a copy that starts beside its original does not lock the original out.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::link::Link;
 use crate::peers::Peers;
 use crate::refusal::Refusal;
 
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The previous process is gone after this many checks in a row without a read.
 const SILENT_CHECKS: u32 = 20;
 /// The previous process is running after this many checks with a read. Fewer reads could be its
@@ -37,7 +37,7 @@ impl Peers {
         hello: &Hello,
         direction: Direction,
     ) -> Result<Arc<Link>, Refusal> {
-        let result = self.check(hello, direction).await;
+        let result = self.check_peer(hello, direction).await;
         if let Err(refusal) = &result {
             self.reporter.warn(
                 "refused a cluster node",
@@ -48,7 +48,7 @@ impl Peers {
         result
     }
 
-    async fn check(&self, hello: &Hello, direction: Direction) -> Result<Arc<Link>, Refusal> {
+    async fn check_peer(&self, hello: &Hello, direction: Direction) -> Result<Arc<Link>, Refusal> {
         if hello.peer.id == self.me().id {
             return Err(Refusal::Copy);
         }
@@ -62,11 +62,11 @@ impl Peers {
             });
         }
         if !link.state.lock().is_current_process(hello.boot) {
-            let _screening = link.process_check_lock.lock().await;
+            let _check_guard = link.process_check_lock.lock().await;
             // Another connection may have accepted the process during the wait for the lock.
             if !link.state.lock().is_current_process(hello.boot) {
                 self.check_new_process(&link, hello, direction).await?;
-                self.adopt(&link, hello).await;
+                self.accept_process(&link, hello).await;
             }
         }
         Ok(link)
@@ -79,32 +79,33 @@ impl Peers {
         hello: &Hello,
         direction: Direction,
     ) -> Result<(), Refusal> {
-        let last = self.roster.lock().boots.get(&link.id).copied();
-        if last == Some(hello.boot) {
+        let last_boot = self.roster.lock().boots.get(&link.id).copied();
+        if last_boot == Some(hello.boot) {
             return Ok(());
         }
         if is_still_sending(link).await {
             return Err(Refusal::Copy);
         }
 
-        let is_old =
-            |boot: Boot| last.is_some_and(|last| boot != last && boot.starts <= last.starts);
+        let is_old_copy = |boot: Boot| {
+            last_boot.is_some_and(|last_boot| boot != last_boot && boot.starts <= last_boot.starts)
+        };
         // The original may be running although it is not connected to this node at the moment.
         if direction == Direction::Incoming
             && let Some(running) = self.probe(link).await
             && running != hello.boot
-            && !is_old(running)
+            && !is_old_copy(running)
         {
             return Err(Refusal::Copy);
         }
-        if is_old(hello.boot) {
+        if is_old_copy(hello.boot) {
             return Err(Refusal::OldCopy);
         }
         Ok(())
     }
 
     /// Accepts a new process as the peer, and closes the connections of the previous one.
-    async fn adopt(&self, link: &Link, hello: &Hello) {
+    async fn accept_process(&self, link: &Link, hello: &Hello) {
         let was_receiving = {
             let mut state = link.state.lock();
             let was_receiving = state.is_receiving();
@@ -131,19 +132,19 @@ impl Peers {
 /// enough, because after a power cut it stays open but silent.
 async fn is_still_sending(link: &Link) -> bool {
     let reads = || link.read_counts.control.load(Ordering::Relaxed);
-    let mut active = 0;
-    let mut silent = 0;
-    while silent < SILENT_CHECKS && link.state.lock().is_receiving() {
-        if active == ACTIVE_CHECKS {
+    let mut active_checks = 0;
+    let mut silent_checks = 0;
+    while silent_checks < SILENT_CHECKS && link.state.lock().is_receiving() {
+        if active_checks == ACTIVE_CHECKS {
             return true;
         }
         let before = reads();
-        tokio::time::sleep(CHECK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         if reads() == before {
-            silent += 1;
+            silent_checks += 1;
         } else {
-            active += 1;
-            silent = 0;
+            active_checks += 1;
+            silent_checks = 0;
         }
     }
     false

@@ -27,12 +27,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for opening a stream, including the wait behind other streams.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-type Task<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-type Service = Arc<dyn Fn(Arc<Link>, PeerStream) -> Task<()> + Send + Sync>;
-/// Takes the caller's node ID and request, and returns the task that produces the encoded answer.
+type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+type Service = Arc<dyn Fn(Arc<Link>, PeerStream) -> BoxFuture<()> + Send + Sync>;
+/// Takes the caller's node ID and request, and returns the future that produces the encoded answer.
 /// It fails at once if the request cannot be decoded.
-type CallHandler = Arc<dyn Fn(u64, &[u8]) -> io::Result<Task<io::Result<Vec<u8>>>> + Send + Sync>;
-type Admit = Arc<dyn Fn(JoinRequest) -> Task<Result<Vec<Peer>, String>> + Send + Sync>;
+type CallHandler =
+    Arc<dyn Fn(u64, &[u8]) -> io::Result<BoxFuture<io::Result<Vec<u8>>>> + Send + Sync>;
+type Admit = Arc<dyn Fn(JoinRequest) -> BoxFuture<Result<Vec<Peer>, String>> + Send + Sync>;
 type CheckToken = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
 #[derive(Default)]
@@ -46,9 +47,9 @@ pub(crate) struct Hooks {
 
 impl Peers {
     /// Opens a connection to a service of another node, on the caller's runtime.
-    pub async fn open(&self, to: u64, service: &'static str) -> io::Result<PeerStream> {
-        let link = self.link(to).ok_or_else(|| {
-            let reason = format!("node {to} is not another member of this cluster");
+    pub async fn open(&self, node_id: u64, service: &'static str) -> io::Result<PeerStream> {
+        let link = self.link(node_id).ok_or_else(|| {
+            let reason = format!("node {node_id} is not another member of this cluster");
             io::Error::new(io::ErrorKind::NotFound, reason)
         })?;
         with_timeout(OPEN_TIMEOUT, async {
@@ -70,7 +71,7 @@ impl Peers {
         handler: impl Fn(u64, PeerStream) -> F + Send + Sync + 'static,
     ) {
         let handler: Service = Arc::new(move |link, stream| {
-            let work: Task<()> = Box::pin(handler(link.id, stream));
+            let work: BoxFuture<()> = Box::pin(handler(link.id, stream));
             Box::pin(async move { link.run_until_removed(work).await })
         });
         self.hooks.lock().services.insert(service, handler);
@@ -79,18 +80,23 @@ impl Peers {
     /// Sends a request as JSON and waits up to 10 seconds for the answer.
     pub async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
-        to: u64,
+        node_id: u64,
         service: &'static str,
         request: &Q,
     ) -> io::Result<A> {
         let encoded = serde_json::to_vec(request)?;
-        let answer = self.exchange(to, service, &encoded).await?;
+        let answer = self.call_bytes(node_id, service, &encoded).await?;
         Ok(serde_json::from_slice(&answer)?)
     }
 
-    async fn exchange(&self, to: u64, service: &'static str, request: &[u8]) -> io::Result<Bytes> {
+    async fn call_bytes(
+        &self,
+        node_id: u64,
+        service: &'static str,
+        request: &[u8],
+    ) -> io::Result<Bytes> {
         with_timeout(CALL_TIMEOUT, async {
-            let mut stream = self.open(to, service).await?;
+            let mut stream = self.open(node_id, service).await?;
             write_frame(&mut stream, request).await?;
             read_frame(&mut stream, FRAME_BYTES_MAX).await
         })
@@ -103,8 +109,8 @@ impl Peers {
         service: &'static str,
         handler: impl Fn(u64, Q) -> F + Send + Sync + 'static,
     ) {
-        let call_handler: CallHandler = Arc::new(move |from, request| {
-            let pending = handler(from, serde_json::from_slice(request)?);
+        let call_handler: CallHandler = Arc::new(move |caller_id, request| {
+            let pending = handler(caller_id, serde_json::from_slice(request)?);
             Ok(Box::pin(async move {
                 let answer = pending.await;
                 Ok(serde_json::to_vec(&answer)?)
@@ -158,10 +164,10 @@ impl Peers {
 
 async fn answer_call(
     call_handler: &CallHandler,
-    from: u64,
+    caller_id: u64,
     stream: &mut PeerStream,
 ) -> io::Result<()> {
     let request = with_timeout(CALL_TIMEOUT, read_frame(stream, FRAME_BYTES_MAX)).await?;
-    let answer = call_handler(from, &request)?.await?;
+    let answer = call_handler(caller_id, &request)?.await?;
     with_timeout(CALL_TIMEOUT, write_frame(stream, &answer)).await
 }

@@ -44,19 +44,19 @@ pub(crate) fn acceptor_for_joiners(temporary: &Credentials) -> Result<TlsAccepto
 /// Whether [`acceptor_for_joiners`] failed because it had no certificate for the client.
 pub(crate) fn is_certificate_withheld(error: &io::Error) -> bool {
     // rustls reports a resolver that returns no certificate as a general error.
-    matches!(cause(error), Some(Error::General(_)))
+    matches!(as_tls_error(error), Some(Error::General(_)))
 }
 
 /// Whether the other side answered as a node that has not joined yet.
 pub(crate) fn has_not_joined(error: &io::Error) -> bool {
-    cause(error) == Some(&Error::AlertReceived(AlertDescription::AccessDenied))
+    as_tls_error(error) == Some(&Error::AlertReceived(AlertDescription::AccessDenied))
 }
 
-fn cause(error: &io::Error) -> Option<&Error> {
+fn as_tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Builds the server's settings. `damaged` reports each failure as a damaged credentials file.
+/// Builds the server's settings. Each failure is reported as a damaged credentials file.
 fn server_config(credentials: &Credentials) -> Result<ServerConfig, String> {
     let policy = ClientPolicy {
         authorities: authorities(credentials)?,
@@ -123,7 +123,7 @@ pub(crate) fn describe_error(error: &io::Error) -> Option<String> {
     if has_not_joined(error) {
         return Some("it is waiting to join a cluster".to_owned());
     }
-    let error = cause(error)?;
+    let error = as_tls_error(error)?;
     let reason = if let Error::InvalidCertificate(problem) = error {
         if matches!(
             problem,
