@@ -80,9 +80,11 @@ pub fn is_link_name(name: &[u8]) -> bool {
     let rest = name
         .strip_prefix(b"shovel-")
         .or_else(|| name.strip_prefix(b"federation-"));
-    let parts = rest.and_then(<[u8]>::split_first_chunk::<8>);
-    parts.is_some_and(|(id, rest)| id.iter().all(u8::is_ascii_hexdigit) && rest.starts_with(b": "))
-        && name.len() <= BYTES_MAX
+    let Some((id, rest)) = rest.and_then(<[u8]>::split_first_chunk::<8>) else {
+        return false;
+    };
+    let has_valid_id = id.iter().all(u8::is_ascii_hexdigit);
+    has_valid_id && rest.starts_with(b": ") && name.len() <= BYTES_MAX
 }
 
 /// Whether this is the name of a queue or exchange that a shovel or federation link declares on its
@@ -139,7 +141,8 @@ impl Identify {
 /// committed (another prefetch count, plus [`SYNC_PERIOD`]). A third prefetch count and 1024
 /// messages are added as a margin for reordered deliveries.
 pub(crate) fn redeliveries_after_crash_max(prefetch: u16) -> u32 {
-    3 * u32::from(prefetch) + 5120
+    const SYNC_PERIOD_AND_MARGIN: u32 = 4096 + 1024;
+    3 * u32::from(prefetch) + SYNC_PERIOD_AND_MARGIN
 }
 
 /// Computes the ID of a shovel or federation link by hashing its [`MessageId::source`] with these

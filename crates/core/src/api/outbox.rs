@@ -183,7 +183,7 @@ impl Outbox {
         if self.sent >= self.tail.len() {
             self.tail.clear();
             self.sent = 0;
-            if self.tail.capacity() > KEPT_BYTES_MAX {
+            if self.tail.capacity() > REUSED_CAPACITY_MAX {
                 self.tail = Vec::new();
             }
         } else if self.sent > self.tail.len() / 2 {
@@ -219,7 +219,7 @@ const SHARED_BYTES_MIN: usize = 4096;
 /// Deliveries within this many bytes of output return their flow-control credit together.
 const CREDIT_BATCH_BYTES_MAX: u64 = 16 << 10;
 /// The largest buffer capacity that is kept for reuse once everything is sent.
-const KEPT_BYTES_MAX: usize = 256 << 10;
+const REUSED_CAPACITY_MAX: usize = 256 << 10;
 /// The maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 64;
 

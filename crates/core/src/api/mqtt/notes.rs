@@ -29,7 +29,7 @@ pub struct TopicNotes<'a> {
 
 const TOPIC_MARKER: u8 = 0x80;
 const HAS_OTHERS: u8 = 0x40;
-const QOS: u8 = 0x03;
+const QOS_MASK: u8 = 0x03;
 
 impl<'a> TopicNotes<'a> {
     /// Appends the encoded metadata to `out`.
@@ -39,7 +39,7 @@ impl<'a> TopicNotes<'a> {
         } else {
             HAS_OTHERS
         };
-        out.put_u8(TOPIC_MARKER | others | self.qos & QOS);
+        out.put_u8(TOPIC_MARKER | others | (self.qos & QOS_MASK));
         out.put_varint(self.topic.len() as u64);
         out.put(self.topic);
         if others != 0 {
@@ -52,17 +52,17 @@ impl<'a> TopicNotes<'a> {
     /// Parses a message's internal metadata; `None` if it has no MQTT part.
     pub fn read(notes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(notes);
-        let first = reader.u8().ok().filter(|first| first & TOPIC_MARKER != 0)?;
+        let flags = reader.u8().ok().filter(|flags| flags & TOPIC_MARKER != 0)?;
         let length = usize::try_from(reader.varint().ok()?).ok()?;
         let topic = reader.bytes(length).ok()?;
-        let others = if first & HAS_OTHERS == 0 {
+        let others = if flags & HAS_OTHERS == 0 {
             &[][..]
         } else {
             let length = usize::try_from(reader.varint().ok()?).ok()?;
             reader.bytes(length).ok()?
         };
         Some(Self {
-            qos: first & QOS,
+            qos: flags & QOS_MASK,
             topic,
             others,
             properties: reader.rest(),
@@ -97,8 +97,8 @@ mod tests {
 
     #[test]
     fn dead_letter_notes_are_not_topic_notes() {
-        for first in 0..0x80 {
-            assert_eq!(TopicNotes::read(&[first, 1, b't']), None);
+        for flags in 0..0x80 {
+            assert_eq!(TopicNotes::read(&[flags, 1, b't']), None);
         }
     }
 }

@@ -14,6 +14,7 @@ const QOS_MASK: u8 = 0x03;
 const NO_LOCAL_BIT: u8 = 0x04;
 const RETAIN_AS_PUBLISHED_BIT: u8 = 0x08;
 const RETAIN_HANDLING_MASK: u8 = 0x30;
+const RESERVED_MASK: u8 = 0xC0;
 
 impl Options {
     /// QoS 0 with Retain As Published.
@@ -35,8 +36,7 @@ impl Options {
 
     /// The options without the reserved bits.
     pub(crate) fn without_reserved_bits(self) -> Self {
-        // `ENDED_AND_FORBIDDEN` consists of exactly the two reserved bits.
-        Self(self.0 & !Self::ENDED_AND_FORBIDDEN.0)
+        Self(self.0 & !RESERVED_MASK)
     }
 
     /// Whether the subscription collects no messages, because the client has lost the permission

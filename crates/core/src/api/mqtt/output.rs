@@ -1,7 +1,7 @@
 //! The packets that a shard sends to the client of an MQTT session.
 //!
 //! An outgoing PUBLISH is called a *copy*, because each subscriber gets its own copy of a message,
-//! with its own QoS and flags. The struct `Copy` is unrelated to the standard trait.
+//! with its own QoS and flags.
 
 use std::sync::Arc;
 
@@ -166,7 +166,7 @@ impl TopicDelivery<'_> {
     }
 }
 
-/// An outgoing PUBLISH that owns its message, unlike a [`Copy`].
+/// An outgoing PUBLISH that owns its message, unlike a [`TopicDelivery`].
 #[derive(Clone, Debug)]
 pub struct OwnedTopicDelivery {
     /// The packet identifier; 0 for QoS 0.

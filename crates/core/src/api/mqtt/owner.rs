@@ -148,10 +148,10 @@ impl SessionOwner {
         // Version 0.1.0 did not record whether an owner was anonymous, so an unmarked owner matches
         // both kinds of client with that name.
         let is_unmarked = matches!(self, Self::Unmarked(_));
-        self.encode() == other.encode()
-            || self.name() == other.name()
-                && self.unverified_name() == other.unverified_name()
-                && (is_unmarked || self.is_anonymous() == other.is_anonymous())
+        let is_same_kind = is_unmarked || self.is_anonymous() == other.is_anonymous();
+        let has_same_names =
+            self.name() == other.name() && self.unverified_name() == other.unverified_name();
+        self.encode() == other.encode() || (has_same_names && is_same_kind)
     }
 }
 

@@ -27,20 +27,20 @@ pub struct TopicRights {
 impl TopicRights {
     /// Whether a message of that topic may be sent to the client.
     pub fn may_read(&self, topic: &[u8]) -> bool {
-        let decided = self
+        let decision = self
             .ordered
             .as_ref()
             .and_then(|rules| rules.may_receive(topic));
-        self.allows_topic(decided, &self.read, topic)
+        self.allows_topic(decision, &self.read, topic)
     }
 
     /// Whether the client may publish to the topic.
     pub fn may_write(&self, topic: &[u8]) -> bool {
-        let decided = self
+        let decision = self
             .ordered
             .as_ref()
             .and_then(|rules| rules.may_send(topic));
-        self.allows_topic(decided, &self.write, topic)
+        self.allows_topic(decision, &self.write, topic)
     }
 
     /// Returns the first deny filter that matches the topic.
@@ -49,10 +49,10 @@ impl TopicRights {
         filters.find(|filter| matches(filter, topic))
     }
 
-    /// Whether a topic is allowed and not denied. `decided` is the result of the ordered rules; if
+    /// Whether a topic is allowed and not denied. `decision` is the result of the ordered rules; if
     /// none of them applied, one of `filters` must match.
-    fn allows_topic(&self, decided: Option<bool>, filters: &[Bytes], topic: &[u8]) -> bool {
-        decided.unwrap_or_else(|| filters.iter().any(|filter| matches(filter, topic)))
+    fn allows_topic(&self, decision: Option<bool>, filters: &[Bytes], topic: &[u8]) -> bool {
+        decision.unwrap_or_else(|| filters.iter().any(|filter| matches(filter, topic)))
             && self.denying(topic).is_none()
     }
 
@@ -63,24 +63,28 @@ impl TopicRights {
     /// from one member would be lost to the others.
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
         let is_shared = split_shared_filter(filter).is_some();
-        let wanted = plain_filter(filter);
+        let unshared_filter = plain_filter(filter);
         // A shared subscription is denied if any of its topics is denied, and allowed only if all
         // are allowed. For an ordinary subscription it is the other way round.
         let denies = if is_shared { overlaps } else { filter_covers };
         let allows = if is_shared { filter_covers } else { overlaps };
-        if let Some((_, code)) = self.denied.iter().find(|(rule, _)| denies(rule, wanted)) {
+        if let Some((_, code)) = self
+            .denied
+            .iter()
+            .find(|(rule, _)| denies(rule, unshared_filter))
+        {
             return Some(*code);
         }
-        let decided = self.ordered.as_deref().and_then(|ordered| {
+        let decision = self.ordered.as_deref().and_then(|ordered| {
             let may_subscribe = ordered.may_subscribe(filter);
             if may_subscribe && is_shared {
-                may_receive_all(ordered, wanted)
+                may_receive_all(ordered, unshared_filter)
             } else {
                 Some(may_subscribe)
             }
         });
         let is_allowed =
-            decided.unwrap_or_else(|| self.read.iter().any(|rule| allows(rule, wanted)));
+            decision.unwrap_or_else(|| self.read.iter().any(|rule| allows(rule, unshared_filter)));
         (!is_allowed).then_some(NOT_AUTHORIZED)
     }
 }
@@ -119,10 +123,10 @@ pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
     }
 }
 
-/// Whether `filter` begins with `$` and `from` with a wildcard. No topic matches both
+/// Whether `filter` begins with `$` and `other` with a wildcard. No topic matches both
 /// (MQTT-4.7.2-1).
-fn is_dollar_topic_excluded(filter: &[u8], from: &[u8]) -> bool {
-    filter.starts_with(b"$") && matches!(from.first(), Some(b'+' | b'#'))
+fn is_dollar_topic_excluded(filter: &[u8], other: &[u8]) -> bool {
+    filter.starts_with(b"$") && matches!(other.first(), Some(b'+' | b'#'))
 }
 
 fn split_levels(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
