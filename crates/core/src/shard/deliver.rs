@@ -1,8 +1,8 @@
 //! Delivery of ready entries to consumers.
 //!
-//! This module chooses a consumer and sends it the head of a queue; `run`, `message_groups` and
-//! `fairness` refine that. `consume` and `get` handle the requests for messages. `settle`,
-//! `requeue` and `ack_timeout` handle what follows a delivery.
+//! This module chooses a consumer for the head of a queue, and `target` sends the delivery.
+//! `consume` and `get` handle the requests for messages. `settle`, `requeue` and `ack_timeout`
+//! handle what follows a delivery.
 //!
 //! An *entry* is a message's place in a queue. A connection's *credit* is the number of bytes that
 //! deliveries may still add to its send buffer. A queue's *delivery watermark* is a sequence in the
@@ -17,21 +17,20 @@ pub(crate) mod message_groups;
 pub(crate) mod requeue;
 mod run;
 pub(crate) mod settle;
+mod target;
 
 use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use self::requeue::properties_for_delivery;
+use self::target::{DeliveryContext, DeliveryTarget};
 use super::monitoring::Monitoring;
 use super::queues::QueueRef;
-use super::{Clients, Connection, Queues, Shard, ShardSettings};
-use crate::api::forwarding::SYNC_PERIOD;
-use crate::api::{ChannelKey, Context, DeliveryContent, DeliveryRef, credit_bytes};
+use super::{Clients, Connection, NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
+use crate::api::{ChannelKey, Context, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, ConsumerRef, Delivery};
 use crate::memory::{SlotIndex, SlotMap};
 use crate::queue::{MessageGroupKey, MessageLoadState, Queue, QueueItem, SettleContext};
-use crate::statistics::Counters;
 
 /// The consumers, channels and connections needed to choose the recipient of a delivery.
 pub(crate) struct ConsumerLookup<'a, 'b> {
@@ -88,15 +87,17 @@ impl<'a> ConsumerLookup<'a, '_> {
 /// The reason why a queue stopped delivering.
 enum DispatchStopReason {
     /// No message is available in memory, or no consumer has capacity.
-    End,
+    CannotDeliver,
     /// The queue uses message groups, which have their own dispatch.
-    Grouped,
+    HasMessageGroups,
     /// The head entry has expired.
     Expired,
     /// The journal must first record that entries up to this sequence may have been delivered.
     AdvanceWatermark(Sequence),
-    /// Messages must be read from disk. `waits` is true if the next one to deliver is among them.
-    Fetch { waits: bool },
+    /// The head's message must be read from disk.
+    ReadHead,
+    /// The head's message is in memory, but a disk read of the following ones must be started.
+    ReadAhead,
 }
 
 impl Queue {
@@ -104,7 +105,7 @@ impl Queue {
     #[inline]
     fn dispatch_stop_reason(&self, now: u64) -> Option<DispatchStopReason> {
         let Some((head, load_state)) = self.index.head_with_load_state() else {
-            return Some(DispatchStopReason::End);
+            return Some(DispatchStopReason::CannotDeliver);
         };
         if head.has_expired(now) {
             return Some(DispatchStopReason::Expired);
@@ -112,181 +113,25 @@ impl Queue {
 
         match load_state {
             MessageLoadState::InMemory if self.index.needs_read_ahead() => {
-                Some(DispatchStopReason::Fetch { waits: false })
+                Some(DispatchStopReason::ReadAhead)
             }
-            MessageLoadState::InMemory => {
-                if head.durable
-                    && self
-                        .watermarks
-                        .next_watermark_to_journal(head.sequence)
-                        .is_some()
-                {
-                    Some(DispatchStopReason::AdvanceWatermark(head.sequence))
-                } else {
-                    None
-                }
+            MessageLoadState::InMemory if self.must_advance_watermark(head) => {
+                Some(DispatchStopReason::AdvanceWatermark(head.sequence))
             }
-            MessageLoadState::OnDisk => Some(DispatchStopReason::Fetch { waits: true }),
-            MessageLoadState::Loading => Some(DispatchStopReason::End),
-        }
-    }
-}
-
-/// A consumer with its connection and channel, borrowed for consecutive deliveries.
-struct DeliveryTarget<'a> {
-    recipient: ConsumerRef,
-    consumer: &'a mut Consumer,
-    connection: &'a mut Connection,
-    channel: &'a mut Channel,
-}
-
-/// The shard state that deliveries update.
-struct DeliveryContext<'a> {
-    counters: &'a mut Counters,
-    pending_ack_timers: &'a mut Vec<ConsumerId>,
-    monitoring: &'a mut Monitoring,
-    settled: SettleContext<'a>,
-}
-
-impl<'a> DeliveryTarget<'a> {
-    /// Looks up the consumer and marks it as the most recently served on its connection.
-    #[inline]
-    fn find(
-        recipient: ConsumerRef,
-        consumers: &'a mut SlotMap<ConsumerId, Consumer>,
-        connections: &'a mut SlotMap<ConnectionId, Connection>,
-        channels: &'a mut SlotMap<ChannelKey, Channel>,
-    ) -> Option<Self> {
-        let consumer = consumers.get_by_slot_mut(recipient.slot, recipient.consumer)?;
-        let key = consumer.channel;
-        let connection = connections.get_by_slot_mut(consumer.connection_slot, key.connection)?;
-        connection.dispatch_count += 1;
-        consumer.last_served = connection.dispatch_count;
-        Some(Self {
-            recipient,
-            connection,
-            channel: channels.get_by_slot_mut(consumer.channel_slot, key)?,
-            consumer,
-        })
-    }
-
-    /// Whether the consumer has capacity; the same check as
-    /// [`ConsumerLookup::can_accept_delivery`].
-    #[inline]
-    fn can_accept_delivery(&self) -> bool {
-        self.consumer.has_prefetch_capacity()
-            && self.connection.delivery_credit() > 0
-            && self.channel.has_prefetch_capacity()
-    }
-
-    /// Delivers the head entry, whose message must be in memory.
-    #[inline]
-    fn deliver(
-        &mut self,
-        cx: &mut Context<'_>,
-        queue: &mut Queue,
-        slot: SlotIndex,
-        shard: &mut DeliveryContext<'_>,
-    ) {
-        if let Some((item, content)) = queue.index.take_head() {
-            self.send_delivery(cx, queue, slot, shard, item, content);
+            MessageLoadState::InMemory => None,
+            MessageLoadState::OnDisk => Some(DispatchStopReason::ReadHead),
+            MessageLoadState::Loading => Some(DispatchStopReason::CannotDeliver),
         }
     }
 
-    /// Sends an entry that was taken from the queue to the consumer.
+    /// Whether a new delivery watermark must be journaled before the entry is delivered.
     #[inline]
-    fn send_delivery(
-        &mut self,
-        cx: &mut Context<'_>,
-        queue: &mut Queue,
-        slot: SlotIndex,
-        shard: &mut DeliveryContext<'_>,
-        item: QueueItem,
-        content: Option<Arc<Message>>,
-    ) {
-        queue.count_delivery(&item, shard.counters);
-        // `after` is the journal index that must be committed before the delivery is sent.
-        let mut after = queue.record_delivery(&item);
-        let tag = self.channel.next_delivery_tag();
-        if let Some(message) = content
-            .as_ref()
-            .or_else(|| queue.index.unacked_message(item.sequence))
-        {
-            self.connection.spend_flow_credit(credit_bytes(message));
-            if shard.monitoring.observes_deliveries() {
-                shard.monitoring.observe_delivery(
-                    &*self.consumer,
-                    &self.connection.user,
-                    queue,
-                    &item,
-                    message,
-                );
-            }
-
-            let properties = properties_for_delivery(queue, &item, message);
-            // A shovel or federation link gets the message's identifier in place of its consumer
-            // tag.
-            let id;
-            let consumer_tag = match &self.consumer.id_generator {
-                None => &self.consumer.tag,
-                Some(ids) => {
-                    // Wait for the journal commit, so that after a crash no other message gets the
-                    // identifier by which the shovel detects duplicates.
-                    if item.is_journaled() {
-                        after = after.max(item.origin.index);
-                    }
-                    // Once in every `SYNC_PERIOD` deliveries, also wait until earlier
-                    // acknowledgements are committed. This limits how many messages a crash can
-                    // repeat.
-                    if tag.0 % SYNC_PERIOD == 1 {
-                        after = after.max(shard.settled.settle_batch.last_written_index);
-                    }
-                    id = ids.message_id_for_queue_entry(&item, message);
-                    &id
-                }
-            };
-            cx.effects.deliver(&DeliveryRef {
-                to: self.consumer.channel,
-                after,
-                consumer_tag,
-                delivery_tag: tag,
-                redelivered: item.redelivered,
-                properties: properties.as_deref(),
-                content: DeliveryContent::Stored(message),
-            });
-        }
-        shard.settled.pool.recycle(content);
-        if item.redelivered {
-            self.channel.delivery_counters.redelivered += 1;
-        }
-
-        // A message over an AMQP 1.0 link's size limit ends the link, which must get no further
-        // deliveries.
-        if self.channel.has_size_limit() {
-            self.channel
-                .revoke_credit_if_ended(self.consumer.channel, cx.effects);
-        }
-        if self.consumer.no_ack {
-            queue.delivery_counters.no_ack += 1;
-            self.channel.delivery_counters.no_ack += 1;
-            shard.counters.manners.no_ack += 1;
-            if queue.auto_acknowledge(item.sequence, &mut shard.settled) {
-                shard.counters.acknowledged += 1;
-            }
-            return;
-        }
-
-        if self.consumer.record_delivery(tag, cx.now) {
-            shard.pending_ack_timers.push(self.recipient.consumer);
-        }
-        self.channel.consumer_unacked += 1;
-        self.channel.deliveries.insert(Delivery {
-            tag,
-            queue: queue.definition.id,
-            queue_slot: slot,
-            sequence: item.sequence,
-            consumer: Some(self.recipient),
-        });
+    fn must_advance_watermark(&self, item: &QueueItem) -> bool {
+        item.durable
+            && self
+                .watermarks
+                .next_watermark_to_journal(item.sequence)
+                .is_some()
     }
 }
 
@@ -299,8 +144,8 @@ struct TakenEntry {
     content: Option<Arc<Message>>,
 }
 
-/// The parts of a shard that deliver messages to consumers. It cannot call
-/// `Shard::journal_and_apply`, which journals and applies changes.
+/// The parts of a shard that deliver messages to consumers. For work that needs the whole shard,
+/// such as expiring entries, a dispatcher stops and returns a [`DispatchStopReason`].
 pub(crate) struct Dispatcher<'a> {
     pub(crate) queues: &'a mut Queues,
     pub(crate) clients: &'a mut Clients,
@@ -316,8 +161,10 @@ impl Shard {
         }
         loop {
             match self.dispatcher().dispatch_ready_messages(cx, id, slot) {
-                DispatchStopReason::End => return,
-                DispatchStopReason::Grouped => return self.dispatch_message_groups(cx, id, slot),
+                DispatchStopReason::CannotDeliver => return,
+                DispatchStopReason::HasMessageGroups => {
+                    return self.dispatch_message_groups(cx, id, slot);
+                }
                 DispatchStopReason::Expired => {
                     if !self.expire_due_entries(cx, id) {
                         return;
@@ -326,13 +173,14 @@ impl Shard {
                 DispatchStopReason::AdvanceWatermark(sequence) => {
                     self.advance_delivery_watermark(cx, id, sequence);
                 }
-                DispatchStopReason::Fetch { waits } => {
+                DispatchStopReason::ReadAhead => {
                     self.queues.fetch_next_messages(cx, id);
-                    if waits {
-                        return self
-                            .clients
-                            .reserve_credit_for_next_entry(&self.queues, id, slot);
-                    }
+                }
+                DispatchStopReason::ReadHead => {
+                    self.queues.fetch_next_messages(cx, id);
+                    self.clients
+                        .reserve_credit_for_next_entry(&self.queues, id, slot);
+                    return;
                 }
             }
         }
@@ -354,16 +202,9 @@ impl Shard {
                 .index
                 .ready_entry_with_message(sequence)
                 .map(|(item, ..)| item),
-        };
-        let QueueItem {
-            sequence, durable, ..
-        } = item?;
-        if durable
-            && queue
-                .watermarks
-                .next_watermark_to_journal(sequence)
-                .is_some()
-        {
+        }?;
+        let sequence = item.sequence;
+        if queue.must_advance_watermark(&item) {
             self.advance_delivery_watermark(cx, id, sequence);
         }
 
@@ -396,11 +237,14 @@ impl Shard {
         };
         // Mark as many entries as possible as delivered in advance, so that consumers that keep up
         // do not wait for a disk sync before each of their first messages.
-        if !queue.consumers.has_no_consumers() && queue.index.ready_count() <= 1 {
+        let consumers_keep_up =
+            !queue.consumers.has_no_consumers() && queue.index.ready_count() <= 1;
+        if consumers_keep_up {
             queue.watermarks.maximize_watermark_lookahead(sequence);
         }
         if let Some(below) = queue.watermarks.next_watermark_to_journal(sequence) {
-            self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
+            let durable = true;
+            self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, durable);
         }
     }
 
@@ -430,16 +274,14 @@ impl Dispatcher<'_> {
             .get_by_slot_mut(slot, id)
             .filter(|queue| !queue.role.is_stream())
         else {
-            return DispatchStopReason::End;
+            return DispatchStopReason::CannotDeliver;
         };
         if queue.consumers.needs_special_dispatch() {
-            let consumers = &self.clients.consumers;
             queue.consumers.elect_active_consumer(|recipient| {
-                let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer);
-                consumer.is_some_and(|consumer| consumer.unsettled > 0)
+                has_unacked_deliveries(self.clients, recipient.slot, recipient.consumer)
             });
             if queue.message_groups.is_some() {
-                return DispatchStopReason::Grouped;
+                return DispatchStopReason::HasMessageGroups;
             }
         }
 
@@ -447,24 +289,21 @@ impl Dispatcher<'_> {
             // An empty queue or an expired head is reported at once. A disk read or a journal write
             // is only worth starting if a consumer has capacity.
             let stop_reason = queue.dispatch_stop_reason(cx.now);
-            if let Some(reason @ (DispatchStopReason::End | DispatchStopReason::Expired)) =
-                stop_reason
+            if let Some(
+                reason @ (DispatchStopReason::CannotDeliver | DispatchStopReason::Expired),
+            ) = stop_reason
             {
                 return reason;
             }
 
-            let lookup = ConsumerLookup {
-                consumers: &self.clients.consumers,
-                connections: &self.clients.connections,
-                channels: &self.clients.channels,
-            };
+            let lookup = self.clients.consumer_lookup();
             let Some(AvailableConsumer {
                 position,
                 recipient,
                 ..
             }) = lookup.find_available_consumer(queue)
             else {
-                return DispatchStopReason::End;
+                return DispatchStopReason::CannotDeliver;
             };
 
             if let Some(stop_reason) = stop_reason {
@@ -472,6 +311,7 @@ impl Dispatcher<'_> {
                 queue.consumers.advance_round_robin_to(position);
                 return stop_reason;
             }
+
             queue.consumers.advance_round_robin_past(position);
             let is_only_consumer = queue.consumers.eligible_consumers().len() == 1;
             let Some(mut target) = DeliveryTarget::find(
@@ -480,14 +320,14 @@ impl Dispatcher<'_> {
                 &mut self.clients.connections,
                 &mut self.clients.channels,
             ) else {
-                return DispatchStopReason::End;
+                return DispatchStopReason::CannotDeliver;
             };
 
             let mut shard = DeliveryContext {
                 counters: &mut self.queues.counters,
                 pending_ack_timers: &mut self.clients.pending_ack_timers,
                 monitoring: self.monitoring,
-                settled: SettleContext {
+                settle_context: SettleContext {
                     releases: &mut self.queues.pending_releases,
                     pool: &mut self.queues.message_pool,
                     settle_batch: &mut self.queues.settle_batch,
@@ -498,7 +338,7 @@ impl Dispatcher<'_> {
                 let has_sent_run =
                     is_only_consumer && target.deliver_run(cx, queue, slot, &mut shard);
                 if !has_sent_run {
-                    target.deliver(cx, queue, slot, &mut shard);
+                    target.deliver_head(cx, queue, slot, &mut shard);
                 }
                 if !is_only_consumer || !target.can_accept_delivery() {
                     break;
@@ -508,7 +348,7 @@ impl Dispatcher<'_> {
                 }
             }
         }
-        DispatchStopReason::End
+        DispatchStopReason::CannotDeliver
     }
 
     /// Delivers an in-memory entry of a message group to a consumer. Returns false if the consumer,
@@ -544,7 +384,7 @@ impl Dispatcher<'_> {
             counters: &mut self.queues.counters,
             pending_ack_timers: &mut self.clients.pending_ack_timers,
             monitoring: self.monitoring,
-            settled: SettleContext {
+            settle_context: SettleContext {
                 releases: &mut self.queues.pending_releases,
                 pool: &mut self.queues.message_pool,
                 settle_batch: &mut self.queues.settle_batch,
@@ -561,6 +401,7 @@ impl Clients {
         self.consumer_lookup().can_accept_delivery(consumer)
     }
 
+    #[inline]
     pub(crate) fn consumer_lookup(&self) -> ConsumerLookup<'_, '_> {
         ConsumerLookup {
             consumers: &self.consumers,
@@ -615,4 +456,9 @@ impl Clients {
             channel.deliveries.insert(delivery);
         }
     }
+}
+
+fn has_unacked_deliveries(clients: &Clients, slot: SlotIndex, id: ConsumerId) -> bool {
+    let consumer = clients.consumers.get_by_slot(slot, id);
+    consumer.is_some_and(|consumer| consumer.unsettled > 0)
 }

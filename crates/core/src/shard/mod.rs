@@ -8,6 +8,7 @@
 //! | `declare` | Exchanges, queues, bindings and policies |
 //! | `publish`, `deliver` | The path of a message into a queue and out to a consumer |
 //! | `queues`, `timers` | The queue table, disk reads, length limits and expiry |
+//! | `pending_work` | Delivering, expiring and dead-lettering at the end of a command |
 //! | `dead_letter` | Moving messages to dead-letter exchanges |
 //! | `exchange_store` | Messages that exchanges delay or retain |
 //! | `session`, `stream`, `ingest` | MQTT sessions, streams, and the backlogs of collections |
@@ -37,6 +38,7 @@ mod exchange_store;
 mod ingest;
 mod monitoring;
 mod operator;
+mod pending_work;
 mod publish;
 mod queues;
 mod replication;
@@ -49,7 +51,7 @@ mod timers;
 use std::collections::BTreeSet;
 use std::hint::black_box;
 
-use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
+use menzil_model::{DeliveryTag, ExchangeId, Fact, Name};
 
 use self::clients::method_ids::{ACK, MethodId, PUBLISH, amqp_method_id_of};
 use self::clients::{Clients, Connection};
@@ -106,6 +108,9 @@ pub use settings::object_limits::{ObjectLimit, ObjectLimits};
 pub use settings::server::{InterceptorMode, PublishInterceptors, ShardRules};
 pub use settings::vhost::VirtualHostOptions;
 pub use stream::StreamOutcome;
+
+/// The journal index of output that can be sent without waiting for a commit.
+const NO_COMMIT_WAIT: u64 = 0;
 
 /// The state machine of one virtual host: its exchanges, queues, sessions and connections.
 #[derive(Debug)]
@@ -244,8 +249,11 @@ impl Shard {
             Command::ChannelClosed(key) => {
                 self.flush_blocked_channel_requests(&mut cx, key);
                 self.close_channel(&mut cx, key);
-                let after = self.topology_index;
-                cx.send_reply(key, false, after, Reply::ChannelClosed);
+                cx.send_to_channel(
+                    key,
+                    self.topology_index,
+                    Output::Reply(Reply::ChannelClosed),
+                );
             }
         }
         self.process_pending_work(&mut cx);
@@ -262,8 +270,7 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(slot) = self.clients.channel_slot(channel) {
-            // Stamps are properties that the broker adds to each message, which the fast path
-            // cannot do.
+            // The fast path neither observes publishes nor lets interceptors change them.
             let needs_slow_path = self.monitoring.must_observe_publishes()
                 || self.settings.rules.publish_interceptors.is_some();
             if needs_slow_path
@@ -307,12 +314,12 @@ impl Shard {
     /// exchange and routing key of each publish.
     pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
         // Using the loaded values keeps the compiler from removing the loads.
-        let mut sum = 0;
+        let mut loaded_values = 0;
         self.route_cache.prefetch_into_cpu_cache(keys, |cached| {
             let queue = self.queues.by_id.get_by_slot(cached.slot, cached.queue);
-            sum ^= queue.map_or(0, Queue::prefetch_cache_lines);
+            loaded_values ^= queue.map_or(0, Queue::prefetch_cache_lines);
         });
-        black_box(sum);
+        black_box(loaded_values);
     }
 
     /// Like [`Shard::execute`] with a [`Request::Ack`] for each delivery tag in order, but
@@ -357,7 +364,8 @@ impl Shard {
         self.enforce_retention_limits(log);
         self.enforce_qos0_memory_limit(log);
         self.queues.settle_batch.write_to_journal(log);
-        if self.clients.progress_tracker.is_some() {
+        let tracks_client_progress = self.clients.progress_tracker.is_some();
+        if tracks_client_progress {
             self.finish_resumable_batch(log);
         }
         self.queues
@@ -405,6 +413,7 @@ impl Shard {
         if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse_request(cx, key, refusal, method);
         } else if self.clients.progress_tracker.is_some() {
+            // A client that continues on the next leader resumes from this count.
             self.count_request(cx.log, key, method);
         }
         self.monitoring.replace_acting_connection(previous_actor);
@@ -532,106 +541,6 @@ impl Shard {
         index
     }
 
-    /// Processes the scheduled queues: delivers, expires and dead-letters until no work is due.
-    #[inline]
-    fn process_pending_work(&mut self, cx: &mut Context<'_>) {
-        self.queues.over_limit.reset_work_budget();
-        self.dead_letter_state.reset_work_budget();
-        // Usually there is no work: a message delivered on the fast path schedules no queue.
-        if !self.queues.scheduled_queues.is_empty()
-            || !self.queues.newly_retained.is_empty()
-            || self.dead_letter_state.has_pending_work()
-        {
-            self.replay_matcher().match_newly_retained_messages(cx);
-            self.process_scheduled_queues(cx);
-        }
-    }
-
-    /// Processes queues until none is scheduled. Disconnecting a session or dead-lettering a
-    /// refused publish can schedule further queues, hence the outer loop.
-    fn process_scheduled_queues(&mut self, cx: &mut Context<'_>) {
-        loop {
-            while let Some((id, slot)) = self.queues.scheduled_queues.pop_front() {
-                self.process_queue(cx, id, slot);
-                if self.links.has_waiting_links() {
-                    self.notify_waiting_links(cx, id);
-                }
-            }
-            self.disconnect_sessions_over_limit(cx);
-            if !self.dead_letter_refused_publish(cx) && self.queues.scheduled_queues.is_empty() {
-                return;
-            }
-        }
-    }
-
-    /// Does a queue's pending work: enforces its limits, delivers, and expires entries.
-    fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
-        self.queues.end_retry_delays(cx.now, id, slot);
-        if self.queues.over_limit.has_not_resumed_deliveries(id)
-            && self.trim_to_length_limit(cx, id, slot)
-        {
-            self.queues.over_limit.forget_queue(id);
-            self.resume_blocked_basic_gets(cx, id);
-        }
-        // The queue may deliver to AMQP consumers, to the members of an MQTT shared subscription,
-        // or to an MQTT session.
-        self.dispatch(cx, id, slot);
-        self.dispatch_shared_subscription(cx, id, slot);
-        self.dispatch_session(cx, id, slot);
-        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
-            return self
-                .streams
-                .notify_stream_deleted(self.topology_index, cx, id);
-        };
-        if queue.role.is_stream() {
-            return self.process_stream(cx, id);
-        }
-
-        // A queue with message groups keeps entries that are being read from disk among its
-        // requeued entries, so those must not be compactly encoded.
-        if queue.message_groups.is_none() {
-            queue.index.compact_requeued_entries();
-        }
-        queue.trim_arrival_times();
-        queue.update_consumer_lag(cx.now);
-        // The retention limits of the queues in `grown` are enforced at the end of the batch.
-        if queue.role.is_delay_or_retention_queue() && self.queues.grown_queues.last() != Some(&id)
-        {
-            self.queues.grown_queues.push(id);
-        }
-
-        if queue.needs_timer() || queue.has_dead_letter_exchange() {
-            self.expire_and_dead_letter(cx, id, slot);
-        }
-        self.queues.update_message_memory_usage(id, slot);
-        if self.dead_letter_state.has_blocked_source_queues() {
-            self.dead_letter_state
-                .wake_blocked_source_queues(&mut self.queues, id);
-        }
-        self.clients.start_ack_timers();
-    }
-
-    /// Expires the queue's due entries, moves its dead letters and sets its next timer.
-    #[inline]
-    fn expire_and_dead_letter(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
-        if self.expire_due_entries(cx, id) {
-            self.dispatch(cx, id, slot);
-            self.dispatch_shared_subscription(cx, id, slot);
-            self.dispatch_session(cx, id, slot);
-            if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
-                queue.update_consumer_lag(cx.now);
-            }
-        }
-
-        let has_moved = self.move_dead_letters(cx, id, slot);
-        self.queues.journal_blocked_dead_letters(id, slot);
-        if has_moved {
-            self.resume_blocked_basic_gets(cx, id);
-            self.queues.schedule_queue_at_slot(id, slot);
-        }
-        self.queues.reset_queue_timer(id);
-    }
-
     /// Reports a failed request and closes the channel, or the connection for a hard error.
     fn refuse_request(
         &mut self,
@@ -641,9 +550,9 @@ impl Shard {
         method: MethodId,
     ) {
         self.queues.counters.refusals += 1;
-        let is_link = self.clients.is_amqp1_link(key);
+        let is_amqp1_link = self.clients.is_amqp1_link(key);
         // On an AMQP 1.0 link, the protocol session decides what a refused publish leads to.
-        if is_link && method == PUBLISH {
+        if is_amqp1_link && method == PUBLISH {
             return cx.send_to_amqp1_link(
                 key,
                 self.topology_index,
@@ -651,8 +560,8 @@ impl Shard {
             );
         }
 
-        // A refusal by a limit postpones the expiry of the user's queues. The limit on the number
-        // of queues is an exception, because only expiry makes room there.
+        // While a limit keeps a client from using its queues, they must not expire. The limit on
+        // the number of queues is an exception, because expiry is what frees capacity there.
         if refusal.is_own_limit() || matches!(refusal, Refusal::ConsumerLimit(_)) {
             self.record_refusal(cx.now, key.connection);
         }
@@ -660,7 +569,7 @@ impl Shard {
             self.hold_queues_of_channel(key, cx.log);
         }
 
-        let closes_connection = refusal.is_hard() && !is_link;
+        let closes_connection = refusal.is_hard() && !is_amqp1_link;
         cx.send_to_channel(
             key,
             self.topology_index,
@@ -677,12 +586,12 @@ impl Shard {
 /// Counts the queue entries and retained MQTT messages that will refer to the fact's journal
 /// record.
 fn count_journal_references(fact: &Fact) -> u32 {
-    let mut entries = 0;
+    let mut references = 0;
     for part in fact.parts() {
         if let Fact::Published(published) = part
             && published.entries.iter().any(|entry| entry.durable)
         {
-            entries += published.entries.len();
+            references += published.entries.len();
         } else if let Fact::Retained {
             kept: Some(retained),
             ..
@@ -690,10 +599,10 @@ fn count_journal_references(fact: &Fact) -> u32 {
             && retained.origin.index == 0
         {
             // A retained message without an origin is stored in this record.
-            entries += 1;
+            references += 1;
         }
     }
-    u32::try_from(entries).unwrap_or(u32::MAX)
+    u32::try_from(references).unwrap_or(u32::MAX)
 }
 
 /// Increments the reference counts of the existing journal records that the fact's entries refer

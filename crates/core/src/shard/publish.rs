@@ -23,7 +23,7 @@ use menzil_model::fact::Entries;
 use menzil_model::{Fact, Message};
 
 use super::session::with_mqtt_metadata;
-use super::{Queues, Shard, ShardSettings};
+use super::{NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal, import};
 use crate::delivery::{AnnouncedMessageIds, ChannelMode, ForwardedMessageId, RoutedPublish};
 use crate::headers::encode_bcc_metadata;
@@ -62,22 +62,23 @@ impl Shard {
         if publish.exchange == import::EXCHANGE.as_bytes() {
             return self.publish_import(cx, key, publish);
         }
-        // Add the properties, such as a timestamp, that the server is configured to stamp on
-        // messages.
-        let changed;
-        let stamped = self
-            .settings
-            .apply_publish_interceptors(cx.now, publish.properties, None);
-        let publish = match stamped.as_deref() {
+
+        // Interceptors add configured properties, such as a timestamp, to each message.
+        let with_new_properties;
+        let intercepted_properties =
+            self.settings
+                .apply_publish_interceptors(cx.now, publish.properties, None);
+        let publish = match intercepted_properties.as_deref() {
             None => publish,
             Some(properties) => {
-                changed = PublishRef {
+                with_new_properties = PublishRef {
                     properties,
                     ..*publish
                 };
-                &changed
+                &with_new_properties
             }
         };
+
         let mut route = self.cached_or_new_route(key, slot, publish)?;
         self.queues.counters.published += 1;
         if self.monitoring.must_observe_publishes() {
@@ -120,20 +121,17 @@ impl Shard {
         // An MQTT retained message without subscribers does not count as dropped, but a mandatory
         // one is still returned.
         let is_retained = route.retains && !publish.mandatory;
-        let mut copies = route.recipient_count();
+        let mut recipient_count = route.recipient_count();
         if is_retained {
-            copies = copies.max(1);
+            recipient_count = recipient_count.max(1);
         }
-        channel.publishes.count_publish(copies, publish.mandatory);
+        channel
+            .publishes
+            .count_publish(recipient_count, publish.mandatory);
         self.topology
-            .count_publish(route.exchange, copies, publish.mandatory);
-        let confirm = match &mut channel.mode {
-            ChannelMode::Confirm { last } => {
-                *last += 1;
-                Some(*last)
-            }
-            ChannelMode::Plain | ChannelMode::Transaction(_) => None,
-        };
+            .count_publish(route.exchange, recipient_count, publish.mandatory);
+
+        let confirm_sequence = take_confirm_sequence(&mut channel.mode);
         let transactional = matches!(channel.mode, ChannelMode::Transaction(_));
         let forwarded_id = channel
             .publish_ids
@@ -141,13 +139,15 @@ impl Shard {
             .and_then(AnnouncedMessageIds::take_next_id);
         let allows_fast_path =
             !transactional && forwarded_id.is_none() && !self.queues.is_resent_publish;
+
         // A link has resent a message that is already stored. Confirm it when the original is
         // committed.
         if let Some(after) = forwarded_id
             .and_then(|forwarded_id| self.forwarded.find_original_of_resend(forwarded_id))
         {
             self.queues.counters.deduplicated += 1;
-            self.queues.send_confirm(cx, key, confirm, after, true);
+            self.queues
+                .send_publish_ack(cx, key, confirm_sequence, after);
             return Ok(());
         }
 
@@ -155,20 +155,20 @@ impl Shard {
             && route.is_fast_path
             && self
                 .dispatcher()
-                .try_publish_on_fast_path(cx, key, publish, route, confirm)
+                .try_publish_on_fast_path(cx, key, publish, route, confirm_sequence)
         {
             return Ok(());
         }
 
-        let changed;
+        let with_new_properties;
         let rewritten = match route.reply_to_properties.as_deref() {
             None => publish,
             Some(properties) => {
-                changed = PublishRef {
+                with_new_properties = PublishRef {
                     properties,
                     ..*publish
                 };
-                &changed
+                &with_new_properties
             }
         };
         let reaches_reply_consumer = if route.reply_addresses.is_empty() {
@@ -183,17 +183,7 @@ impl Shard {
 
         let unroutable = route.is_unroutable() && !reaches_reply_consumer;
         if unroutable && !is_retained {
-            if !publish.mandatory {
-                self.queues.counters.unroutable_dropped += 1;
-            }
-            self.monitoring.record_unroutable(
-                &self.clients,
-                &self.topology,
-                &self.settings,
-                cx.now,
-                key,
-                publish,
-            );
+            self.count_unroutable_publish(cx.now, key, publish);
         }
 
         if unroutable && publish.mandatory && !transactional {
@@ -202,21 +192,27 @@ impl Shard {
             // a nack to know which one to resend.
             if forwarded_id.is_some() {
                 self.clients.count_nack(key);
-                self.queues.send_confirm(cx, key, confirm, 0, false);
+                let accepted = false;
+                self.queues
+                    .send_confirm(cx, key, confirm_sequence, NO_COMMIT_WAIT, accepted);
                 return Ok(());
             }
         }
 
         let waits_for_commit = transactional && (publish.mandatory || !unroutable);
-        // There is nothing to store if the route has no queues and no MQTT metadata (`notes`).
-        if route.targets.is_empty() && route.notes.is_empty() && !waits_for_commit {
+        let has_mqtt_metadata = !route.notes.is_empty();
+        let has_nothing_to_store = route.targets.is_empty() && !has_mqtt_metadata;
+        if has_nothing_to_store && !waits_for_commit {
             if reaches_reply_consumer {
                 self.queues.counters.routed += 1;
             }
             if let Some(forwarded_id) = forwarded_id {
-                self.forwarded.remember_id(forwarded_id, false, 0);
+                let is_journaled = false;
+                self.forwarded
+                    .remember_id(forwarded_id, is_journaled, NO_COMMIT_WAIT);
             }
-            self.queues.send_confirm(cx, key, confirm, 0, true);
+            self.queues
+                .send_publish_ack(cx, key, confirm_sequence, NO_COMMIT_WAIT);
             if route.has_viewers {
                 let message = build_queued_message(&self.settings, rewritten, route);
                 self.copy_unroutable_to_viewers(cx.now, key, message);
@@ -224,23 +220,22 @@ impl Shard {
             return Ok(());
         }
 
-        // Now that direct reply-to is handled, the message may qualify for the fast path after all.
-        let fits_fast_path = route.summary.allows_fast_path
-            && !route.is_fast_path
-            && route.stored_properties.is_none()
-            && route.notes.is_empty()
-            && !route.has_viewers;
         if allows_fast_path
-            && fits_fast_path
-            && self
-                .dispatcher()
-                .try_publish_on_fast_path(cx, key, rewritten, route, confirm)
+            && fits_fast_path_after_replies(route)
+            && self.dispatcher().try_publish_on_fast_path(
+                cx,
+                key,
+                rewritten,
+                route,
+                confirm_sequence,
+            )
         {
             return Ok(());
         }
 
-        // This message is kept only to be returned at the commit, so it stays as it was published.
-        let message = if unroutable && route.targets.is_empty() && !route.retains {
+        // A message that is kept only to be returned at the commit stays as it was published.
+        let is_only_returned = unroutable && route.targets.is_empty() && !route.retains;
+        let message = if is_only_returned {
             publish.message(self.settings.chunk_bytes)
         } else {
             build_queued_message(&self.settings, rewritten, route)
@@ -252,8 +247,29 @@ impl Shard {
                 .clients
                 .buffer_publish_until_commit(&self.settings, key, routed);
         }
-        self.enqueue_and_confirm(cx, key, confirm, routed, route.atomic, forwarded_id);
+        self.enqueue_and_confirm(
+            cx,
+            key,
+            confirm_sequence,
+            routed,
+            route.atomic,
+            forwarded_id,
+        );
         Ok(())
+    }
+
+    fn count_unroutable_publish(&mut self, now: u64, key: ChannelKey, publish: &PublishRef<'_>) {
+        if !publish.mandatory {
+            self.queues.counters.unroutable_dropped += 1;
+        }
+        self.monitoring.record_unroutable(
+            &self.clients,
+            &self.topology,
+            &self.settings,
+            now,
+            key,
+            publish,
+        );
     }
 
     /// Sends a mandatory message back to its publisher with `basic.return`.
@@ -265,29 +281,30 @@ impl Shard {
     ) {
         self.queues.counters.unroutable_returned += 1;
         let message = Arc::new(publish.message(self.settings.chunk_bytes));
-        cx.send_to_channel(key, 0, Output::Return { message });
-        self.clients.count_return(key, true);
+        cx.send_to_channel(key, NO_COMMIT_WAIT, Output::Return { message });
+        let returns_last_publish = true;
+        self.clients.count_return(key, returns_last_publish);
     }
 
-    /// Enqueues a message and confirms it. A message from a shovel or federation link (one with an
-    /// `id`) enters all queues or none, because it is resent after a refusal.
+    /// Enqueues a message and confirms it. A message from a link, which has a `forwarded_id`,
+    /// enters all queues or none, because it is resent after a refusal.
     fn enqueue_and_confirm(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
-        confirm: Option<u64>,
+        confirm_sequence: Option<u64>,
         publish: RoutedPublish,
         is_atomic: bool,
-        id: Option<ForwardedMessageId>,
+        forwarded_id: Option<ForwardedMessageId>,
     ) {
         let mut pending = PendingEntries::default();
         let mut admission = self.admission_checker().check_admission(
             cx,
             &publish,
-            is_atomic || id.is_some(),
+            is_atomic || forwarded_id.is_some(),
             &mut pending,
         );
-        if confirm.is_some() && admission.is_refused() {
+        if confirm_sequence.is_some() && admission.is_refused() {
             admission.remove_ingest_queue_entries();
         }
         if admission.reaches_a_queue() {
@@ -295,9 +312,9 @@ impl Shard {
         }
 
         if !admission.is_refused() {
-            let is_written = admission.needs_journal_record();
-            if is_written && let Some(id) = id {
-                admission.accompanying_facts.push(id.to_fact());
+            let is_journaled = admission.needs_journal_record();
+            if is_journaled && let Some(forwarded_id) = forwarded_id {
+                admission.accompanying_facts.push(forwarded_id.to_fact());
             }
             let index = self.enqueue_message(
                 cx,
@@ -306,38 +323,57 @@ impl Shard {
                 &pending,
                 SourceChanges::default(),
             );
-            if let Some(id) = id {
-                self.forwarded.remember_id(id, is_written, index);
+            if let Some(forwarded_id) = forwarded_id {
+                self.forwarded
+                    .remember_id(forwarded_id, is_journaled, index);
             }
-            return self.queues.send_confirm(cx, key, confirm, index, true);
+            return self
+                .queues
+                .send_publish_ack(cx, key, confirm_sequence, index);
         }
 
         self.queues.counters.refused += 1;
-        if confirm.is_some() {
+        if confirm_sequence.is_some() {
             self.clients.count_nack(key);
         }
-        if id.is_some() && !admission.is_disk_full {
-            for queue in &admission.refused_by {
-                if let Some(queue) = self.queues.by_id.get_mut(queue) {
-                    queue.counters.refused_of_links += 1;
-                }
-            }
+        if forwarded_id.is_some() && !admission.is_disk_full {
+            self.queues.count_refusals_of_link(&admission);
         }
 
-        self.clients
-            .send_rejection_reason(cx, &self.queues, key, confirm, &admission);
-        let dead_lettering_queues = admission.dead_lettered_by.clone();
-        let message = Arc::clone(&publish.message);
-        // The queues that accepted the message still get it. The nack follows once that record and
-        // any dead letters are committed.
-        let index = self.enqueue_message(
+        self.enqueue_and_nack(
             cx,
+            key,
+            confirm_sequence,
             publish.message,
             admission,
             &pending,
-            SourceChanges::default(),
         );
-        self.schedule_refused_publish(cx, key, confirm, index, &dead_lettering_queues, &message);
+    }
+
+    /// Enqueues a refused message in the queues that did accept it. The nack follows once that
+    /// record and any dead letters are committed.
+    fn enqueue_and_nack(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        confirm_sequence: Option<u64>,
+        message: Arc<Message>,
+        admission: AdmissionResult,
+        pending: &PendingEntries,
+    ) {
+        self.clients
+            .send_rejection_reason(cx, &self.queues, key, confirm_sequence, &admission);
+        let dead_lettering_queues = admission.dead_lettered_by.clone();
+        let refused_message = Arc::clone(&message);
+        let index = self.enqueue_message(cx, message, admission, pending, SourceChanges::default());
+        self.schedule_refused_publish(
+            cx,
+            key,
+            confirm_sequence,
+            index,
+            &dead_lettering_queues,
+            &refused_message,
+        );
     }
 
     /// Enqueues the message in all accepting queues with one record. The record also holds the
@@ -358,10 +394,10 @@ impl Shard {
             self.copy_message_to_viewers(cx.now, &message);
         }
         self.queues.count_duplicates(&admission.duplicates);
-        let after = admission.duplicates.commit_index;
+        let original_index = admission.duplicates.commit_index;
         if !admission.is_accepted() {
             let index = self.journal_and_apply_atomically(cx, source.facts, source.is_durable);
-            return rules::confirm_commit_index(index, after);
+            return rules::confirm_commit_index(index, original_index);
         }
 
         let entries = &admission.entries;
@@ -379,44 +415,47 @@ impl Shard {
             })
         };
 
-        let dropped = self
+        let overflow_drops = self
             .queues
             .build_overflow_drop_records(&self.clients, pending);
-        // Companions are further facts that belong in the message's record. The message is the
-        // record's first part, at position 0.
-        let (published, companions) = admission.into_facts(cx, message, pending.chunks, 0);
-        if dropped.is_empty() && source.facts.is_empty() && companions.is_empty() {
+        let position_in_record = 0;
+        let (published, accompanying_facts) =
+            admission.into_facts(cx, message, pending.chunks, position_in_record);
+        let is_only_fact =
+            overflow_drops.is_empty() && source.facts.is_empty() && accompanying_facts.is_empty();
+        if is_only_fact {
             return rules::confirm_commit_index(
                 self.journal_and_apply(cx, published, durable),
-                after,
+                original_index,
             );
         }
         if !durable {
-            self.journal_and_apply(cx, published, false);
+            self.journal_and_apply(cx, published, durable);
 
             // Deliveries from the target queue wait until the message's removal from its source
             // queue is committed.
-            let mut last = 0;
+            let mut last_index = 0;
             if let Some(fact) = combine_into_atomic_record(source.facts) {
-                last = self.journal_and_apply(cx, fact, source.is_durable);
+                last_index = self.journal_and_apply(cx, fact, source.is_durable);
             }
 
-            for (fact, is_durable) in dropped {
-                last = self.journal_and_apply(cx, fact, is_durable).max(last);
+            for (fact, is_durable) in overflow_drops {
+                last_index = self.journal_and_apply(cx, fact, is_durable).max(last_index);
             }
-            self.queues.hold_deliveries_until_commit(moved, last);
-            return rules::confirm_commit_index(0, after);
+            self.queues.hold_deliveries_until_commit(moved, last_index);
+            return rules::confirm_commit_index(NO_COMMIT_WAIT, original_index);
         }
 
-        let mut group =
-            Vec::with_capacity(1 + companions.len() + source.facts.len() + dropped.len());
+        let mut group = Vec::with_capacity(
+            1 + accompanying_facts.len() + source.facts.len() + overflow_drops.len(),
+        );
         group.push(published);
-        group.extend(companions);
+        group.extend(accompanying_facts);
         group.extend(source.facts);
-        group.extend(dropped.into_iter().map(|(fact, _)| fact));
-        let index = self.journal_and_apply(cx, Fact::Group(group), true);
+        group.extend(overflow_drops.into_iter().map(|(fact, _)| fact));
+        let index = self.journal_and_apply(cx, Fact::Group(group), durable);
         self.queues.hold_deliveries_until_commit(moved, index);
-        rules::confirm_commit_index(index, after)
+        rules::confirm_commit_index(index, original_index)
     }
 
     /// Writes the changes to a message's source as one journal record, applies them, and returns
@@ -443,6 +482,27 @@ impl Shard {
 }
 
 impl Queues {
+    fn count_refusals_of_link(&mut self, admission: &AdmissionResult) {
+        for id in &admission.refused_by {
+            if let Some(queue) = self.by_id.get_mut(id) {
+                queue.counters.refused_of_links += 1;
+            }
+        }
+    }
+
+    /// Sends a positive publisher confirm; see [`Self::send_confirm`].
+    #[inline]
+    fn send_publish_ack(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        sequence: Option<u64>,
+        after: u64,
+    ) {
+        let accepted = true;
+        self.send_confirm(cx, key, sequence, after, accepted);
+    }
+
     /// Sends a publisher confirm, or a nack if `accepted` is false, once the journal index `after`
     /// is committed. `sequence` is `None` if the channel is not in confirm mode, and nothing is
     /// sent then.
@@ -476,21 +536,15 @@ impl Queues {
     /// which `facts` remove entries. A message may have entered such a queue by an earlier move
     /// that is not committed yet, so its next queue must wait for the same index.
     fn source_queue_commit_index(&self, facts: &[Fact]) -> u64 {
-        facts
-            .iter()
-            .filter_map(|fact| {
-                let Fact::Settled { queue, .. } = fact else {
-                    return None;
-                };
-                Some(
-                    self.by_id
-                        .get(queue)?
-                        .commit_wait
-                        .commit_index_for_transient(),
-                )
-            })
-            .max()
-            .unwrap_or_default()
+        let mut index = NO_COMMIT_WAIT;
+        for fact in facts {
+            if let Fact::Settled { queue, .. } = fact
+                && let Some(queue) = self.by_id.get(queue)
+            {
+                index = index.max(queue.commit_wait.commit_index_for_transient());
+            }
+        }
+        index
     }
 
     /// Makes deliveries of entries that were moved from another queue wait until the journal record
@@ -512,6 +566,28 @@ impl Queues {
             }
         }
     }
+}
+
+/// Assigns the number of the channel's next publisher confirm, if it is in confirm mode.
+#[inline]
+fn take_confirm_sequence(mode: &mut ChannelMode) -> Option<u64> {
+    match mode {
+        ChannelMode::Confirm { last } => {
+            *last += 1;
+            Some(*last)
+        }
+        ChannelMode::Plain | ChannelMode::Transaction(_) => None,
+    }
+}
+
+/// Whether a route that could not take the fast path can take it once direct reply-to is handled.
+#[inline]
+fn fits_fast_path_after_replies(route: &Route) -> bool {
+    route.summary.allows_fast_path
+        && !route.is_fast_path
+        && route.stored_properties.is_none()
+        && route.notes.is_empty()
+        && !route.has_viewers
 }
 
 /// Combines state changes into one journal fact, so that they take effect atomically.

@@ -21,7 +21,7 @@ const TIMED_OUT_DELIVERIES_MAX: usize = 65_536;
 impl Shard {
     /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
     pub(crate) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
-        let due: Vec<_> = self
+        let due_timers: Vec<_> = self
             .clients
             .consumer_timers
             .iter()
@@ -30,7 +30,7 @@ impl Shard {
             .copied()
             .collect();
         let mut timed_out: Vec<(ChannelKey, ConsumerId)> = Vec::new();
-        for (at, id) in due {
+        for (at, id) in due_timers {
             self.clients.consumer_timers.remove(&(at, id));
             let Some(consumer) = self.clients.consumers.get_mut(&id) else {
                 continue;
@@ -55,15 +55,14 @@ impl Shard {
         }
     }
 
-    /// Cancels timed-out consumers of one channel and requeues their deliveries. Settling those
-    /// later has no effect. If the client lacks cancel notifications, the channel is closed
-    /// instead.
+    /// Cancels timed-out consumers of one channel and requeues their deliveries. If the client does
+    /// not support cancel notifications, the channel is closed instead. `timed_out` must be sorted.
     fn time_out_channel_consumers(
         &mut self,
         cx: &mut Context<'_>,
         timed_out: &[(ChannelKey, ConsumerId)],
     ) {
-        let Some((key, first)) = timed_out.first().copied() else {
+        let Some((key, first_consumer)) = timed_out.first().copied() else {
             return;
         };
         let has_timed_out = |delivery: &Delivery| {
@@ -86,16 +85,7 @@ impl Shard {
             .filter(|delivery| has_timed_out(delivery) || delivery.is_placeholder())
             .count();
         if !can_notify || placeholder_count > TIMED_OUT_DELIVERIES_MAX {
-            let ack_timeout = self
-                .clients
-                .consumers
-                .get(&first)
-                .and_then(|consumer| consumer.ack_timeout.as_ref());
-            let refusal = Refusal::ConsumerTimeout {
-                channel: key.channel,
-                timeout: ack_timeout.map_or(0, |ack_timeout| ack_timeout.timeout_ms()),
-            };
-            self.refuse_request(cx, key, refusal, NO_METHOD);
+            self.close_channel_for_timeout(cx, key, first_consumer);
             return;
         }
 
@@ -109,13 +99,9 @@ impl Shard {
             }
         }
         channel.consumer_unacked -= to_requeue.len() as u64;
+
         for (_, id) in timed_out {
-            if let Some(consumer) = self.clients.consumers.get(id) {
-                let consumer_tag = consumer.tag.clone();
-                let output = Output::Cancelled { consumer_tag };
-                cx.send_to_channel(consumer.channel, self.topology_index, output);
-                self.remove_consumer(cx, *id);
-            }
+            self.cancel_and_notify_consumer(cx, *id);
         }
 
         for delivery in to_requeue {
@@ -126,10 +112,29 @@ impl Shard {
         self.clients.schedule_channel_queues(&mut self.queues, key);
     }
 
+    fn close_channel_for_timeout(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: ConsumerId) {
+        let consumer = self.clients.consumers.get(&id);
+        let ack_timeout = consumer.and_then(|consumer| consumer.ack_timeout.as_ref());
+        let refusal = Refusal::ConsumerTimeout {
+            channel: key.channel,
+            timeout: ack_timeout.map_or(0, |ack_timeout| ack_timeout.timeout_ms()),
+        };
+        self.refuse_request(cx, key, refusal, NO_METHOD);
+    }
+
+    fn cancel_and_notify_consumer(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
+        if let Some(consumer) = self.clients.consumers.get(&id) {
+            let consumer_tag = consumer.tag.clone();
+            let output = Output::Cancelled { consumer_tag };
+            cx.send_to_channel(consumer.channel, self.topology_index, output);
+            self.remove_consumer(cx, id);
+        }
+    }
+
     /// Closes a bounded number of channels whose `basic.get` deliveries have timed out, since there
     /// is no consumer to cancel.
     pub(crate) fn time_out_unacked_basic_gets(&mut self, cx: &mut Context<'_>) {
-        let due: Vec<_> = self
+        let due_timers: Vec<_> = self
             .clients
             .channel_timers
             .iter()
@@ -137,16 +142,17 @@ impl Shard {
             .take(EXPIRED_PER_CALL)
             .copied()
             .collect();
-        for (at, key) in due {
+        for (at, key) in due_timers {
             self.clients.channel_timers.remove(&(at, key));
             let channel = self.clients.channels.get_mut(&key);
-            let Some(gets) = channel.and_then(|channel| channel.get_timeouts.as_mut()) else {
+            let Some(get_timeouts) = channel.and_then(|channel| channel.get_timeouts.as_mut())
+            else {
                 continue;
             };
-            gets.timer = None;
+            get_timeouts.timer = None;
             // Deliveries from deleted queues do not time out.
-            gets.retain_queues(|queue| self.queues.by_id.contains_key(queue));
-            match gets.deadline() {
+            get_timeouts.retain_queues(|queue| self.queues.by_id.contains_key(queue));
+            match get_timeouts.deadline() {
                 None => {}
                 Some((at, timeout)) if at <= cx.now => {
                     self.queues.counters.consumers_timed_out += 1;
@@ -156,7 +162,7 @@ impl Shard {
                 }
                 // The delivery for which the timer was set has since been acknowledged or rejected.
                 Some((at, _)) => {
-                    gets.timer = Some(at);
+                    get_timeouts.timer = Some(at);
                     self.clients.channel_timers.insert((at, key));
                 }
             }
@@ -175,10 +181,8 @@ impl DeliverySettler<'_> {
             &consumer,
         );
         self.streams.cancel_stream_consumer(consumer.queue, id);
-        if let Some(at) = consumer
-            .ack_timeout
-            .as_ref()
-            .and_then(|ack_timeout| ack_timeout.timer)
+        if let Some(ack_timeout) = &consumer.ack_timeout
+            && let Some(at) = ack_timeout.timer
         {
             self.clients.consumer_timers.remove(&(at, id));
         }
@@ -228,11 +232,11 @@ impl Clients {
             return;
         };
 
-        let gets = channel.get_timeouts.get_or_insert_default();
-        gets.record_delivery(queue, timeout, tag, now);
-        if gets.timer.is_none() {
-            gets.timer = gets.deadline().map(|(at, _)| at);
-            if let Some(at) = gets.timer {
+        let get_timeouts = channel.get_timeouts.get_or_insert_default();
+        get_timeouts.record_delivery(queue, timeout, tag, now);
+        if get_timeouts.timer.is_none() {
+            get_timeouts.timer = get_timeouts.deadline().map(|(at, _)| at);
+            if let Some(at) = get_timeouts.timer {
                 self.channel_timers.insert((at, key));
             }
         }

@@ -2,12 +2,14 @@
 //! and `basic.qos`.
 //!
 //! A *link* is a shovel or a federation link. A queue that is *on hold* is neither expired nor
-//! auto-deleted, because its consumers are absent through no fault of their own. A queue's
-//! *delivery watermark* records in the journal which messages may have been delivered, so that they
-//! are flagged as redelivered after a crash.
+//! auto-deleted, for example while the broker refuses access to its consumers.
+//!
+//! A queue's *delivery watermark* records in the journal which messages may have been delivered, so
+//! that they are flagged as redelivered after a crash.
 
 use menzil_model::{Name, QueueId};
 
+use super::NO_COMMIT_WAIT;
 use super::settle::DeliverySettler;
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
@@ -15,9 +17,10 @@ use crate::api::{
 };
 use crate::arguments::ArgumentTarget;
 use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef, LinkSource};
-use crate::queue::ConsumeArguments;
+use crate::queue::{ConsumeArguments, Queue};
 use crate::shard::clients::direct_reply::reply_address;
 use crate::shard::{Clients, Queues, Shard};
+use crate::stream::StreamConsumerArguments;
 
 impl Shard {
     /// Sets the prefetch limit of the consumers that the channel starts later; 0 means no limit.
@@ -73,52 +76,42 @@ impl Shard {
         queue_name: &Name,
         consume: Consume,
     ) -> Result<(), Refusal> {
-        let Consume {
-            consumer_tag,
-            no_ack,
-            exclusive,
-            nowait,
-            arguments,
-            ..
-        } = consume;
         let Some(channel) = self.clients.channels.get(&key) else {
             return Ok(());
         };
 
-        let (id, name) = self.find_accessible_queue(key, queue_name)?;
+        let (queue_id, name) = self.find_accessible_queue(key, queue_name)?;
         let prefetch = channel.prefetch_next;
-        let Some(queue) = self.queues.by_id.get(&id) else {
+        let Some(queue) = self.queues.by_id.get(&queue_id) else {
             return Ok(());
         };
-        let options = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
+        let options = ConsumeArguments::parse(&name, &consume.arguments, queue.type_name())?;
         let stream_options = if queue.role.is_stream() {
-            Some(self.check_stream_consumer(cx, channel, &name, no_ack, &arguments)?)
+            Some(self.check_stream_consumer(
+                cx,
+                channel,
+                &name,
+                consume.no_ack,
+                &consume.arguments,
+            )?)
         } else {
             None
         };
 
-        // Streams, and quorum queues with a single active consumer, ignore the exclusive flag.
-        let exclusive = exclusive && !queue.is_single_active_quorum() && stream_options.is_none();
-        let forbids_exclusive =
-            queue.consumers.is_single_active_consumer() || !queue.consumers.has_no_consumers();
-        if queue.has_exclusive_consumer || (exclusive && forbids_exclusive) {
+        let exclusive = consume.exclusive && supports_exclusive_consumer(queue);
+        if queue.has_exclusive_consumer || (exclusive && !can_become_exclusive(queue)) {
             return Err(Refusal::ExclusiveUse(name));
         }
 
-        let default_timeout = if stream_options.is_none() {
-            self.settings.rules.consumer_timeout_ms
-        } else {
+        let timeout = if consume.no_ack {
             None
+        } else {
+            self.resolve_ack_timeout_ms(queue, options.timeout)
         };
-        let timeout = options
-            .timeout
-            .or(queue.settings.consumer_timeout)
-            .or(default_timeout)
-            .filter(|timeout| *timeout > 0 && !no_ack);
         let consumer_id = ConsumerId(self.clients.next_consumer);
         self.clients.next_consumer += 1;
         let durable = queue.definition.durable;
-        let head = queue.next_delivery_sequence();
+        let next_sequence = queue.next_delivery_sequence();
         let (Some(channel_slot), Some(connection_slot)) = (
             self.clients.channels.slot_of(&key),
             self.clients.connections.slot_of(&key.connection),
@@ -128,28 +121,22 @@ impl Shard {
 
         self.monitoring.warn_of_misplaced_arguments(
             ArgumentTarget::Consumer,
-            &arguments,
+            &consume.arguments,
             &Object::Queue(name),
         );
-        // A generated tag can report the consumer's starting position in a stream. `tag_index` is
-        // the journal index that the reply must then wait for, and otherwise 0.
-        let (tag, tag_index) = if consumer_tag.is_empty() {
-            self.stream_position_tag(cx, id, &arguments, stream_options.as_ref(), consume.entropy)
-                .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), 0))
-        } else {
-            (consumer_tag, 0)
-        };
+        let (tag, tag_index) =
+            self.choose_consumer_tag(cx, queue_id, &consume, stream_options.as_ref());
 
-        let link = forwarding::consumer_link_hash(&arguments);
-        let reader = stream_options
+        let link_hash = forwarding::consumer_link_hash(&consume.arguments);
+        let stream_consumer_name = stream_options
             .as_ref()
             .and_then(|options| options.name.as_ref());
         // A link gets an identifier with each message, by which its destination detects duplicates.
-        let ids = if link.is_some() {
+        let id_generator = if link_hash.is_some() {
             Some(Box::new(self.create_message_id_generator(
                 cx,
-                id,
-                reader,
+                queue_id,
+                stream_consumer_name,
                 consume.entropy,
             )))
         } else {
@@ -161,48 +148,102 @@ impl Shard {
             channel_slot,
             connection_slot,
             tag: tag.clone(),
-            queue: id,
-            no_ack,
+            queue: queue_id,
+            no_ack: consume.no_ack,
             exclusive,
             priority: options.priority,
             prefetch,
             unsettled: 0,
             last_served: 0,
             ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
-            id_generator: ids,
-            arguments,
+            id_generator,
+            arguments: consume.arguments,
         };
         let recipient = self.register_consumer(consumer_id, consumer);
         if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
-            if let Some(link) = link {
-                channel.link_source = Some(LinkSource::new(id, link));
+            if let Some(link_hash) = link_hash {
+                channel.link_source = Some(LinkSource::new(queue_id, link_hash));
             }
             channel.reads_streams |= stream_options.is_some();
         }
 
-        self.record_queue_consumer(cx.log, id);
-        self.update_hold_for_consumer(key, id, cx.log);
-        // Remember the user as a reader, so that the queue is put on hold if the user loses access.
-        self.record_queue_user(key, id, true, cx.log);
+        self.record_queue_consumer(cx.log, queue_id);
+        self.update_hold_for_consumer(key, queue_id, cx.log);
+        self.record_channel_user_as_reader(cx, key, queue_id);
         if let Some(arguments) = stream_options {
             self.streams.add_stream_consumer(
                 &self.queues,
                 &self.settings,
-                id,
+                queue_id,
                 recipient,
                 arguments,
             );
         } else if durable {
             // Write the watermark now, so that its commit is under way before the first delivery.
-            self.advance_delivery_watermark(cx, id, head);
+            self.advance_delivery_watermark(cx, queue_id, next_sequence);
         }
 
-        let offset_index = self.commit_offset(cx.log, id, consumer_id).unwrap_or(0);
+        let offset_index = self
+            .commit_offset(cx.log, queue_id, consumer_id)
+            .unwrap_or(NO_COMMIT_WAIT);
         let after = self.topology_index.max(offset_index).max(tag_index);
-        cx.send_reply(key, nowait, after, Reply::ConsumeOk { consumer_tag: tag });
-        self.queues.schedule_queue(id);
+        cx.send_reply(
+            key,
+            consume.nowait,
+            after,
+            Reply::ConsumeOk { consumer_tag: tag },
+        );
+        self.queues.schedule_queue(queue_id);
         Ok(())
+    }
+
+    /// Returns the client's consumer tag, or a generated one, and the journal index that the reply
+    /// must wait for. Only a tag that reports a starting position in a stream needs such a wait.
+    fn choose_consumer_tag(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue_id: QueueId,
+        consume: &Consume,
+        stream_options: Option<&StreamConsumerArguments>,
+    ) -> (Name, u64) {
+        if !consume.consumer_tag.is_empty() {
+            return (consume.consumer_tag.clone(), NO_COMMIT_WAIT);
+        }
+        self.stream_position_tag(
+            cx,
+            queue_id,
+            &consume.arguments,
+            stream_options,
+            consume.entropy,
+        )
+        .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), NO_COMMIT_WAIT))
+    }
+
+    /// Returns the acknowledgement timeout that the consumer requested, or else that of the queue,
+    /// or else that of the server. A value of 0 disables the timeout.
+    fn resolve_ack_timeout_ms(&self, queue: &Queue, requested: Option<u64>) -> Option<u64> {
+        let server_default = if queue.role.is_stream() {
+            None
+        } else {
+            self.settings.rules.consumer_timeout_ms
+        };
+        requested
+            .or(queue.settings.consumer_timeout)
+            .or(server_default)
+            .filter(|timeout| *timeout > 0)
+    }
+
+    /// Records that the channel's user reads the queue, so that the queue is put on hold if the
+    /// user loses access.
+    pub(super) fn record_channel_user_as_reader(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        queue: QueueId,
+    ) {
+        let is_reader = true;
+        self.record_queue_user(key, queue, is_reader, cx.log);
     }
 
     /// Adds a new consumer to the shard and to its queue.
@@ -271,11 +312,11 @@ impl Shard {
         if !self.lockout.is_on_hold(consumer.queue) {
             // A queue remembers only a few users, so this reader may have been displaced since the
             // consumer began. Record it again.
-            self.record_queue_user(consumer.channel, consumer.queue, true, cx.log);
+            self.record_channel_user_as_reader(cx, consumer.channel, consumer.queue);
         }
 
         self.hold_link_source(consumer.channel, cx.log);
-        let is_interrupted = self
+        let is_closed_by_broker = self
             .clients
             .is_closed_by_broker(consumer.channel.connection);
         let Some(queue) = self.queues.by_id.get_mut(&consumer.queue) else {
@@ -291,9 +332,9 @@ impl Shard {
         }
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
-            let is_kept =
-                (is_interrupted && queue.is_durable()) || self.lockout.is_on_hold(consumer.queue);
-            if queue.definition.auto_delete && !is_kept {
+            let awaits_reconnection = (is_closed_by_broker && queue.is_durable())
+                || self.lockout.is_on_hold(consumer.queue);
+            if queue.definition.auto_delete && !awaits_reconnection {
                 if !self.lockout.prevents_deletion(queue) {
                     self.delete_queue(cx, consumer.queue);
                     return;
@@ -303,13 +344,12 @@ impl Shard {
             }
             // The journaled watermark runs ahead of deliveries. Record the exact position now, so
             // that a crash does not flag undelivered messages as redelivered.
-            if queue
+            let is_watermark_ahead = queue
                 .watermarks
                 .actual_watermarks_if_lower()
                 .next()
-                .is_some()
-                && cx.log.has_room(0)
-            {
+                .is_some();
+            if is_watermark_ahead && cx.log.has_room(0) {
                 self.journal_delivery_watermarks(consumer.queue, cx.log);
             }
         }
@@ -377,7 +417,7 @@ impl Clients {
                 self.raise_prefetch(queues, key, prefetch);
             }
         }
-        cx.send_reply(key, false, 0, Reply::QosOk);
+        cx.send_to_channel(key, NO_COMMIT_WAIT, Output::Reply(Reply::QosOk));
         Ok(())
     }
 
@@ -394,6 +434,15 @@ impl Clients {
         }
         self.schedule_channel_queues(queues, key);
     }
+}
+
+/// Streams, and quorum queues with a single active consumer, ignore the exclusive flag.
+fn supports_exclusive_consumer(queue: &Queue) -> bool {
+    !queue.is_single_active_quorum() && !queue.role.is_stream()
+}
+
+fn can_become_exclusive(queue: &Queue) -> bool {
+    !queue.consumers.is_single_active_consumer() && queue.consumers.has_no_consumers()
 }
 
 /// Compares two prefetch limits, of which 0 means no limit.

@@ -36,21 +36,21 @@ impl Shard {
         let was_blocked = connection.credit <= 0;
         let credit = connection.credit.saturating_add(bytes);
         connection.credit = credit.min(saturating_i64(self.settings.credit_bytes));
-        if !was_blocked || connection.credit <= 0 {
+        let is_unblocked = was_blocked && connection.credit > 0;
+        if !is_unblocked {
             return;
         }
-        if let Some(session) = connection.session {
-            self.queues.schedule_queue_at_slot(session.id, session.slot);
-        }
 
-        self.queues
-            .schedule_queues_in_order(least_recently_served_queues(
-                self.clients.consumers_of_connection(id),
-            ));
+        if let Some(mqtt_queue) = connection.session {
+            self.queues
+                .schedule_queue_at_slot(mqtt_queue.id, mqtt_queue.slot);
+        }
+        let order = least_recently_served_queues(self.clients.consumers_of_connection(id));
+        self.queues.schedule_queues_in_order(order);
         self.streams
             .schedule_stream_subscriptions(&mut self.queues, id);
-        self.resume_blocked_channels_if(cx, |key, waiting| {
-            key.connection == id && matches!(waiting, ChannelBlockReason::Get { .. })
+        self.resume_blocked_channels_if(cx, |key, reason| {
+            key.connection == id && matches!(reason, ChannelBlockReason::Get { .. })
         });
     }
 
@@ -96,13 +96,13 @@ impl Shard {
         };
         // Other queues may have made the connection's credit negative during the read. Set that
         // balance aside while this queue delivers with its reservation; it is restored below.
-        let unreserved = std::mem::replace(
+        let unreserved_credit = std::mem::replace(
             &mut connection.credit,
             saturating_i64(reservation.credit_bytes),
         );
-        let mut was_full = false;
+        let mut was_prefetch_exhausted = false;
         if let Some(channel) = self.clients.channels.get_mut(&key) {
-            was_full = !channel.has_prefetch_capacity();
+            was_prefetch_exhausted = !channel.has_prefetch_capacity();
             channel.prefetch_reservations.retain(|queue| *queue != id);
         }
 
@@ -110,12 +110,12 @@ impl Shard {
             self.dispatch(cx, id, slot);
         }
         self.resume_blocked_basic_gets(cx, id);
-        if was_full {
+        if was_prefetch_exhausted {
             self.clients.schedule_channel_queues(&mut self.queues, key);
         }
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
-            let unused = std::mem::replace(&mut connection.credit, unreserved);
-            self.add_flow_credit(cx, key.connection, unused);
+            let unused_credit = std::mem::replace(&mut connection.credit, unreserved_credit);
+            self.add_flow_credit(cx, key.connection, unused_credit);
         }
     }
 }
@@ -180,7 +180,8 @@ impl Clients {
 
         let id = consumer.queue;
         let key = consumer.channel;
-        if self.reserve_flow_credit(queues, id, key, next_bytes)
+        let is_reserved = self.reserve_flow_credit(queues, id, key, next_bytes);
+        if is_reserved
             && let Some(channel) = self.channels.get_mut(&key)
             && channel.prefetch_channel != 0
         {
@@ -240,8 +241,11 @@ fn least_recently_served_queues<'a>(
     let mut order: QueueDispatchOrder = consumers
         .map(|consumer| (consumer.queue, consumer.last_served))
         .collect();
+
+    // Keep only the most recently served consumer of each queue.
     order.sort_unstable_by_key(|(queue, last_served)| (*queue, Reverse(*last_served)));
     order.dedup_by_key(|(queue, _)| *queue);
+
     order.sort_unstable_by_key(|(queue, last_served)| (*last_served, *queue));
     order
 }

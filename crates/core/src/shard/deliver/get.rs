@@ -8,9 +8,9 @@
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
-use super::TakenEntry;
 use super::message_groups::MessageGroupSearchResult;
 use super::requeue::properties_for_delivery;
+use super::{NO_COMMIT_WAIT, TakenEntry};
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{BlockedRequests, ChannelBlockReason, Delivery};
 use crate::memory::SlotIndex;
@@ -59,10 +59,12 @@ impl Shard {
             // access. A `basic.get` shows that the application is back, unless it is an operator's
             // request, which comes from within this process.
             if !key.connection.is_in_process() {
-                if queue.settings.expires.is_some() && !queue.definition.auto_delete {
+                let is_deleted_by_expiry =
+                    queue.settings.expires.is_some() && !queue.definition.auto_delete;
+                if is_deleted_by_expiry {
                     self.end_hold(key.connection, id, cx.log);
                 }
-                self.record_queue_user(key, id, true, cx.log);
+                self.record_channel_user_as_reader(cx, key, id);
             }
         }
 
@@ -115,7 +117,8 @@ impl Shard {
         };
 
         // An expired head stays in the queue while too many dead letters are pending, but must not
-        // be delivered. If full target queues block those dead letters, the wait could be long.
+        // be delivered. If full target queues block those dead letters, the wait could be long, so
+        // the queue is reported as empty.
         if let Some(dead_letters) = &queue.pending_dead_letters
             && dead_letters.remaining_capacity() == 0
             && head.expires_at.is_some_and(|at| at <= cx.now)
@@ -134,17 +137,37 @@ impl Shard {
         }
 
         if queue.message_groups.is_some() {
-            return match self.find_entry_of_unassigned_group(cx, id, slot) {
-                MessageGroupSearchResult::Nothing => GetStatus::Empty,
-                MessageGroupSearchResult::Pending => GetStatus::MustWait,
-                MessageGroupSearchResult::Entry {
-                    sequence, group, ..
-                } => GetStatus::Ready {
-                    slot,
-                    group_entry: Some((sequence, group)),
-                },
-            };
+            self.prepare_get_of_group_entry(cx, id, slot)
+        } else {
+            self.prepare_get_of_head(cx, key, id, slot)
         }
+    }
+
+    fn prepare_get_of_group_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> GetStatus {
+        match self.find_entry_of_unassigned_group(cx, id, slot) {
+            MessageGroupSearchResult::Nothing => GetStatus::Empty,
+            MessageGroupSearchResult::Pending => GetStatus::MustWait,
+            MessageGroupSearchResult::Entry {
+                sequence, group, ..
+            } => GetStatus::Ready {
+                slot,
+                group_entry: Some((sequence, group)),
+            },
+        }
+    }
+
+    fn prepare_get_of_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> GetStatus {
         if self.queues.ensure_next_message_loaded(cx, id, slot) {
             return GetStatus::Ready {
                 slot,
@@ -199,7 +222,7 @@ impl Shard {
             recorder.record_delivery((id, item.sequence), &recipient, item.redelivered);
         }
 
-        let ready = queue.index.ready_count();
+        let ready_count = queue.index.ready_count();
         self.clients.charge_flow_credit(key.connection, &message);
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
@@ -229,16 +252,12 @@ impl Shard {
         let output = Output::GetOk {
             delivery_tag,
             redelivered: item.redelivered,
-            message_count: u32::try_from(ready).unwrap_or(u32::MAX),
-            properties: self
-                .queues
-                .by_id
-                .get(&id)
-                .and_then(|queue| properties_for_delivery(queue, &item, &message))
-                .map(Bytes::from),
+            message_count: u32::try_from(ready_count).unwrap_or(u32::MAX),
+            properties: properties_for_delivery(queue, &item, &message).map(Bytes::from),
             message,
         };
         cx.send_to_channel(key, after, output);
+
         if no_ack {
             self.queues
                 .settle_auto_acked_entry(QueueRef { id, slot }, item.sequence);
@@ -252,9 +271,8 @@ impl Shard {
         }
     }
 
-    /// If any channel of the connection is blocked (waiting for a `basic.get` or a replay), returns
-    /// the bytes of the publishes queued on those channels. The I/O driver stops reading from the
-    /// connection meanwhile.
+    /// Returns the bytes of the publishes that wait on the connection's blocked channels, or `None`
+    /// if no channel is blocked. The I/O driver stops reading from the connection while one is.
     #[inline]
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
         // This is called after every publish, and usually no channel is blocked.
@@ -268,7 +286,7 @@ impl Shard {
     pub(crate) fn resume_blocked_basic_gets(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.resume_blocked_channels_if(
             cx,
-            |_, waiting| matches!(waiting, ChannelBlockReason::Get { queue, .. } if *queue == id),
+            |_, reason| matches!(reason, ChannelBlockReason::Get { queue, .. } if *queue == id),
         );
     }
 
@@ -327,12 +345,12 @@ impl Clients {
             .reduce(|sum, bytes| sum + bytes)
     }
 
-    pub(crate) fn block_channel(&mut self, key: ChannelKey, waiting: ChannelBlockReason) {
+    pub(crate) fn block_channel(&mut self, key: ChannelKey, reason: ChannelBlockReason) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
         channel.blocked_requests = Some(BlockedRequests {
-            reason: waiting,
+            reason,
             queued: std::collections::VecDeque::new(),
             queued_bytes: 0,
         });
@@ -347,7 +365,7 @@ impl Clients {
         id: QueueId,
     ) {
         self.count_basic_get(queues, key, id, |counters| counters.get_empty += 1);
-        cx.send_reply(key, false, 0, Reply::GetEmpty);
+        cx.send_to_channel(key, NO_COMMIT_WAIT, Output::Reply(Reply::GetEmpty));
     }
 
     /// Applies `count` to the delivery counters of the shard, the queue and the channel.

@@ -6,6 +6,8 @@
 //! consumer has no capacity. An entry's group is known only after its message has been examined,
 //! which may need a disk read.
 
+use std::ops::ControlFlow;
+
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 
@@ -22,7 +24,7 @@ use crate::shard::{Clients, Queues, Shard};
 const GROUP_READ_MESSAGES_MAX: usize = 64;
 
 /// The maximum number of entries examined for one delivery before yielding to other work.
-const SCANNED_PER_DELIVERY: usize = 2048;
+const SEARCH_STEPS_MAX: usize = 2048;
 
 /// The result of a search for a deliverable entry.
 pub(crate) enum MessageGroupSearchResult {
@@ -62,26 +64,32 @@ impl Shard {
             queue_ref,
             next_step,
         ) {
-            let can_continue = if self.queues.has_entry_expired(cx.now, id, slot, sequence) {
-                self.expire_due_entries(cx, id)
-            } else if self.prepare_entry_for_delivery(cx, queue_ref, sequence, group) {
-                let recipient =
-                    self.queues
-                        .choose_consumer_for_entry(&self.clients, id, slot, holder);
-                recipient.is_some_and(|recipient| {
-                    self.dispatcher()
-                        .deliver_message_of_group(cx, queue_ref, sequence, group, recipient)
-                })
-            } else {
+            if self.queues.has_entry_expired(cx.now, id, slot, sequence) {
+                if self.expire_due_entries(cx, id) {
+                    continue;
+                }
+                return;
+            }
+            if !self.prepare_entry_for_delivery(cx, queue_ref, sequence, group) {
                 self.queues.reserve_credit_for_entry(
                     &mut self.clients,
                     queue_ref,
                     sequence,
                     holder,
                 );
-                false
+                return;
+            }
+
+            let recipient = self
+                .queues
+                .choose_consumer_for_entry(&self.clients, id, slot, holder);
+            let Some(recipient) = recipient else {
+                return;
             };
-            if !can_continue {
+            let is_delivered = self
+                .dispatcher()
+                .deliver_message_of_group(cx, queue_ref, sequence, group, recipient);
+            if !is_delivered {
                 return;
             }
         }
@@ -152,12 +160,7 @@ impl Shard {
 
         // The journal must first record that the entry may have been delivered, so that it is
         // flagged as redelivered after a crash.
-        if item.durable
-            && queue
-                .watermarks
-                .next_watermark_to_journal(sequence)
-                .is_some()
-        {
+        if queue.must_advance_watermark(&item) {
             self.advance_delivery_watermark(cx, id, sequence);
         }
         true
@@ -165,6 +168,11 @@ impl Shard {
 }
 
 impl Queues {
+    fn consumed_queue_memory_limit(&self) -> u64 {
+        let has_consumers = true;
+        self.content_memory.queue_memory_limit(has_consumers)
+    }
+
     fn has_entry_expired(
         &mut self,
         now: u64,
@@ -203,9 +211,9 @@ impl Queues {
         queue_ref: QueueRef,
         next_step: impl Fn(&Self, &Clients) -> Option<GroupDispatchStep>,
     ) -> MessageGroupSearchResult {
-        for _ in 0..SCANNED_PER_DELIVERY {
-            let result = match next_step(self, clients) {
-                None => Some(MessageGroupSearchResult::Nothing),
+        for _ in 0..SEARCH_STEPS_MAX {
+            let progress = match next_step(self, clients) {
+                None => return MessageGroupSearchResult::Nothing,
                 Some(GroupDispatchStep::Deliver {
                     sequence,
                     group,
@@ -226,8 +234,8 @@ impl Queues {
                     holder,
                 }) => self.find_next_entry_of_group(cx, clients, queue_ref, range, group, holder),
             };
-            if let Some(found) = result {
-                return found;
+            if let ControlFlow::Break(result) = progress {
+                return result;
             }
         }
         // Continue the search in the next call into the shard. The list of queues with unfinished
@@ -311,39 +319,36 @@ impl Queues {
         }
     }
 
-    /// Determines the message group of the first ready entry in the range. Returns a result if the
-    /// search for a deliverable entry must stop.
+    /// Determines the message group of the first ready entry in the range.
     fn read_group_of_next_entry(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
         queue_ref: QueueRef,
         range: Range,
-    ) -> Option<MessageGroupSearchResult> {
-        let memory_limit = self.content_memory.queue_memory_limit(true);
+    ) -> ControlFlow<MessageGroupSearchResult> {
+        let memory_limit = self.consumed_queue_memory_limit();
         let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
-            return Some(MessageGroupSearchResult::Nothing);
+            return ControlFlow::Break(MessageGroupSearchResult::Nothing);
         };
-        // Scanning decodes entries, so return the excess to the compact encoding to bound memory.
+        // A search decodes index entries, which then use more memory until they are encoded again.
         queue.index.reencode_excess_entries();
         let entry = queue
             .index
             .first_ready_in_range(range)
-            .and_then(|found| queue.index.ready_entry_with_message(found));
+            .and_then(|sequence| queue.index.ready_entry_with_message(sequence));
         let (Some((item, message, load_state)), Some(groups)) = (entry, &mut queue.message_groups)
         else {
-            return Some(MessageGroupSearchResult::Nothing);
+            return ControlFlow::Break(MessageGroupSearchResult::Nothing);
         };
 
         if let Some(message) = message {
             let group = groups.group_key_of_message(message);
-            // The message of a skipped entry is evicted if the queue is over its memory limit.
-            if groups.record_entry_group(item.sequence, group)
-                && queue.index.evictable_bytes() > memory_limit
-            {
+            let is_skipped = groups.record_entry_group(item.sequence, group);
+            if is_skipped && queue.index.evictable_bytes() > memory_limit {
                 queue.index.evict_message(item.sequence);
             }
-            return None;
+            return ControlFlow::Continue(());
         }
         if let MessageLoadState::OnDisk = load_state {
             let sequences = queue
@@ -352,11 +357,10 @@ impl Queues {
             self.fetch_messages_from_disk(cx, queue_ref.id, queue_ref.slot, &sequences);
         }
         self.reserve_credit_for_entry(clients, queue_ref, item.sequence, None);
-        Some(MessageGroupSearchResult::Pending)
+        ControlFlow::Break(MessageGroupSearchResult::Pending)
     }
 
-    /// Searches a range of waiting entries for the next one that belongs to the message group
-    /// `group`. Returns a result if the search for a deliverable entry must stop.
+    /// Searches a range of skipped entries for the next one that belongs to `group`.
     fn find_next_entry_of_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -365,23 +369,23 @@ impl Queues {
         range: Range,
         group: MessageGroupKey,
         holder: Option<ConsumerId>,
-    ) -> Option<MessageGroupSearchResult> {
-        let memory_limit = self.content_memory.queue_memory_limit(true);
+    ) -> ControlFlow<MessageGroupSearchResult> {
+        let memory_limit = self.consumed_queue_memory_limit();
         let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
-            return Some(MessageGroupSearchResult::Nothing);
+            return ControlFlow::Break(MessageGroupSearchResult::Nothing);
         };
         let Some(groups) = &mut queue.message_groups else {
-            return Some(MessageGroupSearchResult::Nothing);
+            return ControlFlow::Break(MessageGroupSearchResult::Nothing);
         };
         queue.index.reencode_excess_entries();
         let entry = queue
             .index
             .first_ready_in_range(range)
-            .and_then(|found| queue.index.ready_entry_with_message(found));
+            .and_then(|sequence| queue.index.ready_entry_with_message(sequence));
         let Some((item, message, load_state)) = entry else {
             // The range has no ready entry left.
             groups.record_waiting_range_scan(group, None);
-            return None;
+            return ControlFlow::Continue(());
         };
 
         if let Some(message) = message {
@@ -390,7 +394,7 @@ impl Queues {
             if entry_group != group && queue.index.evictable_bytes() > memory_limit {
                 queue.index.evict_message(item.sequence);
             }
-            return None;
+            return ControlFlow::Continue(());
         }
         if let MessageLoadState::OnDisk = load_state {
             let ranges = groups.waiting_ranges_of_group(group, GROUP_READ_MESSAGES_MAX);
@@ -400,6 +404,6 @@ impl Queues {
             self.fetch_messages_from_disk(cx, queue_ref.id, queue_ref.slot, &sequences);
         }
         self.reserve_credit_for_entry(clients, queue_ref, item.sequence, holder);
-        Some(MessageGroupSearchResult::Pending)
+        ControlFlow::Break(MessageGroupSearchResult::Pending)
     }
 }

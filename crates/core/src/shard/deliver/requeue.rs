@@ -33,16 +33,15 @@ const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 impl DelayedRetry {
     /// Returns the retry delay of a requeued entry, which grows with each failure.
     ///
-    /// `failed` is the number of failed deliveries so far, and `has_failed` says whether the latest
-    /// delivery failed. The result is `None` if this kind of requeue is not delayed.
-    fn retry_delay_ms(&self, failed: u16, has_failed: bool) -> Option<u64> {
+    /// The result is `None` if this kind of requeue is not delayed.
+    fn retry_delay_ms(&self, failure_count: u16, last_delivery_failed: bool) -> Option<u64> {
         let is_delayed = match self.kind {
             RetryKind::Disabled => false,
             RetryKind::All => true,
-            RetryKind::Failed => has_failed,
-            RetryKind::Returned => !has_failed,
+            RetryKind::Failed => last_delivery_failed,
+            RetryKind::Returned => !last_delivery_failed,
         };
-        let delay = self.min.saturating_mul(u64::from(failed.max(1)));
+        let delay = self.min.saturating_mul(u64::from(failure_count.max(1)));
         is_delayed.then(|| self.max.map_or(delay, |max| delay.min(max)))
     }
 }
@@ -75,43 +74,26 @@ impl Shard {
             return Ok(());
         };
 
-        let before = queue
+        let existing = queue
             .annotations_of(sequence)
             .map_or(&[][..], Table::as_bytes);
         // The replay of a dead letter trusts the `x-death` header that the broker wrote, so a
         // consumer may not replace that header.
-        let merged = death::merge_tables(headers.as_bytes(), before, Some(death::X_DEATH));
-        if merged.len() as u64 > ANNOTATION_BYTES_MAX {
-            return Err(Refusal::LimitReached {
-                what: "annotation bytes of a message",
-                limit: ANNOTATION_BYTES_MAX,
-            });
-        }
-
-        if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX {
-            queue.remove_stale_annotations();
-            if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX / 2 {
-                return Err(Refusal::LimitReached {
-                    what: "annotation bytes of a queue",
-                    limit: QUEUE_ANNOTATION_BYTES_MAX / 2,
-                });
-            }
-        }
+        let merged = death::merge_tables(headers.as_bytes(), existing, Some(death::X_DEATH));
+        check_annotation_limits(queue, merged.len() as u64)?;
         if !cx.log.may_grow(merged.len() as u64) {
             return Err(Refusal::NoRoom);
         }
 
         let headers = Table::new(merged.into()).unwrap_or_default();
-        // A quorum queue is always durable, so the fact is always written.
-        self.journal_without_fsync(
-            cx.log,
-            Fact::Annotated {
-                queue: id,
-                sequence,
-                headers,
-            },
-            true,
-        );
+        let fact = Fact::Annotated {
+            queue: id,
+            sequence,
+            headers,
+        };
+        // A quorum queue is always durable.
+        let durable = true;
+        self.journal_without_fsync(cx.log, fact, durable);
         Ok(())
     }
 }
@@ -122,11 +104,11 @@ impl Queues {
         if let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
             && queue.index.has_delayed_retries()
         {
-            let before = queue.index.ready_count();
+            let previous_ready_count = queue.index.ready_count();
             queue.end_due_retry_delays(now, RETRIES_READY_PER_CALL);
             // Check the length limit only if a retry delay ended: other new entries are dispatched
             // before the limit applies.
-            if queue.index.ready_count() > before {
+            if queue.index.ready_count() > previous_ready_count {
                 self.suspend_if_over_limit(id, slot);
             }
         }
@@ -180,8 +162,8 @@ impl Queues {
                 queue.index.compact_requeued_entries();
                 return false;
             }
-            if let Some((requeue, at)) = queue.take_next_deferred_requeue() {
-                self.requeue_entry(monitoring, at, id, slot, requeue);
+            if let Some((requeue, requested_at)) = queue.take_next_deferred_requeue() {
+                self.requeue_entry(monitoring, requested_at, id, slot, requeue);
             }
         }
         true
@@ -193,10 +175,10 @@ impl Queues {
             return;
         };
         while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
-            && let Some((requeue, at)) = queue.take_next_deferred_requeue()
+            && let Some((requeue, requested_at)) = queue.take_next_deferred_requeue()
         {
             queue.index.compact_requeued_entries();
-            self.requeue_entry(monitoring, at, id, slot, requeue);
+            self.requeue_entry(monitoring, requested_at, id, slot, requeue);
         }
     }
 
@@ -265,45 +247,79 @@ impl Queues {
                     DeadLetterReason::DeliveryLimit,
                 );
             } else {
-                self.settle(
-                    QueueRef { id, slot },
-                    sequence,
-                    RemovalReason::DeliveryLimit,
-                );
-                monitoring.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
-                if let Some(recorder) = monitoring.recorder_mut() {
-                    recorder.record_drop(id, sequence.0..=sequence.0, "the delivery limit");
-                }
+                self.discard_at_delivery_limit(monitoring, QueueRef { id, slot }, sequence);
             }
             return false;
         }
 
-        let delay = queue
+        let delay_ms = queue
             .settings
             .delayed_retry
             .retry_delay_ms(failed, has_failed);
-        // A delivery time in the consumer's annotations overrides the queue's retry delay. A time
-        // from an earlier requeue has already passed, so the filter ignores it.
-        let ready_at = queue
-            .annotations_of(sequence)
-            .and_then(delivery_time_ms)
-            .filter(|at| *at > now)
-            .or_else(|| delay.map(|delay| now.saturating_add(delay)));
+        let ready_at = retry_time(queue, sequence, delay_ms, now);
+        // The entry's message group is recorded only for a delayed retry.
+        let group = match &queue.message_groups {
+            Some(groups) if ready_at.is_some() => groups.group_of_unacked(sequence),
+            Some(_) | None => None,
+        };
         let returned = Returned {
             sequence,
             failed,
             acquired: item.acquired_count.saturating_add(1),
             ready_at,
-            group: match &queue.message_groups {
-                Some(groups) if ready_at.is_some() => groups.group_of_unacked(sequence),
-                Some(_) | None => None,
-            },
+            group,
         };
         if item.durable {
             self.settle_batch.add_requeued_entry(id, returned);
         }
         queue.apply_requeue(&returned)
     }
+
+    fn discard_at_delivery_limit(
+        &mut self,
+        monitoring: &mut Monitoring,
+        queue: QueueRef,
+        sequence: Sequence,
+    ) {
+        let id = queue.id;
+        self.settle(queue, sequence, RemovalReason::DeliveryLimit);
+        monitoring.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
+        if let Some(recorder) = monitoring.recorder_mut() {
+            recorder.record_drop(id, sequence.0..=sequence.0, "the delivery limit");
+        }
+    }
+}
+
+/// Returns when a requeued entry becomes ready, or `None` if it is ready at once.
+fn retry_time(queue: &Queue, sequence: Sequence, delay_ms: Option<u64>, now: u64) -> Option<u64> {
+    // A delivery time in the consumer's annotations overrides the queue's retry delay. A time
+    // that has passed is ignored, because it may remain from an earlier requeue.
+    match queue.annotations_of(sequence).and_then(delivery_time_ms) {
+        Some(delivery_time) if delivery_time > now => Some(delivery_time),
+        Some(_) | None => delay_ms.map(|delay_ms| now.saturating_add(delay_ms)),
+    }
+}
+
+/// Checks that one message of the queue may have `annotation_bytes` of annotations. If the queue is
+/// over its limit, this first frees the annotations of messages that have left it.
+fn check_annotation_limits(queue: &mut Queue, annotation_bytes: u64) -> Result<(), Refusal> {
+    if annotation_bytes > ANNOTATION_BYTES_MAX {
+        return Err(Refusal::LimitReached {
+            what: "annotation bytes of a message",
+            limit: ANNOTATION_BYTES_MAX,
+        });
+    }
+
+    if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX {
+        queue.remove_stale_annotations();
+        if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX / 2 {
+            return Err(Refusal::LimitReached {
+                what: "annotation bytes of a queue",
+                limit: QUEUE_ANNOTATION_BYTES_MAX / 2,
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Returns the properties with delivery count headers, or `None` if the entry was never requeued or

@@ -4,8 +4,8 @@
 //! Limits are computed and counters are updated once for the whole run.
 //!
 //! Invariant: the deliveries and the resulting state are the same as with
-//! [`DeliveryTarget::deliver`] for each entry. A run therefore ends before any entry that needs
-//! extra work, such as expiry or a journal write.
+//! [`DeliveryTarget::deliver_head`] for each entry. A run therefore ends before any entry that
+//! needs extra work, such as expiry or a journal write.
 
 use std::sync::Arc;
 
@@ -45,16 +45,7 @@ impl DeliveryTarget<'_> {
             .ready_count()
             .min(self.consumer.remaining_prefetch())
             .min(self.channel.remaining_prefetch());
-        // Some deliveries need work for each message: a shovel gets message identifiers (`ids`), an
-        // AMQP 1.0 link may limit the size, and monitoring may trace the message.
-        if count_max < RUN_MESSAGES_MIN
-            || self.consumer.id_generator.is_some()
-            || self.channel.has_size_limit()
-            || (shard.monitoring.observes_deliveries()
-                && shard
-                    .monitoring
-                    .observes_next_entries(queue, RUN_MESSAGES_MAX as u64))
-        {
+        if count_max < RUN_MESSAGES_MIN || self.needs_separate_deliveries(queue, shard) {
             return false;
         }
 
@@ -73,8 +64,21 @@ impl DeliveryTarget<'_> {
         true
     }
 
-    /// Sends up to `count_max` entries and leaves them in the queue. Returns the first sequence and the
-    /// number of entries, or `None` if it sent none.
+    /// Whether each message needs work of its own: a shovel gets message identifiers, an AMQP 1.0
+    /// link may limit the size, and monitoring may trace the message.
+    #[inline]
+    fn needs_separate_deliveries(&self, queue: &Queue, shard: &DeliveryContext<'_>) -> bool {
+        if self.consumer.id_generator.is_some() || self.channel.has_size_limit() {
+            return true;
+        }
+        shard.monitoring.observes_deliveries()
+            && shard
+                .monitoring
+                .observes_next_entries(queue, RUN_MESSAGES_MAX as u64)
+    }
+
+    /// Sends up to `count_max` entries and leaves them in the queue. Returns the first sequence and
+    /// the number of entries, or `None` if it sent none.
     #[inline(never)]
     fn send_run(
         &mut self,
@@ -91,33 +95,29 @@ impl DeliveryTarget<'_> {
             .min(RUN_CREDIT_BYTES);
         // Each message is paired with the journal index that must be committed before it is sent.
         let mut messages = SmallVec::<[(u64, &Arc<Message>); RUN_MESSAGES_MAX]>::new();
-        let mut spent = 0;
+        let mut spent_credit = 0;
         for (item, message) in queue.index.next_run().take(count_max) {
-            if spent >= credit || item.has_expired(cx.now) {
+            if spent_credit >= credit || item.has_expired(cx.now) {
                 break;
             }
 
-            let mut after = queue.commit_wait.commit_index_for_delivery(item);
+            let mut commit_index = queue.commit_wait.commit_index_for_delivery(item);
             if item.durable {
                 // Stop if the journal must first record that this entry may have been delivered.
-                if queue
-                    .watermarks
-                    .next_watermark_to_journal(item.sequence)
-                    .is_some()
-                {
+                if queue.must_advance_watermark(item) {
                     break;
                 }
-                after = after.max(queue.watermarks.record_delivery(item.sequence));
+                commit_index = commit_index.max(queue.watermarks.record_delivery(item.sequence));
             }
-            spent += credit_bytes(message);
-            messages.push((after, message));
+            spent_credit += credit_bytes(message);
+            messages.push((commit_index, message));
         }
         if messages.is_empty() {
             return None;
         }
 
         let first = queue.index.head()?;
-        self.connection.spend_flow_credit(spent);
+        self.connection.spend_flow_credit(spent_credit);
         cx.effects.deliver_run(&DeliveryRun {
             to: self.consumer.channel,
             consumer_tag: &self.consumer.tag,
@@ -138,7 +138,7 @@ impl DeliveryTarget<'_> {
         length: usize,
     ) {
         let count = length as u64;
-        queue.index.take_run(length, shard.settled.pool);
+        queue.index.take_run(length, shard.settle_context.pool);
         queue.memory.mark_recently_used();
         queue.counters.delivered += count;
         shard.counters.delivered += count;
@@ -147,14 +147,18 @@ impl DeliveryTarget<'_> {
             queue.delivery_counters.no_ack += count;
             self.channel.delivery_counters.no_ack += count;
             shard.counters.manners.no_ack += count;
-            // The argument `true` marks these as automatic acknowledgements.
-            shard.counters.acknowledged +=
-                queue.acknowledge_run(first.sequence, count, true, &mut shard.settled);
+            let is_automatic = true;
+            shard.counters.acknowledged += queue.acknowledge_run(
+                first.sequence,
+                count,
+                is_automatic,
+                &mut shard.settle_context,
+            );
             return;
         }
 
-        // The result says whether the consumer's acknowledgement timer must be started.
-        if self.consumer.record_deliveries(first.tag, count, now) {
+        let needs_ack_timer = self.consumer.record_deliveries(first.tag, count, now);
+        if needs_ack_timer {
             shard.pending_ack_timers.push(self.recipient.consumer);
         }
         self.channel.consumer_unacked += count;

@@ -6,6 +6,7 @@
 use menzil_model::fact::RemovalReason;
 use menzil_model::{DeliveryTag, Sequence};
 
+use super::NO_COMMIT_WAIT;
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
 use crate::delivery::{Channel, ChannelMode, Delivery, Settlement, UncommittedSettlement};
 use crate::headers::DeadLetterReason;
@@ -54,14 +55,10 @@ impl DeliverySettler<'_> {
         let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
-        // The loop below does not handle a channel-wide prefetch limit, streams or transactions.
-        // Such a channel settles each tag separately, with `multiple` set to false.
-        if channel.prefetch_channel != 0
-            || channel.reads_streams
-            || matches!(channel.mode, ChannelMode::Transaction(_))
-        {
+        if !supports_batched_acks(channel) {
+            let multiple = false;
             for tag in tags {
-                self.settle_delivery_tags(cx, key, *tag, false, Settlement::Acknowledge)?;
+                self.settle_delivery_tags(cx, key, *tag, multiple, Settlement::Acknowledge)?;
             }
             return Ok(());
         }
@@ -71,85 +68,91 @@ impl DeliverySettler<'_> {
         }
         let mut remaining_tags = tags.iter();
         let mut next = take_next_delivery(channel, &mut remaining_tags)?;
-        // Each pass handles consecutive tags that have the same queue and consumer.
         while let Some(first) = next {
-            let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
-                return Ok(());
-            };
-
-            let mut queue = self
-                .queues
-                .by_id
-                .get_by_slot_mut(first.queue_slot, first.queue);
-            let recipient = first.consumer;
-            let mut consumer = recipient.and_then(|recipient| {
-                self.clients
-                    .consumers
-                    .get_by_slot_mut(recipient.slot, recipient.consumer)
-            });
-            let mut settled = SettleContext {
-                releases: &mut self.queues.pending_releases,
-                pool: &mut self.queues.message_pool,
-                settle_batch: &mut self.queues.settle_batch,
-            };
-            let mut delivery = first;
-            let refusal = loop {
-                channel.acknowledged += 1;
-                if recipient.is_some() {
-                    channel.consumer_unacked -= 1;
-                } else if let Some(gets) = &mut channel.get_timeouts {
-                    gets.record_settlement(delivery.queue, delivery.tag);
-                }
-                if let Some(consumer) = &mut consumer {
-                    consumer.record_settlement(delivery.tag);
-                }
-                if let Some(queue) = &mut queue
-                    && queue.acknowledge(delivery.sequence, &mut settled)
-                {
-                    self.queues.counters.acknowledged += 1;
-                }
-                // The next tags often name the next entries of the same queue. Such a run of
-                // consecutive entries is settled in one step.
-                if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue) {
-                    let count = channel
-                        .deliveries
-                        .take_run_after(&delivery, remaining_tags.as_slice());
-                    if count > 0
-                        && let Some((run, others)) =
-                            remaining_tags.as_slice().split_at_checked(count)
-                    {
-                        remaining_tags = others.iter();
-                        channel.acknowledged += count as u64;
-                        channel.consumer_unacked -= count as u64;
-                        consumer.record_settlements(run);
-                        let run_start = Sequence(delivery.sequence.0 + 1);
-                        self.queues.counters.acknowledged +=
-                            queue.acknowledge_run(run_start, count as u64, false, &mut settled);
-                    }
-                }
-                match take_next_delivery(channel, &mut remaining_tags) {
-                    Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
-                        delivery = other;
-                    }
-                    Ok(other) => {
-                        next = other;
-                        break None;
-                    }
-                    Err(refusal) => break Some(refusal),
-                }
-            };
-            // The queue may be able to deliver again, because prefetch capacity or a message group
-            // was freed.
-            let frees_group = queue.is_some_and(|queue| queue.message_groups.is_some());
-            if consumer.is_some() || frees_group {
-                self.queues
-                    .schedule_queue_at_slot(first.queue, first.queue_slot);
-            }
-            if let Some(refusal) = refusal {
-                return Err(refusal);
-            }
+            next = self.acknowledge_consecutive_tags(key, slot, first, &mut remaining_tags)?;
         }
         Ok(())
+    }
+
+    /// Acknowledges `first`, and the following tags for as long as they have the same queue and
+    /// consumer. Returns the first delivery that differs, which is already taken from the channel.
+    #[inline]
+    fn acknowledge_consecutive_tags(
+        &mut self,
+        key: ChannelKey,
+        slot: SlotIndex,
+        first: Delivery,
+        remaining_tags: &mut std::slice::Iter<'_, DeliveryTag>,
+    ) -> Result<Option<Delivery>, Refusal> {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
+            return Ok(None);
+        };
+
+        let mut queue = self
+            .queues
+            .by_id
+            .get_by_slot_mut(first.queue_slot, first.queue);
+        let recipient = first.consumer;
+        let mut consumer = recipient.and_then(|recipient| {
+            self.clients
+                .consumers
+                .get_by_slot_mut(recipient.slot, recipient.consumer)
+        });
+        let mut settle_context = SettleContext {
+            releases: &mut self.queues.pending_releases,
+            pool: &mut self.queues.message_pool,
+            settle_batch: &mut self.queues.settle_batch,
+        };
+
+        let mut delivery = first;
+        let next = loop {
+            channel.acknowledged += 1;
+            if recipient.is_some() {
+                channel.consumer_unacked -= 1;
+            } else if let Some(get_timeouts) = &mut channel.get_timeouts {
+                get_timeouts.record_settlement(delivery.queue, delivery.tag);
+            }
+            if let Some(consumer) = &mut consumer {
+                consumer.record_settlement(delivery.tag);
+            }
+            if let Some(queue) = &mut queue
+                && queue.acknowledge(delivery.sequence, &mut settle_context)
+            {
+                self.queues.counters.acknowledged += 1;
+            }
+
+            // The next tags often name the next entries of the same queue. Such a run of
+            // consecutive entries is settled in one step.
+            if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue)
+                && let Some(run) = take_acknowledged_run(channel, &delivery, remaining_tags)
+            {
+                consumer.record_settlements(run);
+                let run_start = Sequence(delivery.sequence.0 + 1);
+                let is_automatic = false;
+                self.queues.counters.acknowledged += queue.acknowledge_run(
+                    run_start,
+                    run.len() as u64,
+                    is_automatic,
+                    &mut settle_context,
+                );
+            }
+
+            match take_next_delivery(channel, remaining_tags) {
+                Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
+                    delivery = other;
+                }
+                next => break next,
+            }
+        };
+
+        // The queue may be able to deliver again, because prefetch capacity or a message group
+        // was freed.
+        let frees_group = queue.is_some_and(|queue| queue.message_groups.is_some());
+        if consumer.is_some() || frees_group {
+            self.queues
+                .schedule_queue_at_slot(first.queue, first.queue_slot);
+        }
+        next
     }
 
     /// Handles `basic.reject` and `basic.nack`. A requeue by `basic.reject` counts as a failed
@@ -187,9 +190,9 @@ impl DeliverySettler<'_> {
             return Ok(());
         };
 
-        let unknown = Refusal::UnknownDeliveryTag(tag);
+        let unknown_tag = Refusal::UnknownDeliveryTag(tag);
         if !multiple {
-            let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
+            let delivery = channel.deliveries.take(tag).ok_or(unknown_tag)?;
             self.settle_or_defer_to_commit(cx, key, slot, &delivery, settlement);
             return Ok(());
         }
@@ -200,7 +203,7 @@ impl DeliverySettler<'_> {
         } else if channel.deliveries.contains(tag) {
             channel.deliveries.take_up_to_tag(tag)
         } else {
-            return Err(unknown);
+            return Err(unknown_tag);
         };
 
         for delivery in &deliveries {
@@ -270,24 +273,24 @@ impl DeliverySettler<'_> {
             }
             Settlement::Reject => {
                 self.queues
-                    .settle(queue, delivery.sequence, RemovalReason::Rejected)
+                    .settle(queue, delivery.sequence, RemovalReason::Rejected);
             }
-            // The last argument says whether the delivery counts as failed.
-            Settlement::Requeue => self
-                .queues
-                .requeue(self.monitoring, cx.now, delivery, false),
-            Settlement::Fail => self.queues.requeue(self.monitoring, cx.now, delivery, true),
+            Settlement::Requeue | Settlement::Fail => {
+                let has_failed = settlement == Settlement::Fail;
+                self.queues
+                    .requeue(self.monitoring, cx.now, delivery, has_failed);
+            }
         }
     }
 
-    /// Requeues all unacknowledged deliveries of the channel. `reply` is false for
+    /// Requeues all unacknowledged deliveries of the channel. `expects_reply` is false for
     /// `basic.recover-async`, which gets no response.
     pub(crate) fn handle_basic_recover(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         requeue: bool,
-        reply: bool,
+        expects_reply: bool,
     ) -> Result<(), Refusal> {
         if !requeue {
             return Err(Refusal::RecoverWithoutRequeue);
@@ -304,7 +307,8 @@ impl DeliverySettler<'_> {
                 .release_prefetch(self.queues, key, slot, &delivery);
             self.apply_settlement(cx, &delivery, Settlement::Requeue);
         }
-        cx.send_reply(key, !reply, 0, Reply::RecoverOk);
+        let nowait = !expects_reply;
+        cx.send_reply(key, nowait, NO_COMMIT_WAIT, Reply::RecoverOk);
         Ok(())
     }
 }
@@ -324,15 +328,15 @@ impl Clients {
         };
         // A delivery without a consumer comes from `basic.get`, which uses no prefetch.
         let Some(recipient) = delivery.consumer else {
-            if let Some(gets) = &mut channel.get_timeouts {
-                gets.record_settlement(delivery.queue, delivery.tag);
+            if let Some(get_timeouts) = &mut channel.get_timeouts {
+                get_timeouts.record_settlement(delivery.queue, delivery.tag);
             }
             return;
         };
 
-        let was_full = !channel.has_prefetch_capacity();
+        let was_prefetch_exhausted = !channel.has_prefetch_capacity();
         channel.consumer_unacked -= 1;
-        if was_full {
+        if was_prefetch_exhausted {
             self.schedule_channel_queues(queues, key);
         }
         if let Some(consumer) = self
@@ -350,6 +354,34 @@ impl Queues {
         let queue = self.by_id.get_by_ref(queue_ref);
         queue.is_some_and(Queue::has_dead_letter_exchange)
     }
+}
+
+/// Whether acknowledgements can be settled together. A channel-wide prefetch limit, a stream or a
+/// transaction needs separate work for each delivery.
+#[inline]
+fn supports_batched_acks(channel: &Channel) -> bool {
+    channel.prefetch_channel == 0
+        && !channel.reads_streams
+        && !matches!(channel.mode, ChannelMode::Transaction(_))
+}
+
+/// Takes the leading tags whose entries directly follow `previous` in its queue, and removes their
+/// deliveries from the channel as acknowledged. Returns `None` if there are no such tags.
+#[inline]
+fn take_acknowledged_run<'a>(
+    channel: &mut Channel,
+    previous: &Delivery,
+    tags: &mut std::slice::Iter<'a, DeliveryTag>,
+) -> Option<&'a [DeliveryTag]> {
+    let count = channel.deliveries.take_run_after(previous, tags.as_slice());
+    if count == 0 {
+        return None;
+    }
+    let (run, later_tags) = tags.as_slice().split_at_checked(count)?;
+    *tags = later_tags.iter();
+    channel.acknowledged += count as u64;
+    channel.consumer_unacked -= count as u64;
+    Some(run)
 }
 
 /// Takes the delivery of the next tag. Returns `None` after the last tag.

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Chunks, Entries, Entry, Keys, Published};
+use menzil_model::fact::{Chunks, Entries, Entry, Keys, MessageKey, Published};
 use menzil_model::{Fact, Map, Message, Properties, QueueId, Sequence};
 use smallvec::SmallVec;
 
@@ -69,31 +69,31 @@ impl PendingEntries {
     pub(super) fn entries_of(&self, queue: QueueId) -> &[PendingEntry] {
         self.by_queue
             .get(&queue)
-            .map_or(&[], |added| &added.entries)
+            .map_or(&[], |pending| &pending.entries)
     }
 
     /// Returns the number and total size of a queue's pending entries.
     pub(crate) fn totals_of(&self, queue: QueueId) -> PendingTotals {
         match self.by_queue.get(&queue) {
-            Some(added) => PendingTotals {
-                count: added.entries.len() as u64,
-                bytes: added.size,
+            Some(pending) => PendingTotals {
+                count: pending.entries.len() as u64,
+                bytes: pending.size,
             },
             None => PendingTotals::NONE,
         }
     }
 
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, size: u64, durable: bool) {
-        let added = self.by_queue.entry(queue).or_default();
-        if added.entries.is_empty() {
+        let pending = self.by_queue.entry(queue).or_default();
+        if pending.entries.is_empty() {
             self.queue_order.push(queue);
         }
-        added.entries.push(PendingEntry {
+        pending.entries.push(PendingEntry {
             sequence,
             size,
             durable,
         });
-        added.size += size;
+        pending.size += size;
     }
 }
 
@@ -154,26 +154,26 @@ impl AdmissionResult {
         part: usize,
     ) -> (Fact, Vec<Fact>) {
         // If the message is written, each entry holds one reference to its chunks. So does the MQTT
-        // retained message (`kept`), which must also be told where the message is stored.
+        // retained message, which must also be told where the message is stored.
         let mut references = if self.has_durable_entry() {
             self.entries.len()
         } else {
             0
         };
-        let kept = self.accompanying_facts.iter_mut().find_map(|fact| {
+        let retained = self.accompanying_facts.iter_mut().find_map(|fact| {
             let Fact::Retained { kept, .. } = fact else {
                 return None;
             };
             kept.as_mut()
         });
-        if kept.is_some() {
+        if retained.is_some() {
             references += 1;
         }
 
         let extent = write_or_reuse_body_chunks(cx, &message, chunks, references);
-        if let Some(kept) = kept {
-            kept.extent = extent;
-            kept.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
+        if let Some(retained) = retained {
+            retained.extent = extent;
+            retained.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
         }
         let published = Fact::Published(Published {
             message: Some(message),
@@ -229,12 +229,56 @@ impl AdmissionChecker<'_> {
         pending: &mut PendingEntries,
     ) -> AdmissionResult {
         let mut admission = AdmissionResult::default();
+        let durable_bytes = pending.durable_bytes + publish.message.total_bytes();
+        let mut keys = self.admit_to_queues(cx, publish, durable_bytes, pending, &mut admission);
+
+        if !admission.refused_by.is_empty() && atomic {
+            admission.entries.clear();
+            keys.clear();
+        } else {
+            admission.has_matching_viewer = publish.has_viewers;
+            self.admit_to_sessions(cx, publish, pending, &mut admission);
+            self.sessions.admit_retained_message(
+                self.monitoring,
+                &self.settings.sessions,
+                cx,
+                publish,
+                durable_bytes,
+                &mut admission,
+            );
+        }
+
+        if admission.needs_journal_record() {
+            pending.durable_bytes = durable_bytes;
+        }
+        self.add_pending_entries(&admission, publish, pending);
+        admission.deduplication_keys = deduplication_keys_of(cx.now, keys);
+        admission
+    }
+
+    /// Adds each target queue's decision to `admission`. Returns the message's deduplication keys
+    /// in the queues that accept it.
+    #[inline]
+    fn admit_to_queues(
+        &mut self,
+        cx: &Context<'_>,
+        publish: &RoutedPublish,
+        durable_bytes: u64,
+        pending: &mut PendingEntries,
+        admission: &mut AdmissionResult,
+    ) -> SmallVec<[(QueueId, MessageKey); 1]> {
         let mut keys = SmallVec::new();
-        let bytes = pending.durable_bytes + publish.message.total_bytes();
         let persistent = self.queues.is_persistent(publish);
         for id in &publish.targets {
             if id.is_backlog() {
-                self.check_ingest_queue_accepts(cx, *id, publish, pending, bytes, &mut admission);
+                self.check_ingest_queue_accepts(
+                    cx,
+                    *id,
+                    publish,
+                    pending,
+                    durable_bytes,
+                    admission,
+                );
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
@@ -250,14 +294,13 @@ impl AdmissionChecker<'_> {
             let durable =
                 rules::is_entry_durable(queue, persistent || queue.holds_delayed_messages());
             let key = self.queues.deduplication_key(*id, publish);
-            let original = key.and_then(|key| {
+            let original_index = key.and_then(|key| {
                 self.queues
                     .find_original_of_duplicate(cx.now, *id, key, durable, &pending.keys)
             });
-            if let Some(after) = original {
-                // Checked before the limits: a duplicate was already accepted and must not be
-                // refused.
-                admission.duplicates.add(*id, after);
+            if let Some(index) = original_index {
+                // A duplicate was already accepted, so the limits below must not refuse it.
+                admission.duplicates.add(*id, index);
                 continue;
             }
 
@@ -266,19 +309,14 @@ impl AdmissionChecker<'_> {
                 && self
                     .queues
                     .is_queue_full(self.clients, *id, pending, &publish.message);
-            let is_disk_full = !is_full && !rules::fits_on_disk(cx.log, durable, bytes);
+            let is_disk_full = !is_full && !rules::fits_on_disk(cx.log, durable, durable_bytes);
             if is_full || is_disk_full {
                 admission.is_disk_full |= is_disk_full;
                 admission.refused_by.push(*id);
                 if is_full && overflow == Overflow::RejectPublishDeadLetter {
                     admission.dead_lettered_by.push(*id);
                 }
-                if let Some(queue) = self.queues.by_id.get_mut(id) {
-                    queue.counters.refused += 1;
-                    if is_disk_full {
-                        queue.counters.refused_for_disk += 1;
-                    }
-                }
+                self.count_refusal(*id, is_disk_full);
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
@@ -294,25 +332,26 @@ impl AdmissionChecker<'_> {
                 }
             }
         }
-        if !admission.refused_by.is_empty() && atomic {
-            admission.entries.clear();
-            keys.clear();
-        } else {
-            admission.has_matching_viewer = publish.has_viewers;
-            self.admit_to_sessions(cx, publish, pending, &mut admission);
-            self.sessions.admit_retained_message(
-                self.monitoring,
-                &self.settings.sessions,
-                cx,
-                publish,
-                bytes,
-                &mut admission,
-            );
-        }
+        keys
+    }
 
-        if admission.needs_journal_record() {
-            pending.durable_bytes = bytes;
+    fn count_refusal(&mut self, id: QueueId, is_disk_full: bool) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
+            queue.counters.refused += 1;
+            if is_disk_full {
+                queue.counters.refused_for_disk += 1;
+            }
         }
+    }
+
+    /// Adds the accepted entries that a transaction or a length limit must know of to `pending`.
+    #[inline]
+    fn add_pending_entries(
+        &self,
+        admission: &AdmissionResult,
+        publish: &RoutedPublish,
+        pending: &mut PendingEntries,
+    ) {
         for entry in &admission.entries {
             if let Some(queue) = self.queues.by_id.get(&entry.queue)
                 && (pending.is_transaction || queue.has_length_limit())
@@ -321,8 +360,6 @@ impl AdmissionChecker<'_> {
                 pending.add(entry.queue, entry.sequence, size, entry.durable);
             }
         }
-        admission.deduplication_keys = deduplication_keys_of(cx.now, keys);
-        admission
     }
 }
 
@@ -338,7 +375,7 @@ fn new_entry(
     let id = queue.definition.id;
     let mut offset = pending.entries_of(id).len() as u64;
     // A delayed message is ordered by its due time, and its TTL starts only then.
-    let (at, ttl) = if queue.holds_delayed_messages() {
+    let (ordering_time, ttl) = if queue.holds_delayed_messages() {
         offset += queue.delay_counter_offset(now);
         (now.saturating_add(publish.delay), None)
     } else {
@@ -351,7 +388,7 @@ fn new_entry(
         .effective_priority(publish.priority, has_priority);
     Entry {
         queue: id,
-        sequence: queue.sequence_for_new_message(priority, at, offset),
+        sequence: queue.sequence_for_new_message(priority, ordering_time, offset),
         expires_at: queue.expires_at(now, ttl),
         durable,
     }

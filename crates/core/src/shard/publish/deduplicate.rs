@@ -22,9 +22,9 @@ pub(crate) struct QueuesWithDuplicate {
 }
 
 impl QueuesWithDuplicate {
-    pub(crate) fn add(&mut self, queue: QueueId, after: u64) {
+    pub(crate) fn add(&mut self, queue: QueueId, original_index: u64) {
         self.queues.push(queue);
-        self.commit_index = self.commit_index.max(after);
+        self.commit_index = self.commit_index.max(original_index);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -44,13 +44,13 @@ struct DeduplicationKeyPositions {
     /// The number of pending keys, including repeated ones.
     count: u64,
     /// The position of each key's last occurrence among the pending messages, counted from 0.
-    last: Map<MessageKey, u64>,
+    last_position: Map<MessageKey, u64>,
 }
 
 impl PendingDeduplicationKeys {
     pub(crate) fn add(&mut self, queue: QueueId, key: MessageKey, durable: bool) {
         let positions = self.by_window.entry((queue, durable)).or_default();
-        positions.last.insert(key, positions.count);
+        positions.last_position.insert(key, positions.count);
         positions.count += 1;
     }
 }
@@ -100,9 +100,9 @@ impl Queues {
         let rule = queue.settings.deduplication.as_deref()?;
         let find_in_window = |is_durable| {
             let pending = pending.by_window.get(&(id, is_durable));
-            let count = pending.map_or(0, |positions| positions.count);
-            let last = pending.and_then(|positions| positions.last.get(&key));
-            if last.is_some_and(|position| count - position <= rule.size) {
+            let pending_count = pending.map_or(0, |positions| positions.count);
+            let last_position = pending.and_then(|positions| positions.last_position.get(&key));
+            if last_position.is_some_and(|position| pending_count - position <= rule.size) {
                 // The original is in the same transaction, whose commit is awaited anyway, so the
                 // index to wait for is 0.
                 return Some(0);
@@ -111,8 +111,10 @@ impl Queues {
                 .deduplication_windows
                 .as_ref()?
                 .window_for_durability(is_durable);
-            // The `count` pending keys will push as many old keys out of the window.
-            window.find(key, count, now, rule).map(|seen| seen.index)
+            // The pending keys will push as many old keys out of the window.
+            window
+                .find(key, pending_count, now, rule)
+                .map(|original| original.index)
         };
         let durable_original = find_in_window(true);
         if durable || durable_original.is_some() {

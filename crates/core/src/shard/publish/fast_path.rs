@@ -13,6 +13,7 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Entries, Entry, Extent, Origin, PublishedRef};
 use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
 
+use super::NO_COMMIT_WAIT;
 use crate::api::{
     Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, DeliveryContent, DeliveryRef, PublishRef,
 };
@@ -73,6 +74,11 @@ impl<'a> FastPathPublish<'a> {
     }
 
     #[inline]
+    fn is_journaled(&self) -> bool {
+        self.origin.index != 0
+    }
+
+    #[inline]
     fn queue_item(&self, entry: &Entry) -> QueueItem {
         QueueItem::from_entry(entry, self.origin, self.extent)
     }
@@ -92,7 +98,7 @@ impl Shard {
         let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return false;
         };
-        let confirm = match &channel.mode {
+        let confirm_sequence = match &channel.mode {
             ChannelMode::Plain => None,
             ChannelMode::Confirm { last } => Some(last + 1),
             ChannelMode::Transaction(_) => return false,
@@ -110,19 +116,24 @@ impl Shard {
 
         let is_published = self.reuse_route(key, publish, &mut route)
             && route.is_fast_path
-            && self
-                .dispatcher()
-                .try_publish_on_fast_path(cx, key, publish, &route, confirm);
+            && self.dispatcher().try_publish_on_fast_path(
+                cx,
+                key,
+                publish,
+                &route,
+                confirm_sequence,
+            );
         if is_published {
             self.queues.counters.published += 1;
         }
         if let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) {
             if is_published {
-                // The internal queues in which exchanges retain messages (`stores`) do not count as
-                // recipients.
-                let copies = route.targets.len() - route.retention_store_count;
-                channel.publishes.count_publish(copies, false);
-                self.topology.count_publish(route.exchange, copies, false);
+                // The internal queues in which exchanges retain messages are not recipients.
+                let recipient_count = route.targets.len() - route.retention_store_count;
+                let mandatory = false;
+                channel.publishes.count_publish(recipient_count, mandatory);
+                self.topology
+                    .count_publish(route.exchange, recipient_count, mandatory);
                 if let ChannelMode::Confirm { last } = &mut channel.mode {
                     *last += 1;
                 }
@@ -143,32 +154,39 @@ impl Dispatcher<'_> {
         key: ChannelKey,
         publish: &PublishRef<'_>,
         route: &Route,
-        confirm: Option<u64>,
+        confirm_sequence: Option<u64>,
     ) -> bool {
-        let Some(mut fast) = FastPathPublish::try_new(publish, route, self.settings.chunk_bytes)
+        let Some(mut incoming) =
+            FastPathPublish::try_new(publish, route, self.settings.chunk_bytes)
         else {
             return false;
         };
-        if route.summary.has_limit && !self.queues.is_within_limits(&route.targets, &fast.extent) {
+        if route.summary.has_limit
+            && !self
+                .queues
+                .is_within_limits(&route.targets, &incoming.extent)
+        {
             return false;
         }
         if !route.is_durable {
             self.queues.has_transient_messages = true;
-        } else if !self
-            .queues
-            .journal_fast_path_publish(cx, &mut fast, confirm.is_some())
-        {
+        } else if !self.queues.journal_fast_path_publish(
+            cx,
+            &mut incoming,
+            confirm_sequence.is_some(),
+        ) {
             return false;
         }
 
-        // The message is not a duplicate, so there is no original whose record to wait for (0).
-        let after = rules::confirm_commit_index(fast.origin.index, 0);
-        self.queues.send_confirm(cx, key, confirm, after, true);
+        // The message is not a duplicate, so its confirm waits for no earlier message's record.
+        let after = rules::confirm_commit_index(incoming.origin.index, NO_COMMIT_WAIT);
+        self.queues
+            .send_publish_ack(cx, key, confirm_sequence, after);
         if !route.is_unroutable() {
             self.queues.counters.routed += 1;
         }
         for &(id, slot) in &route.targets {
-            self.deliver_or_enqueue(cx, &mut fast, id, slot);
+            self.deliver_or_enqueue(cx, &mut incoming, id, slot);
         }
         true
     }
@@ -178,15 +196,17 @@ impl Dispatcher<'_> {
     fn deliver_or_enqueue(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPathPublish<'_>,
+        incoming: &mut FastPathPublish<'_>,
         id: QueueId,
         slot: SlotIndex,
     ) {
-        if !self.deliver_directly(cx, fast, id, slot)
-            && let Some(entry) = self.queues.queue_entry_for_route(cx, id, slot, fast.route)
+        if !self.deliver_directly(cx, incoming, id, slot)
+            && let Some(entry) = self
+                .queues
+                .queue_entry_for_route(cx, id, slot, incoming.route)
         {
             self.queues
-                .enqueue_on_fast_path(cx.now, fast, id, slot, &entry);
+                .enqueue_on_fast_path(cx.now, incoming, id, slot, &entry);
         }
     }
 
@@ -195,26 +215,23 @@ impl Dispatcher<'_> {
     fn deliver_directly(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPathPublish<'_>,
+        incoming: &mut FastPathPublish<'_>,
         id: QueueId,
         slot: SlotIndex,
     ) -> bool {
         let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
-        if queue.index.ready_count() > 0
-            || queue.consumers.eligible_consumers().is_empty()
-            || queue.deferred_requeues.is_some()
-        {
+        if !allows_direct_delivery(queue) {
             return false;
         }
 
-        let sequence = if fast.route.has_ttl_or_order {
-            sequence_for_route(queue, fast.route, cx.now)
+        let sequence = if incoming.route.has_ttl_or_order {
+            sequence_for_route(queue, incoming.route, cx.now)
         } else {
             queue.default_sequence()
         };
-        let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
+        let durable = rules::is_entry_durable(queue, incoming.is_journaled());
         // If the journal must first record that the entry may be delivered, enqueue the message and
         // dispatch it normally.
         if durable
@@ -258,15 +275,17 @@ impl Dispatcher<'_> {
         let watermark_index = if durable {
             queue.watermarks.record_delivery(sequence)
         } else {
-            0
+            NO_COMMIT_WAIT
         };
 
         let after = rules::delivery_commit_index(
-            fast.origin.index,
+            incoming.origin.index,
             watermark_index,
             self.queues.is_replicated,
         );
-        if fast.route.has_ttl_or_order {
+
+        // Update the queue as if the entry had been enqueued and then delivered.
+        if incoming.route.has_ttl_or_order {
             queue.order.record_sequence(sequence);
         }
         queue.record_arrival(self.queues.arrival_second);
@@ -279,24 +298,25 @@ impl Dispatcher<'_> {
             .connections
             .get_by_slot_mut(consumer.connection_slot, to.connection)
         {
-            connection.spend_flow_credit(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
+            connection.spend_flow_credit(incoming.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
 
+        let redelivered = false;
         if self.monitoring.is_tracing() {
-            let message = fast.publish.message(self.settings.chunk_bytes);
+            let message = incoming.publish.message(self.settings.chunk_bytes);
             self.monitoring
-                .trace_delivery(to, &queue.definition.name, &message, false);
+                .trace_delivery(to, &queue.definition.name, &message, redelivered);
         }
         cx.effects.deliver(&DeliveryRef {
             to,
             after,
             consumer_tag: &consumer.tag,
             delivery_tag,
-            redelivered: false,
+            redelivered,
             properties: None,
             content: DeliveryContent::Passing {
-                publish: fast.publish,
-                envelope: fast.route.number,
+                publish: incoming.publish,
+                envelope: incoming.route.number,
             },
         });
         // A message over an AMQP 1.0 link's size limit ends the link, which must get no further
@@ -312,7 +332,7 @@ impl Dispatcher<'_> {
             channel.delivery_counters.no_ack += 1;
             self.queues.counters.manners.no_ack += 1;
             // The message is acknowledged and was never written, so nothing remains to be recorded.
-            if fast.origin.index == 0 {
+            if !incoming.is_journaled() {
                 return true;
             }
         }
@@ -320,18 +340,18 @@ impl Dispatcher<'_> {
         let entry = Entry {
             queue: id,
             sequence,
-            expires_at: queue.expires_at(cx.now, fast.route.ttl),
+            expires_at: queue.expires_at(cx.now, incoming.route.ttl),
             durable,
         };
         if consumer.no_ack {
             self.queues
                 .pending_releases
-                .add_removed_entry(&fast.queue_item(&entry));
+                .add_removed_entry(&incoming.queue_item(&entry));
             if durable {
                 self.queues.settle_batch.add_auto_ack(id, sequence);
             }
         } else {
-            self.track_direct_delivery(cx.now, fast, slot, &entry, recipient, delivery_tag);
+            self.track_direct_delivery(cx.now, incoming, slot, &entry, recipient, delivery_tag);
         }
         true
     }
@@ -341,17 +361,17 @@ impl Dispatcher<'_> {
     fn track_direct_delivery(
         &mut self,
         now: u64,
-        fast: &mut FastPathPublish<'_>,
+        incoming: &mut FastPathPublish<'_>,
         slot: SlotIndex,
         entry: &Entry,
         recipient: ConsumerRef,
         tag: DeliveryTag,
     ) {
         let id = entry.queue;
-        let item = fast.queue_item(entry);
+        let item = incoming.queue_item(entry);
         // A message that is on disk is not kept in memory; it is read again if it is requeued.
         let message =
-            (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.message_pool));
+            (!item.is_on_disk()).then(|| incoming.shared_message(&mut self.queues.message_pool));
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
             queue.memory.mark_recently_used();
             queue.index.insert_unacked(item, message);
@@ -391,14 +411,15 @@ impl Queues {
     fn journal_fast_path_publish(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPathPublish<'_>,
+        incoming: &mut FastPathPublish<'_>,
         is_confirmed: bool,
     ) -> bool {
-        if !rules::fits_on_disk(cx.log, true, fast.extent.total_bytes) {
+        let is_persistent = true;
+        if !rules::fits_on_disk(cx.log, is_persistent, incoming.extent.total_bytes) {
             return false;
         }
-        let publish = fast.publish;
-        let route = fast.route;
+        let publish = incoming.publish;
+        let route = incoming.route;
         let mut entries = Entries::new();
         for &(id, slot) in &route.targets {
             if let Some(entry) = self.queue_entry_for_route(cx, id, slot, route) {
@@ -411,15 +432,15 @@ impl Queues {
             routing_key: publish.routing_key,
             properties: publish.properties,
             notes: &[],
-            body: fast.body,
-            extent: fast.extent,
+            body: incoming.body,
+            extent: incoming.extent,
             entries: &entries,
         };
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         // Buffered acknowledgements go first, because a confirm also guarantees that they are on
         // disk.
         rules::flush_settlements(&mut self.settle_batch, cx.log, is_confirmed);
-        fast.origin.index = cx.log.append_published(&published, references);
+        incoming.origin.index = cx.log.append_published(&published, references);
         true
     }
 
@@ -428,7 +449,7 @@ impl Queues {
     fn enqueue_on_fast_path(
         &mut self,
         now: u64,
-        fast: &mut FastPathPublish<'_>,
+        incoming: &mut FastPathPublish<'_>,
         id: QueueId,
         slot: SlotIndex,
         entry: &Entry,
@@ -437,15 +458,15 @@ impl Queues {
             return;
         };
         queue.record_arrival(self.arrival_second);
-        let had_ready = queue.index.ready_count() > 0;
-        if fast.route.has_ttl_or_order {
+        let had_ready_entries = queue.index.ready_count() > 0;
+        if incoming.route.has_ttl_or_order {
             queue.advance_sequence_past(entry.sequence);
         } else {
             queue.next_sequence += 1;
         }
 
         queue.counters.entered += 1;
-        let item = fast.queue_item(entry);
+        let item = incoming.queue_item(entry);
         let memory_limit = self.content_memory.memory_limit_for_entry(
             queue,
             &item,
@@ -454,10 +475,11 @@ impl Queues {
         queue
             .index
             .insert_with_lazy_message(item, memory_limit, || {
-                Some(fast.shared_message(&mut self.message_pool))
+                Some(incoming.shared_message(&mut self.message_pool))
             });
+        // A replay of an exchange's retained messages must also see those that arrive meanwhile.
         if queue.is_being_replayed() {
-            let message = fast.shared_message(&mut self.message_pool);
+            let message = incoming.shared_message(&mut self.message_pool);
             self.newly_retained.push(NewlyRetainedMessage {
                 store: id,
                 item,
@@ -466,13 +488,12 @@ impl Queues {
         }
 
         // A message with a higher priority may overtake the messages that are being read from disk.
-        let is_behind = had_ready && !queue.may_be_new_head(entry.sequence);
-        if is_behind
-            && entry
-                .expires_at
-                .is_none_or(|at| queue.timer_covers_expiry(now, at))
-            && !queue.role.is_delay_or_retention_queue()
-        {
+        let is_behind_head = had_ready_entries && !queue.may_be_new_head(entry.sequence);
+        let is_covered_by_timer = |at| queue.timer_covers_expiry(now, at);
+        let can_skip_scheduling = is_behind_head
+            && entry.expires_at.is_none_or(is_covered_by_timer)
+            && !queue.role.is_delay_or_retention_queue();
+        if can_skip_scheduling {
             // No dispatch is needed: a consumer with capacity would already have emptied the queue.
             if item.is_on_disk() || queue.memory.is_usage_stale(&queue.index) {
                 self.update_message_memory_usage(id, slot);
@@ -507,6 +528,14 @@ impl Queues {
     }
 }
 
+/// Whether the queue has a consumer, and no entry that a new message would overtake.
+#[inline]
+fn allows_direct_delivery(queue: &Queue) -> bool {
+    queue.index.ready_count() == 0
+        && !queue.consumers.eligible_consumers().is_empty()
+        && queue.deferred_requeues.is_none()
+}
+
 /// Returns the sequence that a message with this route gets in the queue.
 #[inline]
 fn sequence_for_route(queue: &Queue, route: &Route, now: u64) -> Sequence {
@@ -516,5 +545,6 @@ fn sequence_for_route(queue: &Queue, route: &Route, now: u64) -> Sequence {
     let priority = queue
         .order
         .effective_priority(route.priority, || route.has_priority);
-    queue.sequence_for_new_message(priority, now, 0)
+    let pending_count = 0;
+    queue.sequence_for_new_message(priority, now, pending_count)
 }
