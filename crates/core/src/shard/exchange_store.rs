@@ -31,12 +31,10 @@ impl Shard {
     /// reply waits for this, so it runs once per batch of commands.
     pub(crate) fn enforce_retention_limits(&mut self, log: &mut dyn Log) {
         let mut unfinished = Vec::new();
-        // `grown` lists the queues with new messages. A queue stays listed if one batch of drops
-        // was not enough.
         for id in std::mem::take(&mut self.queues.grown_queues) {
-            if self.drop_excess_retained_messages(log, id)
-                || self.enforce_stream_size_limit(log, id)
-            {
+            let has_more_to_drop = self.drop_excess_retained_messages(log, id)
+                || self.enforce_stream_size_limit(log, id);
+            if has_more_to_drop {
                 unfinished.push(id);
             }
         }
@@ -78,13 +76,21 @@ impl Shard {
         else {
             return false;
         };
-        let Some(first) = first_sequence_within_max_age(queue, now) else {
+        let Some(first_unexpired) = first_sequence_within_max_age(queue, now) else {
             return false;
         };
 
-        let has_expired = queue.index.head().is_some_and(|item| item.sequence < first);
+        let has_expired = queue
+            .index
+            .head()
+            .is_some_and(|item| item.sequence < first_unexpired);
         if has_expired {
-            self.drop_entries_up_to(log, id, Sequence(first.0 - 1), RemovalReason::Expired);
+            self.drop_entries_up_to(
+                log,
+                id,
+                Sequence(first_unexpired.0 - 1),
+                RemovalReason::Expired,
+            );
         }
         has_expired
     }
@@ -154,8 +160,8 @@ impl Queues {
     }
 
     /// Creates the internal queue for an exchange's retained messages, if the journal refers to it
-    /// and it is missing. A policy created it and may have been cleared since, so its limits are
-    /// set after recovery.
+    /// and it is missing. This happens if a policy created the queue. The policy may have changed
+    /// since, so the queue retains everything until policies are applied again after recovery.
     pub(crate) fn ensure_retention_queue(
         &mut self,
         settings: &ShardSettings,
@@ -210,24 +216,24 @@ fn last_sequence_over_limit(queue: &Queue, entries_max: usize) -> Option<Sequenc
     let retention = queue.role.retention_state()?.retention;
     let mut count = queue.index.ready_count();
     let mut bytes = queue.index.ready_bytes();
-    let is_over = |count: u64, bytes: u64| {
+    let exceeds_limits = |count: u64, bytes: u64| {
         retention.length_max.is_some_and(|max| count > max)
             || retention.bytes_max.is_some_and(|max| bytes > max)
     };
-    if !is_over(count, bytes) {
+    if !exceeds_limits(count, bytes) {
         return None;
     }
 
-    let mut last = None;
+    let mut last_to_drop = None;
     for item in queue.index.ready_items().take(entries_max) {
-        if !is_over(count, bytes) {
+        if !exceeds_limits(count, bytes) {
             break;
         }
         count -= 1;
         bytes -= item.extent.body_bytes;
-        last = Some(item.sequence);
+        last_to_drop = Some(item.sequence);
     }
-    last
+    last_to_drop
 }
 
 /// Returns the first sequence within the exchange's maximum retention age. An entry of exactly that

@@ -1,5 +1,5 @@
-//! Ingestion into database collections. Each collection has a backlog: an internal durable queue
-//! (the ingest queue) of the messages that are not yet written to the database, or sink (ADR 0027).
+//! Ingestion into database collections (ADR 0027). Each collection has a *backlog*, also called its
+//! ingest queue: an internal durable queue of the messages that are not yet in the database.
 //!
 //! Ingest rules are not stored in the journal: the driver sets them before each start, and only
 //! their outcome is recorded. A backlog entry holds everything that the database document needs
@@ -7,8 +7,9 @@
 //!
 //! ```text
 //! sequence     microseconds since 1970, or the next free number
-//! expires_at   arrival in milliseconds since 1970 << 1 | 1 if a topic rule matched
-//!              | 1 << 62 if an array is to be split into several documents
+//! expires_at   bit 0          set if a topic rule matched
+//!              bits 1 to 61   the arrival time, in milliseconds since 1970
+//!              bit 62         set if an array is to be split into several documents
 //! ```
 //!
 //! In a backlog, the `expires_at` field is not an expiry time; [`Receipt`] decodes it.
@@ -44,6 +45,17 @@ pub struct CollectionRules {
     pub backlog_max: u64,
     /// Whether further messages are dropped, instead of refused, once `backlog_max` is reached.
     pub drops: bool,
+}
+
+impl CollectionRules {
+    fn matches_topic_of(&self, publish: &RoutedPublish) -> bool {
+        let Some(notes) = TopicNotes::read(publish.message.notes()) else {
+            return false;
+        };
+        self.topics
+            .iter()
+            .any(|filter| matches(filter, notes.topic))
+    }
 }
 
 /// A snapshot of a collection's backlog, the messages waiting to be written to its database.
@@ -83,12 +95,12 @@ pub struct Receipt {
 
 impl Receipt {
     /// The bit of `expires_at` that says that an array is to be split into several documents.
-    const SPLIT: u64 = 1 << 62;
+    const SPLIT_BIT: u64 = 1 << 62;
 
     /// Whether an entry's `expires_at` says that an array is to be split.
     #[doc(hidden)]
     pub fn is_split(bits: u64) -> bool {
-        bits & Self::SPLIT != 0
+        bits & Self::SPLIT_BIT != 0
     }
 
     fn encode(self) -> u64 {
@@ -98,7 +110,7 @@ impl Receipt {
     /// Decodes the arrival time and rule kind that a queue entry's `expires_at` field stores.
     pub fn decode(bits: u64) -> Self {
         Self {
-            received_at: (bits & !Self::SPLIT) >> 1,
+            received_at: (bits & !Self::SPLIT_BIT) >> 1,
             is_by_topic: bits & 1 == 1,
         }
     }
@@ -108,21 +120,21 @@ impl Receipt {
 #[derive(Debug, Default)]
 pub(crate) struct DatabaseIngestState {
     rules: Vec<CollectionRules>,
-    backlogs: BTreeMap<QueueId, DatabaseIngestQueue>,
+    backlogs: BTreeMap<QueueId, Backlog>,
     /// The topic filters of all rules. Each backlog is registered as if it were an MQTT shared
-    /// subscription, so a match reports it as a group.
+    /// subscription. A backlog is found by its ID, so the subscription's slot is a placeholder.
     topics: SubscriptionTree,
     /// The collections whose rules split arrays.
-    splitting: BTreeSet<CollectionName>,
+    splitting_collections: BTreeSet<CollectionName>,
     is_started: bool,
 }
 
 /// The link between a backlog queue and its collection.
 #[derive(Debug)]
-struct DatabaseIngestQueue {
+struct Backlog {
     collection: CollectionName,
     /// The index of the collection's rules in [`DatabaseIngestState::rules`].
-    rules: Option<usize>,
+    rules_index: Option<usize>,
     /// The last sequence that was assigned before the shard started.
     recovered: Sequence,
 }
@@ -156,9 +168,9 @@ impl DatabaseIngestState {
 
     pub(crate) fn register_ingest_queue(&mut self, queue: &QueueDefinition) {
         if let Ok(collection) = queue.name.to_string().parse() {
-            let backlog = DatabaseIngestQueue {
+            let backlog = Backlog {
                 collection,
-                rules: None,
+                rules_index: None,
                 recovered: Sequence(0),
             };
             self.backlogs.insert(queue.id, backlog);
@@ -169,21 +181,24 @@ impl DatabaseIngestState {
         self.backlogs.remove(&id);
     }
 
-    fn ingest_queue_of_collection(&self, collection: &CollectionName) -> Option<QueueId> {
+    fn find_backlog(&self, collection: &CollectionName) -> Option<QueueId> {
         self.backlogs
             .iter()
             .find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
     }
 
     pub(crate) fn ingest_rules_of_queue(&self, id: QueueId) -> Option<&CollectionRules> {
-        self.rules.get(self.backlogs.get(&id)?.rules?)
+        let index = self.backlogs.get(&id)?.rules_index?;
+        self.rules.get(index)
     }
 }
 
 impl Shard {
-    /// Replaces all rules that copy messages to a database, and declares the missing ingest queues.
-    /// The queue of a collection without rules stays. Call it before [`Shard::start`] too, because
-    /// that publishes MQTT wills.
+    /// Replaces all ingest rules, and declares the missing backlogs. A collection that no longer
+    /// has rules keeps its backlog.
+    ///
+    /// Set the rules before [`Shard::start`], so that they apply to the MQTT wills that it
+    /// publishes.
     pub fn set_ingest_rules(&mut self, now: u64, rules: Vec<CollectionRules>, log: &mut dyn Log) {
         self.ingest.rules = rules;
         if self.ingest.is_started {
@@ -198,7 +213,7 @@ impl Shard {
     /// later ones.
     #[doc(hidden)]
     pub fn set_splitting_collections(&mut self, collections: BTreeSet<CollectionName>) {
-        self.ingest.splitting = collections;
+        self.ingest.splitting_collections = collections;
     }
 
     /// Adds one rule that copies messages to a database, without rebuilding the others. The shard
@@ -214,9 +229,9 @@ impl Shard {
         let effects = &mut Vec::new();
         let id = self
             .ingest
-            .ingest_queue_of_collection(&rule.collection)
+            .find_backlog(&rule.collection)
             .unwrap_or_else(|| {
-                self.declare_ingest_queue(&mut Context { now, log, effects }, &rule.collection)
+                self.declare_backlog(&mut Context { now, log, effects }, &rule.collection)
             });
         for filter in &rule.topics {
             self.ingest
@@ -228,7 +243,8 @@ impl Shard {
         let Some(backlog) = self.ingest.backlogs.get_mut(&id) else {
             return;
         };
-        let position = *backlog.rules.get_or_insert(self.ingest.rules.len());
+        // A collection without rules gets the next index, and its rule is appended below.
+        let position = *backlog.rules_index.get_or_insert(self.ingest.rules.len());
         match self.ingest.rules.get_mut(position) {
             Some(existing) => {
                 existing.topics.extend(rule.topics);
@@ -259,21 +275,22 @@ impl Shard {
     fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
         let mut routes = IngestRouteIndex::default();
         let mut topics = SubscriptionTree::default();
-        let mut ids = BTreeMap::new();
+        let mut backlog_ids = BTreeMap::new();
         for (id, backlog) in &mut self.ingest.backlogs {
-            backlog.rules = None;
-            ids.entry(backlog.collection.as_str().to_owned())
+            backlog.rules_index = None;
+            backlog_ids
+                .entry(backlog.collection.as_str().to_owned())
                 .or_insert(*id);
         }
 
         let collections = std::mem::take(&mut self.ingest.rules);
         for (position, rules) in collections.iter().enumerate() {
-            let id = ids
+            let id = backlog_ids
                 .get(rules.collection.as_str())
                 .copied()
-                .unwrap_or_else(|| self.declare_ingest_queue(cx, &rules.collection));
+                .unwrap_or_else(|| self.declare_backlog(cx, &rules.collection));
             if let Some(backlog) = self.ingest.backlogs.get_mut(&id) {
-                backlog.rules = Some(position);
+                backlog.rules_index = Some(position);
             }
 
             for filter in &rules.topics {
@@ -288,11 +305,7 @@ impl Shard {
         self.topology.replace_ingest_rules(routes);
     }
 
-    fn declare_ingest_queue(
-        &mut self,
-        cx: &mut Context<'_>,
-        collection: &CollectionName,
-    ) -> QueueId {
+    fn declare_backlog(&mut self, cx: &mut Context<'_>, collection: &CollectionName) -> QueueId {
         let id = QueueId::backlog(self.next_queue);
         let definition = QueueDefinition {
             id,
@@ -302,7 +315,8 @@ impl Shard {
             auto_delete: false,
             arguments: Table::empty(),
         };
-        self.journal_and_apply(cx, Fact::QueueDeclared(definition), true);
+        let durable = definition.durable;
+        self.journal_and_apply(cx, Fact::QueueDeclared(definition), durable);
         id
     }
 
@@ -325,13 +339,13 @@ impl Shard {
         let _routed = self
             .topology
             .route(exchange.id, keys, properties, &mut targets);
-        let by_topic =
+        let mqtt_recipients =
             self.router()
                 .mqtt_recipients(&targets, keys, properties, &mut TrieScratch::default());
         let mut names: Vec<_> = targets
             .queues()
             .iter()
-            .chain(&by_topic.ingest_queues)
+            .chain(&mqtt_recipients.ingest_queues)
             .filter_map(|id| self.ingest.backlogs.get(id))
             .map(|backlog| backlog.collection.as_str().to_owned())
             .collect();
@@ -394,7 +408,8 @@ impl Shard {
             }]),
             why: RemovalReason::Acknowledged,
         };
-        self.journal_without_fsync(cx.log, fact, true);
+        let durable = true;
+        self.journal_without_fsync(cx.log, fact, durable);
         // Dead letters and delayed messages may be waiting for room in this database ingest queue.
         self.queues.schedule_queue(queue);
         self.process_pending_work(&mut cx);
@@ -402,11 +417,12 @@ impl Shard {
 
     /// Deletes the queue of messages for a database collection, unless an ingest rule names it.
     pub fn delete_backlog(&mut self, now: u64, collection: &CollectionName, log: &mut dyn Log) {
-        let id = self.ingest.ingest_queue_of_collection(collection);
+        let id = self.ingest.find_backlog(collection);
         if let Some(id) = id.filter(|id| self.ingest.ingest_rules_of_queue(*id).is_none()) {
             let effects = &mut Vec::new();
             let mut cx = Context { now, log, effects };
-            self.journal_and_apply(&mut cx, Fact::QueueDeleted { id }, true);
+            let durable = true;
+            self.journal_and_apply(&mut cx, Fact::QueueDeleted { id }, durable);
         }
     }
 }
@@ -437,20 +453,20 @@ impl AdmissionChecker<'_> {
 
         let pending_count = pending.totals_of(id).count;
         let is_full = queue.index.len() + pending_count >= rules.backlog_max;
-        if !is_full && publish_rules::fits_on_disk(cx.log, true, bytes) {
-            let is_by_topic = TopicNotes::read(publish.message.notes()).is_some_and(|notes| {
-                rules
-                    .topics
-                    .iter()
-                    .any(|filter| matches(filter, notes.topic))
-            });
+        let is_persistent = true;
+        if !is_full && publish_rules::fits_on_disk(cx.log, is_persistent, bytes) {
+            let is_by_topic = rules.matches_topic_of(publish);
             let receipt = Receipt {
                 received_at,
                 is_by_topic,
             };
             let mut receipt_bits = receipt.encode();
-            if self.ingest.splitting.contains(&rules.collection) {
-                receipt_bits |= Receipt::SPLIT;
+            if self
+                .ingest
+                .splitting_collections
+                .contains(&rules.collection)
+            {
+                receipt_bits |= Receipt::SPLIT_BIT;
             }
 
             let received_at_micros = received_at * 1000;

@@ -5,39 +5,36 @@
 //! call is bounded; [`Shard::deadline`] reports when more is due.
 //!
 //! A message that a queue refuses stays in the store as unacknowledged and is retried: see
-//! [`RefusedMessageLists`]. Later messages for that queue wait behind it. If other queues accepted
-//! it, the record that moves it to them also puts it back at its sequence in the store, with the
-//! remaining queues in its internal metadata, so that no queue gets it twice or out of order. An
-//! exchange with `atomic-routing` sends it to all queues or none. Routing pauses when too many
-//! refused messages wait.
+//! [`RefusedMessageLists`]. Later messages for that queue wait behind it. Routing pauses when too
+//! many refused messages wait.
 //!
-//! Throughout this module, `id` identifies the delay store. A store reuses two mechanisms of
-//! ordinary queues: refused messages are held and loaded like pending dead letters, and
-//! `unused_since` is the time until which routing is paused because the disk is full.
+//! A message that only some queues accept is *partly routed*. It is put back at its position in the
+//! store with a list of the remaining queues, so that no queue gets it twice or out of order. An
+//! exchange with `atomic-routing` sends a message to all queues or none.
+//!
+//! A store reuses two mechanisms of ordinary queues. Refused messages are held and loaded like
+//! pending dead letters. `unused_since` is the time until which a full disk pauses routing.
+
+mod route;
 
 use std::sync::Arc;
 
 use menzil_model::fact::{Entry, Published, Ranges, RemovalReason};
-use menzil_model::{Fact, Message, Name, QueueId, Sequence};
+use menzil_model::{Fact, Message, QueueId, Sequence};
 
+use self::route::DelayedMessageRoute;
 use crate::api::Context;
-use crate::arguments::parse_expiration;
-use crate::delivery::RoutedPublish;
-use crate::headers::{DeadLetterMetadata, negate_delay_header};
+use crate::headers::DeadLetterMetadata;
 use crate::publish_rules as rules;
 use crate::queue::{
     DeadLetterLoadState, DiskReadLimits, MessageLoadState, Queue, QueueItem, RefusedMessageLists,
     first_sequence_at_time, single_range, time_of_sequence,
 };
 use crate::shard::dead_letter::DeadLetterState;
-use crate::shard::operator::reroute::republished_properties;
-use crate::shard::publish::route::{Router, has_atomic_routing};
 use crate::shard::publish::{
     AdmissionResult, PendingEntries, SourceChanges, write_or_reuse_body_chunks,
 };
-use crate::shard::session::{Subscribers, with_mqtt_metadata};
 use crate::shard::{DiscardReason, DiscardSource, Queues, Shard};
-use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_ingest_queues};
 
 /// The most delayed messages, and their bytes, that are routed in one call into the shard.
 const ROUTED_PER_CALL: usize = 512;
@@ -83,24 +80,17 @@ enum DelayedRoutingResult {
     DiskFull,
 }
 
-/// The target queues of a delayed message that is due.
-struct DelayedMessageRoute {
-    publish: RoutedPublish,
-    /// Whether all target queues or none must get the message.
-    atomic: bool,
-    /// Whether other queues accepted the message in an earlier attempt.
-    is_remainder: bool,
-}
-
 impl Queue {
+    fn has_too_many_refused_messages(&self) -> bool {
+        self.wait_lists
+            .as_deref()
+            .is_some_and(RefusedMessageLists::is_full)
+    }
+
     /// Returns when the exchange's next delayed message must be read from disk or, once read,
     /// routed.
     pub(crate) fn next_delayed_message_due_at(&self) -> Option<u64> {
-        if !self.holds_delayed_messages() {
-            return None;
-        }
-        let refused_lists = self.wait_lists.as_deref();
-        if refused_lists.is_some_and(RefusedMessageLists::is_full) {
+        if !self.holds_delayed_messages() || self.has_too_many_refused_messages() {
             return None;
         }
 
@@ -124,16 +114,19 @@ impl Queue {
 impl Shard {
     /// Routes an exchange's delayed messages that are due, and requests a disk read of those that
     /// are due soon.
-    pub(crate) fn route_due_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(crate) fn route_due_messages(&mut self, cx: &mut Context<'_>, store_id: QueueId) {
         let mut budget = DelayedRoutingBudget {
             messages: ROUTED_PER_CALL,
             bytes: ROUTED_BYTES_PER_CALL,
         };
-        let queue = self.queues.by_id.get(&id);
-        if queue.is_some_and(|queue| queue.unused_since <= cx.now)
-            && self.retry_refused_delayed_messages(cx, id, &mut budget)
-        {
-            self.route_newly_due_messages(cx, id, &mut budget);
+        let queue = self.queues.by_id.get(&store_id);
+        let is_paused = queue.is_none_or(|queue| queue.unused_since > cx.now);
+        if is_paused {
+            return;
+        }
+        let retries_are_done = self.retry_refused_delayed_messages(cx, store_id, &mut budget);
+        if retries_are_done {
+            self.route_newly_due_messages(cx, store_id, &mut budget);
         }
     }
 
@@ -141,11 +134,11 @@ impl Shard {
     fn retry_refused_delayed_messages(
         &mut self,
         cx: &mut Context<'_>,
-        id: QueueId,
+        store_id: QueueId,
         budget: &mut DelayedRoutingBudget,
     ) -> bool {
         loop {
-            let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            let Some(queue) = self.queues.by_id.get_mut(&store_id) else {
                 return false;
             };
             let Some(refused_lists) = queue.wait_lists.as_deref_mut() else {
@@ -166,12 +159,12 @@ impl Shard {
                 }
                 DeadLetterLoadState::OnDisk => {
                     refused_lists.record_disk_read_started(target, cx.now + RETRY_DELAY_MS);
-                    self.queues.fetch_refused_messages(cx, id, target);
+                    self.queues.fetch_refused_messages(cx, store_id, target);
                     continue;
                 }
-                // The delayed message was cancelled. An empty list of queues ends its wait.
+                // The delayed message was cancelled.
                 DeadLetterLoadState::Removed => {
-                    refused_lists.set_queues_to_wait_for(sequence, &[], 0);
+                    stop_retrying(refused_lists, sequence);
                     continue;
                 }
             };
@@ -182,27 +175,27 @@ impl Shard {
                 return false;
             }
 
-            match self.route_due_message(cx, id, item, &message) {
+            match self.route_due_message(cx, store_id, item, &message) {
                 DelayedRoutingResult::Removed => {
-                    // The message no longer waits for any queue.
-                    if let Some(refused_lists) = self.queues.refused_delayed_messages_mut(id) {
-                        refused_lists.set_queues_to_wait_for(sequence, &[], 0);
+                    if let Some(refused_lists) = self.queues.refused_delayed_messages_mut(store_id)
+                    {
+                        stop_retrying(refused_lists, sequence);
                     }
                 }
-                DelayedRoutingResult::Refused(remaining) => {
+                DelayedRoutingResult::Refused(remaining_queues) => {
                     self.queues.hold_refused_message(
                         cx,
                         &mut self.dead_letter_state,
-                        id,
+                        store_id,
                         sequence,
-                        &remaining,
+                        &remaining_queues,
                     );
-                    if remaining.contains(&target) {
-                        self.queues.postpone_refused_messages(cx, id, target);
+                    if remaining_queues.contains(&target) {
+                        self.queues.postpone_refused_messages(cx, store_id, target);
                     }
                 }
                 DelayedRoutingResult::DiskFull => {
-                    self.queues.wait_for_disk_space(cx, id);
+                    self.queues.wait_for_disk_space(cx, store_id);
                     return false;
                 }
             }
@@ -214,78 +207,38 @@ impl Shard {
     fn route_newly_due_messages(
         &mut self,
         cx: &mut Context<'_>,
-        id: QueueId,
+        store_id: QueueId,
         budget: &mut DelayedRoutingBudget,
     ) {
-        loop {
-            let Some(queue) = self.queues.by_id.get(&id) else {
-                return;
-            };
-            if queue
-                .wait_lists
-                .as_deref()
-                .is_some_and(RefusedMessageLists::is_full)
-            {
-                return;
-            }
-            let Some((&item, load_state)) = queue.index.head_with_load_state() else {
-                return;
-            };
-
-            let due_at = time_of_sequence(item.sequence);
-            match load_state {
-                MessageLoadState::Loading => return,
-                MessageLoadState::OnDisk => {
-                    if due_at <= cx.now.saturating_add(READ_AHEAD_MS) {
-                        self.queues.fetch_next_messages(cx, id);
-                    }
-                    return;
-                }
-                MessageLoadState::InMemory => {}
-            }
-
-            if queue.index.needs_read_ahead() {
-                self.queues.fetch_next_messages(cx, id);
-            }
-            if due_at > cx.now {
-                return;
-            }
-
-            let content = self
-                .queues
-                .by_id
-                .get(&id)
-                .and_then(|queue| queue.index.head_message());
-            let Some(message) = content.cloned() else {
-                return;
-            };
+        while let Some((item, message)) = self.queues.load_due_head(cx, store_id) {
             if !budget.try_charge_message(&message) {
                 return;
             }
 
-            match self.route_due_message(cx, id, item, &message) {
+            match self.route_due_message(cx, store_id, item, &message) {
                 DelayedRoutingResult::Removed => {}
-                DelayedRoutingResult::Refused(remaining) => {
+                DelayedRoutingResult::Refused(remaining_queues) => {
                     if !is_partly_routed(&message) {
                         self.queues.counters.delays_refused += 1;
+                        let refused = true;
                         self.delays.sample_undeliverable_message(
                             &self.queues,
-                            id,
+                            store_id,
                             item,
                             &message,
-                            true,
+                            refused,
                         );
                     }
                     self.queues.hold_refused_message(
                         cx,
                         &mut self.dead_letter_state,
-                        id,
+                        store_id,
                         item.sequence,
-                        &remaining,
+                        &remaining_queues,
                     );
                 }
                 DelayedRoutingResult::DiskFull => {
-                    self.queues.wait_for_disk_space(cx, id);
+                    self.queues.wait_for_disk_space(cx, store_id);
                     return;
                 }
             }
@@ -296,19 +249,19 @@ impl Shard {
     fn route_due_message(
         &mut self,
         cx: &mut Context<'_>,
-        id: QueueId,
+        store_id: QueueId,
         item: QueueItem,
         message: &Arc<Message>,
     ) -> DelayedRoutingResult {
         let route = self.with_router(|router, targets| {
-            router.route_delayed_message(id, item.durable, message, targets)
+            router.route_delayed_message(store_id, item.durable, message, targets)
         });
-        let Some(mut route) = route else {
-            self.drop_unroutable_delayed(cx, id, item, message);
+        let Some(route) = route else {
+            self.drop_unroutable_delayed(cx, store_id, item, message);
             return DelayedRoutingResult::Removed;
         };
         if route.publish.has_no_recipients() && !route.publish.retain {
-            self.drop_unroutable_delayed(cx, id, item, message);
+            self.drop_unroutable_delayed(cx, store_id, item, message);
             if route.publish.has_viewers {
                 self.copy_message_to_viewers(cx.now, &route.publish.message);
             }
@@ -319,13 +272,25 @@ impl Shard {
         if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
             return DelayedRoutingResult::DiskFull;
         }
+        self.enqueue_due_message(cx, store_id, item, message, route)
+    }
+
+    /// Moves a due message from the store to those of its target queues that accept it.
+    fn enqueue_due_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        store_id: QueueId,
+        item: QueueItem,
+        message: &Message,
+        mut route: DelayedMessageRoute,
+    ) -> DelayedRoutingResult {
         let target_count = route.publish.targets.len();
-        // `remaining` collects the queues that cannot take the message now, and get it on a retry.
-        let mut remaining = self
-            .queues
-            .take_blocked_target_queues(id, item.sequence, &mut route);
-        if !remaining.is_empty() && (route.atomic || route.publish.targets.is_empty()) {
-            return DelayedRoutingResult::Refused(remaining);
+        let mut remaining_queues =
+            self.queues
+                .take_blocked_target_queues(store_id, item.sequence, &mut route);
+        let waits_for_blocked_queues = route.atomic || route.publish.targets.is_empty();
+        if !remaining_queues.is_empty() && waits_for_blocked_queues {
+            return DelayedRoutingResult::Refused(remaining_queues);
         }
 
         let publish = &route.publish;
@@ -334,22 +299,22 @@ impl Shard {
         let admission =
             self.admission_checker()
                 .check_admission(cx, publish, route.atomic, &mut pending);
-        remaining.extend(
+        remaining_queues.extend(
             self.queues
                 .remaining_target_queues(&admission, route.atomic),
         );
         let notes = DeadLetterMetadata::from_message(&publish.message)
-            .encode_with_pending_queues(&remaining);
+            .encode_with_pending_queues(&remaining_queues);
 
         // Routing to only some queues writes the message twice: for them, and for the retry.
-        let waits_for_all = route.atomic
-            || remaining.len() == target_count
+        let cannot_route_partly = route.atomic
+            || remaining_queues.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
             || !cx.log.has_room(2 * message.total_bytes());
-        if !remaining.is_empty() && waits_for_all {
-            return DelayedRoutingResult::Refused(remaining);
+        if !remaining_queues.is_empty() && cannot_route_partly {
+            return DelayedRoutingResult::Refused(remaining_queues);
         }
-        if !route.is_remainder && admission.reaches_a_queue() {
+        if !route.is_partly_routed && admission.reaches_a_queue() {
             self.queues.counters.routed += 1;
         }
 
@@ -362,8 +327,9 @@ impl Shard {
             publish,
             None,
         );
-        let removal = build_settlement_fact(id, item.sequence, RemovalReason::Acknowledged);
-        let source_changes = if remaining.is_empty() {
+
+        let removal = build_settlement_fact(store_id, item.sequence, RemovalReason::Acknowledged);
+        let source_changes = if remaining_queues.is_empty() {
             self.queues.counters.undelayed += 1;
             SourceChanges {
                 facts: vec![removal],
@@ -371,11 +337,11 @@ impl Shard {
             }
         } else {
             if item.durable {
-                self.reserve_queue_ids(cx, &remaining);
+                self.reserve_queue_ids(cx, &remaining_queues);
             }
 
             let remainder = route.publish.message.as_ref().clone().with_notes(&notes);
-            let (retry, durable) = self.queues.build_retry_record(cx, id, item, remainder);
+            let (retry, durable) = self.queues.build_retry_fact(cx, store_id, item, remainder);
             SourceChanges {
                 facts: vec![removal, retry],
                 is_durable: item.durable || durable,
@@ -388,10 +354,10 @@ impl Shard {
             &pending,
             source_changes,
         );
-        if remaining.is_empty() {
+        if remaining_queues.is_empty() {
             DelayedRoutingResult::Removed
         } else {
-            DelayedRoutingResult::Refused(remaining)
+            DelayedRoutingResult::Refused(remaining_queues)
         }
     }
 
@@ -404,7 +370,8 @@ impl Shard {
                 exchange: self.next_exchange,
                 queue: self.next_queue,
             };
-            self.journal_and_apply(cx, fact, true);
+            let durable = true;
+            self.journal_and_apply(cx, fact, durable);
         }
     }
 
@@ -412,7 +379,7 @@ impl Shard {
     fn drop_unroutable_delayed(
         &mut self,
         cx: &mut Context<'_>,
-        id: QueueId,
+        store_id: QueueId,
         item: QueueItem,
         message: &Message,
     ) {
@@ -420,9 +387,15 @@ impl Shard {
         // A message that some queues accepted is not unroutable: its remaining queues were deleted.
         if !is_partly_routed(message) {
             self.queues.counters.unroutable_delayed += 1;
-            self.delays
-                .sample_undeliverable_message(&self.queues, id, item, message, false);
-            let exchange = self.queues.exchange_of_delay_queue(id);
+            let refused = false;
+            self.delays.sample_undeliverable_message(
+                &self.queues,
+                store_id,
+                item,
+                message,
+                refused,
+            );
+            let exchange = self.queues.exchange_of_delay_queue(store_id);
             self.monitoring.record_unroutable_delayed(
                 &self.clients,
                 &self.topology,
@@ -435,103 +408,58 @@ impl Shard {
             self.monitoring
                 .record_discard_from(source, DiscardReason::DelayedUnroutable, 1);
         }
-        let settled = build_settlement_fact(id, item.sequence, RemovalReason::Acknowledged);
+        let settled = build_settlement_fact(store_id, item.sequence, RemovalReason::Acknowledged);
         self.journal_without_fsync(cx.log, settled, item.durable);
     }
 }
 
-impl Router<'_> {
-    /// Negates a due message's `x-delay` header and routes it. Returns `None` if its routing
-    /// keys are invalid.
-    fn route_delayed_message(
-        &self,
-        id: QueueId,
-        is_durable: bool,
-        message: &Message,
-        targets: &mut Targets,
-    ) -> Option<DelayedMessageRoute> {
-        let (exchange, _) = id.store()?;
-        let notes = DeadLetterMetadata::from_message(message);
-        let is_remainder = notes.pending_target_queues().next().is_some();
-        // On a retry for the remaining queues, the `x-delay` header is already negated.
-        let rewritten = if is_remainder {
-            None
-        } else {
-            negate_delay_header(message.properties())
-        };
-
-        let encoded = rewritten.as_deref().unwrap_or_else(|| message.properties());
-        let properties = republished_properties(encoded, is_durable);
-        let mut subscribers = Subscribers::default();
-        let mut is_viewed = false;
-        let queues = if is_remainder {
-            let queues = notes.pending_target_queues();
-            queues
-                .filter(|id| self.queues.by_id.contains_key(id))
-                .collect()
-        } else {
-            let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
-            let keys = keys.with_extra_keys(notes.bcc_keys());
-
-            // The results are left in `targets`. The caller handles an empty route.
-            let _routed = self.topology.route(exchange, &keys, &properties, targets);
-            subscribers =
-                self.mqtt_recipients(targets, &keys, &properties, &mut TrieScratch::default());
-            is_viewed = self.has_matching_viewer(targets, &keys);
-            let mut queues = [targets.queues(), targets.stores()].concat();
-            add_missing_ingest_queues(&mut queues, &subscribers.ingest_queues);
-
-            queues
-        };
-        let ttl = properties.expiration.map(parse_expiration).transpose();
-        let message = match &rewritten {
-            Some(properties) => Message::new(
-                &Name::truncated_from(message.exchange()),
-                &Name::truncated_from(message.routing_key()),
-                properties,
-                message.body_parts().collect(),
-                self.settings.chunk_bytes,
-            )
-            .with_notes(message.notes()),
-            None if is_remainder => message
-                .clone()
-                .with_notes(&notes.encode_without_pending_queues()),
-            None => message.clone(),
-        };
-        let definition = self.topology.exchange_by_id(exchange);
-        Some(DelayedMessageRoute {
-            publish: RoutedPublish {
-                message: Arc::new(with_mqtt_metadata(message, &subscribers.notes)),
-                persistent: properties.is_persistent(),
-                ttl: ttl.unwrap_or_default(),
-                priority: properties.priority.unwrap_or_default(),
-                targets: queues,
-                sessions: subscribers.sessions,
-                shared_queues: subscribers.groups,
-                retain: subscribers.should_retain,
-                has_viewers: is_viewed,
-                unroutable: false,
-                delay: 0,
-                // A delayed dead letter is only moving between queues, and so is not deduplicated.
-                // A delayed publish reaches its queues for the first time.
-                is_moved: notes.is_dead_letter(),
-                reply_addresses: Vec::new(),
-            },
-            atomic: definition.is_some_and(|definition| has_atomic_routing(&definition.arguments)),
-            is_remainder,
-        })
-    }
-}
-
 impl Queues {
-    fn refused_delayed_messages_mut(&mut self, id: QueueId) -> Option<&mut RefusedMessageLists> {
-        self.by_id.get_mut(&id)?.wait_lists.as_deref_mut()
+    /// Returns the head of the store if it is due, in memory and may be routed. Starts a disk read
+    /// of the messages that are due soon.
+    fn load_due_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        store_id: QueueId,
+    ) -> Option<(QueueItem, Arc<Message>)> {
+        let queue = self.by_id.get(&store_id)?;
+        if queue.has_too_many_refused_messages() {
+            return None;
+        }
+        let (&item, load_state) = queue.index.head_with_load_state()?;
+
+        let due_at = time_of_sequence(item.sequence);
+        match load_state {
+            MessageLoadState::Loading => return None,
+            MessageLoadState::OnDisk => {
+                if due_at <= cx.now.saturating_add(READ_AHEAD_MS) {
+                    self.fetch_next_messages(cx, store_id);
+                }
+                return None;
+            }
+            MessageLoadState::InMemory => {}
+        }
+
+        if queue.index.needs_read_ahead() {
+            self.fetch_next_messages(cx, store_id);
+        }
+        if due_at > cx.now {
+            return None;
+        }
+        let message = self.by_id.get(&store_id)?.index.head_message()?;
+        Some((item, Arc::clone(message)))
+    }
+
+    fn refused_delayed_messages_mut(
+        &mut self,
+        store_id: QueueId,
+    ) -> Option<&mut RefusedMessageLists> {
+        self.by_id.get_mut(&store_id)?.wait_lists.as_deref_mut()
     }
 
     /// Postpones the due messages that wait for room in the queue `target`, which refused the first
     /// one again.
-    fn postpone_refused_messages(&mut self, cx: &Context<'_>, id: QueueId, target: QueueId) {
-        if let Some(queue) = self.by_id.get_mut(&id)
+    fn postpone_refused_messages(&mut self, cx: &Context<'_>, store_id: QueueId, target: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&store_id)
             && let Some(refused_lists) = queue.wait_lists.as_deref_mut()
         {
             for sequence in refused_lists.postpone_retry(target, cx.now + RETRY_DELAY_MS) {
@@ -542,20 +470,20 @@ impl Queues {
 
     /// Pauses the routing of a delay store. In such a queue, `unused_since` is the earliest time at
     /// which routing continues.
-    fn wait_for_disk_space(&mut self, cx: &Context<'_>, id: QueueId) {
-        if let Some(queue) = self.by_id.get_mut(&id) {
+    fn wait_for_disk_space(&mut self, cx: &Context<'_>, store_id: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&store_id) {
             queue.unused_since = cx.now + RETRY_DELAY_MS;
         }
     }
 
     /// Requests a disk read of the next due messages that wait for room in the queue `target`.
-    fn fetch_refused_messages(&mut self, cx: &mut Context<'_>, id: QueueId, target: QueueId) {
+    fn fetch_refused_messages(&mut self, cx: &mut Context<'_>, store_id: QueueId, target: QueueId) {
         let limits = DiskReadLimits {
             messages: ROUTED_PER_CALL,
             bytes: self.content_memory.disk_read_batch_bytes(),
             end_sequence: Sequence(u64::MAX),
         };
-        let Some(queue) = self.by_id.get_mut(&id) else {
+        let Some(queue) = self.by_id.get_mut(&store_id) else {
             return;
         };
 
@@ -566,18 +494,18 @@ impl Queues {
             .unwrap_or_default()
             .into_iter();
         let requests = queue.index.plan_dead_letter_disk_reads(sequences, limits);
-        self.request_disk_read(cx, id, requests);
+        self.request_disk_read(cx, store_id, requests);
     }
 
     /// Removes from the route, and returns, the target queues that have yet to accept an earlier
     /// due message.
     fn take_blocked_target_queues(
         &self,
-        id: QueueId,
+        store_id: QueueId,
         sequence: Sequence,
         route: &mut DelayedMessageRoute,
     ) -> Vec<QueueId> {
-        let queue = self.by_id.get(&id);
+        let queue = self.by_id.get(&store_id);
         let Some(refused_lists) = queue.and_then(|queue| queue.wait_lists.as_deref()) else {
             return Vec::new();
         };
@@ -607,20 +535,20 @@ impl Queues {
 
     /// Builds the journal fact that keeps a delayed message at its position, for a retry to the
     /// queues that have not accepted it. Also returns whether the fact is durable.
-    fn build_retry_record(
+    fn build_retry_fact(
         &self,
         cx: &mut Context<'_>,
-        id: QueueId,
+        store_id: QueueId,
         item: QueueItem,
         message: Message,
     ) -> (Fact, bool) {
-        let queue = self.by_id.get(&id);
+        let queue = self.by_id.get(&store_id);
         let durable = queue.is_some_and(Queue::is_durable);
         let references = usize::from(durable);
         let extent =
             write_or_reuse_body_chunks(cx, &message, self.reusable_body_chunks(&item), references);
         let entry = Entry {
-            queue: id,
+            queue: store_id,
             sequence: item.sequence,
             expires_at: None,
             durable,
@@ -639,11 +567,11 @@ impl Queues {
         &mut self,
         cx: &Context<'_>,
         dead_letter_state: &mut DeadLetterState,
-        id: QueueId,
+        store_id: QueueId,
         sequence: Sequence,
-        remaining: &[QueueId],
+        remaining_queues: &[QueueId],
     ) {
-        let Some(queue) = self.by_id.get_mut(&id) else {
+        let Some(queue) = self.by_id.get_mut(&store_id) else {
             return;
         };
         if !queue.index.is_unacked(sequence) {
@@ -651,11 +579,18 @@ impl Queues {
         }
         queue.index.evict_dead_letter_message(sequence);
         let refused_lists = queue.wait_lists.get_or_insert_default();
-        refused_lists.set_queues_to_wait_for(sequence, remaining, cx.now + RETRY_DELAY_MS);
-        for target in remaining {
-            dead_letter_state.wait_for_target_capacity(*target, id, 0);
+        refused_lists.set_queues_to_wait_for(sequence, remaining_queues, cx.now + RETRY_DELAY_MS);
+        for target in remaining_queues {
+            let bytes_needed = 0;
+            dead_letter_state.wait_for_target_capacity(*target, store_id, bytes_needed);
         }
     }
+}
+
+/// Removes a refused message from the lists of all queues that it waits for.
+fn stop_retrying(refused_lists: &mut RefusedMessageLists, sequence: Sequence) {
+    let unused_retry_time = 0;
+    refused_lists.set_queues_to_wait_for(sequence, &[], unused_retry_time);
 }
 
 /// Builds the journal fact that removes one entry from a queue for the reason `why`.

@@ -119,37 +119,42 @@ impl DelayedMessageState {
         }
 
         for queue in queues.by_id.values() {
-            let name = &queue.definition.name;
-            if !queue.holds_delayed_messages() {
+            if queue.holds_delayed_messages() {
+                check_delay_store(queue);
+            } else {
+                let name = &queue.definition.name;
                 assert!(
                     queue.wait_lists.is_none(),
                     "queue {name} has overdue messages but is not a delay store"
                 );
-                continue;
-            }
-            assert!(
-                queue.consumers.has_no_consumers() && queue.pending_dead_letters.is_none(),
-                "the delay store of {name} has consumers or dead letters"
-            );
-
-            // Among an exchange's delayed messages, only due ones that a queue refused are
-            // unacknowledged.
-            assert!(
-                queue.index.unsettled_count() == 0 || queue.delayed_message_retry_at().is_some(),
-                "the overdue messages of {name} have no retry time"
-            );
-            // With the time `u64::MAX`, every retry counts as due.
-            if let Some((_, next)) = queue
-                .wait_lists
-                .as_deref()
-                .and_then(|overdue| overdue.next_due_retry(u64::MAX))
-            {
-                assert!(
-                    queue.index.is_unacked(next) || !queue.index.has_ready_or_unacked(next),
-                    "an overdue message of {name} is also ready"
-                );
             }
         }
+    }
+}
+
+fn check_delay_store(queue: &Queue) {
+    let name = &queue.definition.name;
+    assert!(
+        queue.consumers.has_no_consumers() && queue.pending_dead_letters.is_none(),
+        "the delay store of {name} has consumers or dead letters"
+    );
+
+    // Among an exchange's delayed messages, only due ones that a queue refused are
+    // unacknowledged.
+    assert!(
+        queue.index.unsettled_count() == 0 || queue.delayed_message_retry_at().is_some(),
+        "the overdue messages of {name} have no retry time"
+    );
+    // With the time `u64::MAX`, every retry counts as due.
+    if let Some((_, next)) = queue
+        .wait_lists
+        .as_deref()
+        .and_then(|overdue| overdue.next_due_retry(u64::MAX))
+    {
+        assert!(
+            queue.index.is_unacked(next) || !queue.index.has_ready_or_unacked(next),
+            "an overdue message of {name} is also ready"
+        );
     }
 }
 
@@ -173,7 +178,7 @@ impl Shard {
                 exchange: queue.definition.name.clone(),
                 count: queue.index.len(),
                 refused: queue.index.unsettled_count(),
-                body_bytes: queue.index.ready_bytes() + unacked_bytes(queue),
+                body_bytes: queue.index.ready_bytes() + overdue_bytes(queue),
                 next_due_at: next_due_at(queue),
             })
             .collect();
@@ -197,11 +202,11 @@ impl Shard {
     ) -> Option<Vec<Delay>> {
         let (_, queue) = self.queues.find_delay_queue(&self.topology, exchange)?;
         // A paged-out message is on disk but not in the journal, so it has no origin to report.
-        let delay = |item: &QueueItem, refused| Delay {
+        let to_delay = |item: &QueueItem| Delay {
             id: item.sequence,
             due_at: time_of_sequence(item.sequence),
             body_bytes: item.extent.body_bytes,
-            refused,
+            refused: false,
             origin: if item.is_paged_out() {
                 Origin::default()
             } else {
@@ -212,22 +217,25 @@ impl Shard {
             .index
             .unacked_items()
             .filter(|item| item.sequence > after)
-            .map(|item| delay(item, true))
+            .map(|item| Delay {
+                refused: true,
+                ..to_delay(item)
+            })
             .collect();
         let ready = queue.index.ready_items_after(after).take(count);
-        delays.extend(ready.map(|item| delay(&item, false)));
+        delays.extend(ready.map(|item| to_delay(&item)));
         delays.sort_unstable_by_key(|delay| delay.id);
         delays.truncate(count);
         Some(delays)
     }
 
-    /// Cancels the delayed message whose [`Delay::id`] is `number`. Returns false if the exchange
+    /// Cancels the delayed message whose [`Delay::id`] is `sequence`. Returns false if the exchange
     /// has no such message.
     pub fn cancel_delay(
         &mut self,
         now: u64,
         exchange: &[u8],
-        number: Sequence,
+        sequence: Sequence,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> bool {
@@ -235,7 +243,7 @@ impl Shard {
         let Some((id, queue)) = self.queues.find_delay_queue(&self.topology, exchange) else {
             return false;
         };
-        if !queue.index.has_ready_or_unacked(number) {
+        if !queue.index.has_ready_or_unacked(sequence) {
             return false;
         }
 
@@ -243,7 +251,7 @@ impl Shard {
         self.queues.counters.delays_cancelled += 1;
         self.journal_without_fsync(
             cx.log,
-            build_settlement_fact(id, number, RemovalReason::Purged),
+            build_settlement_fact(id, sequence, RemovalReason::Purged),
             durable,
         );
         self.queues.schedule_queue(id);
@@ -296,13 +304,13 @@ impl Queues {
 }
 
 /// Returns the total body size of the overdue messages in a delay store.
-fn unacked_bytes(queue: &Queue) -> u64 {
-    let refused = queue.index.unacked_items();
-    refused.map(|item| item.extent.body_bytes).sum()
+fn overdue_bytes(queue: &Queue) -> u64 {
+    let overdue = queue.index.unacked_items();
+    overdue.map(|item| item.extent.body_bytes).sum()
 }
 
 fn next_due_at(queue: &Queue) -> Option<u64> {
-    let refused = queue.index.unacked_items().map(|item| item.sequence);
+    let overdue = queue.index.unacked_items().map(|item| item.sequence);
     let head = queue.index.head().map(|item| item.sequence);
-    refused.chain(head).min().map(time_of_sequence)
+    overdue.chain(head).min().map(time_of_sequence)
 }

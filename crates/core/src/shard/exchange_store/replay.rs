@@ -17,7 +17,7 @@ use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 
 use crate::api::{Context, Object, Refusal};
 use crate::delivery::{BlockedRequests, ChannelBlockReason};
-use crate::queue::ScannedEntry;
+use crate::queue::{Queue, ScannedEntry};
 use crate::retention::{BindingMatcher, Replay, ReplayRequester, ReplayStart};
 use crate::shard::{Queues, Shard, ShardSettings};
 use crate::topology::Topology;
@@ -67,16 +67,20 @@ impl Replays {
         }
     }
 
-    /// Checks that the reader count of each exchange's retention queue equals its number of
+    /// Checks that the replay counter of each store equals its actual number of
     /// replays; for tests.
     pub(crate) fn check_invariants(&self, queues: &Queues) {
         for (id, queue) in queues.by_id.iter() {
             let readers = self.running.values().filter(|replay| replay.store == *id);
-            let known = queue
+            let active_replays = queue
                 .role
                 .retention_state()
                 .map_or(0, |store| store.active_replays);
-            assert_eq!(known, readers.count(), "readers of a store are off");
+            assert_eq!(
+                active_replays,
+                readers.count(),
+                "readers of a store are off"
+            );
         }
     }
 }
@@ -104,23 +108,16 @@ impl Shard {
 
         let store = retention_queue_of(source);
         // There is no matcher if the binding matches every message.
-        let probe = BindingMatcher::new(&self.topology, source, &binding, name_of);
+        let matcher = BindingMatcher::new(&self.topology, source, &binding, name_of);
         // The names of both ends are kept for the error that is reported if one is deleted
         // meanwhile.
-        let ends = [
+        let source_and_destination = [
             Object::Exchange(source.name.clone()),
             self.queues
                 .destination_to_object(&self.topology, binding.destination),
         ];
-        // Messages are read only if they must be matched, routed further or sorted by priority.
-        let needs_content = probe.is_some()
-            || match binding.destination {
-                Destination::Exchange(_) => true,
-                Destination::Queue(id) => {
-                    let queue = self.queues.by_id.get(&id);
-                    queue.is_some_and(|queue| queue.order.has_priorities())
-                }
-            };
+        let needs_content =
+            matcher.is_some() || self.destination_needs_content(binding.destination);
         let first = self.queues.first_retained_sequence(store, cx.now);
         let Some(queue) = self.queues.by_id.get_mut(&store) else {
             return;
@@ -136,9 +133,9 @@ impl Shard {
             requester,
             binding,
             durable,
-            source_and_destination: ends,
+            source_and_destination,
             store,
-            matcher: probe,
+            matcher,
             backward_scan: None,
             next_sequence: end,
             first_sequence: first,
@@ -149,6 +146,7 @@ impl Shard {
             pending_reads: None,
         };
         replay.set_scan_start(start);
+
         let channel = replay.requester.channel;
         let id = self.replays.add(replay);
         self.advance_replay(cx, id);
@@ -160,13 +158,25 @@ impl Shard {
         }
     }
 
+    /// Whether replayed messages must be read in order to route them further or sort them by
+    /// priority.
+    fn destination_needs_content(&self, destination: Destination) -> bool {
+        match destination {
+            Destination::Exchange(_) => true,
+            Destination::Queue(id) => {
+                let queue = self.queues.by_id.get(&id);
+                queue.is_some_and(|queue| queue.order.has_priorities())
+            }
+        }
+    }
+
     /// Advances every replay that is not waiting for a disk read.
     pub(crate) fn advance_replays(&mut self, cx: &mut Context<'_>) {
         for id in self.replays.ids() {
             self.advance_replay(cx, id);
             if !self.replays.running.contains_key(&id) {
                 // The replay has completed, so its channel is no longer blocked.
-                self.resume_blocked_channels_if(cx, |_, waiting| match waiting {
+                self.resume_blocked_channels_if(cx, |_, reason| match reason {
                     ChannelBlockReason::Replay(replay_id) => *replay_id == id,
                     ChannelBlockReason::Get { .. } => false,
                 });
@@ -194,16 +204,7 @@ impl Shard {
                 return;
             };
 
-            // A backward scan holds its position and the number of matches that it still wants.
-            let mut entries = match replay.backward_scan {
-                Some((_, 0)) => Vec::new(),
-                Some((below, _)) => queue.index.scan_entries_before(below, ENTRIES_PER_READ),
-                None => queue
-                    .index
-                    .scan_entries_from(replay.next_sequence, ENTRIES_PER_READ),
-            };
-            let wanted = replay.first_sequence..replay.end_sequence;
-            entries.retain(|entry| wanted.contains(&entry.item.sequence));
+            let entries = scan_next_batch(queue, &replay);
             if entries.is_empty() {
                 self.complete_replay(cx, replay);
                 return;
@@ -234,16 +235,7 @@ impl Shard {
                 && let Some(mut entries) = replay.pending_reads.take()
             {
                 if attach_fetched_messages(&mut entries, messages) {
-                    // Drop the unreadable retained messages, unless another replay of this exchange
-                    // runs.
-                    if let Some(queue) = self.queues.by_id.get(&replay.store)
-                        && let Some(state) = queue.role.retention_state()
-                        && state.active_replays == 1
-                    {
-                        for lost in entries.iter().filter(|entry| entry.content.is_none()) {
-                            self.drop_damaged_entry(cx, replay.store, lost.item.sequence);
-                        }
-                    }
+                    self.drop_unreadable_retained_entries(cx, store, &entries);
                     self.replay_matcher()
                         .match_entries(cx, &mut replay, entries);
                 } else {
@@ -251,6 +243,26 @@ impl Shard {
                 }
             }
             self.replays.running.insert(id, replay);
+        }
+    }
+
+    /// Drops the entries whose messages could not be read, unless another replay uses the store.
+    fn drop_unreadable_retained_entries(
+        &mut self,
+        cx: &mut Context<'_>,
+        store: QueueId,
+        entries: &[ScannedEntry],
+    ) {
+        let state = self
+            .queues
+            .by_id
+            .get(&store)
+            .and_then(|queue| queue.role.retention_state());
+        let is_only_replay = state.is_some_and(|state| state.active_replays == 1);
+        if is_only_replay {
+            for unreadable in entries.iter().filter(|entry| entry.content.is_none()) {
+                self.drop_damaged_entry(cx, store, unreadable.item.sequence);
+            }
         }
     }
 
@@ -263,7 +275,8 @@ impl Shard {
         }
         // Live matches come last, and were always collected in forward order.
         for (key, mut matches) in std::mem::take(&mut replay.live_matches) {
-            matches.encode_remaining_matches(page_entries, &self.queues.page_budget, false);
+            let is_backward = false;
+            matches.encode_remaining_matches(page_entries, &self.queues.page_budget, is_backward);
             replay
                 .scanned_matches
                 .entry(key)
@@ -321,6 +334,21 @@ impl Queues {
             }
         }
     }
+}
+
+/// Returns the next entries of the store that the replay must examine, or none if it has finished.
+fn scan_next_batch(queue: &Queue, replay: &Replay) -> Vec<ScannedEntry> {
+    // A backward scan holds its position and the number of matches that it still wants.
+    let mut entries = match replay.backward_scan {
+        Some((_, 0)) => Vec::new(),
+        Some((below, _)) => queue.index.scan_entries_before(below, ENTRIES_PER_READ),
+        None => queue
+            .index
+            .scan_entries_from(replay.next_sequence, ENTRIES_PER_READ),
+    };
+    let scan_range = replay.first_sequence..replay.end_sequence;
+    entries.retain(|entry| scan_range.contains(&entry.item.sequence));
+    entries
 }
 
 fn retention_queue_of(exchange: &ExchangeDefinition) -> QueueId {

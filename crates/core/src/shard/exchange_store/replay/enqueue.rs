@@ -37,25 +37,23 @@ impl Shard {
 
         let mut durable_facts = Vec::new();
         let mut transient_facts = Vec::new();
-        if !replay.durable {
-            self.record_transient_binding(cx, binding.source);
-        }
         let bound = Fact::Bound(binding);
         if replay.durable {
             durable_facts.push(bound);
         } else {
+            self.record_transient_binding(cx, replay.binding.source);
             transient_facts.push(bound);
         }
 
         let matches = std::mem::take(&mut replay.scanned_matches);
         let mut queues: Vec<QueueId> = matches.keys().map(|(queue, _)| *queue).collect();
         queues.dedup();
-        let mut bytes = 0;
+        let mut journal_bytes = 0;
         let mut totals = ReplayedMessageTotals::default();
         // Enqueue in delivery order: each queue's highest priority first.
         for ((queue, priority), matches) in matches.into_iter().rev() {
             totals = totals.reset_if_other_queue(queue);
-            bytes += self.queues.build_replay_records(
+            journal_bytes += self.queues.build_replay_facts(
                 cx.now,
                 &mut totals,
                 priority,
@@ -64,19 +62,34 @@ impl Shard {
                 &mut transient_facts,
             );
         }
-        if !rules::fits_on_disk(cx.log, !durable_facts.is_empty() || bytes > 0, bytes) {
+        let needs_journal = !durable_facts.is_empty() || journal_bytes > 0;
+        if !rules::fits_on_disk(cx.log, needs_journal, journal_bytes) {
             return Err(Refusal::NoRoom);
         }
 
+        self.apply_replay_facts(cx, durable_facts, transient_facts);
+        self.dispatch_replayed_entries(cx, queues);
+        Ok(())
+    }
+
+    fn apply_replay_facts(
+        &mut self,
+        cx: &mut Context<'_>,
+        durable_facts: Vec<Fact>,
+        transient_facts: Vec<Fact>,
+    ) {
         if let Some(fact) = combine_into_atomic_record(durable_facts) {
-            let index = self.journal_and_apply(cx, fact, true);
+            let durable = true;
+            let index = self.journal_and_apply(cx, fact, durable);
             // The reply to the bind waits for the commit of this index.
             self.topology_index = self.topology_index.max(index);
         }
         for fact in transient_facts {
             self.apply_transient_replay(cx, fact);
         }
+    }
 
+    fn dispatch_replayed_entries(&mut self, cx: &mut Context<'_>, queues: Vec<QueueId>) {
         for queue in queues {
             // Consumers take replayed entries before the length limit drops the excess.
             if let Some(slot) = self.queues.by_id.slot_of(&queue) {
@@ -85,7 +98,6 @@ impl Shard {
             }
             self.queues.schedule_queue(queue);
         }
-        Ok(())
     }
 
     /// Applies the replay of a transient binding or message. A transient message that enters a
@@ -96,9 +108,10 @@ impl Shard {
             && let Some(message) = &published.message
             && published.entries.iter().any(|entry| entry.durable)
         {
-            // The message has no chunks in the journal to reuse, and one entry will refer to the
-            // new ones.
-            published.extent = write_or_reuse_body_chunks(cx, message, Chunks::default(), 1);
+            let reusable_chunks = Chunks::default();
+            let reference_count = 1;
+            published.extent =
+                write_or_reuse_body_chunks(cx, message, reusable_chunks, reference_count);
             durable = true;
         }
         let index = self.journal_and_apply(cx, fact, durable);
@@ -109,7 +122,7 @@ impl Shard {
 impl Queues {
     /// Builds the journal facts that enqueue one queue's replayed entries. Returns the bytes to be
     /// written.
-    fn build_replay_records(
+    fn build_replay_facts(
         &mut self,
         now: u64,
         totals: &mut ReplayedMessageTotals,
@@ -131,16 +144,17 @@ impl Queues {
             queue.counters.refused += matches.truncate(count_max, bytes_max, &self.page_budget);
         }
 
-        let mut next = queue.sequence_for_new_message(priority, now, totals.count);
+        let mut next_sequence = queue.sequence_for_new_message(priority, now, totals.count);
         totals.count += matches.count();
-        let mut bytes = 0;
+        let mut journal_bytes = 0;
         for batch in matches.into_encoded_matches() {
             match batch {
                 MatchedMessages::Stored(page, count) => {
-                    // The entries of a page are numbered from 1. Renumber them to start at `next`.
-                    let entries = page.load_encoded_entries().shifted(next.0 - 1);
-                    next.0 += count;
-                    bytes += entries.as_bytes().len() as u64;
+                    // A page is an encoded batch of entries, numbered from 1. Renumber them to
+                    // start at `next_sequence`.
+                    let entries = page.load_encoded_entries().shifted(next_sequence.0 - 1);
+                    next_sequence.0 += count;
+                    journal_bytes += entries.as_bytes().len() as u64;
                     totals.body_bytes += entries.summary().body_bytes;
                     let fact = Fact::Copied { queue: id, entries };
                     if queue.is_durable() {
@@ -149,21 +163,22 @@ impl Queues {
                         transient_facts.push(fact);
                     }
                 }
-                // These messages are in memory, so each is published with its content.
+                // These messages are only in memory, so each is published with its content.
+                // `apply_transient_replay` journals those that get a durable entry.
                 MatchedMessages::MemoryOnly(messages) => {
                     for matched in messages {
                         totals.body_bytes += matched.extent.body_bytes;
                         let durable = queue.settings.persists_all_messages();
                         if durable {
-                            bytes += matched.extent.total_bytes;
+                            journal_bytes += matched.extent.total_bytes;
                         }
                         let entry = Entry {
                             queue: id,
-                            sequence: next,
+                            sequence: next_sequence,
                             expires_at: matched.expires_at,
                             durable,
                         };
-                        next.0 += 1;
+                        next_sequence.0 += 1;
                         transient_facts.push(Fact::Published(Published {
                             message: Some(matched.message),
                             extent: matched.extent,
@@ -174,7 +189,7 @@ impl Queues {
                 }
             }
         }
-        bytes
+        journal_bytes
     }
 }
 

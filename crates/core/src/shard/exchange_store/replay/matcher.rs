@@ -13,7 +13,7 @@ use menzil_model::{Message, Properties, QueueId};
 use super::Replays;
 use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::READ_BATCH_BYTES_MAX;
-use crate::queue::{QueueItem, ScannedEntry, time_of_sequence};
+use crate::queue::{Queue, QueueItem, ScannedEntry, time_of_sequence};
 use crate::retention::Replay;
 use crate::shard::queues::NewlyRetainedMessage;
 use crate::shard::{Queues, Shard, ShardSettings};
@@ -52,7 +52,9 @@ impl ReplayMatcher<'_> {
             .iter()
             .any(|entry| self.queues.must_copy_message_to_journal(&entry.item));
         let lacks_message = |entry: &ScannedEntry| entry.content.is_none();
-        if !(replay.needs_content || has_copies) || !entries.iter().any(lacks_message) {
+        let needs_content = replay.needs_content || has_copies;
+        let needs_disk_read = needs_content && entries.iter().any(lacks_message);
+        if !needs_disk_read {
             self.match_entries(cx, replay, entries);
             return;
         }
@@ -65,8 +67,8 @@ impl ReplayMatcher<'_> {
             self.queues.content_memory.disk_read_batch_bytes()
         };
 
-        let entries =
-            truncate_to_one_disk_read(entries, read_bytes_max, replay.backward_scan.is_some());
+        let is_backward = replay.backward_scan.is_some();
+        let entries = truncate_to_one_disk_read(entries, read_bytes_max, is_backward);
         let wanted: Vec<FetchRequest> = entries
             .iter()
             .filter(|entry| lacks_message(entry))
@@ -101,11 +103,13 @@ impl ReplayMatcher<'_> {
         replay.advance_scan(&entries);
         if replay.backward_scan.is_some() {
             for entry in entries.into_iter().rev() {
-                // The second field of `backward_scan` is the number of matches that are still
-                // wanted.
-                let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
-                if is_wanted
-                    && self.match_entry(cx, replay, InsertPosition::Before, &entry)
+                let has_enough_matches = replay
+                    .backward_scan
+                    .is_none_or(|(_, remaining)| remaining == 0);
+                if has_enough_matches {
+                    break;
+                }
+                if self.match_entry(cx, replay, InsertPosition::Before, &entry)
                     && let Some((_, remaining)) = &mut replay.backward_scan
                 {
                     *remaining -= 1;
@@ -151,8 +155,7 @@ impl ReplayMatcher<'_> {
             Some(message) => self.target_queues_of(replay, message),
             None if must_copy => Vec::new(),
             None => match (&replay.matcher, replay.binding.destination) {
-                // Without a matcher (`probe`), the binding matches every message, so the content is
-                // not needed.
+                // Without a matcher, the binding matches every message, whatever its content.
                 (None, Destination::Queue(id)) => vec![id],
                 // The message's journal record could not be read.
                 _ => Vec::new(),
@@ -165,36 +168,22 @@ impl ReplayMatcher<'_> {
 
             // The copy must not be delivered before the original's record is committed.
             if must_copy && entry.item.is_journaled() {
+                let is_durable = false;
                 queue
                     .commit_wait
-                    .wait_for_queue_move_commit(false, entry.item.origin.index);
+                    .wait_for_queue_move_commit(is_durable, entry.item.origin.index);
             }
-            let message_expiry = if queue.role.is_stream() {
-                None
-            } else {
-                item.expires_at
-            };
 
-            let queue_expiry = queue.expires_at(cx.now, None);
             let item = QueueItem {
-                expires_at: message_expiry.into_iter().chain(queue_expiry).min(),
+                expires_at: expiry_in_queue(queue, &item, cx.now),
                 ..item
             };
             let matches_by_queue = match position {
                 InsertPosition::Before | InsertPosition::After => &mut replay.scanned_matches,
                 InsertPosition::Live => &mut replay.live_matches,
             };
-            let priority = match &entry.content {
-                Some(message) if queue.order.has_priorities() => {
-                    Properties::of_stored(message.properties()).priority
-                }
-                Some(_) | None => None,
-            };
-            let effective_priority = queue
-                .order
-                .effective_priority(priority.unwrap_or_default(), || priority.is_some());
             let matches = matches_by_queue
-                .entry((*id, effective_priority))
+                .entry((*id, priority_in_queue(queue, entry)))
                 .or_default();
             let is_backward = position == InsertPosition::Before;
             matches.add(item, entry.content.clone(), is_backward);
@@ -281,6 +270,31 @@ enum InsertPosition {
     After,
     /// After all entries that existed when the replay began.
     Live,
+}
+
+/// Returns the earlier of the message's expiry time and that set by the queue's TTL. A stream
+/// ignores the message's.
+fn expiry_in_queue(queue: &Queue, item: &QueueItem, now: u64) -> Option<u64> {
+    let message_expiry = if queue.role.is_stream() {
+        None
+    } else {
+        item.expires_at
+    };
+    let queue_expiry = queue.expires_at(now, None);
+    message_expiry.into_iter().chain(queue_expiry).min()
+}
+
+fn priority_in_queue(queue: &Queue, entry: &ScannedEntry) -> u8 {
+    let priority = match &entry.content {
+        Some(message) if queue.order.has_priorities() => {
+            Properties::of_stored(message.properties()).priority
+        }
+        Some(_) | None => None,
+    };
+    let has_priority = || priority.is_some();
+    queue
+        .order
+        .effective_priority(priority.unwrap_or_default(), has_priority)
 }
 
 /// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
