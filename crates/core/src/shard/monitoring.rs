@@ -64,18 +64,18 @@ pub(crate) struct Monitoring {
     /// Whether memory or disk use is near its watermark.
     is_near_watermark: bool,
     /// The smallest size of each queue at a publish, since memory or disk use neared its watermark.
-    floors: Map<QueueId, u64>,
+    queue_bytes_min: Map<QueueId, u64>,
     /// The smallest size of the retained messages in the same period.
-    retained_floor: u64,
+    retained_bytes_min: u64,
     /// The bytes by which backlogs have grown since the last call of [`Shard::take_growth_bytes`].
     growth_bytes: u64,
-    costs: Map<ExchangeId, RoutingCost>,
+    routing_costs: Map<ExchangeId, RoutingCost>,
     total_cost: RoutingCost,
     /// The traffic counters of deleted queues, exchanges and channels, by their range of table
     /// slots; see [`Shard::traffic`].
-    deleted: Map<usize, Traffic>,
+    deleted_totals: Map<usize, Traffic>,
     /// The connection whose command is being executed.
-    actor: Option<ConnectionId>,
+    acting_connection: Option<ConnectionId>,
     /// The number of exchanges and bindings added.
     routing_additions: u64,
     /// The number of exchanges and bindings removed explicitly.
@@ -127,9 +127,9 @@ impl Monitoring {
     #[inline]
     pub(crate) fn replace_acting_connection(
         &mut self,
-        actor: Option<ConnectionId>,
+        acting_connection: Option<ConnectionId>,
     ) -> Option<ConnectionId> {
-        std::mem::replace(&mut self.actor, actor)
+        std::mem::replace(&mut self.acting_connection, acting_connection)
     }
 
     /// Counts a new exchange or binding.
@@ -151,14 +151,14 @@ impl Monitoring {
     }
 
     pub(crate) fn forget_queue(&mut self, id: QueueId) {
-        self.floors.remove(&id);
+        self.queue_bytes_min.remove(&id);
         if let Some(recorder) = &mut self.recorder {
             recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
         }
     }
 
     pub(crate) fn forget_exchange(&mut self, id: ExchangeId) {
-        self.costs.remove(&id);
+        self.routing_costs.remove(&id);
         self.unroutable.remove_exchange(id);
     }
 
@@ -174,10 +174,10 @@ impl Monitoring {
     ) {
         if self.is_near_watermark {
             let sessions = route.sessions.iter().map(|target| target.session);
-            let groups = route.shared_queues.iter().map(|(queue, _)| *queue);
+            let shared_queues = route.shared_queues.iter().map(|(queue, _)| *queue);
             self.count_queue_growth(
                 queues,
-                route.target_queues().chain(sessions).chain(groups),
+                route.target_queues().chain(sessions).chain(shared_queues),
                 publish.total_bytes(),
             );
         }
@@ -220,10 +220,10 @@ impl Shard {
         let targets = route.queues.iter().copied();
         if self.monitoring.is_near_watermark {
             let subscribers = route.sessions.iter().map(|target| target.session);
-            let groups = route.shared_queues.iter().map(|(queue, _)| *queue);
+            let shared_queues = route.shared_queues.iter().map(|(queue, _)| *queue);
             self.monitoring.count_queue_growth(
                 &self.queues,
-                targets.clone().chain(subscribers).chain(groups),
+                targets.clone().chain(subscribers).chain(shared_queues),
                 publish.payload_bytes(),
             );
             if publish.retain {

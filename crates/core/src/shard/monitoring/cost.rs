@@ -24,7 +24,7 @@ impl Shard {
     /// Returns the routing cost of publishes to an exchange.
     pub fn routing_cost_of(&self, exchange: ExchangeId) -> RoutingCost {
         self.monitoring
-            .costs
+            .routing_costs
             .get(&exchange)
             .copied()
             .unwrap_or_default()
@@ -35,15 +35,15 @@ impl Shard {
         self.monitoring.total_cost
     }
 
-    /// Calls `walk`, which routes a message from the exchange, and adds its cost to the statistics.
+    /// Calls `compute_route`, and adds its cost to the statistics of the exchange.
     #[inline]
     pub(crate) fn measure_routing<T>(
         &mut self,
         exchange: ExchangeId,
         targets: &mut Targets,
-        walk: impl FnOnce(Router<'_>, &mut Targets) -> T,
+        compute_route: impl FnOnce(Router<'_>, &mut Targets) -> T,
     ) -> T {
-        let is_timed = (self.monitoring.total_cost.walks + 1).is_multiple_of(TIMED_EVERY);
+        let is_timed = (self.monitoring.total_cost.walks + 1).is_multiple_of(ROUTES_PER_TIMING);
         let clock = if is_timed {
             self.settings.nanoseconds
         } else {
@@ -53,13 +53,13 @@ impl Shard {
 
         let visits_before = targets.visits();
         let started_at = read_clock();
-        let result = walk(self.router(), targets);
+        let result = compute_route(self.router(), targets);
         let elapsed = read_clock().saturating_sub(started_at);
 
         self.monitoring.count_routing(
             exchange,
             targets.visits() - visits_before,
-            elapsed * TIMED_EVERY,
+            elapsed * ROUTES_PER_TIMING,
         );
         result
     }
@@ -68,7 +68,7 @@ impl Shard {
 impl Monitoring {
     #[inline]
     fn count_routing(&mut self, exchange: ExchangeId, visits: u64, nanoseconds: u64) {
-        let exchange_cost = self.costs.entry(exchange).or_default();
+        let exchange_cost = self.routing_costs.entry(exchange).or_default();
         for cost in [exchange_cost, &mut self.total_cost] {
             cost.walks += 1;
             cost.visits += visits;
@@ -77,6 +77,6 @@ impl Monitoring {
     }
 }
 
-/// One route computation in this many is timed. A prime, so that exchanges used in rotation are all
-/// sampled.
-const TIMED_EVERY: u64 = 61;
+/// One route computation in this many is timed. The number is prime, so that exchanges that are
+/// used in rotation are all sampled.
+const ROUTES_PER_TIMING: u64 = 61;

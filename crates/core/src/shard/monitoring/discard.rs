@@ -224,22 +224,22 @@ impl Monitoring {
     }
 
     /// Records that a session or shared subscription discarded `count` messages, and determines
-    /// which limit caused that. `pending` is the number of entries that it has accepted but not yet
-    /// enqueued.
+    /// which limit caused that. `pending_count` is the number of entries that it has accepted but
+    /// not yet enqueued.
     pub(crate) fn record_session_limit_discard(
         &mut self,
         queues: &mut Queues,
         sessions: &Sessions,
         settings: &SessionSettings,
         id: QueueId,
-        pending: u64,
+        pending_count: u64,
         count: u64,
     ) {
         queues.counters.session_limit_dropped += count;
-        let ready = queues.by_id.get(&id).map(|queue| queue.index.ready_count());
+        let ready_count = queues.by_id.get(&id).map(|queue| queue.index.ready_count());
         let reason = if sessions.qos0.is_dropping {
             DiscardReason::Qos0Memory
-        } else if ready.unwrap_or(0) + pending >= settings.messages_max {
+        } else if ready_count.unwrap_or(0) + pending_count >= settings.messages_max {
             DiscardReason::SessionMessages
         } else {
             DiscardReason::SessionBytes

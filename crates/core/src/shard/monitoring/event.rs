@@ -25,7 +25,7 @@ impl Monitoring {
         for part in fact.parts() {
             if let Some(mut notice) = broker_event_for_change(queues, topology, part) {
                 // The event is attributed to the connection whose command is being executed.
-                notice.connection = self.actor;
+                notice.connection = self.acting_connection;
                 self.notices.push(notice);
             }
         }

@@ -38,7 +38,7 @@ pub struct UnroutableKey {
 pub(super) struct FrequentUnroutableKeys {
     entries: Vec<RoutingKeyCounter>,
     /// The number of messages counted since the weights were last halved.
-    since_decay: u32,
+    messages_since_decay: u32,
 }
 
 #[derive(Debug, Default)]
@@ -57,16 +57,16 @@ impl FrequentUnroutableKeys {
         // The empty set only supplies the standard hasher. Comparing hashes first makes the search
         // cheaper.
         let hash = Set::<()>::default().hasher().hash_one(key);
-        let known = self
+        let existing_index = self
             .entries
             .iter()
             .position(|entry| entry.hash == hash && entry.key == key);
-        let index = known.unwrap_or_else(|| self.index_for_new_key());
+        let index = existing_index.unwrap_or_else(|| self.index_for_new_key());
         let Some(entry) = self.entries.get_mut(index) else {
             return;
         };
 
-        if known.is_none() {
+        if existing_index.is_none() {
             key.clone_into(&mut entry.key);
             entry.hash = hash;
             entry.first_at = at;
@@ -76,14 +76,18 @@ impl FrequentUnroutableKeys {
         entry.weight += 1;
         entry.last_at = at;
         entry.counts.count_message(fate);
-        self.since_decay += 1;
-        if self.since_decay == DECAY_MESSAGES {
-            self.since_decay = 0;
-            for entry in &mut self.entries {
-                entry.weight /= 2;
-            }
-            self.sort_by_count();
+        self.messages_since_decay += 1;
+        if self.messages_since_decay == DECAY_MESSAGES {
+            self.decay_weights();
         }
+    }
+
+    fn decay_weights(&mut self) {
+        self.messages_since_decay = 0;
+        for entry in &mut self.entries {
+            entry.weight /= 2;
+        }
+        self.sort_by_count();
     }
 
     /// Returns the table position for a new routing key: a free one or, if the table is full, that
@@ -96,13 +100,13 @@ impl FrequentUnroutableKeys {
         }
         // The entries are sorted by count from time to time, so the protected keys are at the
         // front.
-        let lightest = self
+        let lowest_ranked = self
             .entries
             .iter()
             .enumerate()
             .skip(PROTECTED_KEYS)
             .min_by_key(|(_, entry)| entry.weight);
-        lightest.map_or(PROTECTED_KEYS, |(index, _)| index)
+        lowest_ranked.map_or(PROTECTED_KEYS, |(index, _)| index)
     }
 
     fn sort_by_count(&mut self) {

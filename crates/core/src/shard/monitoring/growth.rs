@@ -24,8 +24,8 @@ impl Monitoring {
     fn set_near_watermark(&mut self, is_near: bool, retained_bytes: u64) {
         if self.is_near_watermark != is_near {
             self.is_near_watermark = is_near;
-            self.floors = Map::default();
-            self.retained_floor = retained_bytes;
+            self.queue_bytes_min = Map::default();
+            self.retained_bytes_min = retained_bytes;
         }
     }
 
@@ -36,7 +36,7 @@ impl Monitoring {
         targets: impl Iterator<Item = QueueId>,
         bytes: u64,
     ) {
-        let mut growing = 0;
+        let mut growing_count = 0;
         for id in targets {
             let Some(queue) = queues.by_id.get(&id) else {
                 continue;
@@ -44,33 +44,33 @@ impl Monitoring {
             let backlog_bytes = queue.index.ready_bytes()
                 + queue.index.unsettled_bytes()
                 + queue.index.len() * ENTRY_BYTES;
-            let floor = self.floors.entry(id).or_insert(backlog_bytes);
-            if is_growing(backlog_bytes, floor) {
-                growing += 1;
+            let bytes_min = self.queue_bytes_min.entry(id).or_insert(backlog_bytes);
+            if is_growing(backlog_bytes, bytes_min) {
+                growing_count += 1;
             }
         }
-        if growing > 0 {
-            self.growth_bytes += bytes + growing * ENTRY_BYTES;
+        if growing_count > 0 {
+            self.growth_bytes += bytes + growing_count * ENTRY_BYTES;
         }
     }
 
     /// Counts growth of the retained messages, which are treated as one queue.
     pub(super) fn count_retained_message_growth(&mut self, sessions: &Sessions, bytes: u64) {
-        if is_growing(sessions.retained_bytes, &mut self.retained_floor) {
+        if is_growing(sessions.retained_bytes, &mut self.retained_bytes_min) {
             self.growth_bytes += bytes;
         }
     }
 }
 
-/// Whether a queue's size `bytes` is more than `SLACK_BYTES` above `floor`, the smallest size seen
-/// so far. Updates `floor` first.
-fn is_growing(bytes: u64, floor: &mut u64) -> bool {
-    *floor = bytes.min(*floor);
-    bytes - *floor > SLACK_BYTES
+/// Lowers `bytes_min`, a queue's smallest size so far, to its current size `bytes` if necessary.
+/// Returns whether the queue has grown by more than `IGNORED_GROWTH_BYTES` since that minimum.
+fn is_growing(bytes: u64, bytes_min: &mut u64) -> bool {
+    *bytes_min = bytes.min(*bytes_min);
+    bytes - *bytes_min > IGNORED_GROWTH_BYTES
 }
 
 /// The bytes counted for an entry in addition to its body.
 const ENTRY_BYTES: u64 = 128;
 
 /// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
-const SLACK_BYTES: u64 = 1 << 20;
+const IGNORED_GROWTH_BYTES: u64 = 1 << 20;

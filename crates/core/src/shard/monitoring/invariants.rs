@@ -4,7 +4,7 @@ use menzil_model::{Map, Set};
 
 use crate::delivery::ChannelMode;
 use crate::policy::effective_queue_settings;
-use crate::queue::MessageLoadState;
+use crate::queue::{MessageLoadState, Queue};
 use crate::shard::{Clients, Queues, Shard};
 
 impl Shard {
@@ -31,6 +31,12 @@ impl Shard {
         self.sessions
             .check_invariants(&self.queues, &self.clients, &self.settings.sessions);
         self.clients.check_consumers(&self.queues);
+        self.clients.check_no_queue_is_stuck(&self.queues);
+        self.check_policies_are_applied();
+        self.check_queue_timers();
+    }
+
+    fn check_policies_are_applied(&self) {
         if !self.policies.is_empty() && self.policy_refresh.is_up_to_date() {
             for queue in self
                 .queues
@@ -42,7 +48,9 @@ impl Shard {
                 assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
             }
         }
+    }
 
+    fn check_queue_timers(&self) {
         for (at, id) in &self.queues.timers {
             assert_eq!(
                 self.queues.by_id.get(id).and_then(|queue| queue.timer),
@@ -53,9 +61,9 @@ impl Shard {
 }
 
 impl Clients {
-    /// Checks that every unacknowledged delivery belongs to exactly one channel, except the
-    /// `assigned` entries of shared subscriptions, which sessions hold.
-    fn check_deliveries(&self, queues: &Queues, assigned: u64) {
+    /// Checks that every unacknowledged delivery belongs to exactly one channel. The exception is
+    /// the `shared_entry_count` entries of MQTT shared subscriptions, which belong to sessions.
+    fn check_deliveries(&self, queues: &Queues, shared_entry_count: u64) {
         let mut delivered = Set::default();
         for channel in self.channels.values() {
             let mut deliveries: Vec<_> = channel.deliveries.iter().copied().collect();
@@ -67,12 +75,12 @@ impl Clients {
                         .map(|settlement| settlement.delivery),
                 );
             }
-            let consumed = deliveries
+            let consumer_delivery_count = deliveries
                 .iter()
                 .filter(|delivery| delivery.consumer.is_some())
                 .count() as u64;
             assert_eq!(
-                channel.consumer_unacked, consumed,
+                channel.consumer_unacked, consumer_delivery_count,
                 "a channel's count of unacknowledged deliveries is wrong"
             );
             for delivery in deliveries {
@@ -85,19 +93,7 @@ impl Clients {
             }
         }
 
-        // Pending dead letters and deferred requeues count as unacknowledged, but belong to no
-        // channel.
-        let unsettled: u64 = queues
-            .by_id
-            .values()
-            .filter(|queue| !queue.holds_delayed_messages() && queue.role.session().is_none())
-            .map(|queue| {
-                queue.index.unsettled_count()
-                    - queue.pending_dead_letter_count()
-                    - queue.deferred_requeue_count()
-            })
-            .sum();
-        let on_channels = unsettled - assigned;
+        let on_channels = count_delivered_entries(queues) - shared_entry_count;
         assert_eq!(
             delivered.len() as u64,
             on_channels,
@@ -106,16 +102,16 @@ impl Clients {
     }
 
     fn check_consumers(&self, queues: &Queues) {
-        let mut by_queue: Map<_, u64> = Map::default();
+        let mut consumer_counts: Map<_, u64> = Map::default();
         for (id, consumer) in self.consumers.iter() {
             let channel = self.channels.get(&consumer.channel);
             let listed = channel.and_then(|channel| channel.consumers.get(&consumer.tag));
             assert_eq!(listed, Some(id), "a consumer is on no channel");
-            *by_queue.entry(consumer.queue).or_default() += 1;
+            *consumer_counts.entry(consumer.queue).or_default() += 1;
         }
 
         for (id, queue) in queues.by_id.iter() {
-            let expected = by_queue.get(id).copied().unwrap_or_default();
+            let expected = consumer_counts.get(id).copied().unwrap_or_default();
             assert_eq!(
                 queue.consumers.count() as u64,
                 expected,
@@ -129,24 +125,16 @@ impl Clients {
                 consumer.map_or(i64::MIN, |consumer| consumer.priority)
             });
         }
+    }
 
-        // The last check holds only when no queue is waiting to be dispatched.
+    fn check_no_queue_is_stuck(&self, queues: &Queues) {
+        // This invariant holds only when no queue is waiting to be dispatched.
         if !queues.scheduled_queues.is_empty() {
             return;
         }
         for queue in queues.by_id.values() {
             // A queue with message groups may hold back a ready entry, so it is not checked.
-            let is_stuck = queue.message_groups.is_none()
-                && matches!(
-                    queue.index.head_with_load_state(),
-                    Some((_, MessageLoadState::InMemory))
-                )
-                && queue
-                    .consumers
-                    .eligible_consumers()
-                    .iter()
-                    .filter_map(|recipient| self.consumers.get(&recipient.consumer))
-                    .any(|consumer| self.can_accept_delivery(consumer));
+            let is_stuck = queue.message_groups.is_none() && self.can_deliver_head(queue);
             assert!(
                 !is_stuck,
                 "queue {} has a ready entry and a consumer with capacity",
@@ -154,4 +142,32 @@ impl Clients {
             );
         }
     }
+
+    fn can_deliver_head(&self, queue: &Queue) -> bool {
+        let Some((_, MessageLoadState::InMemory)) = queue.index.head_with_load_state() else {
+            return false;
+        };
+        queue
+            .consumers
+            .eligible_consumers()
+            .iter()
+            .filter_map(|recipient| self.consumers.get(&recipient.consumer))
+            .any(|consumer| self.can_accept_delivery(consumer))
+    }
+}
+
+/// Counts the entries that clients have yet to acknowledge, apart from those of MQTT sessions.
+fn count_delivered_entries(queues: &Queues) -> u64 {
+    // Pending dead letters and deferred requeues count as unacknowledged, but belong to no
+    // channel.
+    queues
+        .by_id
+        .values()
+        .filter(|queue| !queue.holds_delayed_messages() && queue.role.session().is_none())
+        .map(|queue| {
+            queue.index.unsettled_count()
+                - queue.pending_dead_letter_count()
+                - queue.deferred_requeue_count()
+        })
+        .sum()
 }

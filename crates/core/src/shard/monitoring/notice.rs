@@ -1,5 +1,7 @@
-//! Event and trace messages that the broker publishes. A shard collects them; the I/O driver adds
-//! connection details and publishes them, events usually in another shard.
+//! Notices: the events, traces and log lines that the broker itself publishes.
+//!
+//! A shard collects its notices. The code that performs the shard's I/O takes them, adds connection
+//! details, and publishes them with [`Shard::announce`]. Events usually go to another shard.
 
 use std::sync::Arc;
 
@@ -57,9 +59,10 @@ impl Notice {
         }
     }
 
-    /// Adds a header. In an event, a value that a consumer might fail to decode is left out, and
-    /// the header `NAME_omitted` gives the reason. Clients of any virtual host control these
-    /// values.
+    /// Adds a header.
+    ///
+    /// The values in events come from clients of any virtual host, and must not break a consumer.
+    /// A value that it might fail to decode is left out, and `NAME_omitted` gives the reason.
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
         let reason_to_omit = match self.kind {
@@ -120,12 +123,14 @@ impl Shard {
         let Some(exchange) = self.topology.exchange(notice.exchange_name().as_bytes()) else {
             return false;
         };
+
+        let now_seconds = self.settings.to_wall_clock(now) / 1000;
         let headers = notice.headers.build();
         let properties = Properties {
             headers: Some(headers.as_bytes()),
             delivery_mode: is_event.then_some(PERSISTENT),
             content_type: notice.log_type.map(str::as_bytes),
-            timestamp: (is_event || is_log).then_some(self.settings.to_wall_clock(now) / 1000),
+            timestamp: (is_event || is_log).then_some(now_seconds),
             ..Properties::default()
         };
         let keys = RoutingKeys::one(notice.routing_key.as_bytes());
@@ -138,11 +143,13 @@ impl Shard {
             return true;
         }
 
-        let mut bytes = Vec::new();
-        properties.write(&mut bytes);
+        let mut encoded_properties = Vec::new();
+        properties.write(&mut encoded_properties);
         // Tables from clients are combined and nested deeper in these headers, so the result may
         // exceed the size or nesting limit.
-        if bytes.len() > PROPERTIES_BYTES_MAX || Properties::parse(&bytes).is_err() {
+        if encoded_properties.len() > PROPERTIES_BYTES_MAX
+            || Properties::parse(&encoded_properties).is_err()
+        {
             return false;
         }
 
@@ -150,7 +157,7 @@ impl Shard {
         let message = Message::new(
             &exchange.name,
             &notice.routing_key,
-            &bytes,
+            &encoded_properties,
             notice.body,
             chunk_bytes,
         );
@@ -175,11 +182,11 @@ impl Shard {
     /// Enqueues a routed event or trace. Returns false if a target queue refused it.
     fn enqueue_notice(&mut self, cx: &mut Context<'_>, publish: RoutedPublish) -> bool {
         let mut pending = PendingEntries::default();
-        // Admission is not atomic (`false`): a queue that refuses the message does not keep it from
-        // the others.
-        let admission = self
-            .admission_checker()
-            .check_admission(cx, &publish, false, &mut pending);
+        // A queue that refuses the message does not keep it from the others.
+        let atomic = false;
+        let admission =
+            self.admission_checker()
+                .check_admission(cx, &publish, atomic, &mut pending);
         let is_accepted = !admission.is_refused();
         self.enqueue_message(
             cx,

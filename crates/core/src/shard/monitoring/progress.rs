@@ -26,7 +26,7 @@ pub struct ConsumerProgress {
     pub no_ack: bool,
     /// Whether the consumer has reached its prefetch limit or its socket is full.
     pub is_blocked: bool,
-    /// Another consumer is the single active one.
+    /// Whether another consumer is the queue's single active consumer.
     pub is_standby: bool,
 }
 
@@ -36,15 +36,14 @@ impl Shard {
         let channel = self.clients.channels.get(&view.channel)?;
         let id = channel.consumers.get(&view.tag)?;
         let consumer = self.clients.consumers.get(id)?;
-        let consumed = channel.delivery_counts();
-        // These two counters cover the deliveries that need an acknowledgement.
-        let to_settle = consumed.deliver + consumed.get;
+        let counts = channel.delivery_counts();
+        let manual_ack_deliveries = counts.deliver + counts.get;
         Some(ConsumerProgress {
             id: id.0,
             unsettled: consumer.unsettled,
             last_turn: consumer.last_served,
-            channel_settled: to_settle.saturating_sub(channel.deliveries.len() as u64),
-            channel_acks: consumed.ack,
+            channel_settled: manual_ack_deliveries.saturating_sub(channel.deliveries.len() as u64),
+            channel_acks: counts.ack,
             queue_ready: self
                 .streams
                 .backlog_of(self.queues.by_id.get(&consumer.queue)?, *id),

@@ -3,9 +3,9 @@
 //! *trace* is an operator's request to record the messages of an exchange, a queue or a topic. The
 //! *driver* is the code outside this crate that performs the shard's I/O.
 //!
-//! A shard has a [`TraceRecorder`] only from the start of a trace until its stories are discarded, so
-//! each hook otherwise costs one branch. A selected message takes the general publish path, and is
-//! then tracked through its queue entries.
+//! A shard has a [`TraceRecorder`] only from the start of a trace until its stories are discarded.
+//! At other times, tracing costs one branch wherever a step could be recorded. A selected message
+//! takes the general publish path, and is then tracked through its queue entries.
 
 mod enqueue;
 mod entries;
@@ -40,11 +40,10 @@ const CLIENT_BYTES: usize = 512;
 /// The traces of a shard and their stories.
 #[derive(Debug, Default)]
 pub(crate) struct TraceRecorder {
-    selection: TraceSelector,
-    /// The stories that are kept.
-    record: TraceStore,
+    selector: TraceSelector,
+    store: TraceStore,
     /// The message that is being published.
-    current: Option<publish::TracedPublish>,
+    current_publish: Option<publish::TracedPublish>,
     /// For each open transaction, the position of each traced publish and the number of its story.
     uncommitted: Map<ChannelKey, Vec<(usize, u64)>>,
     /// Refused messages that wait to be dead-lettered, with their stories.
@@ -54,7 +53,7 @@ pub(crate) struct TraceRecorder {
     clients: Map<ConnectionId, Arc<Client>>,
     /// The details that only the driver can add to the recorded steps: the peers of connections,
     /// and the commit that confirms wait for.
-    unfinished: PendingStepFields,
+    pending_step_fields: PendingStepFields,
     /// How far the shard's clock is ahead of the wall clock.
     clock_lead_ms: u64,
 }
@@ -69,7 +68,12 @@ struct CachedBindings {
 
 impl TraceRecorder {
     /// Returns the description of a connection. A new one counts against the size of `story`.
-    fn client(&mut self, story: u64, connection: ConnectionId, user: &Name) -> Arc<Client> {
+    fn describe_client(
+        &mut self,
+        story: u64,
+        connection: ConnectionId,
+        user: &Name,
+    ) -> Arc<Client> {
         if let Some(known) = self.clients.get(&connection) {
             return Arc::clone(known);
         }
@@ -82,8 +86,8 @@ impl TraceRecorder {
             peer: OnceLock::new(),
         });
         self.clients.insert(connection, Arc::clone(&client));
-        self.unfinished.clients.push(Arc::clone(&client));
-        self.record.add_bytes(story, CLIENT_BYTES);
+        self.pending_step_fields.clients.push(Arc::clone(&client));
+        self.store.add_bytes(story, CLIENT_BYTES);
         client
     }
 }
@@ -96,8 +100,8 @@ impl Shard {
     pub fn set_traces(&mut self, traces: Vec<Trace>, exports_steps: bool) {
         if !traces.is_empty() || self.monitoring.has_recorder() {
             let recorder = self.monitoring.recorder.get_or_insert_default();
-            recorder.selection.set_traces(traces);
-            recorder.record.exports_steps = exports_steps;
+            recorder.selector.set_traces(traces);
+            recorder.store.exports_steps = exports_steps;
             self.monitoring.update_flags();
         }
     }
@@ -114,8 +118,8 @@ impl Shard {
     fn advance_traces(&mut self, now: u64) {
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.clock_lead_ms = self.settings.clock_lead_ms;
-            recorder.record.now = self.settings.to_wall_clock(now);
-            recorder.selection.advance_time(recorder.record.now);
+            recorder.store.now = self.settings.to_wall_clock(now);
+            recorder.selector.advance_time(recorder.store.now);
         }
         self.monitoring.update_flags();
     }
@@ -129,7 +133,7 @@ impl Shard {
     /// Takes what the driver must complete for the steps of this batch of commands.
     pub fn take_unfinished_steps(&mut self) -> PendingStepFields {
         match self.monitoring.recorder_mut() {
-            Some(recorder) => std::mem::take(&mut recorder.unfinished),
+            Some(recorder) => std::mem::take(&mut recorder.pending_step_fields),
             None => PendingStepFields::default(),
         }
     }
@@ -137,7 +141,7 @@ impl Shard {
     /// Takes the steps to export since the last call.
     pub fn take_exported_steps(&mut self) -> ExportedSteps {
         match self.monitoring.recorder_mut() {
-            Some(recorder) => std::mem::take(&mut recorder.record.exported_steps),
+            Some(recorder) => std::mem::take(&mut recorder.store.exported_steps),
             None => ExportedSteps::default(),
         }
     }
@@ -149,10 +153,9 @@ impl Shard {
         let Some(recorder) = self.monitoring.recorder_mut() else {
             return false;
         };
-        let has_expired =
-            recorder.selection.latest_end_time() + RETENTION_MS <= recorder.record.now;
-        recorder.record.bytes_max = if has_expired { 0 } else { bytes_max };
-        let has_more = recorder.record.evict_excess();
+        let has_expired = recorder.selector.latest_end_time() + RETENTION_MS <= recorder.store.now;
+        recorder.store.bytes_max = if has_expired { 0 } else { bytes_max };
+        let has_more = recorder.store.evict_excess();
         if has_expired && !has_more {
             self.monitoring.recorder = None;
             self.monitoring.update_flags();
@@ -160,10 +163,10 @@ impl Shard {
         has_more
     }
 
-    /// Returns the traces and the size of their record.
+    /// Returns the traces, and the number and size of their stories.
     pub fn story_summary(&self) -> TracingSummary {
         match &self.monitoring.recorder {
-            Some(recorder) => recorder.record.summary(recorder.selection.traces()),
+            Some(recorder) => recorder.store.summary(recorder.selector.traces()),
             None => TracingSummary::default(),
         }
     }
@@ -171,13 +174,13 @@ impl Shard {
     /// Returns up to `count` traced messages whose numbers are below `before`, newest first.
     pub fn traced_messages(&self, before: u64, count: usize) -> Vec<Arc<Envelope>> {
         match &self.monitoring.recorder {
-            Some(recorder) => recorder.record.envelopes(before, count),
+            Some(recorder) => recorder.store.envelopes(before, count),
             None => Vec::new(),
         }
     }
 
     /// Returns the story with this number.
     pub fn story(&self, id: u64) -> Option<Story> {
-        self.monitoring.recorder.as_deref()?.record.story(id)
+        self.monitoring.recorder.as_deref()?.store.story(id)
     }
 }

@@ -24,7 +24,7 @@ impl Shard {
 
         let mut sum = self
             .monitoring
-            .deleted
+            .deleted_totals
             .get(&slice)
             .copied()
             .unwrap_or_default();
@@ -44,13 +44,15 @@ impl Shard {
 
 impl Monitoring {
     pub(crate) fn clear_deleted_totals(&mut self) {
-        self.deleted.clear();
+        self.deleted_totals.clear();
     }
 
     /// Returns the totals to which the counters of a queue, exchange or channel are added when it
     /// is deleted from this slot of its table.
     pub(crate) fn deleted_totals_for_slot(&mut self, slot: usize) -> &mut Traffic {
-        self.deleted.entry(slot / VIEW_PAGE_SLOTS).or_default()
+        self.deleted_totals
+            .entry(slot / VIEW_PAGE_SLOTS)
+            .or_default()
     }
 }
 

@@ -111,20 +111,26 @@ impl<'a> UnroutableMessage<'a> {
 #[derive(Debug, Default)]
 pub(super) struct UnroutableTracker {
     exchanges: Map<Name, ExchangeUnroutableStats>,
-    replaced_at: u64,
+    last_replacement_at: u64,
 }
 
 #[derive(Debug)]
 struct ExchangeUnroutableStats {
     id: ExchangeId,
     counts: UnroutableCounts,
-    /// The counts in the period of `UNROUTABLE_WINDOW_MS` that contains `last_at`, and in the
-    /// period before it.
-    windows: [UnroutableCounts; 2],
+    /// The counts as of `last_at`.
+    windows: WindowCounts,
     first_at: u64,
     last_at: u64,
     keys: FrequentUnroutableKeys,
     samples: UnroutableSamples,
+}
+
+/// The counts in two consecutive periods of `UNROUTABLE_WINDOW_MS`.
+#[derive(Clone, Copy, Debug, Default)]
+struct WindowCounts {
+    current: UnroutableCounts,
+    previous: UnroutableCounts,
 }
 
 impl UnroutableTracker {
@@ -141,10 +147,10 @@ impl UnroutableTracker {
         at: u64,
     ) -> Option<&mut ExchangeUnroutableStats> {
         if self.exchanges.len() >= EXCHANGES_MAX {
-            if at < self.replaced_at + REPLACEMENT_INTERVAL_MS {
+            if at < self.last_replacement_at + REPLACEMENT_INTERVAL_MS {
                 return None;
             }
-            self.replaced_at = at;
+            self.last_replacement_at = at;
             let oldest = self.exchanges.values().min_by_key(|stats| stats.last_at)?;
             self.remove_exchange(oldest.id);
         }
@@ -154,7 +160,7 @@ impl UnroutableTracker {
                 .or_insert_with(|| ExchangeUnroutableStats {
                     id,
                     counts: UnroutableCounts::default(),
-                    windows: Default::default(),
+                    windows: WindowCounts::default(),
                     first_at: at,
                     last_at: at,
                     keys: FrequentUnroutableKeys::default(),
@@ -167,26 +173,29 @@ impl UnroutableTracker {
 impl ExchangeUnroutableStats {
     /// Returns the counts in the period of `UNROUTABLE_WINDOW_MS` that contains the time `at`, and
     /// in the period before it.
-    fn counts_in_time_windows(&self, at: u64) -> [UnroutableCounts; 2] {
-        let [last, _] = self.windows;
-        match (at / UNROUTABLE_WINDOW_MS).saturating_sub(self.last_at / UNROUTABLE_WINDOW_MS) {
+    fn counts_in_time_windows(&self, at: u64) -> WindowCounts {
+        let elapsed_periods =
+            (at / UNROUTABLE_WINDOW_MS).saturating_sub(self.last_at / UNROUTABLE_WINDOW_MS);
+        match elapsed_periods {
             0 => self.windows,
-            1 => [UnroutableCounts::default(), last],
-            _ => Default::default(),
+            1 => WindowCounts {
+                current: UnroutableCounts::default(),
+                previous: self.windows.current,
+            },
+            _ => WindowCounts::default(),
         }
     }
 
     fn count_message(&mut self, unroutable: &UnroutableMessage<'_>, at: u64) {
-        let [mut current, previous] = self.counts_in_time_windows(at);
-        current.count_message(unroutable.fate);
-        self.windows = [current, previous];
+        self.windows = self.counts_in_time_windows(at);
+        self.windows.current.count_message(unroutable.fate);
         self.last_at = at;
         self.counts.count_message(unroutable.fate);
         self.keys.count_key(unroutable.key, unroutable.fate, at);
     }
 
     fn to_report(&self, exchange: &Name, at: u64) -> UnroutableExchange {
-        let [current, previous] = self.counts_in_time_windows(at);
+        let WindowCounts { current, previous } = self.counts_in_time_windows(at);
         // The previous period counts in proportion to its overlap with the window that ends now.
         let overlap_ms = UNROUTABLE_WINDOW_MS - at % UNROUTABLE_WINDOW_MS;
         let prorate = |count: u64| (count * overlap_ms).div_ceil(UNROUTABLE_WINDOW_MS);
@@ -243,21 +252,7 @@ impl Shard {
         from: Option<ConnectionId>,
         publish: &RoutedPublish,
     ) {
-        // An exchange's internal queues of delayed or retained messages do not count as recipients.
-        // A publish to the default exchange addresses the queue by name, so it is not a capture.
-        let mut queues = publish.targets.iter().filter(|id| !id.is_store());
-        if let Some(id) = queues.next()
-            && queues.next().is_none()
-            && let Some(queue) = self.queues.by_id.get(id)
-            && queue
-                .definition
-                .name
-                .as_bytes()
-                .starts_with(CAPTURE_PREFIX.as_bytes())
-            && publish.sessions.is_empty()
-            && publish.shared_queues.is_empty()
-            && !publish.message.exchange().is_empty()
-        {
+        if self.reaches_only_capture_queue(publish) {
             let unroutable =
                 UnroutableMessage::from_message(&publish.message, UnroutableFate::Captured);
             self.monitoring.record_unroutable_message(
@@ -268,6 +263,30 @@ impl Shard {
                 &unroutable,
             );
         }
+    }
+
+    #[inline]
+    fn reaches_only_capture_queue(&self, publish: &RoutedPublish) -> bool {
+        // An exchange's internal queues of delayed or retained messages do not count as recipients.
+        let mut queues = publish.targets.iter().filter(|id| !id.is_store());
+        let Some(id) = queues.next() else {
+            return false;
+        };
+        if queues.next().is_some() {
+            return false;
+        }
+        let Some(queue) = self.queues.by_id.get(id) else {
+            return false;
+        };
+        let name = queue.definition.name.as_bytes();
+        if !name.starts_with(CAPTURE_PREFIX.as_bytes()) {
+            return false;
+        }
+
+        let has_mqtt_recipients = !publish.sessions.is_empty() || !publish.shared_queues.is_empty();
+        // A publish to the default exchange addresses the queue by name, so it is not a capture.
+        let uses_default_exchange = publish.message.exchange().is_empty();
+        !has_mqtt_recipients && !uses_default_exchange
     }
 }
 
@@ -289,6 +308,11 @@ impl Monitoring {
             .channels
             .get(&key)
             .is_some_and(|channel| channel.publish_ids.is_some());
+        // An HTTP publish uses an in-process connection. It only reports `routed: false` and
+        // discards the returned message, so the message counts as dropped. A link can be
+        // in-process too, but does receive returns.
+        let receives_returns = is_link || !from.is_in_process();
+
         let unroutable = UnroutableMessage {
             exchange: publish.exchange,
             key: publish.routing_key,
@@ -298,10 +322,7 @@ impl Monitoring {
                 Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
             },
             body_bytes: publish.body_bytes(),
-            // An HTTP publish uses an in-process connection. It only reports `routed: false` and
-            // discards the returned message, so the message counts as dropped. A link can be
-            // in-process too, but does receive returns.
-            fate: if publish.mandatory && (is_link || !from.is_in_process()) {
+            fate: if publish.mandatory && receives_returns {
                 UnroutableFate::Returned
             } else {
                 UnroutableFate::Dropped

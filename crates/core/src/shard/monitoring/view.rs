@@ -84,11 +84,11 @@ impl QueueView {
         if self.consumers == 0 {
             return 0.0;
         }
-        let lag = self
+        let waiting_fraction = self
             .lag
             .map_or(0.0, |lag| lag.waiting_time_fraction_at(now));
         // The result is rounded to three decimal places.
-        ((1.0 - lag) * 1000.0).round() / 1000.0
+        ((1.0 - waiting_fraction) * 1000.0).round() / 1000.0
     }
 }
 
@@ -161,7 +161,7 @@ impl Shard {
     }
 
     /// Counts the persistent messages of a queue, and those in memory. `may_be_paged` says whether
-    /// the node has paged out any message. `None` for a stream.
+    /// the node has paged out any message. Returns `None` for a stream.
     #[doc(hidden)]
     pub fn view_queue_storage(&self, name: &[u8], may_be_paged: bool) -> Option<QueueStorage> {
         let queue = self.queues.by_id.get(&self.queue_id(name)?)?;
@@ -272,7 +272,7 @@ impl Clients {
         consumer: &Consumer,
     ) -> Option<ConsumerView> {
         let queue = queues.by_id.get(&consumer.queue)?;
-        let is_first = queue
+        let is_active = queue
             .consumers
             .eligible_consumers()
             .front()
@@ -286,7 +286,7 @@ impl Clients {
             single_active: queue
                 .consumers
                 .is_single_active_consumer()
-                .then_some(is_first),
+                .then_some(is_active),
             prefetch: consumer.prefetch,
             is_blocked: !self.can_accept_delivery(consumer),
             timeout_ms: consumer

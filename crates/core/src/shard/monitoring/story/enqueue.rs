@@ -1,9 +1,8 @@
 //! Records how a traced message enters queues, either from a publish or from another queue.
 //!
 //! A *story* is the list of steps of one traced message, and is identified by a number. A story
-//! *follows* the message's queue entries, so that their later steps are added to it. A [`Place`]
-//! describes the queue in which a step happens. `charge` adds to a story's memory use, and `omit`
-//! counts steps that are left out.
+//! *tracks* the message's queue entries, so that their later steps are added to it. A [`Place`]
+//! describes the queue in which a step happens.
 
 use std::sync::Arc;
 
@@ -21,76 +20,81 @@ use crate::shard::Shard;
 use crate::shard::publish::AdmissionResult;
 use crate::shard::queues::Queues;
 
-/// The most recipients of one enqueue that a story follows, apart from traced queues.
+/// The most recipients of one enqueue that a story tracks, apart from traced queues.
 const RECIPIENTS_MAX: usize = 64;
 /// The most refused messages whose dead letters continue their stories.
 const REFUSED_MAX: usize = 1024;
-/// The estimated memory of a [`Place`], whose name is usually shared.
-const PLACE_BYTES: usize = size_of::<Place>() + 48;
+/// The estimated memory of a [`Place`], without its name.
+const PLACE_BYTES: usize = size_of::<Place>() + ALLOCATION_OVERHEAD_BYTES;
+const ALLOCATION_OVERHEAD_BYTES: usize = 48;
 
 impl Shard {
-    /// Records an enqueue. `companions` are the other facts of its journal record. If one of them
-    /// removes an entry, the message comes from that entry's queue.
+    /// Records an enqueue. `source_facts` are the changes to the source of the message. If one
+    /// of them removes an entry, the message comes from that entry's queue.
     #[inline(never)]
     pub(crate) fn record_enqueue(
         &mut self,
         message: &Arc<Message>,
         admission: &AdmissionResult,
-        companions: &[Fact],
+        source_facts: &[Fact],
     ) {
         let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
-        let Some((source, why)) = companions.iter().find_map(removed_entry) else {
+        let Some((source, why)) = source_facts.iter().find_map(removed_entry) else {
             return recorder.record_current_admission(&self.queues, message, admission);
         };
 
-        let (story, place) = if let Some(followed) = recorder.record.untrack_entry(source) {
-            (followed.story, Some(followed.place))
+        let (story, place) = if let Some(tracked_entry) = recorder.store.untrack_entry(source) {
+            (tracked_entry.story, Some(tracked_entry.place))
         } else {
             // The message was not traced in its source queue, but a trace may select it now.
-            let moved = TraceCandidate::from_message(message);
-            let reaches = |id| admission.entries.iter().any(|entry| entry.queue == id);
+            let candidate = TraceCandidate::from_message(message);
+            let is_routed_to = |id| admission.entries.iter().any(|entry| entry.queue == id);
             if !recorder.select_for_tracing(
                 &self.topology,
-                Some(moved.exchange),
-                moved.topic,
-                reaches,
+                Some(candidate.exchange),
+                candidate.topic,
+                is_routed_to,
             ) {
                 return;
             }
             self.budget.spend(RECORDING_COST_STEPS);
-            let story = recorder.record.begin(moved);
+            let story = recorder.store.start_story(candidate);
             let (source_queue, _) = source;
             (
                 story,
                 recorder.describe_queue(&self.queues, story, source_queue, None),
             )
         };
-        let is_delayed = place
-            .as_ref()
-            .is_some_and(|place| place.kind == PlaceKind::Delay);
-        let (kind, detail) = match why {
-            _ if is_delayed => (StepKind::Due, Detail::None),
-            RemovalReason::Acknowledged | RemovalReason::Purged | RemovalReason::Damaged => {
-                (StepKind::Moved, Detail::None)
-            }
-            RemovalReason::Rejected => (StepKind::DeadLettered, Detail::Reason("rejected")),
-            RemovalReason::Expired => (StepKind::DeadLettered, Detail::Reason("expired")),
-            RemovalReason::Overflow => (StepKind::DeadLettered, Detail::Reason("maxlen")),
-            RemovalReason::DeliveryLimit => {
-                (StepKind::DeadLettered, Detail::Reason("delivery_limit"))
-            }
-        };
-        recorder.record.add_step(story, kind, detail, place, None);
+
+        let (kind, detail) = describe_move(place.as_deref(), why);
+        recorder.store.add_step(story, kind, detail, place, None);
         recorder.record_admission(&self.queues, story, message, admission);
-        if companions
+
+        let leaves_copy = source_facts
             .iter()
-            .any(|fact| matches!(fact, Fact::Published(_)))
-        {
-            // A copy stays behind for the queues that refused it, and is not followed.
-            recorder.record.count_omitted_steps(story, 1);
+            .any(|fact| matches!(fact, Fact::Published(_)));
+        if leaves_copy {
+            // A copy stays behind for the queues that refused it, and is not tracked.
+            recorder.store.count_omitted_steps(story, 1);
         }
+    }
+}
+
+/// Returns the step with which a message leaves `source` for other queues.
+fn describe_move(source: Option<&Place>, reason: RemovalReason) -> (StepKind, Detail) {
+    if source.is_some_and(|place| place.kind == PlaceKind::Delay) {
+        return (StepKind::Due, Detail::None);
+    }
+    match reason {
+        RemovalReason::Acknowledged | RemovalReason::Purged | RemovalReason::Damaged => {
+            (StepKind::Moved, Detail::None)
+        }
+        RemovalReason::Rejected => (StepKind::DeadLettered, Detail::Reason("rejected")),
+        RemovalReason::Expired => (StepKind::DeadLettered, Detail::Reason("expired")),
+        RemovalReason::Overflow => (StepKind::DeadLettered, Detail::Reason("maxlen")),
+        RemovalReason::DeliveryLimit => (StepKind::DeadLettered, Detail::Reason("delivery_limit")),
     }
 }
 
@@ -109,14 +113,14 @@ impl TraceRecorder {
         message: &Arc<Message>,
         admission: &AdmissionResult,
     ) {
-        if let Some(publish) = &mut self.current {
+        if let Some(publish) = &mut self.current_publish {
             publish.awaits_commit = admission.awaits_commit();
             let story = publish.story;
             self.record_admission(queues, story, message, admission);
         }
     }
 
-    /// Records which queues accept a message, and follows its entries there.
+    /// Records which queues accept a message, and tracks its entries there.
     pub(super) fn record_admission(
         &mut self,
         queues: &Queues,
@@ -126,13 +130,28 @@ impl TraceRecorder {
     ) {
         let topic = self.copy_topic(story, message.notes());
         for (position, entry) in admission.entries.iter().enumerate() {
-            if position < RECIPIENTS_MAX || self.selection.has_trace_for_queue(entry.queue) {
+            if position < RECIPIENTS_MAX || self.selector.has_trace_for_queue(entry.queue) {
                 self.record_entry(queues, story, entry, topic.as_ref());
             } else {
-                self.record.count_omitted_steps(story, 1);
+                self.store.count_omitted_steps(story, 1);
             }
         }
+        self.record_refusals_and_duplicates(queues, story, admission, topic.as_ref());
 
+        // Remember a refused message, so that its dead letter continues the story.
+        if !admission.dead_lettered_by.is_empty() {
+            self.refused.truncate(REFUSED_MAX - 1);
+            self.refused.push_front((Arc::downgrade(message), story));
+        }
+    }
+
+    fn record_refusals_and_duplicates(
+        &mut self,
+        queues: &Queues,
+        story: u64,
+        admission: &AdmissionResult,
+        topic: Option<&Bytes>,
+    ) {
         let reason = if admission.is_disk_full {
             "the disk is full"
         } else {
@@ -149,20 +168,16 @@ impl TraceRecorder {
             .map(|queue| (queue, StepKind::Deduplicated, Detail::None));
         let mut not_enqueued = refused.chain(duplicates);
         for (queue, kind, detail) in not_enqueued.by_ref().take(RECIPIENTS_MAX) {
-            let place = self.describe_queue(queues, story, *queue, topic.as_ref());
-            self.record.add_step(story, kind, detail, place, None);
+            let place = self.describe_queue(queues, story, *queue, topic);
+            self.store.add_step(story, kind, detail, place, None);
         }
 
-        self.record.count_omitted_steps(story, not_enqueued.count());
-        if !admission.dead_lettered_by.is_empty() {
-            self.refused.truncate(REFUSED_MAX - 1);
-            self.refused.push_front((Arc::downgrade(message), story));
-        }
+        self.store.count_omitted_steps(story, not_enqueued.count());
     }
 
     fn record_entry(&mut self, queues: &Queues, story: u64, entry: &Entry, topic: Option<&Bytes>) {
         let Some(place) = self.describe_queue(queues, story, entry.queue, topic) else {
-            return self.record.count_omitted_steps(story, 1);
+            return self.store.count_omitted_steps(story, 1);
         };
         let (kind, detail) = if place.kind == PlaceKind::Delay {
             // The sequence of a delayed entry encodes its due time on the shard's clock, which is
@@ -172,20 +187,20 @@ impl TraceRecorder {
         } else {
             (StepKind::Enqueued, Detail::None)
         };
-        self.record
+        self.store
             .add_step(story, kind, detail, Some(Arc::clone(&place)), None);
-        let followed = TracedEntry {
+        let tracked_entry = TracedEntry {
             story,
             place,
             recipient: None,
         };
-        self.record
-            .track_entry((entry.queue, entry.sequence), followed);
+        self.store
+            .track_entry((entry.queue, entry.sequence), tracked_entry);
     }
 
     /// Records that the current publish is appended to a stream, or else refused by it.
     pub(crate) fn record_stream_append(&mut self, queues: &Queues, entry: &Entry, is_stored: bool) {
-        if let Some(publish) = &mut self.current
+        if let Some(publish) = &mut self.current_publish
             && is_stored
         {
             publish.awaits_commit = true;
@@ -202,18 +217,18 @@ impl TraceRecorder {
         notes: &[u8],
         recipients: impl Iterator<Item = QueueId>,
     ) {
-        let Some(story) = self.current.as_ref().map(|publish| publish.story) else {
+        let Some(story) = self.current_publish.as_ref().map(|publish| publish.story) else {
             return;
         };
         let mut topic = None;
         for queue in recipients.take(RECIPIENTS_MAX) {
-            if self.record.has_no_step_in_queue(story, queue) {
+            if self.store.has_no_step_in_queue(story, queue) {
                 if topic.is_none() {
                     topic = self.copy_topic(story, notes);
                 }
                 let place = self.describe_queue(queues, story, queue, topic.as_ref());
                 let reason = Detail::Reason("it is full, or offline for a message with QoS 0");
-                self.record
+                self.store
                     .add_step(story, StepKind::Dropped, reason, place, None);
             }
         }
@@ -234,21 +249,22 @@ impl TraceRecorder {
             .find(|(other, _)| other.as_ptr() == Arc::as_ptr(message));
         if let Some(story) = found.map(|(_, story)| *story) {
             let place = self.describe_queue(queues, story, refused_by, None);
-            self.record.add_step(
+            self.store.add_step(
                 story,
                 StepKind::DeadLettered,
                 Detail::Reason("maxlen"),
                 place,
                 None,
             );
-            self.current = Some(TracedPublish::new(story));
+            self.current_publish = Some(TracedPublish::new(story));
         }
     }
 
-    /// Copies the MQTT topic name from a message's notes, and counts it in the size of the story.
+    /// Copies the MQTT topic name from a message's internal metadata (`notes`), and counts it in
+    /// the size of the story.
     pub(super) fn copy_topic(&mut self, story: u64, notes: &[u8]) -> Option<Bytes> {
         let topic = TopicNotes::read(notes)?.topic;
-        self.record.add_bytes(story, topic.len());
+        self.store.add_bytes(story, topic.len());
         Some(Bytes::copy_from_slice(topic))
     }
 
@@ -273,7 +289,7 @@ impl TraceRecorder {
             QueueRole::RetentionStore(_) => (PlaceKind::Retention, queue_name()),
             QueueRole::CollectionBacklog => (PlaceKind::Collection, queue_name()),
         };
-        self.record
+        self.store
             .add_bytes(story, PLACE_BYTES + name.as_bytes().len());
         Some(Arc::new(Place {
             id,

@@ -1,8 +1,8 @@
 //! Records the deliveries, settlements and removal of the queue entries of traced messages.
 //!
-//! A *story* is the list of steps of one traced message. An entry is *followed* while it is linked
-//! to a story. Its *place* describes its queue, and its *holder* is the client that has received it
-//! and not yet settled it.
+//! A *story* is the list of steps of one traced message. An entry is *tracked* while it is linked
+//! to a story. Its *place* describes its queue, and its *recipient* is the client that has received
+//! it and not yet settled it.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -69,45 +69,45 @@ impl<'a> DeliveryRecipient<'a> {
 }
 
 impl TraceRecorder {
-    /// Whether a story follows one of these entries of a queue.
+    /// Whether a story tracks one of these entries of a queue.
     #[inline]
     pub(crate) fn is_any_entry_traced(&self, queue: QueueId, range: RangeInclusive<u64>) -> bool {
-        self.followed_in(queue, range).next().is_some()
+        self.tracked_entries_in(queue, range).next().is_some()
     }
 
     #[inline]
     pub(crate) fn is_entry_traced(&self, key: EntryKey) -> bool {
-        self.record.entries.contains_key(&key)
+        self.store.entries.contains_key(&key)
     }
 
-    fn followed_in(
+    fn tracked_entries_in(
         &self,
         queue: QueueId,
         range: RangeInclusive<u64>,
     ) -> impl Iterator<Item = EntryKey> {
         let (first, last) = range.into_inner();
-        let entries = self.record.entries.range((queue, Sequence(first))..);
+        let entries = self.store.entries.range((queue, Sequence(first))..);
         entries
             .map(|(key, _)| *key)
             .take_while(move |key| *key <= (queue, Sequence(last)))
     }
 
-    /// Records the delivery of an entry, if it is followed.
+    /// Records the delivery of an entry, if it is tracked.
     pub(crate) fn record_delivery(
         &mut self,
         key: EntryKey,
         recipient: &DeliveryRecipient<'_>,
         is_redelivered: bool,
     ) {
-        let Some(mut followed) = self.record.entries.get(&key).cloned() else {
+        let Some(mut tracked_entry) = self.store.entries.get(&key).cloned() else {
             return;
         };
-        self.add_delivery(&mut followed, recipient, is_redelivered);
+        self.add_delivery(&mut tracked_entry, recipient, is_redelivered);
         // An automatic acknowledgement removes the entry, except from a stream.
-        if recipient.no_ack && followed.place.kind != PlaceKind::Stream {
-            self.record.untrack_entry(key);
-        } else if let Some(entry) = self.record.entries.get_mut(&key) {
-            *entry = followed;
+        if recipient.no_ack && tracked_entry.place.kind != PlaceKind::Stream {
+            self.store.untrack_entry(key);
+        } else if let Some(entry) = self.store.entries.get_mut(&key) {
+            *entry = tracked_entry;
         }
     }
 
@@ -119,14 +119,14 @@ impl TraceRecorder {
         offsets: std::ops::Range<u64>,
         find_recipient: impl Fn() -> Option<DeliveryRecipient<'a>>,
     ) {
-        // The sequence of a stream entry is the offset after its message. Stream deliveries are
-        // never recorded as redeliveries.
+        let is_redelivered = false;
+        // The sequence of a stream entry is the offset after its message.
         let keys: Vec<_> = self
-            .followed_in(stream, offsets.start + 1..=offsets.end)
+            .tracked_entries_in(stream, offsets.start + 1..=offsets.end)
             .collect();
         for key in keys {
             if let Some(recipient) = find_recipient() {
-                self.record_delivery(key, &recipient, false);
+                self.record_delivery(key, &recipient, is_redelivered);
             }
         }
     }
@@ -139,28 +139,29 @@ impl TraceRecorder {
         notes: &[u8],
         recipient: &DeliveryRecipient<'_>,
     ) {
-        let Some(story) = self.current.as_ref().map(|publish| publish.story) else {
+        let Some(story) = self.current_publish.as_ref().map(|publish| publish.story) else {
             return;
         };
         let topic = self.copy_topic(story, notes);
         if let Some(place) = self.describe_queue(queues, story, session, topic.as_ref()) {
-            let mut followed = TracedEntry {
+            let mut tracked_entry = TracedEntry {
                 story,
                 place,
                 recipient: None,
             };
-            self.add_delivery(&mut followed, recipient, false);
+            let is_redelivered = false;
+            self.add_delivery(&mut tracked_entry, recipient, is_redelivered);
         }
     }
 
     fn add_delivery(
         &mut self,
-        followed: &mut TracedEntry,
+        tracked_entry: &mut TracedEntry,
         recipient: &DeliveryRecipient<'_>,
         is_redelivered: bool,
     ) {
-        followed.recipient = Some(EntryRecipient {
-            client: self.client(followed.story, recipient.connection, recipient.user),
+        tracked_entry.recipient = Some(EntryRecipient {
+            client: self.describe_client(tracked_entry.story, recipient.connection, recipient.user),
             channel: recipient.channel,
             is_link: recipient.is_link,
         });
@@ -169,16 +170,16 @@ impl TraceRecorder {
         } else {
             StepKind::Delivered
         };
-        self.add_entry_step(followed, kind, recipient.detail.clone());
+        self.add_entry_step(tracked_entry, kind, recipient.detail.clone());
         if recipient.no_ack {
-            self.add_acknowledgement(followed, Detail::Reason("automatic"));
+            self.add_acknowledgement(tracked_entry, Detail::Reason("automatic"));
         }
     }
 
-    /// Follows an entry under another key from now on.
+    /// Tracks an entry under another key from now on.
     pub(crate) fn change_entry_key(&mut self, from: EntryKey, to: EntryKey) {
-        if let Some(followed) = self.record.untrack_entry(from) {
-            self.record.track_entry(to, followed);
+        if let Some(tracked_entry) = self.store.untrack_entry(from) {
+            self.store.track_entry(to, tracked_entry);
         }
     }
 
@@ -186,7 +187,7 @@ impl TraceRecorder {
     #[inline(never)]
     pub(crate) fn record_acknowledged_tags(&mut self, channel: &Channel, tags: &[DeliveryTag]) {
         for tag in tags {
-            if self.record.entries.is_empty() {
+            if self.store.entries.is_empty() {
                 return;
             }
             let Some(delivery) = channel.deliveries.get(*tag) else {
@@ -197,8 +198,8 @@ impl TraceRecorder {
     }
 
     pub(crate) fn record_acknowledgement(&mut self, key: EntryKey) {
-        if let Some(followed) = self.record.untrack_entry(key) {
-            self.add_acknowledgement(&followed, Detail::None);
+        if let Some(tracked_entry) = self.store.untrack_entry(key) {
+            self.add_acknowledgement(&tracked_entry, Detail::None);
         }
     }
 
@@ -209,7 +210,7 @@ impl TraceRecorder {
         queues: &Queues,
         clients: &Clients,
         delivery: &Delivery,
-        verdict: Settlement,
+        settlement: Settlement,
     ) {
         let queue = queues
             .by_id
@@ -222,50 +223,47 @@ impl TraceRecorder {
             delivery.sequence
         };
         let key = (delivery.queue, sequence);
-        let Some(mut followed) = self.record.entries.get(&key).cloned() else {
+        let Some(mut tracked_entry) = self.store.entries.get(&key).cloned() else {
             return;
         };
 
         if is_stream {
             // Several consumers may hold the message, so the last recipient need not be this one.
-            let channel = delivery
-                .consumer
-                .and_then(|recipient| {
-                    clients
-                        .consumers
-                        .get_by_slot(recipient.slot, recipient.consumer)
-                })
-                .map(|consumer| consumer.channel);
-            followed
+            let channel = consumer_channel(clients, delivery);
+            tracked_entry
                 .recipient
-                .take_if(|holder| holder.channel != channel);
+                .take_if(|recipient| recipient.channel != channel);
         }
 
-        match verdict {
-            Settlement::Acknowledge => self.add_acknowledgement(&followed, Detail::None),
-            Settlement::Reject => self.add_entry_step(&followed, StepKind::Rejected, Detail::None),
+        match settlement {
+            Settlement::Acknowledge => self.add_acknowledgement(&tracked_entry, Detail::None),
+            Settlement::Reject => {
+                self.add_entry_step(&tracked_entry, StepKind::Rejected, Detail::None);
+            }
             Settlement::Requeue | Settlement::Fail if is_stream => return,
             Settlement::Requeue | Settlement::Fail => {
-                let channel = followed.recipient.and_then(|holder| holder.channel);
+                let channel = tracked_entry
+                    .recipient
+                    .and_then(|recipient| recipient.channel);
                 let is_closed = channel.is_some_and(|key| clients.channels.get(&key).is_none());
                 return self.record_requeue(key, is_closed.then_some("the channel was closed"));
             }
         }
 
-        let is_dead_letter =
-            verdict == Settlement::Reject && queues.has_dead_letter_exchange(delivery.queue_ref());
-        // A stream keeps its entry, and a dead letter continues the story, so both stay followed.
+        let is_dead_letter = settlement == Settlement::Reject
+            && queues.has_dead_letter_exchange(delivery.queue_ref());
+        // A stream keeps its entry, and a dead letter continues the story, so both stay tracked.
         if !is_stream && !is_dead_letter {
-            self.record.untrack_entry(key);
+            self.store.untrack_entry(key);
         }
     }
 
     pub(crate) fn record_requeue(&mut self, key: EntryKey, reason: Option<&'static str>) {
-        if let Some(entry) = self.record.entries.get_mut(&key) {
-            let followed = entry.clone();
+        if let Some(entry) = self.store.entries.get_mut(&key) {
+            let tracked_entry = entry.clone();
             entry.recipient = None;
             let detail = reason.map_or(Detail::None, Detail::Reason);
-            self.add_entry_step(&followed, StepKind::Requeued, detail);
+            self.add_entry_step(&tracked_entry, StepKind::Requeued, detail);
         }
     }
 
@@ -277,13 +275,16 @@ impl TraceRecorder {
         sequences: RangeInclusive<u64>,
         reason: &'static str,
     ) {
-        for key in self.followed_in(queue, sequences).collect::<Vec<_>>() {
-            if let Some(followed) = self.record.untrack_entry(key) {
-                self.record.add_step(
-                    followed.story,
+        for key in self
+            .tracked_entries_in(queue, sequences)
+            .collect::<Vec<_>>()
+        {
+            if let Some(tracked_entry) = self.store.untrack_entry(key) {
+                self.store.add_step(
+                    tracked_entry.story,
                     StepKind::Dropped,
                     Detail::Reason(reason),
-                    Some(followed.place),
+                    Some(tracked_entry.place),
                     None,
                 );
             }
@@ -302,18 +303,18 @@ impl TraceRecorder {
     ) {
         let keys: Vec<_> = ranges
             .iter()
-            .flat_map(|range| self.followed_in(queue, range.first.0..=range.last.0))
+            .flat_map(|range| self.tracked_entries_in(queue, range.first.0..=range.last.0))
             .collect();
         for key in keys {
-            let Some(mut followed) = self.record.untrack_entry(key) else {
+            let Some(mut tracked_entry) = self.store.untrack_entry(key) else {
                 continue;
             };
-            let dead_letters = queues
+            let has_dead_letter_exchange = queues
                 .by_id
                 .get(&queue)
                 .is_some_and(Queue::has_dead_letter_exchange);
             let dropped = |reason| (StepKind::Dropped, Detail::Reason(reason));
-            let (kind, detail) = match (followed.place.kind, why) {
+            let (kind, detail) = match (tracked_entry.place.kind, why) {
                 (_, RemovalReason::Damaged) => dropped("its record is unreadable"),
                 (PlaceKind::Stream | PlaceKind::Retention, _) => dropped("its retention ended"),
                 (PlaceKind::Delay, RemovalReason::Purged) => dropped("it was cancelled"),
@@ -321,17 +322,17 @@ impl TraceRecorder {
                 (PlaceKind::Collection, RemovalReason::Acknowledged) => {
                     (StepKind::Stored, Detail::None)
                 }
-                (_, RemovalReason::Acknowledged) if followed.recipient.is_some() => {
-                    self.add_acknowledgement(&followed, Detail::None);
+                (_, RemovalReason::Acknowledged) if tracked_entry.recipient.is_some() => {
+                    self.add_acknowledgement(&tracked_entry, Detail::None);
                     continue;
                 }
                 (_, RemovalReason::Acknowledged) => (StepKind::Moved, Detail::None),
                 (_, RemovalReason::Purged) => (StepKind::Purged, Detail::None),
-                // If the dead letter had reached a queue, the entry would no longer be followed.
-                (_, RemovalReason::Expired) if dead_letters => {
-                    (StepKind::Expired, Detail::Reason(NO_ROUTE))
+                // If the dead letter had reached a queue, the entry would no longer be tracked.
+                (_, RemovalReason::Expired) if has_dead_letter_exchange => {
+                    (StepKind::Expired, Detail::Reason(DEAD_LETTER_UNROUTABLE))
                 }
-                _ if dead_letters => dropped(NO_ROUTE),
+                _ if has_dead_letter_exchange => dropped(DEAD_LETTER_UNROUTABLE),
                 (_, RemovalReason::Expired) => (StepKind::Expired, Detail::None),
                 (_, RemovalReason::Rejected) => (StepKind::Rejected, Detail::None),
                 (_, RemovalReason::Overflow) => dropped("a length limit"),
@@ -339,29 +340,38 @@ impl TraceRecorder {
             };
             // Of these steps, only a rejection is the act of a client.
             if kind != StepKind::Rejected {
-                followed.recipient = None;
+                tracked_entry.recipient = None;
             }
-            self.add_entry_step(&followed, kind, detail);
+            self.add_entry_step(&tracked_entry, kind, detail);
         }
     }
 
-    fn add_acknowledgement(&mut self, followed: &TracedEntry, detail: Detail) {
-        let kind = match &followed.recipient {
-            Some(holder) if holder.is_link => StepKind::Forwarded,
+    fn add_acknowledgement(&mut self, tracked_entry: &TracedEntry, detail: Detail) {
+        let kind = match &tracked_entry.recipient {
+            Some(recipient) if recipient.is_link => StepKind::Forwarded,
             Some(_) | None => StepKind::Acknowledged,
         };
-        self.add_entry_step(followed, kind, detail);
+        self.add_entry_step(tracked_entry, kind, detail);
     }
 
-    fn add_entry_step(&mut self, followed: &TracedEntry, kind: StepKind, detail: Detail) {
-        let place = Some(Arc::clone(&followed.place));
-        let client = followed
+    fn add_entry_step(&mut self, tracked_entry: &TracedEntry, kind: StepKind, detail: Detail) {
+        let place = Some(Arc::clone(&tracked_entry.place));
+        let client = tracked_entry
             .recipient
             .as_ref()
-            .map(|holder| Arc::clone(&holder.client));
-        self.record
-            .add_step(followed.story, kind, detail, place, client);
+            .map(|recipient| Arc::clone(&recipient.client));
+        self.store
+            .add_step(tracked_entry.story, kind, detail, place, client);
     }
 }
 
-const NO_ROUTE: &str = "its dead letter has no route";
+/// Returns the channel of the delivery's consumer, unless the consumer has been cancelled.
+fn consumer_channel(clients: &Clients, delivery: &Delivery) -> Option<ChannelKey> {
+    let recipient = delivery.consumer?;
+    let consumer = clients
+        .consumers
+        .get_by_slot(recipient.slot, recipient.consumer)?;
+    Some(consumer.channel)
+}
+
+const DEAD_LETTER_UNROUTABLE: &str = "its dead letter has no route";

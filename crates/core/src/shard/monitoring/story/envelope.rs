@@ -42,19 +42,20 @@ impl<'a> TraceCandidate<'a> {
         let original = Properties::of_stored(self.properties);
         let mut headers = Vec::new();
         let mut omitted_headers = 0;
-        let mut parent = None;
+        let mut trace_parent = None;
         for (name, field) in Fields::of(original.headers.unwrap_or_default()).encoded() {
-            let is_parent = name == TRACEPARENT && parent.is_none();
-            if is_parent && let Some((_, Value::LongString(text))) = Fields::of(field).next() {
-                parent = parse_traceparent(text);
+            let is_trace_parent = name == TRACEPARENT && trace_parent.is_none();
+            if is_trace_parent && let Some((_, Value::LongString(text))) = Fields::of(field).next()
+            {
+                trace_parent = parse_traceparent(text);
             }
             // Consumers never see `BCC`.
             if name == b"BCC" {
                 continue;
             }
-            let has_room = headers.len() + field.len() <= HEADERS_BYTES_MAX;
-            let is_valid_parent = is_parent && parent.is_some();
-            if field.len() <= HEADER_BYTES_MAX && (has_room || is_valid_parent) {
+            let fits_total_limit = headers.len() + field.len() <= HEADERS_BYTES_MAX;
+            let is_valid_trace_parent = is_trace_parent && trace_parent.is_some();
+            if field.len() <= HEADER_BYTES_MAX && (fits_total_limit || is_valid_trace_parent) {
                 headers.extend_from_slice(field);
             } else {
                 omitted_headers += 1;
@@ -62,13 +63,13 @@ impl<'a> TraceCandidate<'a> {
         }
 
         let mut properties = Vec::new();
-        let kept = Properties {
+        let identifying_properties = Properties {
             message_id: original.message_id,
             correlation_id: original.correlation_id,
             headers: (!headers.is_empty()).then_some(&headers),
             ..Properties::default()
         };
-        kept.write(&mut properties);
+        identifying_properties.write(&mut properties);
         Envelope {
             id,
             exchange: Name::truncated_from(self.exchange),
@@ -77,7 +78,7 @@ impl<'a> TraceCandidate<'a> {
             properties: properties.into(),
             omitted_headers,
             body_bytes: self.body_bytes,
-            trace_parent: parent,
+            trace_parent,
         }
     }
 }

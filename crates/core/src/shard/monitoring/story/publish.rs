@@ -2,7 +2,7 @@
 //!
 //! A *story* is the list of steps of one traced message, and is identified by a number. The publish
 //! path calls a `begin` function before it enqueues the message and an `end` function afterwards.
-//! In between, the recorder's `current` field names the story.
+//! In between, the recorder's `current_publish` field names the story.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::api::{ChannelKey, PublishRef};
 use crate::delivery::{ChannelMode, Transaction};
 use crate::routing::Route;
 use crate::shard::publish::AdmissionResult;
-use crate::shard::{Clients, Shard};
+use crate::shard::{Clients, Queues, Shard};
 use crate::statistics::Counters;
 use crate::topology::{RoutingKeys, Topology};
 
-/// The CPU time of starting a story, in steps of [`crate::budget`].
+/// The CPU time of starting a story, in the work units of [`crate::budget`].
 pub(crate) const RECORDING_COST_STEPS: u64 = 4000;
 
 /// The state of a traced publish that is in progress.
@@ -67,14 +67,15 @@ impl Shard {
             return;
         };
         let topic = TopicNotes::read(&route.notes).map(|notes| notes.topic);
-        let reaches = |id| {
+        let is_routed_to = |id| {
             route
                 .targets
                 .iter()
                 .chain(&route.shared_queues)
                 .any(|(queue, _)| *queue == id)
         };
-        if !recorder.select_for_tracing(&self.topology, Some(publish.exchange), topic, reaches) {
+        if !recorder.select_for_tracing(&self.topology, Some(publish.exchange), topic, is_routed_to)
+        {
             return;
         }
 
@@ -87,18 +88,25 @@ impl Shard {
             body_bytes: publish.body_bytes(),
         };
         let connection = self.clients.connections.get(&key.connection);
-        let publisher = connection.map(|open| (key.connection, &open.user));
+        let publisher = connection.map(|connection| (key.connection, &connection.user));
         let story = recorder.begin_publish(message, publisher, Detail::None);
         let is_routed =
             !route.is_unroutable() || !route.reply_addresses.is_empty() || route.retains;
-        recorder.record_route(&self.topology, message, route.number, is_routed, reaches);
+        recorder.record_route(
+            &self.topology,
+            message,
+            route.number,
+            is_routed,
+            is_routed_to,
+        );
+
         let before = BeforePublish {
             counters: self.queues.counters,
             uncommitted: self.clients.uncommitted_publishes(key),
             is_fast_path: std::mem::take(&mut route.is_fast_path),
             allows_fast_path: std::mem::take(&mut route.summary.allows_fast_path),
         };
-        recorder.current = Some(TracedPublish {
+        recorder.current_publish = Some(TracedPublish {
             before: Some(before),
             ..TracedPublish::new(story)
         });
@@ -110,7 +118,7 @@ impl Shard {
         let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
-        let Some(publish) = &mut recorder.current else {
+        let Some(publish) = &mut recorder.current_publish else {
             return;
         };
         let Some(before) = publish.before.take() else {
@@ -122,37 +130,27 @@ impl Shard {
 
         // In a transaction, the story continues at the commit or rollback.
         if let Some(position) = before.uncommitted {
-            if self.clients.uncommitted_publishes(key) > Some(position) {
+            let was_added = self.clients.uncommitted_publishes(key) > Some(position);
+            if was_added {
                 recorder
                     .uncommitted
                     .entry(key)
                     .or_default()
                     .push((position, story));
             }
-            recorder.current = None;
+            recorder.current_publish = None;
             return;
         }
 
-        // The counters that have changed show what happened to the message.
         let before = &before.counters;
         let after = &self.queues.counters;
-        if after.delivered > before.delivered && !route.reply_addresses.is_empty() {
-            recorder.add_plain_step(story, StepKind::Delivered, Detail::Reason("direct reply"));
-        }
+        recorder.record_publish_outcome(&self.queues, story, route, before);
 
-        if after.unroutable_returned > before.unroutable_returned {
-            recorder.add_plain_step(story, StepKind::Returned, Detail::None);
-        }
-        if after.deduplicated > before.deduplicated && after.routed == before.routed {
-            recorder.add_plain_step(story, StepKind::Deduplicated, Detail::None);
-        } else {
-            let sessions = route.sessions.iter().map(|target| target.session);
-            let recipients = sessions.chain(route.shared_queues.iter().map(|(queue, _)| *queue));
-            recorder.record_missed_subscribers(&self.queues, &route.notes, recipients);
-        }
         let channel = self.clients.channels.get(&key);
-        let confirms = channel.is_some_and(|open| matches!(open.mode, ChannelMode::Confirm { .. }));
-        recorder.end_publish(confirms.then_some(after.confirmed > before.confirmed));
+        let is_confirm_mode =
+            channel.is_some_and(|channel| matches!(channel.mode, ChannelMode::Confirm { .. }));
+        let is_accepted = after.confirmed > before.confirmed;
+        recorder.end_publish(is_confirm_mode.then_some(is_accepted));
     }
 
     /// Records the enqueues of a transaction that all its queues have accepted.
@@ -202,26 +200,26 @@ impl AdmissionResult {
 impl TraceRecorder {
     /// Whether a trace is selecting new messages.
     pub(crate) fn has_active_trace(&self) -> bool {
-        self.selection.has_active_trace()
+        self.selector.has_active_trace()
     }
 
     /// Whether the message that is being published is traced.
     pub(crate) fn is_tracing_publish(&self) -> bool {
-        self.current.is_some()
+        self.current_publish.is_some()
     }
 
-    /// Whether to trace a message with this exchange and topic. `reaches` tells whether the message
-    /// is routed to a given queue.
+    /// Whether to trace a message with this exchange and topic. `is_routed_to` tells whether the
+    /// message is routed to a given queue.
     #[inline]
     pub(crate) fn select_for_tracing(
         &mut self,
         topology: &Topology,
         exchange: Option<&[u8]>,
         topic: Option<&[u8]>,
-        reaches: impl Fn(QueueId) -> bool,
+        is_routed_to: impl Fn(QueueId) -> bool,
     ) -> bool {
-        self.selection
-            .select_for_tracing(topology, exchange, topic, reaches)
+        self.selector
+            .select_for_tracing(topology, exchange, topic, is_routed_to)
     }
 
     /// Starts the story to which the next enqueue belongs, and returns its number.
@@ -231,11 +229,12 @@ impl TraceRecorder {
         publisher: Option<(ConnectionId, &Name)>,
         detail: Detail,
     ) -> u64 {
-        let story = self.record.begin(message);
-        let client = publisher.map(|(connection, user)| self.client(story, connection, user));
-        self.record
+        let story = self.store.start_story(message);
+        let client =
+            publisher.map(|(connection, user)| self.describe_client(story, connection, user));
+        self.store
             .add_step(story, StepKind::Published, detail, None, client);
-        self.current = Some(TracedPublish::new(story));
+        self.current_publish = Some(TracedPublish::new(story));
         story
     }
 
@@ -247,9 +246,9 @@ impl TraceRecorder {
         message: TraceCandidate<'_>,
         route_number: u64,
         is_routed: bool,
-        reaches: impl Fn(QueueId) -> bool,
+        is_routed_to: impl Fn(QueueId) -> bool,
     ) {
-        let Some(story) = self.current.as_ref().map(|publish| publish.story) else {
+        let Some(story) = self.current_publish.as_ref().map(|publish| publish.story) else {
             return;
         };
         let generation = topology.generation();
@@ -266,12 +265,12 @@ impl TraceRecorder {
                     &exchange,
                     &keys,
                     &properties,
-                    reaches,
+                    is_routed_to,
                 ))
             }
         };
         if !bindings.listed.is_empty() {
-            self.record
+            self.store
                 .add_bytes(story, bindings.listed.capacity() * size_of::<Binding>());
             let detail = Detail::Bindings(Arc::clone(&bindings));
             self.add_plain_step(story, StepKind::Routed, detail);
@@ -287,9 +286,37 @@ impl TraceRecorder {
         });
     }
 
+    /// Records what happened to a publish on a channel. The outcome is derived from the counters
+    /// that have changed since `before`.
+    fn record_publish_outcome(
+        &mut self,
+        queues: &Queues,
+        story: u64,
+        route: &Route,
+        before: &Counters,
+    ) {
+        let after = &queues.counters;
+        if after.delivered > before.delivered && !route.reply_addresses.is_empty() {
+            self.add_plain_step(story, StepKind::Delivered, Detail::Reason("direct reply"));
+        }
+        if after.unroutable_returned > before.unroutable_returned {
+            self.add_plain_step(story, StepKind::Returned, Detail::None);
+        }
+
+        let is_duplicate =
+            after.deduplicated > before.deduplicated && after.routed == before.routed;
+        if is_duplicate {
+            self.add_plain_step(story, StepKind::Deduplicated, Detail::None);
+        } else {
+            let sessions = route.sessions.iter().map(|target| target.session);
+            let recipients = sessions.chain(route.shared_queues.iter().map(|(queue, _)| *queue));
+            self.record_missed_subscribers(queues, &route.notes, recipients);
+        }
+    }
+
     /// Ends the current publish. `is_accepted` is `None` if its publisher gets no confirm.
     pub(crate) fn end_publish(&mut self, is_accepted: Option<bool>) {
-        let Some(publish) = self.current.take() else {
+        let Some(publish) = self.current_publish.take() else {
             return;
         };
         match is_accepted {
@@ -311,7 +338,9 @@ impl TraceRecorder {
         let detail = if awaits_commit {
             // The commit has not happened yet. All confirms of this batch share one cell, which the
             // node fills in later.
-            Detail::Commit(Arc::clone(self.unfinished.commit.get_or_insert_default()))
+            Detail::Commit(Arc::clone(
+                self.pending_step_fields.commit.get_or_insert_default(),
+            ))
         } else {
             Detail::None
         };
@@ -320,6 +349,6 @@ impl TraceRecorder {
 
     /// Adds a step that has neither a queue nor a client.
     fn add_plain_step(&mut self, story: u64, kind: StepKind, detail: Detail) {
-        self.record.add_step(story, kind, detail, None, None);
+        self.store.add_step(story, kind, detail, None, None);
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps the stories of a shard in memory, oldest first. A *story* is the list of steps of one
-//! traced message, and its *envelope* identifies that message. A story *follows* the message's
+//! traced message, and its *envelope* identifies that message. A story *tracks* the message's
 //! queue entries, so that their later steps are added to it.
 //!
-//! Invariant: stories have consecutive numbers, and each followed entry belongs to a kept story.
+//! Invariant: stories have consecutive numbers, and each tracked entry belongs to a kept story.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use crate::api::story::{
 
 /// A longer story keeps its first and its last steps, half of this number each.
 const STEPS_MAX: usize = 256;
-/// The most steps that wait for the driver to export them.
+/// The most steps that may wait to be exported.
 const EXPORTED_MAX: usize = 8192;
 /// The most stories that one call removes.
 const EVICTED_PER_CALL: usize = 128;
 /// The estimated memory that the allocator and reference counts add to a story.
 const STORY_OVERHEAD_BYTES: usize = 128;
-/// The estimated memory of a followed entry, with its share of the tree.
+/// The estimated memory of a tracked entry, with its share of the tree.
 const ENTRY_BYTES: usize = 128;
 
 pub(super) type EntryKey = (QueueId, Sequence);
@@ -37,10 +37,10 @@ pub(super) struct TraceStore {
     pub(super) now: u64,
     pub(super) bytes_max: usize,
     pub(super) entries: BTreeMap<EntryKey, TracedEntry>,
-    /// Whether steps of messages with a `traceparent` header are also collected in `exported_steps`.
+    /// Whether steps of messages with a `traceparent` header are also added to `exported_steps`.
     pub(super) exports_steps: bool,
     pub(super) exported_steps: ExportedSteps,
-    stories: VecDeque<KeptStory>,
+    stories: VecDeque<StoredStory>,
     /// The number of the oldest story in `stories`.
     first_id: u64,
     bytes: usize,
@@ -48,7 +48,7 @@ pub(super) struct TraceStore {
 }
 
 #[derive(Debug)]
-struct KeptStory {
+struct StoredStory {
     envelope: Arc<Envelope>,
     steps: Vec<Step>,
     omitted_steps: u64,
@@ -92,7 +92,7 @@ impl Default for TraceStore {
 
 impl TraceStore {
     /// Adds an empty story, and returns its number.
-    pub(super) fn begin(&mut self, message: TraceCandidate<'_>) -> u64 {
+    pub(super) fn start_story(&mut self, message: TraceCandidate<'_>) -> u64 {
         if self.stories.is_empty() {
             // A number from before a restart or a change of leader must not name another message.
             // Numbering therefore starts from the current time in microseconds.
@@ -100,14 +100,14 @@ impl TraceStore {
         }
         let id = self.first_id + self.stories.len() as u64;
         let envelope = message.to_envelope(id);
-        let bytes = size_of::<KeptStory>()
+        let bytes = size_of::<StoredStory>()
             + size_of::<Envelope>()
             + STORY_OVERHEAD_BYTES
             + message.exchange.len()
             + message.routing_key.len()
             + message.topic.map_or(0, <[u8]>::len)
             + envelope.properties.len();
-        self.stories.push_back(KeptStory {
+        self.stories.push_back(StoredStory {
             envelope: Arc::new(envelope),
             steps: Vec::new(),
             omitted_steps: 0,
@@ -151,29 +151,29 @@ impl TraceStore {
             story.steps.remove(STEPS_MAX / 2);
             story.omitted_steps += 1;
         }
-        let capacity = story.steps.capacity();
+        let previous_capacity = story.steps.capacity();
         story.steps.push(step);
-        let added = (story.steps.capacity() - capacity) * size_of::<Step>();
-        self.add_bytes(id, added);
+        let added_bytes = (story.steps.capacity() - previous_capacity) * size_of::<Step>();
+        self.add_bytes(id, added_bytes);
     }
 
     /// Records that `count` steps were left out of a story.
     pub(super) fn count_omitted_steps(&mut self, id: u64, count: usize) {
-        if let Some(story) = self.kept_mut(id) {
+        if let Some(story) = self.find_story_mut(id) {
             story.omitted_steps += count as u64;
         }
     }
 
-    /// Adds to the size of a story, and evicts the oldest ones if the record is then too large.
+    /// Adds to the size of a story, and evicts the oldest ones if the store is then too large.
     pub(super) fn add_bytes(&mut self, id: u64, bytes: usize) {
-        if let Some(story) = self.kept_mut(id) {
+        if let Some(story) = self.find_story_mut(id) {
             story.bytes += bytes;
             self.bytes += bytes;
             self.evict_excess();
         }
     }
 
-    /// Evicts a bounded number of stories. Returns true if the record is still too large.
+    /// Evicts a bounded number of stories. Returns true if the store is still too large.
     pub(super) fn evict_excess(&mut self) -> bool {
         for _ in 0..EVICTED_PER_CALL {
             if self.bytes <= self.bytes_max {
@@ -193,30 +193,30 @@ impl TraceStore {
     }
 
     /// Links a queue entry to its story, so that the entry's later steps are added there.
-    pub(super) fn track_entry(&mut self, key: EntryKey, followed: TracedEntry) {
+    pub(super) fn track_entry(&mut self, key: EntryKey, tracked_entry: TracedEntry) {
         self.untrack_entry(key);
-        let id = followed.story;
-        if let Some(story) = self.kept_mut(id) {
+        let id = tracked_entry.story;
+        if let Some(story) = self.find_story_mut(id) {
             story.entries.push(key);
-            self.entries.insert(key, followed);
+            self.entries.insert(key, tracked_entry);
             self.add_bytes(id, ENTRY_BYTES);
         }
     }
 
     /// Removes and returns the link from a queue entry to its story.
     pub(super) fn untrack_entry(&mut self, key: EntryKey) -> Option<TracedEntry> {
-        let followed = self.entries.remove(&key)?;
-        if let Some(story) = self.kept_mut(followed.story) {
+        let tracked_entry = self.entries.remove(&key)?;
+        if let Some(story) = self.find_story_mut(tracked_entry.story) {
             story.entries.retain(|other| *other != key);
             story.bytes -= ENTRY_BYTES;
             self.bytes -= ENTRY_BYTES;
         }
-        Some(followed)
+        Some(tracked_entry)
     }
 
     /// Whether a story is complete so far and has no step in this queue.
     pub(super) fn has_no_step_in_queue(&self, id: u64, queue: QueueId) -> bool {
-        self.kept(id).is_some_and(|story| {
+        self.find_story(id).is_some_and(|story| {
             let mut places = story.steps.iter().filter_map(|step| step.place.as_deref());
             story.omitted_steps == 0 && !places.any(|place| place.id == queue)
         })
@@ -244,15 +244,15 @@ impl TraceStore {
     }
 
     pub(super) fn story(&self, id: u64) -> Option<Story> {
-        let story = self.kept(id)?;
-        let mut followed = story.entries.iter().filter_map(|key| self.entries.get(key));
+        let story = self.find_story(id)?;
+        let mut tracked_entries = story.entries.iter().filter_map(|key| self.entries.get(key));
         Some(Story {
             envelope: Arc::clone(&story.envelope),
             steps: story.steps.clone(),
             omitted_steps: story.omitted_steps,
             // Streams and retention stores keep a message after its delivery, so it does not count
             // as waiting there.
-            is_waiting: followed
+            is_waiting: tracked_entries
                 .any(|entry| !matches!(entry.place.kind, PlaceKind::Stream | PlaceKind::Retention)),
         })
     }
@@ -262,11 +262,11 @@ impl TraceStore {
         Some(usize::try_from(distance).unwrap_or(usize::MAX))
     }
 
-    fn kept(&self, id: u64) -> Option<&KeptStory> {
+    fn find_story(&self, id: u64) -> Option<&StoredStory> {
         self.stories.get(self.position(id)?)
     }
 
-    fn kept_mut(&mut self, id: u64) -> Option<&mut KeptStory> {
+    fn find_story_mut(&mut self, id: u64) -> Option<&mut StoredStory> {
         let position = self.position(id)?;
         self.stories.get_mut(position)
     }
