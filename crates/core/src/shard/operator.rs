@@ -2,7 +2,7 @@
 //!
 //! `peek` and `viewers` show messages without consuming them. `transfer` moves, copies and deletes
 //! messages, `reroute` replays them and `import` adds them; each stores messages through
-//! `destination`. `audit` holds audit records until the catalog has them.
+//! `destination`. `audit` holds audit records until they are copied to the server-wide audit trail.
 
 pub(crate) mod audit;
 pub(crate) mod destination;

@@ -33,7 +33,7 @@ pub(crate) struct AuditOutbox {
     /// Each record with its number, oldest first.
     records: VecDeque<(u64, Bytes)>,
     /// The highest number that the catalog is known to have.
-    stored: u64,
+    last_stored_number: u64,
 }
 
 impl AuditOutbox {
@@ -49,13 +49,13 @@ impl AuditOutbox {
             self.records
                 .retain(|(record_number, _)| *record_number > number);
             self.records.shrink_to_fit();
-            self.stored = self.stored.max(number);
+            self.last_stored_number = self.last_stored_number.max(number);
         }
     }
 
     pub(crate) fn write_to_checkpoint(self, sink: &mut dyn FnMut(&Fact)) {
-        if self.stored > 0 {
-            sink(&stored_fact(self.stored));
+        if self.last_stored_number > 0 {
+            sink(&stored_fact(self.last_stored_number));
         }
         for (number, record) in self.records {
             sink(&numbered_fact(RECORD_SECTION, number, record));
@@ -77,13 +77,19 @@ impl Shard {
     /// deletions.
     #[doc(hidden)]
     pub fn add_audit_record(&mut self, now: u64, record: &Bytes, log: &mut dyn Log) -> bool {
-        let AuditOutbox { records, stored } = &self.audit;
+        let AuditOutbox {
+            records,
+            last_stored_number,
+        } = &self.audit;
         if records.len() >= RECORDS_MAX || !log.has_room(record.len() as u64) {
             return false;
         }
-        let last = records.back().map_or(*stored, |(number, _)| *number);
+        let last_number = records
+            .back()
+            .map_or(*last_stored_number, |(number, _)| *number);
         // Numbers follow the clock, so that they still ascend after a recovery has lost records.
-        let number = (last + 1).max(now.saturating_mul(1000));
+        let now_micros = now.saturating_mul(1000);
+        let number = (last_number + 1).max(now_micros);
         let fact = numbered_fact(RECORD_SECTION, number, record.clone());
         let index = log.append_lazy(&fact);
         self.apply(index, fact);
@@ -155,8 +161,8 @@ impl Shard {
         let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
             return;
         };
-        if let Some((_, last)) = connection.import_queue.as_deref()
-            && *last == id
+        if let Some((_, audited_queue)) = connection.import_queue.as_deref()
+            && *audited_queue == id
         {
             return;
         }

@@ -29,7 +29,7 @@ use crate::headers::restart_cycle_detection;
 use crate::queue::{QueueItem, QueueRole};
 use crate::shard::Shard;
 use crate::shard::deliver::requeue::with_annotations;
-use crate::shard::publish::{PendingEntries, SourceChanges};
+use crate::shard::publish::{AdmissionResult, PendingEntries, SourceChanges};
 
 pub use actions::ActionStep;
 pub(crate) use actions::ActionStreamBytes;
@@ -86,7 +86,7 @@ impl Shard {
         message: &Arc<Message>,
         is_durable: bool,
         target: TransferTarget,
-        pending: DryRunTotals,
+        dry_run_totals: DryRunTotals,
     ) -> Result<CheckedMessage, TransferError> {
         if !self.queues.by_id.contains_key(&target.queue) {
             return Err(TransferError::TargetDeleted);
@@ -99,7 +99,7 @@ impl Shard {
                 allows_transient: target.allows_transient,
                 allows_discard: target.allows_discard,
             },
-            dry_run_totals: pending,
+            dry_run_totals,
             step: target.step,
             has_waited_for_consumers: target.has_waited_for_consumers,
             is_captured: false,
@@ -128,24 +128,12 @@ impl Shard {
             pending.chunks = self.queues.reusable_body_chunks(item);
         }
 
-        // Routing is atomic (`true`): if one target refuses the message, no target gets it.
+        // If one target refuses the message, no target gets it.
+        let atomic = true;
         let mut admission =
             self.admission_checker()
-                .check_admission(cx, publish, true, &mut pending);
-        if admission.is_refused() {
-            // The earlier check found space in every target, so the disk must be the cause, unless
-            // the operator overrode that check.
-            if admission.is_disk_full || !requirements.options.allows_discard {
-                return Err(TransferError::DiskFull.into());
-            }
-            return Err(TargetError {
-                error: TransferError::TargetFull,
-                target: admission.refused_by.first().copied(),
-            });
-        }
-        if admission.entries.is_empty() && !requirements.options.allows_discard {
-            return Err(TransferError::TargetDeleted.into());
-        }
+                .check_admission(cx, publish, atomic, &mut pending);
+        require_admission(&admission, requirements)?;
 
         if let MessageSource::Import(_) = source {
             admission.deduplication_keys =
@@ -155,8 +143,8 @@ impl Shard {
             self.count_stream_bytes(step, publish);
         }
         self.restart_queue_expiry(cx.now, checked);
-        let is_written = admission.needs_journal_record();
-        if is_written && let MessageSource::Import(Some(id)) = source {
+        let is_journaled = admission.needs_journal_record();
+        if is_journaled && let MessageSource::Import(Some(id)) = source {
             admission.accompanying_facts.push(id.to_fact());
         }
 
@@ -165,10 +153,10 @@ impl Shard {
             Arc::clone(&publish.message),
             admission,
             &pending,
-            source.removal(),
+            source.removal_changes(),
         );
         if let MessageSource::Import(Some(id)) = source {
-            self.forwarded.remember_id(id, is_written, index);
+            self.forwarded.remember_id(id, is_journaled, index);
         }
         Ok(index)
     }
@@ -207,7 +195,7 @@ impl Shard {
         source: MessageSource<'_>,
         message: Arc<Message>,
     ) -> Arc<Message> {
-        let changed = match source {
+        let rewritten = match source {
             MessageSource::Move(id, item) => self
                 .queues
                 .by_id
@@ -217,7 +205,7 @@ impl Shard {
                 with_chunked_body(&message, self.settings.chunk_bytes)
             }
         };
-        restart_cycle_detection(changed.map_or(message, Arc::new))
+        restart_cycle_detection(rewritten.map_or(message, Arc::new))
     }
 }
 
@@ -231,7 +219,7 @@ impl MessageSource<'_> {
     }
 
     /// Returns the changes that remove the message from its source.
-    fn removal(self) -> SourceChanges {
+    fn removal_changes(self) -> SourceChanges {
         let Self::Move(queue, item) = self else {
             return SourceChanges::default();
         };
@@ -245,6 +233,28 @@ impl MessageSource<'_> {
             is_durable: item.durable,
         }
     }
+}
+
+/// Returns an error if the targets did not admit a message that had passed the checks.
+fn require_admission(
+    admission: &AdmissionResult,
+    requirements: TargetRequirements,
+) -> Result<(), TargetError> {
+    if admission.is_refused() {
+        // The earlier check found space in every target, so the disk must be the cause, unless
+        // the operator overrode that check.
+        if admission.is_disk_full || !requirements.options.allows_discard {
+            return Err(TransferError::DiskFull.into());
+        }
+        return Err(TargetError {
+            error: TransferError::TargetFull,
+            target: admission.refused_by.first().copied(),
+        });
+    }
+    if admission.entries.is_empty() && !requirements.options.allows_discard {
+        return Err(TransferError::TargetDeleted.into());
+    }
+    Ok(())
 }
 
 fn ttl_of(message: &Message) -> Option<u64> {

@@ -54,12 +54,46 @@ enum Sender {
     Channel,
 }
 
+impl Sender {
+    /// Returns the target and the options with which this sender's message is stored.
+    fn transfer_target(
+        self,
+        key: ChannelKey,
+        queue: QueueId,
+        import: &ImportedMessage<'_>,
+        id: Option<ForwardedMessageId>,
+    ) -> TransferTarget {
+        let step = match self {
+            Self::Request(ImportTarget { step, .. }) => Some(ActionStep {
+                // The `link` field of a line's identifier names its import; see `id_of_line`.
+                action_id: id.map_or(step.action_id, |id| id.link),
+                ..step
+            }),
+            Self::Link(_) => None,
+            // A publisher may keep the same line identifiers across several imports, so the
+            // connection identifies the action instead.
+            Self::Channel => Some(ActionStep {
+                action_id: key.connection.0,
+                earlier_bytes: import.earlier_bytes,
+            }),
+        };
+        TransferTarget {
+            queue,
+            allows_transient: import.allows_transient,
+            allows_discard: matches!(self, Self::Request(target) if target.allows_discard),
+            // The sender retries for as long as the consumers are busy.
+            has_waited_for_consumers: false,
+            step,
+        }
+    }
+}
+
 /// The result of storing an imported message.
 struct StoredImport {
     /// The journal index at whose commit the message is stored.
     index: u64,
     /// Whether a target may discard this message or another one.
-    is_incomplete: bool,
+    may_have_discarded: bool,
 }
 
 impl Shard {
@@ -77,7 +111,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         let stored = self.store_import(&mut cx, key, publish, Sender::Request(target));
         self.process_pending_work(&mut cx);
-        let is_incomplete = stored?.is_incomplete;
+        let may_have_discarded = stored?.may_have_discarded;
         let import = ImportedMessage::from_properties(publish.properties)?;
         let wants_persistence =
             import.is_durable || Properties::of_stored(import.properties).is_persistent();
@@ -90,7 +124,7 @@ impl Shard {
         });
         Ok(ImportedLine {
             is_durable,
-            may_have_discarded: is_incomplete,
+            may_have_discarded,
         })
     }
 
@@ -108,19 +142,20 @@ impl Shard {
                 "it needs feature level 3; upgrade every node of the cluster",
             ));
         }
-        let (sequence, announced) = self.count_import(key, publish)?;
+        let (sequence, announced_id) = self.count_import(key, publish)?;
         let stored = self.store_import(
             cx,
             key,
             publish,
-            announced.map_or(Sender::Channel, Sender::Link),
+            announced_id.map_or(Sender::Channel, Sender::Link),
         );
         // `count_import` may have set this flag, which applies to one message only.
         self.queues.is_resent_publish = false;
         let index = stored?.index;
         self.audit_import(cx, key, publish.routing_key);
+        let accepted = true;
         self.queues
-            .send_confirm(cx, key, Some(sequence), index, true);
+            .send_confirm(cx, key, Some(sequence), index, accepted);
         Ok(())
     }
 
@@ -145,11 +180,14 @@ impl Shard {
         };
         *last += 1;
         let sequence = *last;
-        // An import goes to one queue and is not mandatory.
-        channel.publishes.count_publish(1, false);
+        let recipient_count = 1;
+        let mandatory = false;
+        channel.publishes.count_publish(recipient_count, mandatory);
         let ids = channel.publish_ids.as_deref_mut();
-        let announced = ids.and_then(AnnouncedMessageIds::take_next_id);
+        let announced_id = ids.and_then(AnnouncedMessageIds::take_next_id);
         self.queues.counters.published += 1;
+
+        // Find out whether the client is resending this message after a change of leader.
         if self.queues.is_replicated {
             let mut route = Route::default();
             if let Some(id) = self.topology.queue(publish.routing_key) {
@@ -157,7 +195,7 @@ impl Shard {
             }
             self.queues.is_resent_publish = self.begin_replicated_publish(key, &route);
         }
-        Ok((sequence, announced))
+        Ok((sequence, announced_id))
     }
 
     /// Validates an imported message and stores it, unless it is a retry of a stored one.
@@ -169,24 +207,11 @@ impl Shard {
         sender: Sender,
     ) -> Result<StoredImport, Refusal> {
         let import = ImportedMessage::from_properties(publish.properties)?;
-        let announced = match sender {
+        let announced_id = match sender {
             Sender::Link(id) => Some(id),
             Sender::Request(_) | Sender::Channel => None,
         };
-        let name = Name::truncated_from(publish.routing_key);
-        let Some(queue) = self.topology.queue(publish.routing_key) else {
-            return Err(Refusal::NotFound(Object::Queue(name)));
-        };
-        // Refuse to continue an import into a queue that was deleted and declared again.
-        if self
-            .earlier_queue(key, &name, sender)
-            .is_some_and(|earlier| earlier != queue)
-        {
-            return Err(Refusal::Destination {
-                queue: name,
-                error: TransferError::TargetDeleted,
-            });
-        }
+        let queue = self.find_import_queue(key, publish.routing_key, sender)?;
 
         let is_unverified = self.claims_internal_exchange(&import);
         let message = validation::build_validated_message(
@@ -196,46 +221,26 @@ impl Shard {
             is_unverified,
         )?;
         self.authorize_user_id(key, &message)?;
-        let id = announced.or_else(|| self.id_of_line(key, queue, import.id?));
+        let id = announced_id.or_else(|| self.id_of_line(key, queue, import.id?));
 
         // A line does not say whether it was sent before, so each one is looked up.
         if let Some(id) = id {
             let lookup = ForwardedMessageId {
-                is_resent: id.is_resent || announced.is_none(),
+                is_resent: id.is_resent || announced_id.is_none(),
                 ..id
             };
             if let Some(index) = self.forwarded.find_original_of_resend(lookup) {
                 return Ok(StoredImport {
                     index,
-                    is_incomplete: false,
+                    may_have_discarded: false,
                 });
             }
         }
 
-        let step = match sender {
-            Sender::Request(ImportTarget { step, .. }) => Some(ActionStep {
-                action_id: id.map_or(step.action_id, |id| id.link),
-                ..step
-            }),
-            Sender::Link(_) => None,
-            // A publisher may keep the same line identifiers across several imports, so the
-            // connection identifies the action instead.
-            Sender::Channel => Some(ActionStep {
-                action_id: key.connection.0,
-                earlier_bytes: import.earlier_bytes,
-            }),
-        };
         let source = MessageSource::Import(id);
-        let target = TransferTarget {
-            queue,
-            allows_transient: import.allows_transient,
-            allows_discard: matches!(sender, Sender::Request(target) if target.allows_discard),
-            // The sender retries for as long as the consumers are busy.
-            has_waited_for_consumers: false,
-            step,
-        };
+        let target = sender.transfer_target(key, queue, &import, id);
         let to_refusal = |error| Refusal::Destination {
-            queue: name.clone(),
+            queue: Name::truncated_from(publish.routing_key),
             error,
         };
         let message = Arc::new(message);
@@ -254,8 +259,30 @@ impl Shard {
             .map_err(|refused| to_refusal(refused.error))?;
         Ok(StoredImport {
             index,
-            is_incomplete: !checked.lossy_targets.is_empty(),
+            may_have_discarded: !checked.lossy_targets.is_empty(),
         })
+    }
+
+    /// Looks up the target queue. An import may not continue in a queue that was deleted and
+    /// declared again.
+    fn find_import_queue(
+        &self,
+        key: ChannelKey,
+        routing_key: &[u8],
+        sender: Sender,
+    ) -> Result<QueueId, Refusal> {
+        let name = Name::truncated_from(routing_key);
+        let Some(queue) = self.topology.queue(routing_key) else {
+            return Err(Refusal::NotFound(Object::Queue(name)));
+        };
+        let earlier_queue = self.earlier_queue(key, &name, sender);
+        if earlier_queue.is_some_and(|earlier| earlier != queue) {
+            return Err(Refusal::Destination {
+                queue: name,
+                error: TransferError::TargetDeleted,
+            });
+        }
+        Ok(queue)
     }
 
     /// The queue that had this name when the sender imported its earlier lines.

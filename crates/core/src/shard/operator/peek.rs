@@ -12,7 +12,7 @@ use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 use crate::api::{ChannelKey, FetchRequest};
 use crate::mqtt::DeliveryFlags;
 use crate::queue::{
-    Arrival, ArrivalTimes, DeliveryOrder, EntriesSnapshot, EntryState, LoadedItem, QueueItem,
+    Arrival, ArrivalTimes, DeliveryOrder, EntriesSnapshot, EntryState, LoadedItem, Queue, QueueItem,
 };
 use crate::shard::deliver::requeue::{properties_with_delivery_count, with_annotations};
 use crate::shard::{Receipt, Shard};
@@ -27,7 +27,7 @@ const BINDINGS_MAX: usize = 1000;
 /// A copy of consecutive entries of a queue, still in their compact encoding.
 #[derive(Debug)]
 pub struct QueueSlice {
-    slice: EntriesSnapshot,
+    snapshot: EntriesSnapshot,
     arrivals: ArrivalTimes,
     order: DeliveryOrder,
 }
@@ -78,7 +78,7 @@ pub struct QueueHead {
 impl QueueSlice {
     /// Decodes the entries, in order. This may read from disk, so the shard must not be locked.
     pub fn open(self) -> Vec<PeekedEntry> {
-        let (entries, remaining) = self.slice.into_entries();
+        let (entries, remaining) = self.snapshot.into_entries();
         let peeked = (1..)
             .zip(entries)
             .map(|(number, (loaded, retry_at))| PeekedEntry {
@@ -203,7 +203,7 @@ impl Shard {
             .get(&queue)
             .filter(|queue| !queue.role.is_stream())?;
         Some(QueueSlice {
-            slice: queue.index.snapshot_entries(state, first, count),
+            snapshot: queue.index.snapshot_entries(state, first, count),
             arrivals: queue.arrivals.clone(),
             order: queue.order,
         })
@@ -245,20 +245,20 @@ impl Shard {
         from: usize,
     ) -> Option<(Vec<Holder>, usize)> {
         let mut holders = Vec::new();
-        let mut next = from;
-        let mut scanned = 0;
-        while next < from + VIEW_PAGE_SLOTS
-            && scanned < DELIVERIES_PER_SCAN
-            && let Some(slot) = self.clients.channels.entries_in_slots(next, 1)
+        let mut next_slot = from;
+        let mut scanned_deliveries = 0;
+        while next_slot < from + VIEW_PAGE_SLOTS
+            && scanned_deliveries < DELIVERIES_PER_SCAN
+            && let Some(slot) = self.clients.channels.entries_in_slots(next_slot, 1)
         {
             // A slot holds one channel, or none if it is vacant.
             for (key, channel) in slot {
-                scanned += channel.deliveries.len();
+                scanned_deliveries += channel.deliveries.len();
                 let deliveries = channel.deliveries.iter().take(DELIVERIES_PER_SCAN);
                 for delivery in deliveries {
-                    if delivery.queue != queue
-                        || sequences.binary_search(&delivery.sequence).is_err()
-                    {
+                    let is_requested = delivery.queue == queue
+                        && sequences.binary_search(&delivery.sequence).is_ok();
+                    if !is_requested {
                         continue;
                     }
                     let consumer = delivery
@@ -271,9 +271,9 @@ impl Shard {
                     });
                 }
             }
-            next += 1;
+            next_slot += 1;
         }
-        (next > from).then_some((holders, next))
+        (next_slot > from).then_some((holders, next_slot))
     }
 
     /// Returns the first message of each queue in a batch, paginated like [`Shard::view_queues`].
@@ -281,27 +281,7 @@ impl Shard {
         let queues = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         let heads = queues
             .filter(|queue| queue.role.is_visible_to_clients() && !queue.role.is_stream())
-            .map(|queue| {
-                let ready = queue.index.ready_count();
-                let dead_letters = &queue.settings.dead_letters;
-                let head = queue.index.peek_first().map(|loaded| PeekedEntry {
-                    loaded,
-                    arrivals: queue.arrivals.clone(),
-                    order: queue.order,
-                    retry_at: None,
-                    behind: ready.saturating_sub(1),
-                });
-                QueueHead {
-                    id: queue.definition.id,
-                    name: queue.definition.name.clone(),
-                    ready,
-                    consumers: queue.consumers.count() as u64,
-                    dead_letter_route: dead_letters
-                        .as_deref()
-                        .map(|route| (route.exchange.clone(), route.routing_key.clone())),
-                    head: head.map(Box::new),
-                }
-            });
+            .map(describe_head);
         Some(heads.collect())
     }
 
@@ -316,9 +296,9 @@ impl Shard {
         let Some(exchange) = self.topology.exchange(exchange.as_bytes()) else {
             return Vec::new();
         };
-        let is_by_key = matches!(exchange.kind, ExchangeKind::Direct | ExchangeKind::Topic);
+        let routes_by_key = matches!(exchange.kind, ExchangeKind::Direct | ExchangeKind::Topic);
         if let Some(key) = routing_key
-            && is_by_key
+            && routes_by_key
         {
             let keys = RoutingKeys::one(key.as_bytes());
             // The matching queues are left in `scratch`.
@@ -338,5 +318,27 @@ impl Shard {
                 Some(id)
             })
             .collect()
+    }
+}
+
+fn describe_head(queue: &Queue) -> QueueHead {
+    let ready = queue.index.ready_count();
+    let dead_letters = &queue.settings.dead_letters;
+    let head = queue.index.peek_first().map(|loaded| PeekedEntry {
+        loaded,
+        arrivals: queue.arrivals.clone(),
+        order: queue.order,
+        retry_at: None,
+        behind: ready.saturating_sub(1),
+    });
+    QueueHead {
+        id: queue.definition.id,
+        name: queue.definition.name.clone(),
+        ready,
+        consumers: queue.consumers.count() as u64,
+        dead_letter_route: dead_letters
+            .as_deref()
+            .map(|route| (route.exchange.clone(), route.routing_key.clone())),
+        head: head.map(Box::new),
     }
 }

@@ -71,7 +71,7 @@ pub struct ReplayedEntry<'a> {
     pub queue: QueueId,
     /// The entry's place in that queue.
     pub sequence: Sequence,
-    /// Whether the message goes to `origin` or through its exchange.
+    /// Whether the message goes to `origin_queue` or through its exchange.
     pub target: ReplayTarget,
     /// The queue that receives the message with [`ReplayTarget::Queue`].
     pub origin_queue: &'a Name,
@@ -88,7 +88,7 @@ pub struct ReplayedMessage<'a> {
     pub step: Option<ActionStep>,
     /// The targets that had no room for an earlier message.
     pub full_targets: &'a FullTargets,
-    /// Whether the replay has waited in vain for busy consumers.
+    /// Whether the replay has already waited for busy consumers without success.
     pub has_waited_for_consumers: bool,
     /// Whether the message is a captured unroutable message, and not a dead letter.
     pub is_captured: bool,
@@ -157,8 +157,8 @@ impl Shard {
             return Err(MoveError::Unroutable);
         };
 
-        let moved = self.reroute_delivery(&mut cx, &delivery, replayed);
-        if moved.is_ok() {
+        let result = self.reroute_delivery(&mut cx, &delivery, replayed);
+        if result.is_ok() {
             self.clients
                 .release_prefetch(&mut self.queues, key, slot, &delivery);
             self.queues.schedule_queue(delivery.queue);
@@ -167,7 +167,7 @@ impl Shard {
             channel.deliveries.insert(delivery);
         }
         self.process_pending_work(&mut cx);
-        moved.map_err(MoveError::from)
+        result.map_err(MoveError::from)
     }
 
     /// Removes a ready entry and stores `message` in its place: in the queue `origin`, or in the
@@ -197,7 +197,7 @@ impl Shard {
             origin_queue: origin,
         };
         self.replay_ready_entry(now, entry, replayed, log, effects)
-            .map(|moved| moved.map(drop).map_err(MoveError::from))
+            .map(|result| result.map(drop).map_err(MoveError::from))
     }
 
     /// Like [`Shard::replay_dead_letter`], with options. Returns the targets that were left out or
@@ -223,7 +223,7 @@ impl Shard {
             .index
             .find_ready_entry(entry.sequence)
             .filter(|item| !item.has_expired(now))?;
-        let message = &self.marked_if_unverified(replayed.message);
+        let message = &self.mark_if_unverified(replayed.message);
         let publish = match entry.target {
             ReplayTarget::Queue => {
                 route_to_queue(&self.topology, entry.origin_queue, message, &item)
@@ -231,16 +231,16 @@ impl Shard {
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
-        let moved = publish
+        let result = publish
             .and_then(|publish| self.replay_entry(&mut cx, entry.queue, &item, publish, replayed));
         self.queues.schedule_queue(entry.queue);
         self.process_pending_work(&mut cx);
-        Some(moved)
+        Some(result)
     }
 
     /// Marks the message's origin as unverified if only a client has named its internal exchange.
     /// Without the mark, the next dead-lettering would record that claim as the true origin.
-    fn marked_if_unverified(&self, message: &Arc<Message>) -> Arc<Message> {
+    fn mark_if_unverified(&self, message: &Arc<Message>) -> Arc<Message> {
         if self.permit_replay_to_exchange(message).is_ok() {
             return Arc::clone(message);
         }
@@ -271,13 +271,13 @@ impl Shard {
     fn replay_entry(
         &mut self,
         cx: &mut Context<'_>,
-        source: QueueId,
+        source_queue: QueueId,
         item: &QueueItem,
         publish: RoutedPublish,
         replayed: ReplayedMessage<'_>,
     ) -> Result<Vec<TargetName>, ReplayError> {
         let ReplayedMessage { options, step, .. } = replayed;
-        if publish.has_no_recipients() || publish.targets.contains(&source) {
+        if publish.has_no_recipients() || publish.targets.contains(&source_queue) {
             return Err(ReplayError::Unroutable);
         }
         let requirements = TargetRequirements {
@@ -286,16 +286,16 @@ impl Shard {
             step,
             has_waited_for_consumers: replayed.has_waited_for_consumers,
             is_captured: replayed.is_captured,
-            replayed_queue: Some(source),
+            replayed_queue: Some(source_queue),
             ..TargetRequirements::default()
         };
-        let entry = MessageSource::Move(source, item);
+        let source = MessageSource::Move(source_queue, item);
         let stored = self
-            .check_targets(cx, entry, publish, requirements)
+            .check_targets(cx, source, publish, requirements)
             .and_then(|checked| {
                 // The message must not overtake an earlier one that a full target refused.
                 replayed.full_targets.check(checked.publish())?;
-                self.store_checked_message(cx, entry, &checked)?;
+                self.store_checked_message(cx, source, &checked)?;
                 Ok(checked)
             });
         match stored {
@@ -354,9 +354,9 @@ impl Router<'_> {
             .ok_or(ReplayError::Unroutable)?
             .id;
         let properties = republished_properties(message.properties(), item.durable);
-        // `x-delay` is ignored (the delay is 0), because the targets can be checked only in their
-        // present state.
-        Ok(self.route_republished_message(exchange, message, &properties, 0, targets))
+        // `x-delay` is ignored, because the targets can be checked only in their present state.
+        let delay = 0;
+        Ok(self.route_republished_message(exchange, message, &properties, delay, targets))
     }
 
     /// Routes a message that the broker itself republishes, such as a dead letter. The internal

@@ -61,7 +61,8 @@ impl Shard {
             .filter(|item| !item.has_expired(now))
             .ok_or(TransferError::NotReady)?;
         let entry = MessageSource::Move(source.queue, &item);
-        let moved = self.store_and_measure(&mut cx, entry, source.message, item.durable, target);
+        let moved =
+            self.check_and_store_transfer(&mut cx, entry, source.message, item.durable, target);
         self.queues.schedule_queue(source.queue);
         self.process_pending_work(&mut cx);
         moved
@@ -79,15 +80,20 @@ impl Shard {
     ) -> Result<TransferOutcome, TransferError> {
         let mut cx = Context { now, log, effects };
         let copy = MessageSource::Copy(Some(source.queue));
-        let copied =
-            self.store_and_measure(&mut cx, copy, source.message, source.is_durable, target)?;
+        let copied = self.check_and_store_transfer(
+            &mut cx,
+            copy,
+            source.message,
+            source.is_durable,
+            target,
+        )?;
         self.process_pending_work(&mut cx);
         Ok(copied)
     }
 
     /// Checks the target and stores the message in it. `is_durable` says whether the original is on
     /// disk.
-    fn store_and_measure(
+    fn check_and_store_transfer(
         &mut self,
         cx: &mut Context<'_>,
         source: MessageSource<'_>,
@@ -97,8 +103,9 @@ impl Shard {
     ) -> Result<TransferOutcome, TransferError> {
         // This is not a dry run, so earlier messages are already in the target and need not be
         // added.
-        let pending = DryRunTotals::default();
-        let checked = self.check_destination(cx, source, message, is_durable, target, pending)?;
+        let earlier_totals = DryRunTotals::default();
+        let checked =
+            self.check_destination(cx, source, message, is_durable, target, earlier_totals)?;
         self.store_checked_message(cx, source, &checked)
             .map_err(|refused| refused.error)?;
         Ok(TransferOutcome {
@@ -121,7 +128,7 @@ impl Shard {
     ) -> Result<Vec<TargetName>, TransferError> {
         // The earlier messages of the dry run count against the target's limit, unless it is a
         // queue with consumers, which could have taken them.
-        let pending = match self.queues.by_id.get(&target.queue) {
+        let earlier_totals = match self.queues.by_id.get(&target.queue) {
             Some(queue) if queue.role.is_stream() || queue.consumers.has_no_consumers() => *totals,
             Some(_) | None => DryRunTotals::default(),
         };
@@ -138,7 +145,7 @@ impl Shard {
             source.message,
             source.is_durable,
             target,
-            pending,
+            earlier_totals,
         ) {
             // The target holds messages whose retry delay ends only after a real transfer would
             // have stopped waiting.
@@ -148,17 +155,12 @@ impl Shard {
             // A real transfer would wait for the consumers, so assume that it succeeds and check
             // only durability.
             Err(error) if error.is_busy() => {
-                let needs_disk =
-                    source.is_durable && !target.allows_transient && !target.allows_discard;
-                return match self.queues.by_id.get(&target.queue) {
-                    Some(queue) if needs_disk && !queue.is_durable() => {
-                        Err(TransferError::WouldBeTransient)
-                    }
-                    Some(_) | None => Ok(Vec::new()),
-                };
+                self.check_transfer_durability(source, target)?;
+                return Ok(Vec::new());
             }
             checked => checked?,
         };
+
         let publish = checked.publish();
         if let Some(queue) = self.queues.by_id.get(&target.queue)
             && !expires_on_enqueue(queue, publish.ttl)
@@ -171,6 +173,21 @@ impl Shard {
             };
         }
         Ok(self.lossy_target_names(&checked))
+    }
+
+    /// Refuses to put a message that is on disk into a transient queue, unless that is allowed.
+    fn check_transfer_durability(
+        &self,
+        source: TransferSource<'_>,
+        target: TransferTarget,
+    ) -> Result<(), TransferError> {
+        let needs_disk = source.is_durable && !target.allows_transient && !target.allows_discard;
+        match self.queues.by_id.get(&target.queue) {
+            Some(queue) if needs_disk && !queue.is_durable() => {
+                Err(TransferError::WouldBeTransient)
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// The offset of a stream's next message. Returns 0 for any other queue.
@@ -227,6 +244,7 @@ impl Shard {
             scanned.binary_search(sequence).is_ok()
                 || queue.index.find_ready_entry(*sequence).is_some()
         });
+
         let count = sequences.len();
         let durable = queue.is_durable();
         if count > 0 {

@@ -1,8 +1,8 @@
 //! Gives viewers copies of the messages that are published to their topics (ADR 0042).
 //!
 //! A *viewer* is a subscription to MQTT topics through the HTTP API. It does not count as a
-//! recipient of a message. To *show* a message is to add a copy, with a possibly truncated payload,
-//! to the buffer of each matching viewer.
+//! recipient of a message. Each matching viewer gets a copy in its buffer, with a payload that may
+//! be truncated. A copy's *notes* hold its topic name, QoS and MQTT properties.
 //!
 //! Invariant: a copy is made after the shard has decided where the message goes. Nothing here
 //! writes to the journal or sends output to a client.
@@ -35,7 +35,7 @@ impl Shard {
         // A cached route records whether any viewer matches it.
         self.topology.invalidate_routes();
         if wants_retained {
-            self.show_system_topics(now, id);
+            self.copy_system_topics_to_viewer(now, id);
         }
         id
     }
@@ -69,8 +69,8 @@ impl Shard {
     #[cold]
     pub(crate) fn copy_mqtt_publish_to_viewers(&mut self, now: u64, publish: &TopicPublish<'_>) {
         let received_at = self.settings.to_wall_clock(now);
-        let ids = self.viewers.matching_topic(publish.topic);
-        self.viewers.buffer_message(&ids, |bytes_max| {
+        let viewer_ids = self.viewers.matching_topic(publish.topic);
+        self.viewers.buffer_message(&viewer_ids, |bytes_max| {
             copy_publish(publish, bytes_max, received_at)
         });
     }
@@ -80,23 +80,23 @@ impl Shard {
     pub(crate) fn copy_message_to_viewers(&mut self, now: u64, message: &Message) {
         let properties = Properties::of_stored(message.properties());
         let sessions = &self.settings.sessions;
-        let converted = from_amqp(
+        let mqtt_properties = from_amqp(
             &properties,
             sessions.translation,
             sessions.exchange.as_bytes(),
         );
         let received_at = self.settings.to_wall_clock(now);
-        for (topic, ids) in self.viewers_of_message(message) {
-            // A persistent message is shown with QoS 1, and a transient message with QoS 0.
+        for (topic, viewer_ids) in self.viewers_of_message(message) {
+            // The copy of a persistent message has QoS 1, and that of a transient one has QoS 0.
             let notes = TopicNotes {
                 qos: u8::from(properties.is_persistent()),
                 topic: &topic,
                 others: &[],
-                properties: &converted,
+                properties: &mqtt_properties,
             };
             self.viewers
-                .buffer_message(&ids, |bytes_max| ViewedMessage {
-                    notes: encode(&notes),
+                .buffer_message(&viewer_ids, |bytes_max| ViewedMessage {
+                    notes: encode_notes(&notes),
                     retain: has_retain_header(&properties),
                     payload: copy_body_prefix(message.body_parts(), bytes_max),
                     payload_bytes: message.body_bytes(),
@@ -105,9 +105,10 @@ impl Shard {
         }
     }
 
-    /// Shows a message that was published on a channel and has no recipient. In a transaction, the
-    /// message is kept until the commit. Such messages have their own size limit, so that a viewer
-    /// cannot make a transaction fail; beyond it, the copies count as dropped.
+    /// Gives viewers copies of a message that was published on a channel and has no recipient.
+    ///
+    /// In a transaction, the message is kept until the commit. Such messages have their own size
+    /// limit, so that a viewer cannot make a transaction fail. Beyond it, copies count as dropped.
     #[cold]
     pub(crate) fn copy_unroutable_to_viewers(
         &mut self,
@@ -123,8 +124,8 @@ impl Shard {
             transaction.viewer_messages.push(Arc::new(message));
             return;
         }
-        for (_, ids) in self.viewers_of_message(&message) {
-            self.viewers.count_dropped(&ids);
+        for (_, viewer_ids) in self.viewers_of_message(&message) {
+            self.viewers.count_dropped(&viewer_ids);
         }
     }
 
@@ -135,7 +136,7 @@ impl Shard {
         }
     }
 
-    fn show_system_topics(&mut self, now: u64, id: ViewerId) {
+    fn copy_system_topics_to_viewer(&mut self, now: u64, id: ViewerId) {
         let received_at = self.settings.to_wall_clock(now);
         for publish in self.sessions.system_topics() {
             if self.viewers.matching_topic(publish.topic).contains(&id) {
@@ -155,10 +156,10 @@ impl Shard {
             .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
         let mut groups: Vec<(Vec<u8>, Vec<ViewerId>)> = Vec::new();
         for topic in keys.iter().filter_map(|key| topic_of(&self.settings, key)) {
-            let mut ids = self.viewers.matching_topic(&topic);
-            ids.retain(|id| groups.iter().all(|(_, earlier)| !earlier.contains(id)));
-            if !ids.is_empty() {
-                groups.push((topic.into_owned(), ids));
+            let mut viewer_ids = self.viewers.matching_topic(&topic);
+            viewer_ids.retain(|id| groups.iter().all(|(_, earlier)| !earlier.contains(id)));
+            if !viewer_ids.is_empty() {
+                groups.push((topic.into_owned(), viewer_ids));
             }
         }
         groups
@@ -193,7 +194,7 @@ fn topic_of<'a>(settings: &ShardSettings, key: &'a [u8]) -> Option<Cow<'a, [u8]>
 
 fn copy_publish(publish: &TopicPublish<'_>, bytes_max: usize, received_at: u64) -> ViewedMessage {
     ViewedMessage {
-        notes: encode(&publish.notes()),
+        notes: encode_notes(&publish.notes()),
         retain: publish.retain,
         payload: match publish.payload {
             Body::Whole(body) => copy_body_prefix([body], bytes_max),
@@ -204,7 +205,7 @@ fn copy_publish(publish: &TopicPublish<'_>, bytes_max: usize, received_at: u64) 
     }
 }
 
-fn encode(notes: &TopicNotes<'_>) -> Bytes {
+fn encode_notes(notes: &TopicNotes<'_>) -> Bytes {
     let mut encoded = Vec::new();
     notes.write(&mut encoded);
     encoded.into_boxed_slice().into()

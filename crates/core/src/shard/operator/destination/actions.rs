@@ -12,7 +12,7 @@ use crate::queue::Queue;
 
 /// The maximum number of counts, one for each action and stream. Beyond it, the least recently
 /// changed count is forgotten.
-const TARGETS_MAX: usize = 8192;
+const COUNTS_MAX: usize = 8192;
 
 /// Identifies the action that a message belongs to, and says how much that action stored earlier.
 #[derive(Clone, Copy, Debug)]
@@ -28,14 +28,14 @@ pub struct ActionStep {
 #[derive(Debug, Default)]
 pub(crate) struct ActionStreamBytes {
     /// The counts, by action and stream.
-    targets: BTreeMap<(u64, QueueId), Progress>,
+    counts: BTreeMap<(u64, QueueId), ByteCount>,
     /// A logical clock that advances with each change.
     clock: u64,
 }
 
 /// What one action has stored in one stream.
-#[derive(Debug, Default)]
-struct Progress {
+#[derive(Debug)]
+struct ByteCount {
     stream_bytes: u64,
     /// The value of the logical clock at the last change.
     changed_at: u64,
@@ -45,35 +45,32 @@ impl ActionStreamBytes {
     /// Returns the bytes that the action has stored in a stream. If the shard has no count, it uses
     /// the caller's upper bound, limited to the size of the stream.
     pub(super) fn stream_bytes(&self, step: ActionStep, stream: &Queue) -> u64 {
-        let progress = self.targets.get(&(step.action_id, stream.definition.id));
-        match progress {
-            Some(progress) => progress.stream_bytes,
+        let count = self.counts.get(&(step.action_id, stream.definition.id));
+        match count {
+            Some(count) => count.stream_bytes,
             None => step.earlier_bytes.min(stream.index.ready_total_bytes()),
         }
     }
 
     pub(super) fn add_stream_bytes(&mut self, step: ActionStep, stream: &Queue, bytes: u64) {
-        let total = self.stream_bytes(step, stream) + bytes;
-        self.progress(step, stream.definition.id).stream_bytes = total;
-    }
-
-    /// Returns the count for an action and a stream, creating it if necessary, and marks it as
-    /// changed.
-    fn progress(&mut self, step: ActionStep, target: QueueId) -> &mut Progress {
-        let key = (step.action_id, target);
-        if self.targets.len() >= TARGETS_MAX
-            && !self.targets.contains_key(&key)
-            && let Some((&oldest, _)) = self
-                .targets
-                .iter()
-                .min_by_key(|(_, progress)| progress.changed_at)
-        {
-            self.targets.remove(&oldest);
+        let stream_bytes = self.stream_bytes(step, stream) + bytes;
+        let key = (step.action_id, stream.definition.id);
+        if self.counts.len() >= COUNTS_MAX && !self.counts.contains_key(&key) {
+            self.remove_least_recently_changed();
         }
 
         self.clock += 1;
-        let progress = self.targets.entry(key).or_default();
-        progress.changed_at = self.clock;
-        progress
+        let count = ByteCount {
+            stream_bytes,
+            changed_at: self.clock,
+        };
+        self.counts.insert(key, count);
+    }
+
+    fn remove_least_recently_changed(&mut self) {
+        let oldest = self.counts.iter().min_by_key(|(_, count)| count.changed_at);
+        if let Some((&key, _)) = oldest {
+            self.counts.remove(&key);
+        }
     }
 }

@@ -4,8 +4,8 @@
 //! module predicts what each target would do with the message, and this module combines those
 //! predictions with the operator's options.
 //!
-//! Invariant: only this module creates a [`CheckedMessage`], and storing a message requires one, so no
-//! caller can skip the checks.
+//! Invariant: only this module creates a [`CheckedMessage`], and storing a message requires one, so
+//! no caller can skip the checks.
 
 use std::collections::BTreeSet;
 
@@ -98,22 +98,11 @@ impl Shard {
         publish.message = self.transferred_message(source, publish.message);
         publish.ttl = ttl_of(&publish.message);
         let predictions = self.predict_outcomes(cx, source, &publish, requirements);
-        let options = requirements.options;
-        // With `allows_full`, the full targets are left out.
-        let skipped: BTreeSet<QueueId> = predictions
-            .iter()
-            .filter(|prediction| {
-                options.allows_full && prediction.outcome.is_err_and(TransferError::is_full)
-            })
-            .map(|prediction| prediction.target)
-            .collect();
-        let mut is_kept = false;
-        // The error to report if no target keeps the message. The initial value applies if there is
-        // no target at all.
-        let mut error_if_not_kept = TargetError::from(TransferError::TargetDeleted);
-        let mut refusals = Vec::new();
-        let mut reached = BTreeSet::new();
-        let mut missed = BTreeSet::new();
+        let skipped = find_skipped_targets(&predictions, requirements.options);
+        self.check_predictions(&predictions, &skipped, requirements)?;
+
+        let mut reached_queues = BTreeSet::new();
+        let mut lossy_targets = BTreeSet::new();
         for Prediction {
             target,
             final_target,
@@ -121,13 +110,55 @@ impl Shard {
         } in predictions
         {
             if skipped.contains(&target) {
-                missed.extend([target, final_target]);
+                lossy_targets.extend([target, final_target]);
+                continue;
+            }
+            reached_queues.extend([target, final_target]);
+            if matches!(outcome, Ok(TargetOutcome::MayBeDropped(_)) | Err(_)) {
+                lossy_targets.insert(final_target);
+            }
+        }
+
+        publish.targets.retain(|id| !skipped.contains(id));
+        publish
+            .sessions
+            .retain(|target| !skipped.contains(&target.session));
+        publish
+            .shared_queues
+            .retain(|(id, _)| !skipped.contains(id));
+        Ok(CheckedMessage {
+            publish,
+            requirements,
+            reached_queues,
+            lossy_targets,
+        })
+    }
+
+    /// Checks that, apart from the `skipped` targets, one keeps the message and none refuses it.
+    fn check_predictions(
+        &self,
+        predictions: &[Prediction],
+        skipped: &BTreeSet<QueueId>,
+        requirements: TargetRequirements,
+    ) -> Result<(), TargetError> {
+        let options = requirements.options;
+        let mut is_kept = false;
+        // The error to report if no target keeps the message. The initial value applies if there is
+        // no target at all.
+        let mut error_if_not_kept = TargetError::from(TransferError::TargetDeleted);
+        let mut refusals = Vec::new();
+        for &Prediction {
+            target,
+            final_target,
+            outcome,
+        } in predictions
+        {
+            if skipped.contains(&target) {
                 if let Err(error) = outcome {
                     error_if_not_kept = TargetError::new(target, error);
                 }
                 continue;
             }
-            reached.extend([target, final_target]);
             match outcome {
                 Err(error) if !self.is_overridden(target, error, requirements) => {
                     refusals.push(TargetError::new(target, error));
@@ -146,9 +177,6 @@ impl Shard {
                 // not.
                 Ok(_) | Err(_) => is_kept = true,
             }
-            if matches!(outcome, Ok(TargetOutcome::MayBeDropped(_)) | Err(_)) {
-                missed.insert(final_target);
-            }
         }
 
         // Report permanent errors first. Otherwise the caller would wait for a message that can
@@ -160,19 +188,7 @@ impl Shard {
         if let Some(&refusal) = refusals.first() {
             return Err(refusal);
         }
-        publish.targets.retain(|id| !skipped.contains(id));
-        publish
-            .sessions
-            .retain(|target| !skipped.contains(&target.session));
-        publish
-            .shared_queues
-            .retain(|(id, _)| !skipped.contains(id));
-        Ok(CheckedMessage {
-            publish,
-            requirements,
-            reached_queues: reached,
-            lossy_targets: missed,
-        })
+        Ok(())
     }
 
     /// Whether the operator's options allow the message to be stored despite this error.
@@ -185,13 +201,15 @@ impl Shard {
         error: TransferError,
         requirements: TargetRequirements,
     ) -> bool {
-        requirements.options.allows_discard
-            && !matches!(
-                error,
-                TransferError::TargetDeleted | TransferError::TooLarge
-            )
-            && (requirements.has_waited_for_consumers || !error.is_busy())
-            && !self.rejects_publish(id, error)
+        if !requirements.options.allows_discard {
+            return false;
+        }
+        let is_impossible = matches!(
+            error,
+            TransferError::TargetDeleted | TransferError::TooLarge
+        );
+        let must_wait = error.is_busy() && !requirements.has_waited_for_consumers;
+        !is_impossible && !must_wait && !self.rejects_publish(id, error)
     }
 
     /// Whether the queue would refuse an ordinary publisher too.
@@ -201,4 +219,15 @@ impl Shard {
             && self.queues.by_id.get(&id).is_some_and(rejects)
             && self.queues.immediate_consumer_capacity(&self.clients, id) == 0
     }
+}
+
+/// Returns the full targets, if the operator allows them to be left out.
+fn find_skipped_targets(predictions: &[Prediction], options: ReplayOptions) -> BTreeSet<QueueId> {
+    predictions
+        .iter()
+        .filter(|prediction| {
+            options.allows_full && prediction.outcome.is_err_and(TransferError::is_full)
+        })
+        .map(|prediction| prediction.target)
+        .collect()
 }

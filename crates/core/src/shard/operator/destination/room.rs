@@ -40,8 +40,9 @@ impl EarlierMessages {
         let index = &queue.index;
         let mut waiting = Self::default();
         // If any message is due to expire, assume the worst case, in which all of them are.
-        if queue.settings.message_ttl == Some(0) || queue.next_expiry().is_some_and(|at| at <= now)
-        {
+        let has_due_expiry = queue.settings.message_ttl == Some(0)
+            || queue.next_expiry().is_some_and(|at| at <= now);
+        if has_due_expiry {
             waiting = Self::stored_in(queue);
         }
 
@@ -81,7 +82,8 @@ pub(super) fn check_capacity(
     // fit. That is ignored for a queue that cannot hold one message of one byte, because such a
     // queue is meant to keep nothing.
     let drops_on_requeue = queue.drops_head_on_overflow() && !settings.exceeds_length_limit(1, 1);
-    if settings.bytes_max.is_some_and(|limit| size > limit) && (drops_on_requeue || !is_delivered) {
+    let must_fit = drops_on_requeue || !is_delivered;
+    if must_fit && settings.bytes_max.is_some_and(|limit| size > limit) {
         return Err(TransferError::TooLarge);
     }
     if !is_delivered && rules::exceeds_limit(queue, rules::PendingTotals::NONE, size) {

@@ -16,7 +16,7 @@ use menzil_model::{Message, QueueId};
 use super::room::{EarlierMessages, check_capacity, fits_in_document};
 use super::{MessageSource, TargetRequirements, ttl_of};
 use crate::api::{Context, TransferError};
-use crate::delivery::RoutedPublish;
+use crate::delivery::{ConsumerRef, RoutedPublish};
 use crate::headers::LastDeath;
 use crate::queue::{Queue, QueueRole, Settings};
 use crate::shard::Shard;
@@ -37,7 +37,7 @@ pub(crate) enum TargetOutcome {
     MayBeDropped(TransferError),
 }
 
-/// A target's verdict, or the reason why the message must not be stored there.
+/// What a target does with the message, or the reason why it must not be stored there.
 type Outcome = Result<TargetOutcome, TransferError>;
 
 /// What becomes of one copy of a message.
@@ -111,7 +111,7 @@ impl Shard {
         };
         let mut predictions = Vec::new();
         for (target, qos_max) in targets_with_qos(publish) {
-            for (final_target, outcome) in predictor.outcomes(target, qos_max, arrival) {
+            for (final_target, outcome) in predictor.predict_for_target(target, qos_max, arrival) {
                 predictions.push(Prediction {
                     target,
                     final_target,
@@ -129,17 +129,16 @@ impl Predictor<'_, '_> {
     ///
     /// `qos_max` is the highest QoS that an MQTT target accepts. If the message must stay on disk,
     /// nothing that it reaches through a transient queue counts as keeping it.
-    fn outcomes(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcomes {
+    fn predict_for_target(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcomes {
         let mut outcomes = self
-            .outcomes_by_role(id, qos_max, arrival)
+            .predict_by_role(id, qos_max, arrival)
             .unwrap_or_else(|error| vec![(id, Err(error))]);
-        let is_transient = self.shard.queues.by_id.get(&id).is_some_and(|queue| {
-            // `predict_subscriber_outcome` covers these roles.
-            !matches!(
-                queue.role,
-                QueueRole::Session(_) | QueueRole::SharedSubscription(_)
-            ) && !queue.is_durable()
-        });
+        let is_transient = self
+            .shard
+            .queues
+            .by_id
+            .get(&id)
+            .is_some_and(is_transient_queue);
         if is_transient && self.requirements.requires_durable_target() {
             for (target, outcome) in &mut outcomes {
                 if matches!(outcome, Ok(TargetOutcome::Kept)) {
@@ -153,7 +152,7 @@ impl Predictor<'_, '_> {
         outcomes
     }
 
-    fn outcomes_by_role(
+    fn predict_by_role(
         &mut self,
         id: QueueId,
         qos_max: u8,
@@ -170,26 +169,32 @@ impl Predictor<'_, '_> {
             .get(&id)
             .ok_or(TransferError::TargetDeleted)?;
         self.check_predictable(queue, arrival)?;
-        let verdict = match queue.role {
-            QueueRole::Classic => return self.queue_outcomes(queue, arrival),
-            QueueRole::Stream(_) => self.stream_verdict(queue, arrival)?,
+        let outcome = match queue.role {
+            QueueRole::Classic => return self.predict_for_queue(queue, arrival),
+            QueueRole::Stream(_) => self.predict_for_stream(queue, arrival)?,
             QueueRole::Session(_) | QueueRole::SharedSubscription(_) => {
-                // An MQTT client is never assumed to take the message at once, hence `false`.
-                let room = check_capacity(queue, &arrival.publish.message, arrival.earlier, false);
+                // An MQTT client is never assumed to take the message at once.
+                let is_delivered = false;
+                let capacity = check_capacity(
+                    queue,
+                    &arrival.publish.message,
+                    arrival.earlier,
+                    is_delivered,
+                );
                 shard.predict_subscriber_outcome(
                     queue,
                     qos_max,
                     arrival.publish,
-                    room,
+                    capacity,
                     self.requirements,
                 )?
             }
-            QueueRole::CollectionBacklog => self.collection_verdict(queue, arrival)?,
+            QueueRole::CollectionBacklog => self.predict_for_collection(queue, arrival)?,
             QueueRole::DelayStore | QueueRole::RetentionStore(_) => {
                 TargetOutcome::AcceptedAsExtraCopy(TransferError::Unpredictable)
             }
         };
-        Ok(vec![(id, Ok(verdict))])
+        Ok(vec![(id, Ok(outcome))])
     }
 
     /// Returns an error if the effect of the queue's settings on this message cannot be predicted.
@@ -208,7 +213,7 @@ impl Predictor<'_, '_> {
             bytes_max: _,
             overflow: _,
             delayed_retry: _,
-            // `queue_outcomes` covers these.
+            // `predict_for_queue` covers these.
             message_ttl: _,
             group_header: _,
             single_active_consumer: _,
@@ -246,7 +251,7 @@ impl Predictor<'_, '_> {
     }
 
     /// Predicts the outcomes in a classic or quorum queue, from its TTL, limits and consumers.
-    fn queue_outcomes(
+    fn predict_for_queue(
         &mut self,
         queue: &Queue,
         arrival: Arrival<'_>,
@@ -255,39 +260,49 @@ impl Predictor<'_, '_> {
         let publish = arrival.publish;
         let TargetRequirements {
             options,
-            has_waited_for_consumers: has_waited,
+            has_waited_for_consumers,
             ..
         } = self.requirements;
         let id = queue.definition.id;
-        let expires = expires_on_enqueue(queue, publish.ttl);
-        if !expires && !queue.has_length_limit() {
+        let expires_at_once = expires_on_enqueue(queue, publish.ttl);
+        if !expires_at_once && !queue.has_length_limit() {
             return Ok(vec![(id, Ok(TargetOutcome::Kept))]);
         }
 
         // A message that a consumer takes at once neither expires nor counts against a limit. If
         // the consumers are only busy, waiting for them may achieve that.
         let has_consumers = arrival.path == Path::Direct && !queue.consumers.has_no_consumers();
-        let is_idle =
+        let has_idle_consumer =
             has_consumers && shard.queues.immediate_consumer_capacity(&shard.clients, id) > 0;
-        let is_accepted = has_consumers && self.all_consumers_accept(queue, &publish.message);
-        let is_delivered = is_idle && is_accepted;
-        let should_wait = has_consumers && !is_idle && (is_accepted || options.allows_discard);
+        let consumers_accept = has_consumers && self.all_consumers_accept(queue, &publish.message);
+        let is_delivered = has_idle_consumer && consumers_accept;
+        let should_wait =
+            has_consumers && !has_idle_consumer && (consumers_accept || options.allows_discard);
+
         // Such a queue cannot hold even one message of one byte.
         let has_zero_limit = queue.settings.exceeds_length_limit(1, 1);
         if has_zero_limit {
-            if should_wait && !has_waited {
+            if should_wait && !has_waited_for_consumers {
                 return Err(TransferError::ConsumersBusy);
             }
-            if is_idle && !is_accepted && !options.allows_full {
+            if has_idle_consumer && !consumers_accept && !options.allows_full {
                 return Err(TransferError::WouldExpire);
             }
         }
         check_capacity(queue, &publish.message, arrival.earlier, is_delivered)?;
-        if !expires || is_delivered {
+        if !expires_at_once || is_delivered {
             return Ok(vec![(id, Ok(TargetOutcome::Kept))]);
         }
 
-        let outcomes = self.expiry_outcomes(queue, publish);
+        let outcomes = self.predict_after_expiry(queue, publish);
+        if should_wait && !self.is_kept_outside_source(&outcomes) {
+            return Err(TransferError::ConsumersBusy);
+        }
+        Ok(outcomes)
+    }
+
+    /// Whether some final target keeps the message, none refuses it, and none is its source queue.
+    fn is_kept_outside_source(&self, outcomes: &Outcomes) -> bool {
         let is_kept = outcomes.iter().all(|(_, outcome)| outcome.is_ok())
             && outcomes
                 .iter()
@@ -295,54 +310,55 @@ impl Predictor<'_, '_> {
         let returns_to_source = outcomes
             .iter()
             .any(|(final_target, _)| self.source.queue() == Some(*final_target));
-        if should_wait && (!is_kept || returns_to_source) {
-            return Err(TransferError::ConsumersBusy);
-        }
-        Ok(outcomes)
+        is_kept && !returns_to_source
     }
 
     /// Whether each consumer takes the message when it is idle. Message groups can prevent that,
     /// as can a client's size limit, or a prefetch that another target of the message uses up.
     fn all_consumers_accept(&self, queue: &Queue, message: &Message) -> bool {
-        let clients = &self.shard.clients;
-        let is_only_target = self.reached.len() == 1;
-        queue.message_groups.is_none()
-            && message.properties().len() + message.notes().len() <= METADATA_BYTES_MAX
-            && queue
-                .consumers
-                .eligible_consumers()
-                .iter()
-                .all(|recipient| {
-                    clients
-                        .consumers
-                        .get_by_slot(recipient.slot, recipient.consumer)
-                        .and_then(|consumer| clients.channels.get(&consumer.channel))
-                        .is_some_and(|channel| {
-                            let shares_prefetch =
-                                channel.prefetch_channel > 0 && channel.consumers.len() > 1;
-                            channel.link.is_none() && (is_only_target || !shares_prefetch)
-                        })
-                })
+        let metadata_bytes = message.properties().len() + message.notes().len();
+        if queue.message_groups.is_some() || metadata_bytes > METADATA_BYTES_MAX {
+            return false;
+        }
+        let consumers = queue.consumers.eligible_consumers();
+        consumers
+            .iter()
+            .all(|recipient| self.consumer_accepts(*recipient))
     }
 
-    fn collection_verdict(&self, backlog: &Queue, arrival: Arrival<'_>) -> Outcome {
+    fn consumer_accepts(&self, recipient: ConsumerRef) -> bool {
+        let clients = &self.shard.clients;
+        let consumer = clients
+            .consumers
+            .get_by_slot(recipient.slot, recipient.consumer);
+        let Some(channel) = consumer.and_then(|consumer| clients.channels.get(&consumer.channel))
+        else {
+            return false;
+        };
+
+        let is_amqp1_link = channel.link.is_some();
+        let is_only_target = self.reached.len() == 1;
+        let shares_prefetch = channel.prefetch_channel > 0 && channel.consumers.len() > 1;
+        !is_amqp1_link && (is_only_target || !shares_prefetch)
+    }
+
+    fn predict_for_collection(&self, backlog: &Queue, arrival: Arrival<'_>) -> Outcome {
         let rules = self
             .shard
             .ingest
             .ingest_rules_of_queue(backlog.definition.id);
-        if rules
-            .is_none_or(|rules| backlog.index.len() + arrival.earlier.count >= rules.backlog_max)
-        {
+        let waiting_count = backlog.index.len() + arrival.earlier.count;
+        if rules.is_none_or(|rules| waiting_count >= rules.backlog_max) {
             Err(TransferError::TargetFull)
         } else {
-            Ok(self.document_verdict(&arrival.publish.message))
+            Ok(self.predict_for_document(&arrival.publish.message))
         }
     }
 
-    /// Returns the verdict of a collection that has room. A document lacks the message's
+    /// Predicts the outcome in a collection that is not full. A document lacks the message's
     /// properties, so it must not be the only copy, unless the message was captured as unroutable
     /// and is not a dead letter.
-    fn document_verdict(&self, message: &Message) -> TargetOutcome {
+    fn predict_for_document(&self, message: &Message) -> TargetOutcome {
         if !fits_in_document(message) {
             TargetOutcome::MayBeDropped(TransferError::Unpredictable)
         } else if self.requirements.is_captured && LastDeath::of(message).is_none() {
@@ -354,19 +370,19 @@ impl Predictor<'_, '_> {
 
     /// Checks a message against a stream's size limit. Being at its limit is a stream's normal
     /// state, so only the action's own messages count.
-    fn stream_verdict(&self, queue: &Queue, arrival: Arrival<'_>) -> Outcome {
+    fn predict_for_stream(&self, queue: &Queue, arrival: Arrival<'_>) -> Outcome {
         let TargetRequirements { step, options, .. } = self.requirements;
-        let stored = arrival.earlier.total_bytes
+        let action_bytes = arrival.earlier.total_bytes
             + step.map_or(0, |step| self.shard.actions.stream_bytes(step, queue));
         let bytes_max = queue
             .settings
             .stream
             .and_then(|retention| retention.bytes_max);
-        let fits =
-            bytes_max.is_none_or(|limit| stored + arrival.publish.message.total_bytes() <= limit);
+        let fits = bytes_max
+            .is_none_or(|limit| action_bytes + arrival.publish.message.total_bytes() <= limit);
 
         // A stream always keeps its newest message.
-        if fits || stored == 0 || options.allows_full {
+        if fits || action_bytes == 0 || options.allows_full {
             Ok(TargetOutcome::Kept)
         } else {
             Err(TransferError::StreamFull)
@@ -374,7 +390,7 @@ impl Predictor<'_, '_> {
     }
 
     /// Follows the dead letter of a message that expires at once in `queue`.
-    fn expiry_outcomes(&mut self, queue: &Queue, publish: &RoutedPublish) -> Outcomes {
+    fn predict_after_expiry(&mut self, queue: &Queue, publish: &RoutedPublish) -> Outcomes {
         let shard = self.shard;
         let id = queue.definition.id;
         let is_durable = queue.is_durable() && shard.queues.is_persistent(publish);
@@ -388,27 +404,28 @@ impl Predictor<'_, '_> {
         if self.has_dead_letter_route(queue) && self.is_route_random() {
             return vec![(id, Err(TransferError::Unpredictable))];
         }
-        let Some(mut next) = dead_letter.filter(|next| targets_with_qos(next).next().is_some())
-        else {
+        let has_targets = |publish: &RoutedPublish| targets_with_qos(publish).next().is_some();
+        let Some(mut dead_letter) = dead_letter.filter(has_targets) else {
             return vec![(
                 id,
                 Ok(TargetOutcome::MayBeDropped(TransferError::WouldExpire)),
             )];
         };
-        next.ttl = ttl_of(&next.message);
-        let growth_bytes = next
+
+        dead_letter.ttl = ttl_of(&dead_letter.message);
+        let growth_bytes = dead_letter
             .message
             .total_bytes()
             .saturating_sub(publish.message.total_bytes());
         let arrival = Arrival {
-            publish: &next,
+            publish: &dead_letter,
             path: Path::Expired,
             earlier: EarlierMessages::from_pending_dead_letters(queue, growth_bytes, self.cx.now),
         };
         // The errors are restated for the queue that the operator chose, which is not the one that
         // is full.
-        targets_with_qos(&next)
-            .flat_map(|(id, qos_max)| self.outcomes(id, qos_max, arrival))
+        targets_with_qos(&dead_letter)
+            .flat_map(|(id, qos_max)| self.predict_for_target(id, qos_max, arrival))
             .map(|(id, outcome)| match outcome {
                 Err(TransferError::TargetFull) => (id, Err(TransferError::DeadLetterQueueFull)),
                 Err(TransferError::TooLarge) => (id, Err(TransferError::WouldExpire)),
@@ -434,6 +451,16 @@ impl Predictor<'_, '_> {
             RouteDependency::Chance => true,
         }
     }
+}
+
+/// Whether the queue is lost at a restart. MQTT targets are left out, because
+/// `predict_subscriber_outcome` checks their durability.
+fn is_transient_queue(queue: &Queue) -> bool {
+    let is_mqtt_target = matches!(
+        queue.role,
+        QueueRole::Session(_) | QueueRole::SharedSubscription(_)
+    );
+    !is_mqtt_target && !queue.is_durable()
 }
 
 /// Every target of a message, with the highest QoS that it accepts.

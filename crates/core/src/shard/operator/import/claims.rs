@@ -48,20 +48,8 @@ impl Shard {
             &[import.routing_key],
             &copy_keys,
         )?;
-        // An MQTT topic name is a claim too: it is translated into a routing key on the message's
-        // MQTT exchange, or else on the default MQTT exchange.
         if let Some(notes) = TopicNotes::read(import.notes) {
-            let sessions = &self.settings.sessions;
-            let mut key = Vec::new();
-            sessions.translation.write_key(notes.topic, &mut key);
-            let is_mqtt_exchange = |name: &&Name| name.as_bytes() == import.exchange;
-            let exchange = sessions.other_exchanges.iter().find(is_mqtt_exchange);
-            claims.push((
-                exchange
-                    .cloned()
-                    .unwrap_or_else(|| Name::truncated_from(sessions.exchange.as_bytes())),
-                key.into(),
-            ));
+            claims.push(self.claim_for_topic(import.exchange, notes.topic));
         }
 
         // A dead letter can be replayed to the origins in its `x-death` history. Entries that are
@@ -72,6 +60,20 @@ impl Shard {
             add_claims(&mut claims, death.exchange, &keys, &copy_keys)?;
         }
         Ok(claims)
+    }
+
+    /// Translates an MQTT topic name into a claim. The claim is on the message's exchange if that
+    /// is an MQTT exchange, and otherwise on the default MQTT exchange.
+    fn claim_for_topic(&self, message_exchange: &[u8], topic: &[u8]) -> Claim {
+        let sessions = &self.settings.sessions;
+        let mut key = Vec::new();
+        sessions.translation.write_key(topic, &mut key);
+        let mut exchanges = sessions.other_exchanges.iter();
+        let exchange = match exchanges.find(|name| name.as_bytes() == message_exchange) {
+            Some(name) => name.clone(),
+            None => Name::truncated_from(sessions.exchange.as_bytes()),
+        };
+        (exchange, key.into())
     }
 
     /// Whether the message names an origin that is, or may later be declared as, an internal

@@ -42,7 +42,7 @@ pub(super) fn build_validated_message(
              edited the line, remove menzil.amqp1",
         )
     })?;
-    Ok(message.with_notes(&checked_notes(import, is_unverified)?))
+    Ok(message.with_notes(&sanitize_notes(import, is_unverified)?))
 }
 
 /// Whether an `expiration` could come from an MQTT Message Expiry Interval. Release 0.3.0 stores
@@ -64,12 +64,7 @@ fn check_envelope(import: &ImportedMessage<'_>) -> Result<(), Refusal> {
         "its properties are malformed"
     } else if !fits_in_frame(import.properties) {
         "its properties do not fit into a frame of 128 KiB; shorten its headers"
-    } else if RoutingKeys::new(
-        import.routing_key,
-        &Properties::of_stored(import.properties),
-    )
-    .is_err()
-    {
+    } else if !has_valid_routing_keys(import) {
         "its CC or BCC header is not an array; correct or remove the header"
     } else {
         return Ok(());
@@ -77,10 +72,15 @@ fn check_envelope(import: &ImportedMessage<'_>) -> Result<(), Refusal> {
     Err(Refusal::InvalidImport(problem))
 }
 
+fn has_valid_routing_keys(import: &ImportedMessage<'_>) -> bool {
+    let properties = Properties::of_stored(import.properties);
+    RoutingKeys::new(import.routing_key, &properties).is_ok()
+}
+
 /// Validates the message's notes, the internal metadata that the broker stores with it, and returns
 /// them encoded again. Only the fields that are safe to import are kept, so forged notes cannot
 /// name target queues or make the message look like a batch of stream messages.
-fn checked_notes(import: &ImportedMessage<'_>, is_unverified: bool) -> Result<Vec<u8>, Refusal> {
+fn sanitize_notes(import: &ImportedMessage<'_>, is_unverified: bool) -> Result<Vec<u8>, Refusal> {
     let mut metadata = DeadLetterMetadata::from_notes(import.notes);
     if is_unverified {
         metadata = metadata.with_unverified_origin();
@@ -91,10 +91,10 @@ fn checked_notes(import: &ImportedMessage<'_>, is_unverified: bool) -> Result<Ve
     let Some(topic_notes) = TopicNotes::read(import.notes) else {
         return Ok(others);
     };
-    if topic_notes.qos > 2
-        || !is_topic_name(topic_notes.topic)
-        || !are_valid_properties(topic_notes.properties)
-    {
+    let is_valid = topic_notes.qos <= 2
+        && is_topic_name(topic_notes.topic)
+        && are_valid_properties(topic_notes.properties);
+    if !is_valid {
         return Err(Refusal::InvalidImport(
             "its MQTT topic name or properties are malformed; remove menzil.notes",
         ));
