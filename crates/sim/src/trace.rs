@@ -4,6 +4,9 @@
 use std::collections::VecDeque;
 use std::fmt::{self, Write};
 
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
 /// The hash of all events so far, and the most recent lines.
 #[derive(Debug)]
 pub(crate) struct Trace {
@@ -16,7 +19,7 @@ pub(crate) struct Trace {
 impl Trace {
     pub(crate) fn new(lines_max: usize) -> Self {
         Self {
-            hash: 0xcbf2_9ce4_8422_2325,
+            hash: FNV_OFFSET_BASIS,
             lines: VecDeque::new(),
             line: String::new(),
             lines_max,
@@ -24,10 +27,10 @@ impl Trace {
     }
 
     /// Records an event.
-    pub(crate) fn record(&mut self, what: fmt::Arguments<'_>) {
+    pub(crate) fn record(&mut self, event: fmt::Arguments<'_>) {
         self.line.clear();
         // Writing to a string does not fail.
-        let _ = self.line.write_fmt(what);
+        let _ = self.line.write_fmt(event);
         self.hash = mix(self.hash, self.line.as_bytes());
         if self.lines_max == 0 {
             return;
@@ -59,6 +62,6 @@ impl Trace {
 
 /// Adds `bytes` to a 64-bit FNV-1a hash.
 fn mix(hash: u64, bytes: &[u8]) -> u64 {
-    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
     bytes.iter().fold(hash, mix)
 }

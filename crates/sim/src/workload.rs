@@ -4,8 +4,10 @@
 //! level selects a part of the topology: higher levels add queues with features such as
 //! dead-lettering and delays.
 
+mod dynamic_topology;
+
 use bytes::Bytes;
-use menzil_core::{Consume, ExchangeDeclare, Publish, QueueBind, QueueDeclare, Rejection, Request};
+use menzil_core::{Consume, Publish, Rejection, Request};
 use menzil_model::table::TableBuilder;
 use menzil_model::{DeliveryTag, Name, Properties, Table, Value};
 
@@ -72,7 +74,7 @@ impl Workload<'_> {
     }
 
     /// Sends a request that has no reply.
-    fn send_async(&mut self, channel: &Channel, request: Request) {
+    fn send_without_reply(&mut self, channel: &Channel, request: Request) {
         self.outgoing
             .push(ClientMessage::Request(channel.number, request));
     }
@@ -138,7 +140,7 @@ impl Workload<'_> {
     }
 
     fn publish(&mut self, channel: &mut Channel) {
-        let route = self.route();
+        let route = self.pick_route();
         if self.prng.one_in(25) {
             return self.publish_unroutable(channel);
         }
@@ -147,7 +149,7 @@ impl Workload<'_> {
             return self.resend(channel, route);
         }
         let persistent = !self.prng.one_in(self.scenario.transient_one_in) || deduplicates;
-        let length = self.length();
+        let length = self.pick_body_length();
         let expires = self.prng.one_in(15) && !deduplicates;
         let ttl_ms = expires.then_some(EXPIRATION_MS);
         let priority = if self.scenario.node.feature_level > 0 {
@@ -155,14 +157,14 @@ impl Workload<'_> {
         } else {
             0
         };
-        let delays = DELAYED_EXCHANGES.contains(&route.exchange) && !self.prng.one_in(6);
+        let is_delayed = DELAYED_EXCHANGES.contains(&route.exchange) && !self.prng.one_in(6);
         let group_key = if self.scenario.node.feature_level > 1 {
             self.prng.pick(&[None, Some(1), Some(2), Some(3)])
         } else {
             None
         };
         let sent = SentMessage {
-            delay_ms: delays.then(|| self.prng.pick(&DELAYS_MS)),
+            delay_ms: is_delayed.then(|| self.prng.pick(&DELAYS_MS)),
             group_key,
             resend_of: None,
             publisher: (self.client, channel.number),
@@ -176,11 +178,11 @@ impl Workload<'_> {
         };
         let number = self.oracle.record_publish(&sent);
         let mandatory = self.prng.one_in(4);
-        self.send(channel, route, number, &sent, mandatory);
+        self.send_publish(channel, route, number, &sent, mandatory);
     }
 
     /// Picks the feature level of the next request.
-    fn level(&mut self) -> FeatureLevel {
+    fn pick_feature_level(&mut self) -> FeatureLevel {
         let highest = self.scenario.node.feature_level;
         let uses_features = highest > 0 && self.prng.below(100) < self.scenario.feature_percent;
         if !uses_features {
@@ -193,15 +195,15 @@ impl Workload<'_> {
     }
 
     /// Picks a feature level, then one of the routes that it adds.
-    fn route(&mut self) -> Route {
-        let level = self.level();
+    fn pick_route(&mut self) -> Route {
+        let level = self.pick_feature_level();
         let first = level.checked_sub(1).map_or(0, |lower| routes(lower).len());
         self.prng.pick(&routes(level)[first..])
     }
 
     /// Picks a feature level, then one of the queues that it adds.
-    fn queue(&mut self) -> QueueNumber {
-        let level = self.level();
+    fn pick_queue(&mut self) -> QueueNumber {
+        let level = self.pick_feature_level();
         let first = level.checked_sub(1).map_or(0, |lower| queues(lower).len());
         first + self.prng.index(queues(level).len() - first)
     }
@@ -218,7 +220,7 @@ impl Workload<'_> {
             targets: &[],
             is_atomic: false,
             persistent: true,
-            length: self.length(),
+            length: self.pick_body_length(),
             ttl_ms: None,
             priority: 0,
             wants_confirm: is_in_confirm_mode(channel),
@@ -228,7 +230,7 @@ impl Workload<'_> {
         };
         let number = self.oracle.record_publish(&sent);
         let mandatory = number.is_multiple_of(2);
-        self.send(channel, route, number, &sent, mandatory);
+        self.send_publish(channel, route, number, &sent, mandatory);
     }
 
     /// Resends an earlier message, as a publisher does after a lost confirm or by mistake.
@@ -250,19 +252,20 @@ impl Workload<'_> {
             resend_of: Some(number),
         };
         let resend = self.oracle.record_publish(&sent);
-        self.send(channel, route, resend, &sent, false);
+        self.send_publish(channel, route, resend, &sent, false);
     }
 
-    fn length(&mut self) -> usize {
+    fn pick_body_length(&mut self) -> usize {
         let range = match self.prng.below(20) {
             0 => self.scenario.large_bytes,
             1..=4 => 1500,
             _ => 100,
         };
-        8 + self.prng.index(range)
+        // A body begins with the number of its message.
+        size_of::<MessageNumber>() + self.prng.index(range)
     }
 
-    fn send(
+    fn send_publish(
         &mut self,
         channel: &mut Channel,
         route: Route,
@@ -279,16 +282,16 @@ impl Workload<'_> {
         let chunk = self.scenario.chunk_bytes;
         let parts = (0..bytes.len())
             .step_by(chunk)
-            .map(|at| bytes.slice(at..bytes.len().min(at + chunk)))
+            .map(|index| bytes.slice(index..bytes.len().min(index + chunk)))
             .collect();
         let publish = Publish {
             exchange: Name::from(route.exchange),
             routing_key: Name::from(route.key),
             mandatory,
-            properties: properties(number, sent),
+            properties: encode_properties(number, sent),
             body: parts,
         };
-        self.send_async(channel, Request::Publish(publish));
+        self.send_without_reply(channel, Request::Publish(publish));
     }
 
     /// Starts a consumer on every queue of the fixed topology.
@@ -299,7 +302,7 @@ impl Workload<'_> {
     }
 
     fn consume(&mut self, channel: &mut Channel) {
-        let queue = self.queue();
+        let queue = self.pick_queue();
         self.consume_from(channel, queue);
     }
 
@@ -334,9 +337,10 @@ impl Workload<'_> {
             return self.consume(channel);
         }
         if self.prng.one_in(15)
-            && let Some(tag) = channel.consumers.keys().next().cloned()
-            && !channel.consumers.get(&tag).copied().unwrap_or(false)
+            && let Some((tag, &no_ack)) = channel.consumers.iter().next()
+            && !no_ack
         {
+            let tag = tag.clone();
             channel.consumers.remove(&tag);
             let cancel = Request::Cancel {
                 consumer_tag: Name::truncated_from(&tag),
@@ -364,18 +368,18 @@ impl Workload<'_> {
         if channel.pending.contains(&RequestKind::Recover) {
             return;
         }
-        let at = self.prng.index(channel.deliveries.len());
-        let tag = channel.deliveries[at];
+        let index = self.prng.index(channel.deliveries.len());
+        let tag = channel.deliveries[index];
         // Do not requeue behind a pending `basic.get`: the oracle cannot know when it takes effect.
         let is_getting = channel.has_pending_get();
         let multiple = self.prng.one_in(5);
         if multiple {
             channel.deliveries.retain(|other| *other > tag);
         } else {
-            channel.deliveries.remove(at);
+            channel.deliveries.remove(index);
         }
         let delivery_tag = DeliveryTag(tag);
-        let tx = channel.role == Role::Transactor;
+        let is_transactional = channel.role == Role::Transactor;
         let request = match self.prng.below(10) {
             0..=6 => Request::Ack {
                 delivery_tag,
@@ -390,16 +394,16 @@ impl Workload<'_> {
             _ => Request::Reject {
                 delivery_tag,
                 multiple,
-                requeue: !tx && !is_getting,
-                method: self.rejection(multiple),
+                requeue: !is_transactional && !is_getting,
+                method: self.pick_rejection(multiple),
             },
         };
         channel.transaction_operations += 1;
-        self.send_async(channel, request);
+        self.send_without_reply(channel, request);
     }
 
     /// Picks `basic.reject` or `basic.nack`. Only `basic.reject` counts as a failed delivery.
-    fn rejection(&mut self, multiple: bool) -> Rejection {
+    fn pick_rejection(&mut self, multiple: bool) -> Rejection {
         if self.scenario.node.feature_level > 1 && !multiple && self.prng.one_in(2) {
             Rejection::Reject
         } else {
@@ -414,7 +418,7 @@ impl Workload<'_> {
         if channel.has_pending_get() {
             return;
         }
-        let queue = Name::from(QUEUES[self.queue()].name);
+        let queue = Name::from(QUEUES[self.pick_queue()].name);
         if self.prng.one_in(self.scenario.purge_one_in) {
             let purge = Request::QueuePurge {
                 queue,
@@ -440,7 +444,7 @@ impl Workload<'_> {
             4 => self.settle(channel),
             5..=6 => {
                 channel.get_no_ack = false;
-                let queue = Name::from(QUEUES[self.queue()].name);
+                let queue = Name::from(QUEUES[self.pick_queue()].name);
                 let get = Request::Get {
                     queue,
                     no_ack: false,
@@ -465,97 +469,6 @@ impl Workload<'_> {
             _ => {}
         }
     }
-
-    fn change_topology(&mut self, channel: &mut Channel) {
-        if channel.pending.len() > 6 {
-            return;
-        }
-        let queue = Name::from(DYNAMIC_QUEUES[self.prng.index(DYNAMIC_QUEUES.len())]);
-        let exchange = Name::from(DYNAMIC_EXCHANGES[self.prng.index(DYNAMIC_EXCHANGES.len())]);
-        let bind = QueueBind {
-            queue: queue.clone(),
-            exchange: exchange.clone(),
-            routing_key: Name::from(self.prng.pick(&["k", "l"])),
-            nowait: false,
-            arguments: Table::empty(),
-        };
-        match self.prng.below(12) {
-            0..=3 => self.declare_dynamic_queue(channel, queue),
-            4..=5 => {
-                let declare = ExchangeDeclare {
-                    exchange,
-                    kind: Name::from("direct"),
-                    passive: false,
-                    durable: true,
-                    auto_delete: self.prng.one_in(4),
-                    internal: false,
-                    nowait: false,
-                    arguments: Table::empty(),
-                };
-                self.call(
-                    channel,
-                    RequestKind::ExchangeDeclare,
-                    Request::ExchangeDeclare(declare),
-                );
-            }
-            6..=7 => self.call(channel, RequestKind::QueueBind, Request::QueueBind(bind)),
-            8 => self.call(
-                channel,
-                RequestKind::QueueUnbind,
-                Request::QueueUnbind(bind),
-            ),
-            9 => {
-                let delete = Request::QueueDelete {
-                    queue,
-                    if_unused: false,
-                    if_empty: false,
-                    nowait: false,
-                };
-                self.call(channel, RequestKind::QueueDelete, delete);
-            }
-            10 => {
-                let delete = Request::ExchangeDelete {
-                    exchange,
-                    if_unused: false,
-                    nowait: false,
-                };
-                self.call(channel, RequestKind::ExchangeDelete, delete);
-            }
-            _ => {
-                let publish = Publish {
-                    exchange: Name::empty(),
-                    routing_key: queue,
-                    mandatory: false,
-                    // The only property is delivery mode 2 (persistent).
-                    properties: Bytes::from_static(&[0x10, 0, 2]),
-                    body: vec![Bytes::from_static(b"chaos")],
-                };
-                self.send_async(channel, Request::Publish(publish));
-            }
-        }
-    }
-
-    fn declare_dynamic_queue(&mut self, channel: &mut Channel, queue: Name) {
-        let mut arguments = TableBuilder::new();
-        if self.prng.one_in(5) {
-            arguments = arguments.field("x-expires", Value::I64(300));
-        }
-        let declare = QueueDeclare {
-            queue,
-            passive: self.prng.one_in(6),
-            durable: !self.prng.one_in(4),
-            exclusive: self.prng.one_in(8),
-            auto_delete: self.prng.one_in(8),
-            nowait: false,
-            arguments: arguments.build(),
-            entropy: u128::from(self.prng.next()),
-        };
-        self.call(
-            channel,
-            RequestKind::QueueDeclare,
-            Request::QueueDeclare(declare),
-        );
-    }
 }
 
 /// Whether the channel is in confirm mode.
@@ -564,7 +477,7 @@ fn is_in_confirm_mode(channel: &Channel) -> bool {
 }
 
 /// Encodes the property flags and property list of a message.
-fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
+fn encode_properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     let mut headers = TableBuilder::new();
     if let Some(delay) = sent.delay_ms {
         headers = headers.field("x-delay", Value::I64(i64::try_from(delay).unwrap_or(0)));

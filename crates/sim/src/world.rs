@@ -4,28 +4,29 @@
 //! and a link is one client connection. An audit recovers a copy of the disk and compares it with
 //! the oracle.
 
+mod clients;
+mod final_checks;
+mod storage;
+
 use std::collections::BTreeMap;
 
 use menzil_core::{Command, Effect, Shard};
 use menzil_journal::testing::MemoryDisk;
-use menzil_journal::{Space, StorageError};
 use menzil_model::ConnectionId;
 
-use crate::amqp_transport::{AmqpTransport, Task};
+use crate::amqp_transport::Task;
 use crate::audit::recover_state;
-use crate::channel::{Role, State};
+use crate::channel::State;
 use crate::client::Client;
 use crate::describe;
 use crate::fault::Fault;
 use crate::link::Link;
-use crate::message::ClientMessage;
 use crate::node::Node;
 use crate::oracle::{Oracle, Tally};
 use crate::prng::Prng;
-use crate::sabotage::Sabotage;
 use crate::scenario::{Scenario, Settings};
 use crate::trace::Trace;
-use crate::workload::Workload;
+use clients::random_client;
 
 /// The results of a successful run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,7 +99,7 @@ impl World {
         let mut prng = Prng::new(settings.seed);
         let scenario = Scenario::new(settings, &mut prng);
         let clients = (0..scenario.clients)
-            .map(|number| client(number, &mut prng))
+            .map(|number| random_client(number, &mut prng))
             .collect();
         let disk = MemoryDisk::new(prng.next());
         if settings.seed.is_multiple_of(2) {
@@ -162,7 +163,7 @@ impl World {
         self.set_up();
         while self.step < self.settings.steps && self.oracle.failure().is_none() {
             self.step += 1;
-            self.one_step();
+            self.run_step();
         }
         if self.oracle.failure().is_none() {
             self.finish();
@@ -203,7 +204,7 @@ impl World {
         });
     }
 
-    fn one_step(&mut self) {
+    fn run_step(&mut self) {
         if self.disk_full_until.is_some_and(|until| until <= self.step) {
             self.disk_full_until = None;
             self.disk.set_capacity(None);
@@ -222,114 +223,40 @@ impl World {
         if self.prng.one_in(self.scenario.audit_one_in) {
             return self.audit_crashed_copy();
         }
-        if self.settings.later > 1 && self.prng.one_in(self.scenario.policy_one_in) {
+        let feature_level = self.settings.later;
+        if feature_level > 1 && self.prng.one_in(self.scenario.policy_one_in) {
             return self.change_policy();
         }
-        // These are the relative probabilities of the match arms below, in the same order.
-        let weights = [
-            self.scenario.client_action_weight,
-            20,
-            25,
-            self.scenario.commit_weight,
-            12,
-            4,
-            1,
-            2,
-            4,
+        self.run_random_action();
+    }
+
+    fn run_random_action(&mut self) {
+        type Action = fn(&mut World);
+        let weighted_actions: [(_, Action); 9] = [
+            (self.scenario.client_action_weight, Self::run_random_client),
+            (20, Self::node_receive),
+            (25, Self::client_receive),
+            (self.scenario.commit_weight, Self::commit),
+            (12, Self::complete_fetch),
+            (4, Self::tick),
+            (1, Self::begin_checkpoint),
+            (2, Self::maintain_journal),
+            (4, Self::return_credit),
         ];
-        match self.prng.weighted_index(&weights) {
-            0 => self.act(),
-            1 => self.node_receive(),
-            2 => self.client_receive(),
-            3 => self.commit(),
-            4 => self.fetch(),
-            5 => self.tick(),
-            6 => self.freeze(),
-            7 => {
-                self.install();
-                if self.step.is_multiple_of(5) {
-                    self.evacuate();
-                }
-            }
-            _ => self.return_credit(),
+        let weights = weighted_actions.map(|(weight, _)| weight);
+        let (_, action) = weighted_actions[self.prng.weighted_index(&weights)];
+        action(self);
+    }
+
+    fn maintain_journal(&mut self) {
+        self.install_checkpoint();
+        if self.step.is_multiple_of(5) {
+            self.reclaim_space();
         }
     }
 
     pub(crate) fn step_number(&self) -> u64 {
         self.step
-    }
-
-    fn connect(&mut self, client: usize) {
-        self.connection_count += 1;
-        let id = ConnectionId(self.connection_count);
-        let confirms_early = self.settings.sabotage == Some(Sabotage::ConfirmEarly);
-        let link = if self.scenario.uses_amqp {
-            let chunk = self.scenario.chunk_bytes;
-            Link::amqp(AmqpTransport::new(id, self.now, chunk, confirms_early), id)
-        } else {
-            Link::direct(id, confirms_early)
-        };
-        self.links.insert(id, link);
-        self.clients[client].connect(id);
-        self.trace.record(format_args!(
-            "{} client {client} connects as {id}",
-            self.step
-        ));
-    }
-
-    fn with_client(&mut self, at: usize, act: impl FnOnce(&mut Client, &mut Workload<'_>)) {
-        let client = &mut self.clients[at];
-        let mut workload = Workload {
-            prng: &mut self.prng,
-            oracle: &mut self.oracle,
-            scenario: &self.scenario,
-            client: client.number,
-            outgoing: Vec::new(),
-        };
-        act(client, &mut workload);
-        let outgoing = workload.outgoing;
-        let Some(link) = client.connection.and_then(|id| self.links.get_mut(&id)) else {
-            return;
-        };
-        for message in outgoing {
-            self.trace.record(format_args!(
-                "{} client {at} {}",
-                self.step,
-                describe::client_message(&message)
-            ));
-            link.client_send(message);
-        }
-    }
-
-    /// Lets a random client connect, disconnect or send requests.
-    fn act(&mut self) {
-        let at = self.prng.index(self.clients.len());
-        if self.clients[at].connection.is_none() {
-            self.connect(at);
-            if at == 0 {
-                self.declare_topology();
-            }
-            return;
-        }
-        if self.clients[at].is_closing_connection {
-            return;
-        }
-        if self.prng.one_in(400) {
-            self.clients[at].is_closing_connection = true;
-            if let Some(link) = self.clients[at]
-                .connection
-                .and_then(|id| self.links.get_mut(&id))
-            {
-                link.client_send(ClientMessage::CloseConnection);
-            }
-            self.trace
-                .record(format_args!("{} client {at} leaves", self.step));
-            return;
-        }
-        self.with_client(at, |client, workload| {
-            let channel = workload.prng.index(client.channels.len());
-            workload.act(&mut client.channels[channel]);
-        });
     }
 
     fn random_link(&mut self, wanted: impl Fn(&Link) -> bool) -> Option<ConnectionId> {
@@ -376,13 +303,13 @@ impl World {
         let trace = &mut self.trace;
         let step = self.step;
         let now = self.now;
-        let is_checked = self.prng.one_in(self.scenario.check_one_in);
+        let checks_invariants = self.prng.one_in(self.scenario.check_one_in);
         let has_committed_in_batch =
             node.run_batch(now, commands, &mut |shard: &Shard, command, effects| {
                 if let Some(command) = command {
                     trace.record(format_args!("{step} > {}", describe::of_command(command)));
                     oracle.record_command(now, command);
-                } else if is_checked {
+                } else if checks_invariants {
                     shard.check_invariants();
                 }
                 dispatch_effects(step, effects, oracle, links, trace);
@@ -391,7 +318,7 @@ impl World {
             let what = "a record was released more often than it was needed";
             self.oracle.fail(what.to_owned());
         }
-        self.release();
+        self.send_committed_output();
         self.checkpoint_if_full();
         // A commit in the middle of a batch could expose half of an atomic change, so sometimes
         // test a crash here.
@@ -410,11 +337,11 @@ impl World {
         if let Some(index) = index {
             self.oracle.policies.record_change(index, limit);
         }
-        self.expire();
+        self.run_due_timers();
     }
 
     /// Sends the output whose records are committed, on all connections.
-    fn release(&mut self) {
+    fn send_committed_output(&mut self) {
         let Some(node) = &self.node else { return };
         let committed = node.committed();
         self.oracle.policies.record_commit(committed);
@@ -462,87 +389,6 @@ impl World {
         }
     }
 
-    /// Runs one group commit.
-    fn commit(&mut self) {
-        let Some(node) = &mut self.node else { return };
-        let before = node.committed();
-        match node.run_commit() {
-            Ok(_) => {
-                let committed = node.committed();
-                if committed != before {
-                    self.trace
-                        .record(format_args!("{} committed {committed}", self.step));
-                }
-                self.release();
-                self.checkpoint_if_full();
-            }
-            Err(error) => self.on_storage_error(&error),
-        }
-    }
-
-    /// Writes a checkpoint if the disk is full and one is due.
-    fn checkpoint_if_full(&mut self) {
-        let Some(node) = &mut self.node else { return };
-        if !node.is_checkpoint_due() {
-            return;
-        }
-        node.begin_checkpoint();
-        match node.run_commit() {
-            Ok(_) => {
-                self.release();
-                self.install();
-            }
-            Err(error) => self.on_storage_error(&error),
-        }
-    }
-
-    /// Stops and restarts the node after a storage error. Nothing more is acknowledged, but earlier
-    /// acknowledgements must remain valid.
-    pub(crate) fn on_storage_error(&mut self, error: &StorageError) {
-        self.trace
-            .record(format_args!("{} the journal fails: {error}", self.step));
-        if matches!(error, StorageError::Full) {
-            self.oracle.fail("a full disk stopped the node".to_owned());
-        }
-        let is_power_off = self.prng.one_in(2);
-        self.crash_and_restart(is_power_off);
-    }
-
-    /// Completes a random pending read from the journal.
-    fn fetch(&mut self) {
-        let Some(node) = &mut self.node else { return };
-        if node.fetches.is_empty() {
-            return;
-        }
-        let at = self.prng.index(node.fetches.len());
-        let fetch = node.fetches.remove(at);
-        let mut unread = Vec::new();
-        let mut messages = Vec::new();
-        for wanted in &fetch.wanted {
-            self.fetches += 1;
-            let message = match node.read(&fetch, wanted, self.fetches) {
-                Ok(message) => Some(message),
-                Err(error) => {
-                    unread.push((wanted.origin, error));
-                    None
-                }
-            };
-            messages.push((wanted.sequence, message));
-        }
-        let queue = fetch.queue;
-        self.execute(vec![Command::Fetched { queue, messages }]);
-        // A read may fail only if the record is no longer needed. Otherwise the shard counts it as
-        // damaged.
-        let damaged = self
-            .node
-            .as_ref()
-            .map_or(0, |node| node.shard.counters().damaged);
-        if damaged > 0 {
-            self.oracle
-                .fail(format!("lost: cannot be read: {unread:?}"));
-        }
-    }
-
     /// Advances the clock and runs due timers.
     fn tick(&mut self) {
         self.now += match self.prng.below(20) {
@@ -550,12 +396,16 @@ impl World {
             _ => self.prng.below(20),
         };
         self.oracle.set_time(self.now);
-        self.expire();
+        self.run_due_timers();
     }
 
-    fn expire(&mut self) {
+    fn run_due_timers(&mut self) {
         let Some(node) = &mut self.node else { return };
-        if node.shard.deadline().is_none_or(|at| at > self.now) {
+        if node
+            .shard
+            .deadline()
+            .is_none_or(|deadline| deadline > self.now)
+        {
             return;
         }
         let effects = node.run_timers(self.now);
@@ -566,51 +416,7 @@ impl World {
             &mut self.links,
             &mut self.trace,
         );
-        self.release();
-    }
-
-    /// Captures the node's state for a checkpoint.
-    fn freeze(&mut self) {
-        if let Some(node) = &mut self.node {
-            node.begin_checkpoint();
-        }
-    }
-
-    /// Reclaims space until no file qualifies. The next checkpoint frees the emptied files.
-    fn evacuate(&mut self) {
-        while let Some(node) = &self.node {
-            match node.reclaim_space() {
-                Ok(0) => return,
-                Ok(records) => {
-                    self.evacuated += records;
-                    self.trace
-                        .record(format_args!("{} evacuated {records}", self.step));
-                }
-                Err(error) => {
-                    self.trace
-                        .record(format_args!("{} evacuation fails: {error}", self.step));
-                    self.crash_and_restart(false);
-                }
-            }
-        }
-    }
-
-    /// Writes the captured checkpoint if its records are committed, and then reclaims space.
-    fn install(&mut self) {
-        let Some(node) = &mut self.node else { return };
-        match node.install_checkpoint() {
-            Ok(true) => {
-                self.checkpoints += 1;
-                self.trace.record(format_args!("{} checkpoint", self.step));
-                self.evacuate();
-            }
-            Ok(false) => {}
-            Err(error) => {
-                self.trace
-                    .record(format_args!("{} checkpoint fails: {error}", self.step));
-                self.crash_and_restart(false);
-            }
-        }
+        self.send_committed_output();
     }
 
     /// Returns the credit of sent deliveries to the shard.
@@ -698,8 +504,8 @@ impl World {
                 return;
             }
             self.node_receive();
-            self.fetch();
-            self.expire();
+            self.complete_fetch();
+            self.run_due_timers();
             self.commit();
             self.return_credit();
             self.client_receive();
@@ -710,132 +516,16 @@ impl World {
     fn is_idle(&self) -> bool {
         let Some(node) = &self.node else { return true };
         node.fetches.is_empty()
-            && node.shard.deadline().is_none_or(|at| at > self.now)
+            && node
+                .shard
+                .deadline()
+                .is_none_or(|deadline| deadline > self.now)
             && node.committed() == node.appended()
             && self
                 .links
                 .values()
                 .all(|link| link.is_idle() && link.drained_bytes == 0)
     }
-
-    /// Ends the run: stops the faults, checks that all requests are answered, and drains the
-    /// queues.
-    fn finish(&mut self) {
-        self.disk.set_capacity(None);
-        self.disk_full_until = None;
-        if self.has_pending_io_fault {
-            self.crash_and_restart(true);
-        }
-        if let Some(node) = &self.node
-            && node
-                .journal
-                .prepare()
-                .is_ok_and(|space| space == Space::Full)
-        {
-            self.oracle
-                .fail("the disk has room and the journal does not see it".to_owned());
-        }
-        self.run_until_idle();
-        self.check_answers();
-        self.close_links();
-        self.run_until_idle();
-        if self.oracle.failure().is_none() {
-            self.empty_queues();
-        }
-        if self.oracle.failure().is_none() {
-            self.oracle.check_drained();
-        }
-        if let Some(node) = &self.node
-            && node.shard.counters().damaged > 0
-        {
-            self.oracle.fail("a message was damaged".to_owned());
-        }
-    }
-
-    /// Checks that every publish has received its confirm, and every request its reply.
-    fn check_answers(&mut self) {
-        if self.oracle.failure().is_some() {
-            return;
-        }
-        for client in &self.clients {
-            for channel in &client.channels {
-                if !channel.pending.is_empty() || !channel.unconfirmed.is_empty() {
-                    let what = format!("never answered to client {}: {channel:?}", client.number);
-                    return self.oracle.fail(what);
-                }
-            }
-        }
-        self.oracle.check_answered();
-    }
-
-    /// Replaces all clients with one consumer that drains every queue.
-    fn empty_queues(&mut self) {
-        self.clients = vec![Client::new(1000, vec![Role::AutoAckConsumer])];
-        self.connect(0);
-        self.with_client(0, |client, workload| {
-            if let Some(channel) = client.channels.first_mut() {
-                channel.is_set_up = true;
-                workload.act(channel);
-                workload.declare_topology(channel);
-                workload.consume_all(channel);
-            }
-        });
-        self.run_until_idle();
-        // Advance the clock: dead letters refused by a queue or a full disk are retried each
-        // second, and delayed messages become due.
-        for _ in 0..RETRIES_MAX {
-            if !self.has_pending_messages() || self.oracle.failure().is_some() {
-                return;
-            }
-            self.now += 1000;
-            self.oracle.set_time(self.now);
-            self.run_until_idle();
-        }
-        self.oracle
-            .fail("letters or delays wait, and nothing is in their way".to_owned());
-    }
-
-    fn has_pending_messages(&self) -> bool {
-        self.node.as_ref().is_some_and(|node| {
-            let queues = node.shard.queues();
-            queues.iter().any(|queue| queue.dying > 0) || node.shard.summary().delayed > 0
-        })
-    }
-}
-
-/// The seconds within which all pending dead letters and delayed messages must be routed.
-const RETRIES_MAX: usize = 100;
-
-/// Creates a client with random roles. The first two clients always publish, and the second also
-/// changes the topology.
-fn client(number: u64, prng: &mut Prng) -> Client {
-    const ROLES: [Role; 14] = [
-        Role::Publisher,
-        Role::Publisher,
-        Role::Publisher,
-        Role::Worker,
-        Role::Worker,
-        Role::Consumer,
-        Role::Consumer,
-        Role::AutoAckConsumer,
-        Role::Getter,
-        Role::Getter,
-        Role::Transactor,
-        Role::Transactor,
-        Role::Transactor,
-        Role::UnconfirmedPublisher,
-    ];
-    let mut roles = Vec::new();
-    if number < 2 {
-        roles.push(Role::Publisher);
-    }
-    if number == 1 {
-        roles.push(Role::TopologyChanger);
-    }
-    for _ in 0..=prng.below(3) {
-        roles.push(prng.pick(&ROLES));
-    }
-    Client::new(number, roles)
 }
 
 fn dispatch_effects(
