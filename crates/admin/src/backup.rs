@@ -20,9 +20,9 @@ use tokio::sync::{Semaphore, mpsc};
 /// The backups under way.
 pub struct Backups {
     /// Each streamed backup holds one permit.
-    permits: Arc<Semaphore>,
+    streamed_permits: Arc<Semaphore>,
     /// The continuous backup holds this semaphore's only permit, so a shutdown can wait for it.
-    uploading: Arc<Semaphore>,
+    continuous_permit: Arc<Semaphore>,
     is_finishing: AtomicBool,
     /// The state of the continuous backup.
     pub monitor: Arc<menzil_backup::Monitor>,
@@ -31,8 +31,8 @@ pub struct Backups {
 impl Backups {
     pub(crate) fn new() -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(STREAMED_BACKUPS_MAX.into())),
-            uploading: Arc::new(Semaphore::new(1)),
+            streamed_permits: Arc::new(Semaphore::new(STREAMED_BACKUPS_MAX.into())),
+            continuous_permit: Arc::new(Semaphore::new(1)),
             is_finishing: AtomicBool::new(false),
             monitor: Arc::default(),
         }
@@ -49,7 +49,7 @@ impl Backups {
         let backups = Arc::clone(self);
         let node = Arc::clone(node);
         let ingest = Arc::clone(ingest);
-        let permit = Arc::clone(&self.uploading).try_acquire_owned();
+        let permit = Arc::clone(&self.continuous_permit).try_acquire_owned();
         let upload = move || {
             let uploader = Uploader {
                 node: &node,
@@ -73,8 +73,9 @@ impl Backups {
         self.is_finishing.store(true, Ordering::Release);
         let finished = async {
             tokio::join!(
-                self.permits.acquire_many(STREAMED_BACKUPS_MAX.into()),
-                self.uploading.acquire()
+                self.streamed_permits
+                    .acquire_many(STREAMED_BACKUPS_MAX.into()),
+                self.continuous_permit.acquire()
             )
         };
         if tokio::time::timeout(FINISH_TIMEOUT, finished)
@@ -103,9 +104,9 @@ pub fn start(
     node: Arc<Node>,
     backups: Arc<Backups>,
     follows: bool,
-    reader: Identity,
+    requester: Identity,
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
-    start_with_collections(node, None, backups, follows, reader)
+    start_with_collections(node, None, backups, follows, requester)
 }
 
 /// Starts a backup like [`start`], and includes the document collections of `ingest`.
@@ -114,24 +115,24 @@ pub(crate) fn start_with_collections(
     ingest: Option<Arc<Ingest>>,
     backups: Arc<Backups>,
     follows: bool,
-    reader: Identity,
+    requester: Identity,
 ) -> io::Result<mpsc::Receiver<Vec<u8>>> {
-    let permit = Arc::clone(&backups.permits)
+    let permit = Arc::clone(&backups.streamed_permits)
         .try_acquire_owned()
         .map_err(|_| {
             io::Error::other("four backups are already running; wait for one to finish")
         })?;
-    let user = text_of(reader.name.as_bytes());
-    let (output, pieces) = mpsc::channel(2);
+    let user = text_of(requester.name.as_bytes());
+    let (output, receiver) = mpsc::channel(2);
     thread::Builder::new()
         .name("backup".to_owned())
         .spawn(move || {
             log::info("backup started", &[("user", &user), ("follows", &follows)]);
-            match send(
+            match stream_backup(
                 &node,
                 ingest.as_deref(),
                 &backups,
-                &reader,
+                &requester,
                 follows,
                 &output,
             ) {
@@ -143,27 +144,27 @@ pub(crate) fn start_with_collections(
             }
             drop(permit);
         })?;
-    Ok(pieces)
+    Ok(receiver)
 }
 
-/// Writes a streamed backup to `output`. `reader` is the user who has requested it.
-fn send(
+/// Writes a streamed backup to `output`.
+fn stream_backup(
     node: &Node,
     ingest: Option<&Ingest>,
     backups: &Backups,
-    reader: &Identity,
+    requester: &Identity,
     follows: bool,
     output: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), BackupError> {
-    let snapshots = || {
+    let snapshot_count = || {
         node.cluster
             .as_ref()
             .map(|cluster| cluster.engine().counters().snapshots_installed)
     };
-    let installed = snapshots();
+    let initial_snapshot_count = snapshot_count();
     let send_bytes = |bytes| {
         // The files of a snapshot are not part of the log that a backup follows.
-        if snapshots() != installed {
+        if snapshot_count() != initial_snapshot_count {
             return Err(io::Error::other(
                 "this node has received a snapshot: start a new backup",
             ));
@@ -172,12 +173,7 @@ fn send(
             return Err(io::Error::other("the server is shutting down"));
         }
         // A backup can run for a long time, so the user's rights are checked before each write.
-        let identity = reader.with_current_tags(&node.users, &node.clock);
-        if !identity.is_some_and(|identity| identity.tags.has(Tag::Administrator)) {
-            return Err(io::Error::other(
-                "the client's login expired or lost the administrator tag",
-            ));
-        }
+        check_administrator(node, requester)?;
         output
             .blocking_send(bytes)
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
@@ -190,7 +186,7 @@ fn send(
     let mut collections = ingest
         .map(|ingest| menzil_ingest::backup::Sender::start(ingest, &send_bytes))
         .transpose()?;
-    let mut round = || -> Result<(), BackupError> {
+    let mut send_round = || -> Result<(), BackupError> {
         if let Some(collections) = &mut collections {
             collections.round(&send_bytes)?;
         }
@@ -203,20 +199,30 @@ fn send(
     };
 
     if !follows {
-        return round();
+        return send_round();
     }
     while !backups.is_finishing.load(Ordering::Acquire) {
-        round()?;
+        send_round()?;
         thread::sleep(ROUND_INTERVAL);
     }
 
     commit_all(node);
-    round()?;
+    send_round()?;
     // Repeat the end marker until the reader disconnects, which proves that it has received
     // everything. Only a write detects the disconnection.
     let end = sender.finish();
     while send_bytes(end.clone()).is_ok() {
         thread::sleep(END_MARKER_INTERVAL);
+    }
+    Ok(())
+}
+
+fn check_administrator(node: &Node, requester: &Identity) -> io::Result<()> {
+    let identity = requester.with_current_tags(&node.users, &node.clock);
+    if !identity.is_some_and(|identity| identity.tags.has(Tag::Administrator)) {
+        return Err(io::Error::other(
+            "the client's login expired or lost the administrator tag",
+        ));
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use menzil_cluster::{GroupId, NodeId};
 use menzil_model::text_of;
 use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use menzil_node::driver::Node;
+use menzil_node::metadata::catalog::cluster::Member;
 use serde::Serialize;
 
 use crate::finding::Finding;
@@ -114,49 +115,60 @@ impl ClusterStatus {
         };
 
         for member in groups.catalog.members_in_join_order() {
-            let id = member.peer.id;
-            let name = &member.peer.name;
-            let running = groups.view.live_nodes.contains(&id);
-            let report = reports.get(&id);
-            let version = cluster.peers.version_of(id).map(|version| version.release);
-            let (is_draining, clock_offset_ms) = last_ping(cluster, id);
-            let lags = status
-                .groups()
-                .filter_map(|group| group.lag_entries.get(name));
-            let needs = reports
-                .values()
-                .filter_map(|report| report.space_needed.get(&id));
-            let vhosts = status.vhosts.iter();
-            let node = NodeStatus {
-                name: name.clone(),
-                id,
-                address: member.peer.address.clone(),
-                running,
-                state: if member.is_leaving {
-                    "leaving"
-                } else {
-                    "member"
-                },
-                being_drained: running && is_draining
-                    || report.is_some_and(|report| report.is_drained),
-                version,
-                clock_offset_ms: if running { clock_offset_ms } else { None },
-                alarms: report.map_or_else(
-                    || pinged_alarms(cluster, id),
-                    |report| report.alarms.clone(),
-                ),
-                usage: report.and_then(|report| report.usage),
-                listeners: report
-                    .map(|report| report.listeners.clone())
-                    .unwrap_or_default(),
-                leaders: vhosts.clone().filter(|vhost| vhost.is_led_by(name)).count(),
-                replicas: vhosts.filter(|vhost| vhost.has_replica_on(name)).count(),
-                lag_entries: lags.max().copied().unwrap_or(0),
-                disk_bytes_needed: needs.max().copied().unwrap_or(0),
-            };
-            status.nodes.push(node);
+            let node_status = status.node_status(cluster, &groups, reports, member);
+            status.nodes.push(node_status);
         }
         status
+    }
+
+    fn node_status(
+        &self,
+        cluster: &Cluster,
+        groups: &GroupStatusBuilder<'_>,
+        reports: &Reports,
+        member: &Member,
+    ) -> NodeStatus {
+        let id = member.peer.id;
+        let name = &member.peer.name;
+        let running = groups.view.live_nodes.contains(&id);
+        let report = reports.get(&id);
+        let version = cluster.peers.version_of(id).map(|version| version.release);
+        let (is_draining, clock_offset_ms) = last_ping(cluster, id);
+        let lags = self
+            .groups()
+            .filter_map(|group| group.lag_entries.get(name));
+        let space_needed = reports
+            .values()
+            .filter_map(|report| report.space_needed.get(&id));
+        let vhosts = self.vhosts.iter();
+
+        NodeStatus {
+            name: name.clone(),
+            id,
+            address: member.peer.address.clone(),
+            running,
+            state: if member.is_leaving {
+                "leaving"
+            } else {
+                "member"
+            },
+            being_drained: (running && is_draining)
+                || report.is_some_and(|report| report.is_drained),
+            version,
+            clock_offset_ms: if running { clock_offset_ms } else { None },
+            alarms: report.map_or_else(
+                || alarms_at_last_ping(cluster, id),
+                |report| report.alarms.clone(),
+            ),
+            usage: report.and_then(|report| report.usage),
+            listeners: report
+                .map(|report| report.listeners.clone())
+                .unwrap_or_default(),
+            leaders: vhosts.clone().filter(|vhost| vhost.is_led_by(name)).count(),
+            replicas: vhosts.filter(|vhost| vhost.has_replica_on(name)).count(),
+            lag_entries: lags.max().copied().unwrap_or(0),
+            disk_bytes_needed: space_needed.max().copied().unwrap_or(0),
+        }
     }
 
     /// Returns the Raft groups: first that of the catalog, and then those of the virtual hosts.
@@ -173,7 +185,8 @@ impl ClusterStatus {
 /// Checks that this node can serve clients. A node that reaches a majority passes even during an
 /// election, but any other node must know the catalog's leader.
 pub(crate) fn check_availability(node: &Node, cluster: &Cluster) -> Result<(), UnavailableReason> {
-    if 2 * cluster.view().live_nodes.len() <= cluster.peers.members().len() {
+    let reaches_majority = 2 * cluster.view().live_nodes.len() > cluster.peers.members().len();
+    if !reaches_majority {
         cluster.catalog_leader()?;
     }
     cluster.check_catalog_current(node.clock.uptime_ms())
@@ -192,7 +205,7 @@ pub(crate) fn vhost_status(node: &Node, vhost: &[u8]) -> Option<(GroupId, GroupS
 }
 
 /// The alarms of a node's last ping, for when there is no report.
-fn pinged_alarms(cluster: &Cluster, id: NodeId) -> Vec<String> {
+fn alarms_at_last_ping(cluster: &Cluster, id: NodeId) -> Vec<String> {
     let engine = cluster.engine();
     let alarms = [
         ("memory", engine.has_memory_alarm(id)),

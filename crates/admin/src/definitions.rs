@@ -32,6 +32,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::metadata::changes::ChangeError;
 use menzil_node::storage::commit_log::NotLeader;
 
+use file::AssignTo;
 use ignored::Ignored;
 use syntax::{EntryLocation, read};
 
@@ -69,7 +70,9 @@ impl fmt::Display for ImportError {
             write!(f, "line {line}, ")?;
         }
         match self.entry {
-            Some(EntryLocation(list, number)) => write!(f, "{list}[{number}] {:?}", self.place)?,
+            Some(EntryLocation(section, index)) => {
+                write!(f, "{section}[{index}] {:?}", self.place)?
+            }
             None => f.write_str(&self.place)?,
         }
         write!(f, ": {}", self.what)
@@ -147,8 +150,7 @@ pub struct ParsedDefinitions {
 pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<ParsedDefinitions, ImportError> {
     let mut file = read(bytes)?;
     if let Some(vhost) = vhost {
-        // With `false`, objects that name their own virtual host keep it.
-        file.assign_vhost(vhost, false);
+        file.assign_vhost(vhost, AssignTo::ObjectsWithoutVhost);
     }
     plan::build_plans(file)
 }
@@ -157,8 +159,7 @@ pub(crate) fn parse(bytes: &[u8], vhost: Option<&str>) -> Result<ParsedDefinitio
 pub(crate) fn parse_for_vhost(bytes: &[u8], vhost: &str) -> Result<ParsedDefinitions, ImportError> {
     let mut file = read(bytes)?;
     file.ignore_global_sections();
-    // With `true`, objects that name another virtual host are moved too.
-    file.assign_vhost(vhost, true);
+    file.assign_vhost(vhost, AssignTo::AllObjects);
     plan::build_plans(file)
 }
 

@@ -57,7 +57,7 @@ pub(crate) const SAMPLE_SECONDS: u64 = 5;
 /// How long a request waits for the first examination after a start.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The latest report, and what the rules remember between examinations.
+/// The latest report, and what the checks remember between examinations.
 #[derive(Default)]
 pub(crate) struct Doctor {
     state: Mutex<State>,
@@ -95,7 +95,7 @@ pub(crate) struct Examination<'a> {
     /// Seconds since the node started.
     now: u64,
     /// The queues that use the most memory and disk space, which findings about alarms name.
-    holders: alarms::LargestQueues,
+    largest_queues: alarms::LargestQueues,
 }
 
 /// The virtual host that is being examined.
@@ -111,8 +111,8 @@ impl Doctor {
             doctor: self,
             node,
             state: self.state.lock(),
-            now: seconds(node),
-            holders: alarms::LargestQueues::new(node),
+            now: uptime_seconds(node),
+            largest_queues: alarms::LargestQueues::new(node),
         }
     }
 
@@ -131,11 +131,11 @@ impl Doctor {
         progress: &ConsumerProgress,
     ) -> ConsumerActivity {
         let hosts = self.consumers.read();
-        let known = hosts
+        let tracker = hosts
             .get(&shard)
-            .and_then(|tracks| tracks.get(&progress.id));
-        let now = seconds(node);
-        progress::ProgressTracker::with_sample(known, progress, now).activity(now)
+            .and_then(|trackers| trackers.get(&progress.id));
+        let now = uptime_seconds(node);
+        progress::ProgressTracker::with_sample(tracker, progress, now).activity(now)
     }
 }
 
@@ -143,12 +143,12 @@ impl Examination<'_> {
     /// The queues of a virtual host, which are examined as the caller iterates over them.
     pub(crate) fn queues(&mut self, shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
         let queues = &mut self.state.hosts.entry(shard.id).or_default().queues;
-        let holders = &mut self.holders;
+        let largest_queues = &mut self.largest_queues;
         let now = self.now;
         queues.begin(shard.now_ms(self.node));
         views::queues(shard).inspect(move |queue| {
             queues.observe(queue, now);
-            holders.observe(&shard.name, queue);
+            largest_queues.observe(&shard.name, queue);
         })
     }
 
@@ -172,8 +172,9 @@ impl Examination<'_> {
             let shard = &*shard;
             let host = Host { node, shard, now };
             let mut host_state = state.hosts.remove(&shard.id).unwrap_or_default();
-            let before = self.doctor.consumers.read();
-            let (tracks, stuck) = consumers::examine(&host, before.get(&shard.id), &mut report);
+            let previous_trackers = self.doctor.consumers.read();
+            let (trackers, stuck_queues) =
+                consumers::examine(&host, previous_trackers.get(&shard.id), &mut report);
             // Captures are queues that collect the unroutable messages of an exchange.
             let captures = host_state
                 .exchanges
@@ -181,24 +182,21 @@ impl Examination<'_> {
             let causes = queues::KnownCauses {
                 exchanges: &host_state.exchanges,
                 capture_queues: &captures,
-                stuck_queues: &stuck,
+                stuck_queues: &stuck_queues,
                 growth_per_minute: &|queue| growth(shard.id, queue),
             };
             host_state.queues.examine(&host, &causes, &mut report);
             host_state.unroutable.examine(&host, &mut report);
             host_state.churn.examine(&host, &mut report);
-            collections::examine(&host, ingest, &mut report);
-            readings::examine(&host, ingest, &mut report);
-            links::examine_upstream_references(&host, &mut report);
-            bridges::examine(&host, &mut report);
-            holds::examine(&host, &mut report);
-            owners::examine(&host, &mut report);
-            consumers.insert(shard.id, tracks);
+            run_stateless_checks(&host, ingest, &mut report);
+            consumers.insert(shard.id, trackers);
             hosts.insert(shard.id, host_state);
         }
 
         state.hosts = hosts;
-        state.alarms.examine(node, now, &self.holders, &mut report);
+        state
+            .alarms
+            .examine(node, now, &self.largest_queues, &mut report);
         state.churn.examine_connections(node, now, &mut report);
         state.cluster.examine(node, &mut report);
         state.discards.examine(node, now, &mut report);
@@ -213,6 +211,16 @@ impl Examination<'_> {
     }
 }
 
-fn seconds(node: &Node) -> u64 {
+/// Runs the checks of a virtual host that need no earlier samples.
+fn run_stateless_checks(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
+    collections::examine(host, ingest, report);
+    readings::examine(host, ingest, report);
+    links::examine_upstream_references(host, report);
+    bridges::examine(host, report);
+    holds::examine(host, report);
+    owners::examine(host, report);
+}
+
+fn uptime_seconds(node: &Node) -> u64 {
     node.clock.uptime_ms() / 1000
 }

@@ -30,6 +30,9 @@ use route::{Route, reached_streams};
 pub(crate) use tree::ExplainedBinding;
 use tree::RouteExplanation;
 
+/// A temporary shard has no clock, so its time never advances.
+const TEMPORARY_SHARD_TIME_MS: u64 = 0;
+
 /// The result of `menzil explain`, ready to print.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Answer {
@@ -51,12 +54,11 @@ pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String
     let plan = plans.remove(&question.vhost);
     if plan.is_none() && !plans.is_empty() {
         let names: Vec<&str> = plans.keys().map(String::as_str).collect();
-        return Err(no_virtual_host(&question.vhost, &names));
+        return Err(unknown_vhost_error(&question.vhost, &names));
     }
     let (mut shard, notes) = temporary_shard(&plan.unwrap_or_default(), &question.vhost);
-    // The temporary shard has no clock, so the time is always 0.
-    shard.set_ingest_rules(0, rules, &mut NullLog::default());
-    let mut answer = answer(&shard, question)?;
+    shard.set_ingest_rules(TEMPORARY_SHARD_TIME_MS, rules, &mut NullLog::default());
+    let mut answer = answer_from_shard(&shard, question)?;
     answer.notes = notes;
     Ok(answer)
 }
@@ -81,13 +83,13 @@ pub(crate) struct Explained {
 pub(crate) fn from_server(
     shard: Option<&ShardDriver>,
     vhosts: &[Name],
-    surroundings: &ServerContext<'_>,
+    context: &ServerContext<'_>,
     question: &Question,
 ) -> Result<Explained, String> {
     let Some(shard) = shard else {
         let names: Vec<String> = vhosts.iter().map(ToString::to_string).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        return Err(no_virtual_host(&question.vhost, &names));
+        return Err(unknown_vhost_error(&question.vhost, &names));
     };
     let message = question.message()?;
     let route = |exchange: &str, key: &str| {
@@ -103,9 +105,8 @@ pub(crate) fn from_server(
         let keys: Vec<_> = std::iter::once(key)
             .chain(question.cc.iter().map(String::as_str))
             .collect();
-        route.forwarding_links =
-            surroundings.forwarding_links(&shard.name, &route.explanation, &keys);
-        route.hide_collections(surroundings.may_read_collection);
+        route.forwarding_links = context.forwarding_links(&shard.name, &route.explanation, &keys);
+        route.hide_collections(context.may_read_collection);
         Ok::<_, String>(route)
     };
 
@@ -126,7 +127,7 @@ pub(crate) fn from_server(
     })
 }
 
-fn no_virtual_host(vhost: &str, names: &[&str]) -> String {
+fn unknown_vhost_error(vhost: &str, names: &[&str]) -> String {
     if names.is_empty() {
         return format!("no virtual host '{vhost}'");
     }
@@ -136,7 +137,7 @@ fn no_virtual_host(vhost: &str, names: &[&str]) -> String {
     )
 }
 
-fn answer(shard: &Shard, question: &Question) -> Result<Answer, String> {
+fn answer_from_shard(shard: &Shard, question: &Question) -> Result<Answer, String> {
     let message = question.message()?;
     let route = |exchange: &str, key: &str| message.route(shard, exchange, key);
     match &question.keys {
@@ -172,8 +173,8 @@ fn answer_for_keys(
     lines: &str,
     route: impl Fn(&str, &str) -> Result<Route, String>,
 ) -> Result<Answer, String> {
-    let mut count = 0;
-    let mut lost = 0;
+    let mut key_count = 0;
+    let mut unroutable_count = 0;
     let mut destination = "a queue";
     let mut text = String::new();
     let mut is_bridged = false;
@@ -183,9 +184,9 @@ fn answer_for_keys(
             .split_once('\t')
             .unwrap_or((question.exchange.as_str(), line));
         let route = route(exchange, key)?;
-        count += 1;
+        key_count += 1;
         if route.is_unroutable() {
-            lost += 1;
+            unroutable_count += 1;
         }
         // The key reaches no queue, so the summary must also name the other kinds of destination.
         if route.explanation.is_unroutable() {
@@ -199,20 +200,21 @@ fn answer_for_keys(
         text += &text::summarize_route(&route, line, &question.vhost);
     }
 
-    if count == 0 {
+    if key_count == 0 {
         let failure = "no keys to check; expected one routing key per line";
         return Ok(Answer {
             failure: Some(failure.to_owned()),
             ..Answer::default()
         });
     }
-    if lost == 0 {
-        let _ = writeln!(text, "{count} keys, each reaches {destination}");
+    if unroutable_count == 0 {
+        let _ = writeln!(text, "{key_count} keys, each reaches {destination}");
     }
     Ok(Answer {
         text,
         notes: Vec::new(),
-        failure: (lost > 0).then(|| format!("{lost} of {count} keys would reach no queue")),
+        failure: (unroutable_count > 0)
+            .then(|| format!("{unroutable_count} of {key_count} keys would reach no queue")),
     })
 }
 
@@ -220,8 +222,8 @@ fn answer_for_keys(
 pub fn keys_of_file(file: &[u8]) -> Result<String, String> {
     let text = Text::decode(file);
     // Comments may contain invalid text, but not NUL bytes, which indicate a wrong encoding.
-    let is_readable =
-        |line: &str| text.is_intact(line) || key_line(line).is_none() && !line.contains('\0');
+    let is_ignorable = |line: &str| key_line(line).is_none() && !line.contains('\0');
+    let is_readable = |line: &str| text.is_intact(line) || is_ignorable(line);
     match (1..)
         .zip(text.as_str_lossy().lines())
         .find(|(_, line)| !is_readable(line))
@@ -231,8 +233,8 @@ pub fn keys_of_file(file: &[u8]) -> Result<String, String> {
     }
 }
 
-/// A line without its trailing spaces, unless it is blank or a comment. A key that begins like a
-/// comment is written after its exchange and a tab.
+/// Returns a line without its trailing spaces, unless it is blank or a comment. A key that begins
+/// like a comment is written after its exchange and a tab.
 fn key_line(line: &str) -> Option<&str> {
     let line = line.trim_end_matches(' ');
     let is_ignored = line.trim_ascii().is_empty() || line == "#" || line.starts_with("# ");
@@ -247,10 +249,12 @@ fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
     let mut shard = new_shard(ShardSettings::default(), &name, &mut log);
     let mut notes = Vec::new();
     for (number, definition) in plan.definitions.iter().enumerate() {
-        let Err(refusal) = shard.define(0, definition, &mut log, &mut effects) else {
+        let Err(refusal) =
+            shard.define(TEMPORARY_SHARD_TIME_MS, definition, &mut log, &mut effects)
+        else {
             continue;
         };
-        let place = plan.describe_location(number);
+        let location = plan.describe_location(number);
         let reason = definitions::refusal_text(&refusal, vhost);
         // Remove the AMQP reply code, which only clients need.
         let reason = reason
@@ -260,7 +264,9 @@ fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
         let is_declared = match definition.queue().map(plain_queue) {
             Some(queue) => {
                 let fallback = menzil_core::Definition::Queue(&queue);
-                shard.define(0, fallback, &mut log, &mut effects).is_ok()
+                shard
+                    .define(TEMPORARY_SHARD_TIME_MS, fallback, &mut log, &mut effects)
+                    .is_ok()
             }
             None => false,
         };
@@ -269,11 +275,11 @@ fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
         } else {
             "is ignored"
         };
-        notes.push(format!("{place} {outcome}:\n  {reason}"));
+        notes.push(format!("{location} {outcome}:\n  {reason}"));
     }
     // Policies are applied in portions, and each call of the timer function `expire` does one.
     while shard.is_applying_policies() {
-        shard.expire(0, &mut log, &mut effects);
+        shard.expire(TEMPORARY_SHARD_TIME_MS, &mut log, &mut effects);
     }
     (shard, notes)
 }

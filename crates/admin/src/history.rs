@@ -33,8 +33,8 @@ use series::Series;
 /// Seconds between samples, which are taken at its multiples since 1970.
 pub(crate) const SAMPLE_INTERVAL_SECONDS: u64 = crate::doctor::SAMPLE_SECONDS;
 
-/// The period over which the growth of a queue is measured. One step is too short: a queue that is
-/// filled or consumed in bursts would alternate between growing and shrinking.
+/// The period over which the growth of a queue is measured. One interval is too short: a queue that
+/// is filled or consumed in bursts would alternate between growing and shrinking.
 const GROWTH_SECONDS: u64 = 30;
 
 /// The recorded samples of all objects.
@@ -45,9 +45,9 @@ pub(crate) struct History(RwLock<Store>);
 struct Store {
     series: Map<Key, Series>,
     /// The times in seconds of the first round of samples, and of the last two.
-    first: u64,
-    previous: u64,
-    latest: u64,
+    first_round_at: u64,
+    previous_round_at: u64,
+    latest_round_at: u64,
 }
 
 /// The values of every object that has a value other than zero.
@@ -56,52 +56,72 @@ type Round = Vec<(Key, Box<[u64]>)>;
 /// A time in seconds since 1970, and the value at that time.
 type Point = (u64, u64);
 
+/// A queue's length and its total number of arrivals at one time.
+struct QueueSample {
+    second: u64,
+    length: u64,
+    arrivals: u64,
+}
+
 impl History {
     /// Returns the change per second between the last two rounds of a figure, summed over `keys`.
     pub(crate) fn rate(&self, keys: &[Key], figure: usize) -> f64 {
         let store = self.0.read();
-        let mut known = keys.iter().filter_map(|key| store.series.get(key));
-        if known.all(|series| series.changed_at < store.latest) {
+        let mut selected_series = keys.iter().filter_map(|key| store.series.get(key));
+        if selected_series.all(|series| series.changed_at < store.latest_round_at) {
             return 0.0;
         }
-        let Some(earlier) = store.sum(keys, figure, store.previous) else {
+        let Some(earlier) = store.sum(keys, figure, store.previous_round_at) else {
             return 0.0;
         };
-        let Some(later) = store.sum(keys, figure, store.latest) else {
+        let Some(later) = store.sum(keys, figure, store.latest_round_at) else {
             return 0.0;
         };
-        slope((store.previous, earlier), (store.latest, later))
+        slope(
+            (store.previous_round_at, earlier),
+            (store.latest_round_at, later),
+        )
     }
 
     /// Returns a queue's length at the start and the end of the last [`GROWTH_SECONDS`], or of a
     /// shorter period if the history does not reach back that far.
     pub(crate) fn growth(&self, queue: Key) -> Option<(Point, Point)> {
         let store = self.0.read();
-        let at = |second| {
-            let figure = |figure| store.sum(&[queue], figure, second);
-            Some((
+        let sample_at = |second| {
+            let length = store.sum(&[queue], ObjectMetrics::QUEUE_LENGTH, second)?;
+            let arrivals = store.sum(&[queue], ObjectMetrics::MESSAGES_IN, second)?;
+            Some(QueueSample {
                 second,
-                figure(ObjectMetrics::QUEUE_LENGTH)?,
-                figure(ObjectMetrics::MESSAGES_IN)?,
-            ))
+                length,
+                arrivals,
+            })
         };
-        let (start, before, entered_before) = (1..=GROWTH_SECONDS / SAMPLE_INTERVAL_SECONDS)
+        let start = (1..=GROWTH_SECONDS / SAMPLE_INTERVAL_SECONDS)
             .rev()
-            .filter_map(|back| store.latest.checked_sub(back * SAMPLE_INTERVAL_SECONDS))
-            .find_map(at)?;
-        let (end, after, entered) = at(store.latest)?;
-        // Growth is limited to the messages that entered, so that those which a new leader found in
+            .map(|intervals| intervals * SAMPLE_INTERVAL_SECONDS)
+            .filter_map(|age| store.latest_round_at.checked_sub(age))
+            .find_map(sample_at)?;
+        let end = sample_at(store.latest_round_at)?;
+
+        // Growth is limited to the messages that arrived, so that those which a new leader found in
         // the queue do not count.
-        let after = after.min(before + entered.saturating_sub(entered_before));
-        Some(((start, before), (end, after)))
+        let arrivals = end.arrivals.saturating_sub(start.arrivals);
+        let end_length = end.length.min(start.length + arrivals);
+        Some(((start.second, start.length), (end.second, end_length)))
+    }
+
+    fn growth_per_minute(&self, queue: Key) -> Option<u64> {
+        let ((start, before), (end, after)) = self.growth(queue)?;
+        Some(after.saturating_sub(before) * 60 / (end - start))
     }
 
     /// Returns a figure, summed over `keys`, at the multiples of `step` in the last `age` seconds.
     /// The newest sample is first, and the list ends where the history does.
     pub(crate) fn samples(&self, keys: &[Key], figure: usize, age: u64, step: u64) -> Vec<Point> {
         let store = self.0.read();
-        let newest = store.latest - store.latest % step;
-        let seconds = (0..=age / step).map_while(|back| newest.checked_sub(back * step));
+        let newest = store.latest_round_at - store.latest_round_at % step;
+        let seconds =
+            (0..=age / step).map_while(|steps_back| newest.checked_sub(steps_back * step));
         seconds
             .map_while(|second| Some((second, store.sum(keys, figure, second)?)))
             .collect()
@@ -114,11 +134,11 @@ impl History {
 
     fn record(&self, second: u64, round: Round, bytes_max: u64) {
         let store = &mut *self.0.write();
-        let is_first = store.first == 0;
+        let is_first = store.first_round_at == 0;
         if is_first {
-            store.first = second;
+            store.first_round_at = second;
         }
-        store.previous = std::mem::replace(&mut store.latest, second);
+        store.previous_round_at = std::mem::replace(&mut store.latest_round_at, second);
         for (key, values) in round {
             // An object that first appears in a later round had only zero values before.
             let series = store
@@ -137,7 +157,7 @@ impl History {
 impl Store {
     /// Sums a figure over `keys` at a time. Returns `None` if the history does not cover that time.
     fn sum(&self, keys: &[Key], figure: usize, second: u64) -> Option<u64> {
-        if second < self.first.max(1) {
+        if second == 0 || second < self.first_round_at {
             return None;
         }
         keys.iter()
@@ -159,7 +179,7 @@ impl Store {
             .map(|(_, series)| series.len())
             .max()
             .unwrap_or(0);
-        while samples > 2 && self.bytes() > bytes_max {
+        while samples > SAMPLES_PER_RATE && self.bytes() > bytes_max {
             samples = samples * 3 / 4;
             for (_, series) in self.series.iter_mut().filter(|(key, _)| !key.is_total()) {
                 series.keep_last(samples);
@@ -185,26 +205,25 @@ pub(crate) async fn sample_loop(
     history: Arc<History>,
     doctor: Arc<Doctor>,
     monitor: Arc<Monitor>,
-    survey: Arc<PeerReports>,
+    peer_reports: Arc<PeerReports>,
 ) {
     let mut stopping = node.stopping.subscribe();
     let bytes_max = node.settings.history_bytes_max.0;
     while let Some(sampling) = node.begin_due_work().await {
-        let second =
-            node.clock.to_calendar_ms(node.clock.now_ms()) / 1000 / SAMPLE_INTERVAL_SECONDS
-                * SAMPLE_INTERVAL_SECONDS;
+        let now_seconds = node.clock.to_calendar_ms(node.clock.now_ms()) / 1000;
+        let second = now_seconds - now_seconds % SAMPLE_INTERVAL_SECONDS;
         let task_node = Arc::clone(&node);
         let history = Arc::clone(&history);
         let doctor = Arc::clone(&doctor);
         let ingest = Arc::clone(&ingest);
         let links = Arc::clone(&links);
-        let backup = BackupSample::take(&node, &monitor, &survey).await;
+        let backup = BackupSample::take(&node, &monitor, &peer_reports).await;
         let sample = move || {
             let mut examination = doctor.examine(&task_node);
             if bytes_max > 0 {
                 history.record(
                     second,
-                    round(&task_node, &links, &mut examination),
+                    collect_round(&task_node, &links, &mut examination),
                     bytes_max,
                 );
             } else {
@@ -214,12 +233,12 @@ pub(crate) async fn sample_loop(
                 }
             }
             examination.finish(&ingest, &links, &backup, |shard, queue| {
-                let ((start, before), (end, after)) = history.growth(Key::Queue(shard, queue))?;
-                Some(after.saturating_sub(before) * 60 / (end - start))
+                history.growth_per_minute(Key::Queue(shard, queue))
             });
         };
         let _ = tokio::task::spawn_blocking(sample).await;
         drop(sampling);
+
         // `calendar_offset_ms` converts the calendar time back to the node's own clock.
         let next_ms = (second + SAMPLE_INTERVAL_SECONDS) * 1000 + node.clock.calendar_offset_ms();
         tokio::select! {
@@ -229,12 +248,12 @@ pub(crate) async fn sample_loop(
     }
 }
 
-fn round(node: &Node, links: &Links, examination: &mut Examination<'_>) -> Round {
+fn collect_round(node: &Node, links: &Links, examination: &mut Examination<'_>) -> Round {
     let mut round = Round::new();
-    let mut add = |reading: ObjectMetrics| {
-        let values = reading.values.iter().map(|(.., value)| *value);
+    let mut add = |metrics: ObjectMetrics| {
+        let values = metrics.values.iter().map(|(.., value)| *value);
         if values.clone().any(|value| value > 0) {
-            round.push((reading.key, values.collect()));
+            round.push((metrics.key, values.collect()));
         }
     };
     add(ObjectMetrics::from_node(node));
@@ -265,6 +284,7 @@ fn is_idle_mqtt_client(connection: &ConnectionHandle) -> bool {
         && sum(&connection.bytes_in, &connection.bytes_out) <= ping_bytes + IDLE_BYTES_MAX
 }
 
+const SAMPLES_PER_RATE: usize = 2;
 const PING_BYTES: u64 = 2;
 const IDLE_BYTES_MAX: u64 = 512;
 

@@ -79,12 +79,13 @@ impl GroupStatus {
     }
 
     /// Classifies the group's health, given the number of voters that the catalog assigns to it.
-    fn state_with(&self, intended_voters: usize) -> GroupState {
+    fn classify(&self, intended_voters: usize) -> GroupState {
         let online = self.online.len();
         let voters = self.members.len();
+        let majority = voters / 2 + 1;
         if self.leader.is_none() {
             GroupState::NoLeader
-        } else if online < voters && online <= voters / 2 + 1 {
+        } else if online < voters && online <= majority {
             GroupState::QuorumCritical
         } else if online < voters.max(intended_voters) {
             GroupState::UnderReplicated
@@ -156,7 +157,7 @@ impl<'a> GroupStatusBuilder<'a> {
                 .filter_map(|lag| Some((name(&lag.node)?, lag.entries)))
                 .collect(),
         };
-        status.state = status.state_with(intended.voters.len());
+        status.state = status.classify(intended.voters.len());
         status
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct PartlyConfiguredLink {
 
 /// Registers the service through which other nodes ask for this node's links.
 pub(super) fn register_service(node: &Arc<Node>, cluster: &Cluster) {
-    let local_keys = keys(node);
+    let local_keys = configured_link_keys(node);
     cluster.peers.answer(SERVICE, move |_, (): ()| {
         std::future::ready(local_keys.clone())
     });
@@ -35,7 +35,7 @@ pub(super) fn register_service(node: &Arc<Node>, cluster: &Cluster) {
 
 /// Returns the configured links that other replicas lack. Blocks the thread while it asks them.
 pub(crate) fn partly_configured_links(node: &Node, cluster: &Cluster) -> Vec<PartlyConfiguredLink> {
-    let local_keys = keys(node);
+    let local_keys = configured_link_keys(node);
     if local_keys.is_empty() || !node.has_feature_level(feature_level::RELEASE_0_3) {
         return Vec::new();
     }
@@ -69,7 +69,7 @@ pub(crate) fn partly_configured_links(node: &Node, cluster: &Cluster) -> Vec<Par
     partial.collect()
 }
 
-fn keys(node: &Node) -> Vec<Key> {
+fn configured_link_keys(node: &Node) -> Vec<Key> {
     let links = menzil_links::static_links(&node.settings).unwrap_or_default();
     links.iter().map(menzil_links::StaticLink::key).collect()
 }

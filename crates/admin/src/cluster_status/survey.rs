@@ -1,6 +1,10 @@
 //! Collects status reports from the other nodes of the cluster.
 //!
-//! Invariant: no request waits for a node for longer than [`DEADLINE`], or after that node is lost.
+//! A *group* is the Raft group of a virtual host or of the catalog, and a *claim* is a node's
+//! announcement that it leads a group.
+//!
+//! Invariant: no request waits for a node for longer than [`QUERY_TIMEOUT`], or after that node is
+//! lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,11 +23,11 @@ use serde_json::{Value, json};
 use super::check_availability;
 
 const SERVICE: &str = "status-report";
-const DEADLINE: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The age up to which [`PeerReports::recent`] reuses stored reports.
-const AGE_MAX: Duration = Duration::from_secs(1);
+const RECENT_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long [`PeerReports::recent`] waits for new reports.
-const TIMEOUT: Duration = Duration::from_millis(250);
+const RECENT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// What a node says about itself.
 #[derive(Default, Serialize, Deserialize)]
@@ -96,22 +100,26 @@ impl Report {
             report.stalled = stalled.map(|(group, _)| group.0).collect();
             report.unserved = outages.keys().map(|group| group.0).collect();
         }
+        report.add_endpoints(node, name);
+        report
+    }
+
+    fn add_endpoints(&mut self, node: &Node, name: &str) {
         for endpoint in node.endpoints.lock().iter() {
             let ip = endpoint.address.ip();
             let port = endpoint.address.port();
             let protocol = endpoint.protocol.api_name(endpoint.is_tls);
             let tls = endpoint.is_tls;
-            report.listeners.push(json!({
+            self.listeners.push(json!({
                 "node": name, "protocol": protocol, "ip_address": ip, "port": port, "tls": tls,
             }));
             if endpoint.protocol == Protocol::Http {
                 let path = format!("/{}", node.settings.http_path_prefix.trim_matches('/'));
-                report.contexts.push(json!({
+                self.contexts.push(json!({
                     "node": name, "description": "HTTP API", "path": path, "port": port.to_string(),
                 }));
             }
         }
-        report
     }
 
     /// Builds this node's report with the lags and the usage. Locks the engine once for each group
@@ -119,15 +127,15 @@ impl Report {
     pub(crate) fn with_lags(node: &Node, cluster: &Cluster) -> Self {
         let mut report = Self::from_node(node);
         let view = cluster.view();
-        let reading = node.alarms.usage();
+        let usage = node.alarms.usage();
         report.usage = Some(Usage {
-            mem_used: reading.memory_used,
-            mem_limit: reading.memory_limit,
-            disk_free: reading.disk_free,
-            disk_free_limit: reading.disk_free_limit,
+            mem_used: usage.memory_used,
+            mem_limit: usage.memory_limit,
+            disk_free: usage.disk_free,
+            disk_free_limit: usage.disk_free_limit,
         });
-        let led = view.claims.values();
-        for claim in led.filter(|claim| claim.leader == cluster.local_id()) {
+        let claims = view.claims.values();
+        for claim in claims.filter(|claim| claim.leader == cluster.local_id()) {
             let status = cluster.engine().status(claim.group);
             let followers = status.into_iter().flat_map(|status| status.followers);
             for follower in followers.filter(|follower| follower.lag_entries > 0) {
@@ -148,11 +156,11 @@ pub(crate) struct PeerReports {
     reports: Mutex<Reports>,
     /// When the other nodes were last asked for their reports. The lock is held until they have
     /// answered, so that only one round of requests runs at a time.
-    began: Arc<tokio::sync::Mutex<Option<Instant>>>,
+    round_started_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 impl PeerReports {
-    /// Answers the other nodes' surveys.
+    /// Registers the services that answer the other nodes' requests for reports and links.
     pub(crate) fn register_service(node: &Arc<Node>, cluster: &Cluster, monitor: &Arc<Monitor>) {
         super::links::register_service(node, cluster);
         let node = Arc::clone(node);
@@ -176,17 +184,18 @@ impl PeerReports {
 
     /// The reports of the other reachable nodes, made after this call if they answer.
     pub(crate) async fn current(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
-        self.refreshed(node, Duration::ZERO, 2 * DEADLINE).await
+        // A round that is already running may have to finish before the new one starts.
+        self.refresh(node, Duration::ZERO, 2 * QUERY_TIMEOUT).await
     }
 
     /// Returns reports like [`PeerReports::current`], but accepts older ones to avoid a long wait.
     pub(crate) async fn recent(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
-        self.refreshed(node, AGE_MAX, TIMEOUT).await
+        self.refresh(node, RECENT_AGE_MAX, RECENT_TIMEOUT).await
     }
 
     /// Requests new reports unless the stored ones are younger than `age_max`, and waits up to
     /// `timeout` for them. Returns the latest report of each reachable node.
-    async fn refreshed(
+    async fn refresh(
         self: &Arc<Self>,
         node: &Arc<Node>,
         age_max: Duration,
@@ -197,23 +206,23 @@ impl PeerReports {
         };
         let requested_at = Instant::now();
         let round = async {
-            let mut began = Arc::clone(&self.began).lock_owned().await;
-            if began.is_some_and(|began| began + age_max >= requested_at) {
+            let mut round_started_at = Arc::clone(&self.round_started_at).lock_owned().await;
+            if round_started_at.is_some_and(|start| start + age_max >= requested_at) {
                 return;
             }
-            let survey = Arc::clone(self);
+            let peer_reports = Arc::clone(self);
             let node = Arc::clone(node);
             // The round runs in its own task, so that it completes even if this caller times out.
             let _ = tokio::spawn(async move {
-                *began = Some(Instant::now());
+                *round_started_at = Some(Instant::now());
                 let nodes = node
                     .cluster
                     .as_ref()
                     .map(|cluster| cluster.view().live_nodes.clone());
                 let answers =
                     query_nodes(&node, &nodes.unwrap_or_default(), SERVICE, &Value::Null).await;
-                survey.store(answers);
-                drop(began);
+                peer_reports.store(answers);
+                drop(round_started_at);
             })
             .await;
         };
@@ -239,13 +248,13 @@ pub(crate) async fn query_nodes(
     node: &Arc<Node>,
     nodes: &[NodeId],
     service: &'static str,
-    question: &Value,
+    request: &Value,
 ) -> BTreeMap<NodeId, Value> {
     let Some(cluster) = &node.cluster else {
         return BTreeMap::new();
     };
     let mut answers = cluster
-        .query_nodes::<Value>(nodes, service, question, DEADLINE)
+        .query_nodes::<Value>(nodes, service, request, QUERY_TIMEOUT)
         .await;
     answers.retain(|_, answer| !answer.is_null());
     answers

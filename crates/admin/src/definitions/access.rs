@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::file::{Parameter, Rule, object};
-use super::ignored::{Ignored, add};
+use super::ignored::{self, Ignored};
 use super::{EntryLocation, ImportError};
 
 #[derive(Default)]
@@ -91,7 +91,7 @@ pub(super) struct CatalogEntry {
     /// The name of the file's section, such as `users`.
     pub(super) section: &'static str,
     /// The index of the entry in that section.
-    number: usize,
+    index: usize,
     pub(super) is_changed: bool,
 }
 
@@ -103,28 +103,29 @@ pub(super) struct EntryLookup<'a> {
 }
 
 impl DraftChanges {
-    /// Applies one entry to the draft with `enter`, and records whether that changed anything.
+    /// Applies one entry to the draft with `add_to_draft`, and records whether that changed
+    /// anything.
     fn apply(
         &mut self,
         draft: &mut CatalogDraft<'_>,
-        list: &'static str,
-        number: usize,
+        section: &'static str,
+        index: usize,
         name: &str,
-        enter: impl FnOnce(&mut CatalogDraft<'_>) -> Result<(), ChangeError>,
+        add_to_draft: impl FnOnce(&mut CatalogDraft<'_>) -> Result<(), ChangeError>,
     ) -> Result<(), ImportError> {
         let before = draft.change_count();
-        enter(draft).map_err(|error| {
-            ImportError::in_entry(EntryLocation(list, number), name, error.to_string())
+        add_to_draft(draft).map_err(|error| {
+            ImportError::in_entry(EntryLocation(section, index), name, error.to_string())
         })?;
-        let differs = draft.change_count() > before;
+        let is_changed = draft.change_count() > before;
         self.entries.push(CatalogEntry {
-            section: list,
-            number,
-            is_changed: differs,
+            section,
+            index,
+            is_changed,
         });
-        if differs {
+        if is_changed {
             self.new += 1;
-        } else if list != "vhosts" {
+        } else if section != "vhosts" {
             // An existing virtual host is not counted, because it only locates other entries.
             self.existing_count += 1;
         }
@@ -151,18 +152,18 @@ impl CatalogSections {
     ) -> Option<EntryLookup<'_>> {
         let directory = draft.user_directory();
         let catalog = &draft.catalog;
-        let number = entry.number;
+        let index = entry.index;
         let (vhost, name, exists): (Option<&str>, &str, bool) = match entry.section {
             "vhosts" => {
-                let name = &self.vhosts.get(number)?.name;
+                let name = &self.vhosts.get(index)?.name;
                 (None, name, draft.vhosts.contains(name.as_bytes()))
             }
             "users" => {
-                let name = &self.users.get(number)?.name;
+                let name = &self.users.get(index)?.name;
                 (None, name, directory.account(name.as_bytes()).is_some())
             }
             "permissions" => {
-                let Granted { user, vhost, .. } = self.permissions.get(number)?;
+                let Granted { user, vhost, .. } = self.permissions.get(index)?;
                 let current = directory.permission(user.as_bytes(), vhost.as_bytes());
                 (Some(vhost), user, current.is_some())
             }
@@ -171,17 +172,17 @@ impl CatalogSections {
                     user,
                     vhost,
                     permission,
-                } = self.topic_permissions.get(number)?;
+                } = self.topic_permissions.get(index)?;
                 let current = catalog
                     .topic_permissions
                     .get([user, vhost, &permission.exchange]);
                 (Some(vhost), user, current.is_some())
             }
             "parameters" => {
-                let place = self
+                let position = self
                     .parameters
-                    .binary_search_by_key(&number, |(index, _)| *index);
-                let (_, parameter) = self.parameters.get(place.ok()?)?;
+                    .binary_search_by_key(&index, |(index, _)| *index);
+                let (_, parameter) = self.parameters.get(position.ok()?)?;
                 let vhost = parameter.vhost.as_ref()?;
                 let exists = if parameter.component == VHOST_LIMITS {
                     !catalog.vhost(vhost.as_bytes()).limits.0.is_empty()
@@ -194,7 +195,7 @@ impl CatalogSections {
                 (Some(vhost), &parameter.name, exists)
             }
             "ingest_rules" => {
-                let rule = &self.ingest_rules.get(number)?.rule;
+                let rule = &self.ingest_rules.get(index)?.rule;
                 let vhost = rule.vhost.as_deref()?;
                 let name = rule.name();
                 let exists = !entry.is_changed || catalog.ingest_rules.get([vhost, name]).is_some();
@@ -202,7 +203,7 @@ impl CatalogSections {
             }
             // The only remaining section is `global_parameters`.
             _ => {
-                let name = &self.global_parameters.get(number)?.name;
+                let name = &self.global_parameters.get(index)?.name;
                 (None, name, catalog.global_parameters.get([name]).is_some())
             }
         };
@@ -218,56 +219,66 @@ impl CatalogSections {
         &self,
         draft: &mut CatalogDraft<'_>,
     ) -> Result<DraftChanges, ImportError> {
-        let mut entered = DraftChanges::default();
-        for (number, vhost) in self.vhosts.iter().enumerate() {
-            entered.apply(draft, "vhosts", number, &vhost.name, |draft| {
-                vhost.enter(draft)
+        let mut changes = DraftChanges::default();
+        for (index, vhost) in self.vhosts.iter().enumerate() {
+            changes.apply(draft, "vhosts", index, &vhost.name, |draft| {
+                vhost.add_to_draft(draft)
             })?;
         }
-        self.enter_users_and_permissions(draft, &mut entered)?;
-        self.enter_parameters(draft, &mut entered)?;
-        self.enter_ingest_rules(draft, &mut entered)?;
-        Ok(entered)
+        self.add_users(draft, &mut changes)?;
+        self.add_permissions(draft, &mut changes)?;
+        self.add_parameters(draft, &mut changes)?;
+        self.add_global_parameters(draft, &mut changes)?;
+        self.add_ingest_rules(draft, &mut changes)?;
+        Ok(changes)
     }
 
-    fn enter_users_and_permissions(
+    fn add_users(
         &self,
         draft: &mut CatalogDraft<'_>,
-        entered: &mut DraftChanges,
+        changes: &mut DraftChanges,
     ) -> Result<(), ImportError> {
-        for (number, user) in self.users.iter().enumerate() {
+        for (index, user) in self.users.iter().enumerate() {
             // A user who is defined in the settings keeps the password and tags given there.
-            if draft.check_user_modifiable(&user.name).is_err() {
-                add(&mut entered.ignored_entries, Ignored::user());
+            if is_configured_user(draft, &user.name) {
+                ignored::add(&mut changes.ignored_entries, Ignored::user());
             }
             if !is_disabled_user(draft, &user.name) {
-                entered.apply(draft, "users", number, &user.name, |draft| {
-                    user.enter(draft)
+                changes.apply(draft, "users", index, &user.name, |draft| {
+                    user.add_to_draft(draft)
                 })?;
             }
         }
-        for (number, granted) in self.permissions.iter().enumerate() {
+        Ok(())
+    }
+
+    fn add_permissions(
+        &self,
+        draft: &mut CatalogDraft<'_>,
+        changes: &mut DraftChanges,
+    ) -> Result<(), ImportError> {
+        for (index, granted) in self.permissions.iter().enumerate() {
             let Granted {
                 user,
                 vhost,
                 permission,
             } = granted;
             if !is_disabled_user(draft, user) {
-                entered.apply(draft, "permissions", number, user, |draft| {
+                changes.apply(draft, "permissions", index, user, |draft| {
                     draft
                         .set_permission(user, vhost, permission.clone())
                         .map(drop)
                 })?;
             }
         }
-        for (number, granted) in self.topic_permissions.iter().enumerate() {
+        for (index, granted) in self.topic_permissions.iter().enumerate() {
             let Granted {
                 user,
                 vhost,
                 permission,
             } = granted;
             if !is_disabled_user(draft, user) {
-                entered.apply(draft, "topic_permissions", number, user, |draft| {
+                changes.apply(draft, "topic_permissions", index, user, |draft| {
                     draft
                         .set_topic_permission(
                             [user, vhost, &permission.exchange],
@@ -280,12 +291,12 @@ impl CatalogSections {
         Ok(())
     }
 
-    fn enter_parameters(
+    fn add_parameters(
         &self,
         draft: &mut CatalogDraft<'_>,
-        entered: &mut DraftChanges,
+        changes: &mut DraftChanges,
     ) -> Result<(), ImportError> {
-        for (number, parameter) in &self.parameters {
+        for (index, parameter) in &self.parameters {
             let key = [
                 parameter.vhost.as_deref().unwrap_or_default(),
                 &parameter.component,
@@ -296,16 +307,16 @@ impl CatalogSections {
             let is_link = link::is_link(&parameter.component);
             if is_link {
                 let error = menzil_links::validate_definition(key, &parameter.value).err();
-                entered
+                changes
                     .ignored_entries
                     .extend(error.map(|error| Ignored::link(key, &error)));
             } else if parameter.component != VHOST_LIMITS {
-                add(
-                    &mut entered.ignored_entries,
+                ignored::add(
+                    &mut changes.ignored_entries,
                     Ignored::parameter(&parameter.component),
                 );
             }
-            entered.apply(draft, "parameters", *number, &parameter.name, |draft| {
+            changes.apply(draft, "parameters", *index, &parameter.name, |draft| {
                 if !is_link {
                     return draft.set_parameter(key, &parameter.value);
                 }
@@ -320,11 +331,19 @@ impl CatalogSections {
                     .map(drop)
             })?;
         }
-        for (number, parameter) in self.global_parameters.iter().enumerate() {
-            entered.apply(
+        Ok(())
+    }
+
+    fn add_global_parameters(
+        &self,
+        draft: &mut CatalogDraft<'_>,
+        changes: &mut DraftChanges,
+    ) -> Result<(), ImportError> {
+        for (index, parameter) in self.global_parameters.iter().enumerate() {
+            changes.apply(
                 draft,
                 "global_parameters",
-                number,
+                index,
                 &parameter.name,
                 |draft| {
                     draft
@@ -336,13 +355,13 @@ impl CatalogSections {
         Ok(())
     }
 
-    fn enter_ingest_rules(
+    fn add_ingest_rules(
         &self,
         draft: &mut CatalogDraft<'_>,
-        entered: &mut DraftChanges,
+        changes: &mut DraftChanges,
     ) -> Result<(), ImportError> {
-        for (number, Rule { rule, created_by }) in self.ingest_rules.iter().enumerate() {
-            entered.apply(draft, "ingest_rules", number, rule.name(), |draft| {
+        for (index, Rule { rule, created_by }) in self.ingest_rules.iter().enumerate() {
+            changes.apply(draft, "ingest_rules", index, rule.name(), |draft| {
                 let key = [
                     rule.vhost.as_deref().unwrap_or_default(),
                     link::INGEST_RULE,
@@ -368,14 +387,18 @@ impl CatalogSections {
     }
 }
 
+/// Whether the settings define the user.
+fn is_configured_user(draft: &CatalogDraft<'_>, user: &str) -> bool {
+    draft.check_user_modifiable(user).is_err()
+}
+
 /// Whether the settings disable the user. An import skips such a user and its permissions.
 fn is_disabled_user(draft: &CatalogDraft<'_>, user: &str) -> bool {
-    draft.check_user_modifiable(user).is_err()
-        && draft.user_directory().account(user.as_bytes()).is_none()
+    is_configured_user(draft, user) && draft.user_directory().account(user.as_bytes()).is_none()
 }
 
 impl VirtualHost {
-    fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
+    fn add_to_draft(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         draft.add_vhost(&self.name)?;
         draft.update_vhost_metadata(&self.name, &self.top_level)?;
         draft.update_vhost_metadata(&self.name, &self.metadata)?;
@@ -386,9 +409,9 @@ impl VirtualHost {
 }
 
 impl User {
-    fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
+    fn add_to_draft(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         // For a user who is defined in the settings, only the limits are imported.
-        if draft.check_user_modifiable(&self.name).is_ok() {
+        if !is_configured_user(draft, &self.name) {
             if let Some(password) = &self.password {
                 draft.check_password(password)?;
             }

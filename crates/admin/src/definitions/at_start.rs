@@ -31,7 +31,8 @@ pub(crate) const CLUSTER_TAGS: &str = "cluster_tags";
 const IMPORTED_HASH: &str = "imported_definition_hash_value";
 
 /// Reads the files of the `definitions` setting, or returns `None` if it is empty. If the data
-/// directory is new, they are also checked here, against virtual hosts with only built-in exchanges.
+/// directory is new, they are also checked here, against virtual hosts with only built-in
+/// exchanges.
 pub fn read(settings: &Settings, users: &Users) -> Result<Option<ParsedDefinitions>, String> {
     let path = &settings.definitions;
     if path.as_os_str().is_empty() {
@@ -39,15 +40,15 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<ParsedDefinitio
     }
     let mut combined = DefinitionsFile::default();
     let mut hash = Sha256::new();
-    for file in files(path).map_err(|error| in_file(path, &error))? {
+    for file in list_files(path).map_err(|error| format_file_error(path, &error))? {
         let bytes = if is_url(&file) {
             http_client::download_definitions(settings, CONTENT_BYTES_MAX).map(Vec::from)
         } else {
             std::fs::read(&file).map_err(Into::into)
         };
-        let bytes = bytes.map_err(|error| in_file(&file, &error))?;
+        let bytes = bytes.map_err(|error| format_file_error(&file, &error))?;
         hash.update(&bytes);
-        combined.append(syntax::read(&bytes).map_err(|error| in_file(&file, &error))?);
+        combined.append(syntax::read(&bytes).map_err(|error| format_file_error(&file, &error))?);
     }
 
     let digest = Base64::encode_string(&hash.finalize());
@@ -56,13 +57,13 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<ParsedDefinitio
         // As an entry of the file, the hash is committed together with the import.
         let entry = json!({"global_parameters": [{"name": IMPORTED_HASH, "value": digest}]});
         let entry = syntax::read(entry.to_string().as_bytes());
-        combined.append(entry.map_err(|error| in_file(path, &error))?);
+        combined.append(entry.map_err(|error| format_file_error(path, &error))?);
     }
 
     let mut parsed =
         plan::build_plans(combined).map_err(|error| describe_error(settings, &error))?;
     parsed.digest = digest;
-    if is_new(&settings.data_dir) {
+    if is_new_data_dir(&settings.data_dir) {
         // A new data directory has no recovered virtual hosts.
         check(settings, users, &mut parsed, &[])?;
     }
@@ -130,7 +131,7 @@ pub(super) fn catalog_draft<'a>(
     users: &Users,
     recovered: &[RecoveredShard],
 ) -> CatalogDraft<'a> {
-    let named = settings
+    let configured_vhosts = settings
         .virtual_hosts
         .iter()
         .map(|name| Name::truncated_from(name.as_bytes()));
@@ -141,13 +142,13 @@ pub(super) fn catalog_draft<'a>(
         vhosts: recovered
             .iter()
             .map(|host| host.name.clone())
-            .chain(named)
+            .chain(configured_vhosts)
             .chain(users.catalog.read().vhost_names().cloned())
             .collect(),
     }
 }
 
-/// Finishes an import that was cut short, then imports the setting's file.
+/// Finishes an interrupted import, then imports the setting's file.
 pub fn import_configured_files(
     node: &Node,
     parsed: Option<ParsedDefinitions>,
@@ -179,15 +180,15 @@ pub fn import_configured_files(
         // file again anyway.
         parsed.objects = None;
     }
-    // The empty callback ignores the progress reports.
-    import(node, &actor, parsed, &mut |_, _| ())
+    let mut ignore_progress = |_, _| ();
+    import(node, &actor, parsed, &mut ignore_progress)
         .map_err(|error| describe_error(&node.settings, &error))?;
     Ok(())
 }
 
 /// The file itself, or the files of a directory in the order of their names. Editors' backups are
 /// left out, as are hidden entries and subdirectories, which Kubernetes adds to a mounted volume.
-fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn list_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -196,7 +197,8 @@ fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
         let entry = entry?;
         let name = entry.file_name();
         let file = entry.path();
-        if !matches!(name.as_encoded_bytes(), [b'.', ..] | [.., b'~']) && !file.is_dir() {
+        let is_hidden_or_backup = matches!(name.as_encoded_bytes(), [b'.', ..] | [.., b'~']);
+        if !is_hidden_or_backup && !file.is_dir() {
             files.push(file);
         }
     }
@@ -206,34 +208,35 @@ fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 
 /// Formats an error with its file and line, if they can be found.
 pub(super) fn describe_error(settings: &Settings, error: &ImportError) -> String {
-    describe_with_line(settings, error).unwrap_or_else(|| in_file(&settings.definitions, error))
+    describe_with_line(settings, error)
+        .unwrap_or_else(|| format_file_error(&settings.definitions, error))
 }
 
 /// Reads the files again to find the entry that the error refers to.
 fn describe_with_line(settings: &Settings, error: &ImportError) -> Option<String> {
-    let EntryLocation(list, mut number) = error.entry?;
-    for file in files(&settings.definitions).ok()? {
+    let EntryLocation(section, mut index) = error.entry?;
+    for file in list_files(&settings.definitions).ok()? {
         // A pipe cannot be read twice.
         if !file.is_file() {
             return None;
         }
         let bytes = std::fs::read(&file).ok()?;
-        let place = EntryLocation(list, number);
-        match place.line_in(&bytes) {
+        let location = EntryLocation(section, index);
+        match location.line_in(&bytes) {
             Ok(line) => {
-                let mut error = ImportError::in_entry(place, &error.place, &error.what);
+                let mut error = ImportError::in_entry(location, &error.place, &error.what);
                 error.line = Some(line);
-                return Some(in_file(&file, &error));
+                return Some(format_file_error(&file, &error));
             }
             // The entry is in a later file, and this file has `count` entries of the section.
-            Err(count) => number -= count,
+            Err(count) => index -= count,
         }
     }
     None
 }
 
 /// Prefixes an error with its file. A URL loses its credentials and query, which may be secret.
-fn in_file(file: &Path, error: &dyn std::fmt::Display) -> String {
+fn format_file_error(file: &Path, error: &dyn std::fmt::Display) -> String {
     let name = file.to_string_lossy();
     if !is_url(file) {
         return format!("{name}: {error}");
@@ -249,7 +252,7 @@ fn is_url(path: &Path) -> bool {
 }
 
 /// Whether the data directory has no journal files yet.
-fn is_new(data_dir: &Path) -> bool {
+fn is_new_data_dir(data_dir: &Path) -> bool {
     let Ok(entries) = std::fs::read_dir(data_dir) else {
         return true;
     };

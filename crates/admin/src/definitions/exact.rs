@@ -1,7 +1,8 @@
 //! Preserves arguments that JSON cannot represent, such as byte arrays and repeated keys.
 //!
 //! An export has them twice: approximately in `arguments`, and exactly in `menzil_arguments`, an
-//! AMQP field table in base64 that RabbitMQ ignores. An edited value in `arguments` takes precedence.
+//! AMQP field table in base64 that RabbitMQ ignores. An edited value in `arguments` takes
+//! precedence.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ type Field<'a> = (&'a [u8], Value<'a>);
 /// Encodes the arguments of a queue or exchange that a round trip through JSON would change, if
 /// there are any. The width of an integer does not matter to these objects.
 pub(super) fn encode_arguments(arguments: &Table) -> Option<String> {
-    write_fields(arguments.fields().map(|(key, value)| {
+    encode_inexact_fields(arguments.fields().map(|(key, value)| {
         let integer = value
             .as_integer()
             .and_then(|integer| integer.try_into().ok());
@@ -27,20 +28,21 @@ pub(super) fn encode_arguments(arguments: &Table) -> Option<String> {
     }))
 }
 
-/// As [`write()`], but keeps the width of integers, which is part of a binding's identity.
+/// Encodes like [`encode_arguments`], but keeps the width of integers, which is part of a binding's
+/// identity.
 pub(super) fn encode_binding_arguments(arguments: &Table) -> Option<String> {
-    write_fields(arguments.fields())
+    encode_inexact_fields(arguments.fields())
 }
 
-fn write_fields<'a>(fields: impl Iterator<Item = Field<'a>>) -> Option<String> {
-    let changed = by_name(fields)
+fn encode_inexact_fields<'a>(fields: impl Iterator<Item = Field<'a>>) -> Option<String> {
+    let changed = group_by_name(fields)
         .into_values()
         .filter(|group| !matches!(group.as_slice(), [(key, value)] if survives_json(key, *value)));
     let content = encode_sorted(changed.flatten());
     (!content.is_empty()).then(|| Base64::encode_string(&content))
 }
 
-/// Combines the JSON arguments with `exact`, the result of [`write()`].
+/// Combines the JSON arguments with `exact`, the result of [`encode_arguments`].
 pub(super) fn decode_arguments(
     arguments: &Arguments,
     exact: Option<&str>,
@@ -50,37 +52,39 @@ pub(super) fn decode_arguments(
     };
     let content = Base64::decode_vec(exact).map_err(|_| UNREADABLE)?;
     let exact = Table::copy_from(&content).map_err(|_| UNREADABLE)?;
-    let mut others = arguments.clone();
+    let mut json_arguments = arguments.clone();
     let mut fields = Vec::new();
-    for (name, group) in by_name(exact.fields()) {
+    for (name, group) in group_by_name(exact.fields()) {
         // The exact fields are used only if the JSON value has not been edited since the export.
-        if others.get(&name) == group.last().map(|(_, value)| reread(*value)).as_ref() {
-            others.remove(&name);
+        let exported = group.last().map(|(_, value)| json_round_trip(*value));
+        if json_arguments.get(&name) == exported.as_ref() {
+            json_arguments.remove(&name);
             fields.extend(group);
         }
     }
-    let others = table_from_json(&others)?;
-    let content = encode_sorted(fields.into_iter().chain(others.fields()));
+    let json_arguments = table_from_json(&json_arguments)?;
+    let content = encode_sorted(fields.into_iter().chain(json_arguments.fields()));
     Ok(Table::copy_from(&content).map_err(|_| UNREADABLE)?)
 }
 
 /// Groups fields by name. JSON keeps only the last field of each group.
-fn by_name<'a>(fields: impl Iterator<Item = Field<'a>>) -> BTreeMap<String, Vec<Field<'a>>> {
-    let mut named = BTreeMap::<_, Vec<_>>::new();
+fn group_by_name<'a>(fields: impl Iterator<Item = Field<'a>>) -> BTreeMap<String, Vec<Field<'a>>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
     for (key, value) in fields {
-        named.entry(text_of(key)).or_default().push((key, value));
+        groups.entry(text_of(key)).or_default().push((key, value));
     }
-    named
+    groups
 }
 
 /// Returns whether a field has the same encoding after a conversion to JSON and back.
 fn survives_json(key: &[u8], value: Value<'_>) -> bool {
-    let table = table_from_json_fields([(text_of(key).as_str(), &reread(value))].into_iter());
-    table.is_ok_and(|table| table.as_bytes() == encoded(key, value))
+    let table =
+        table_from_json_fields([(text_of(key).as_str(), &json_round_trip(value))].into_iter());
+    table.is_ok_and(|table| table.as_bytes() == encode_field(key, value))
 }
 
 /// Writes a value as JSON and parses it again, which may change the last digit of a fraction.
-fn reread(value: Value<'_>) -> Json {
+fn json_round_trip(value: Value<'_>) -> Json {
     serde_json::from_str(&value_to_json(value).to_string()).unwrap_or_default()
 }
 
@@ -90,11 +94,11 @@ fn encode_sorted<'a>(fields: impl Iterator<Item = Field<'a>>) -> Vec<u8> {
     fields.sort_by_key(|(key, _)| *key);
     fields
         .into_iter()
-        .flat_map(|(key, value)| encoded(key, value))
+        .flat_map(|(key, value)| encode_field(key, value))
         .collect()
 }
 
-fn encoded(key: &[u8], value: Value<'_>) -> Vec<u8> {
+fn encode_field(key: &[u8], value: Value<'_>) -> Vec<u8> {
     let mut field = Vec::new();
     field.put_short_string(key);
     write_value(&mut field, value);

@@ -4,7 +4,7 @@
 
 use menzil_base::config::IngestRule;
 use menzil_base::host::RABBITMQ_VERSION;
-use menzil_model::fact::{Destination, PolicyDefinition};
+use menzil_model::fact::{Destination, PolicyDefinition, QueueDefinition};
 use menzil_model::{Name, Table, text_of};
 use menzil_node::auth::access::Owner;
 use menzil_node::auth::owners;
@@ -39,7 +39,7 @@ pub(crate) struct Export {
     product_version: &'static str,
     /// The top-level fields other than the objects, such as the users or a virtual host's metadata.
     #[serde(flatten)]
-    head: Value,
+    top_level_fields: Value,
     #[serde(flatten)]
     objects: Objects,
 }
@@ -65,7 +65,8 @@ impl Export {
         let users = || accounts.iter().map(|(name, _)| *name);
         let vhosts = draft.vhosts.iter().map(|name| {
             let vhost = catalog.vhost(name.as_bytes());
-            json!({ "name": text(name), "metadata": metadata(vhost), "limits": vhost.limits })
+            let name = name_to_string(name);
+            json!({ "name": name, "metadata": metadata(vhost), "limits": vhost.limits })
         });
         let mut export = Self::new(json!({
             "rabbitmq_definition_format": "cluster",
@@ -78,9 +79,11 @@ impl Export {
         }));
         for name in &draft.vhosts {
             if node.cluster.is_some() {
-                export.objects.append(leaders::export(node, &text(name))?);
+                export
+                    .objects
+                    .append(leaders::export(node, &name_to_string(name))?);
             } else if let Some(shard) = node.shards.get(name.as_bytes()) {
-                export.add(node, catalog, &shard, Some(&text(name)));
+                export.add_objects(node, catalog, &shard, Some(&name_to_string(name)));
             }
         }
         Ok(export)
@@ -89,7 +92,12 @@ impl Export {
     /// Returns the objects of one virtual host, which its leader contributes to a cluster's export.
     pub(super) fn vhost_objects(node: &Node, shard: &ShardDriver) -> Objects {
         let mut export = Self::new(Value::Null);
-        export.add(node, &node.catalog.read(), shard, Some(&text(&shard.name)));
+        export.add_objects(
+            node,
+            &node.catalog.read(),
+            shard,
+            Some(&name_to_string(&shard.name)),
+        );
         export.objects
     }
 
@@ -100,28 +108,34 @@ impl Export {
         let vhost = catalog.vhost(shard.name.as_bytes());
         let mut export = Self::new(json!({
             "rabbitmq_definition_format": "single_virtual_host",
-            "original_vhost_name": text(&shard.name),
+            "original_vhost_name": name_to_string(&shard.name),
             "description": vhost.description,
             "metadata": metadata(vhost),
             "limits": vhost.limits,
         }));
-        export.add(node, &catalog, shard, None);
+        export.add_objects(node, &catalog, shard, None);
         export
     }
 
-    fn new(head: Value) -> Self {
+    fn new(top_level_fields: Value) -> Self {
         Self {
             rabbit_version: RABBITMQ_VERSION,
             rabbitmq_version: RABBITMQ_VERSION,
             product_name: "Menzil",
             product_version: env!("CARGO_PKG_VERSION"),
-            head,
+            top_level_fields,
             objects: Objects::default(),
         }
     }
 
     /// Adds the objects of a shard. `vhost` is the name that each of them carries in the file.
-    fn add(&mut self, node: &Node, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
+    fn add_objects(
+        &mut self,
+        node: &Node,
+        catalog: &Catalog,
+        shard: &ShardDriver,
+        vhost: Option<&str>,
+    ) {
         self.add_parameters_and_policies(catalog, shard, vhost);
         self.add_ingest_rules(node, catalog, shard, vhost);
         self.add_topology(catalog, shard, vhost);
@@ -145,14 +159,16 @@ impl Export {
                         ..parameter
                     }),
             );
-        // `false` selects ordinary policies. Operator policies are among the parameters.
-        objects
-            .policies
-            .extend(policies(shard, false).map(|policy| Policy {
-                vhost: vhost(),
-                name: text(&policy.name),
-                parts: parts(&policy),
-            }));
+        // Operator policies are among the parameters.
+        objects.policies.extend(
+            sorted_policies(shard)
+                .filter(|policy| !policy.is_operator)
+                .map(|policy| Policy {
+                    vhost: vhost(),
+                    name: name_to_string(&policy.name),
+                    parts: policy_parts(&policy),
+                }),
+        );
     }
 
     fn add_ingest_rules(
@@ -192,63 +208,69 @@ impl Export {
     fn add_topology(&mut self, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
         let objects = &mut self.objects;
         let vhost = || vhost.map(str::to_owned);
-        // The outline is a copy of the exchanges, queues and bindings. Those that shovels and
-        // federation links have declared for themselves are not exported.
-        let mut outline = shard.collect_definitions();
-        link_objects::omit(&mut outline, catalog);
-        outline
+        // The objects that shovels and federation links declare for themselves are not exported.
+        let mut topology = shard.collect_definitions();
+        link_objects::omit(&mut topology, catalog);
+        topology
             .exchanges
             .sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        outline.queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        topology.queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         // A queue appears twice if it was deleted and declared again during the scan.
-        outline.queues.dedup_by(|a, b| a.name == b.name);
+        topology.queues.dedup_by(|a, b| a.name == b.name);
 
-        let exchanges = outline.exchanges.iter().map(|exchange| Exchange {
+        let exchanges = topology.exchanges.iter().map(|exchange| Exchange {
             vhost: vhost(),
-            name: text(&exchange.name),
+            name: name_to_string(&exchange.name),
             r#type: exchange.kind.name().to_owned(),
             durable: exchange.durable,
             auto_delete: exchange.auto_delete,
             internal: exchange.internal,
-            arguments: object_of(&exchange.arguments),
+            arguments: arguments_to_json(&exchange.arguments),
             exact: exact::encode_arguments(&exchange.arguments),
         });
         objects
             .exchanges
             .extend(exchanges.filter(|exchange| !is_reserved(&exchange.name)));
 
-        objects.queues.extend(outline.queues.iter().map(|queue| {
-            // Without the argument, the queue would get the importing virtual host's default type.
-            let mut arguments = object_of(&queue.arguments);
-            let kind = arguments
-                .entry(QUEUE_TYPE)
-                .or_insert_with(|| "classic".into());
-            Queue {
-                vhost: vhost(),
-                name: text(&queue.name),
-                r#type: kind.as_str().map(str::to_owned),
-                durable: queue.durable,
-                auto_delete: queue.auto_delete,
-                arguments,
-                exact: exact::encode_arguments(&queue.arguments),
-            }
-        }));
+        objects.queues.extend(
+            topology
+                .queues
+                .iter()
+                .map(|queue| queue_entry(queue, vhost())),
+        );
 
-        outline.each_binding(&mut |source, destination, binding| {
+        topology.each_binding(&mut |source, destination, binding| {
             let kind = match binding.destination {
                 Destination::Queue(_) => "queue",
                 Destination::Exchange(_) => "exchange",
             };
             objects.bindings.push(Binding {
                 vhost: vhost(),
-                source: text(source),
-                destination: text(destination),
+                source: name_to_string(source),
+                destination: name_to_string(destination),
                 destination_type: kind.to_owned(),
-                routing_key: text(&binding.key),
-                arguments: object_of(&binding.arguments),
+                routing_key: name_to_string(&binding.key),
+                arguments: arguments_to_json(&binding.arguments),
                 exact: exact::encode_binding_arguments(&binding.arguments),
             });
         });
+    }
+}
+
+fn queue_entry(queue: &QueueDefinition, vhost: Option<String>) -> Queue {
+    // Without the argument, the queue would get the importing virtual host's default type.
+    let mut arguments = arguments_to_json(&queue.arguments);
+    let kind = arguments
+        .entry(QUEUE_TYPE)
+        .or_insert_with(|| "classic".into());
+    Queue {
+        vhost,
+        name: name_to_string(&queue.name),
+        r#type: kind.as_str().map(str::to_owned),
+        durable: queue.durable,
+        auto_delete: queue.auto_delete,
+        arguments,
+        exact: exact::encode_arguments(&queue.arguments),
     }
 }
 
@@ -298,7 +320,7 @@ pub(crate) fn topic_permissions(directory: UserDirectory<'_>, user: &[u8]) -> Ve
                 user,
                 vhost,
                 OnExchange {
-                    exchange: text(exchange),
+                    exchange: name_to_string(exchange),
                     permission: permission.clone(),
                 },
             )
@@ -308,7 +330,7 @@ pub(crate) fn topic_permissions(directory: UserDirectory<'_>, user: &[u8]) -> Ve
 
 fn permission_json(user: &[u8], vhost: &Name, permission: impl Serialize) -> Value {
     let user = text_of(user);
-    let vhost = text(vhost);
+    let vhost = name_to_string(vhost);
     json!(Granted {
         user,
         vhost,
@@ -328,7 +350,7 @@ pub(crate) fn metadata(vhost: &VirtualHost) -> Value {
 /// Lists the parameters of a virtual host, including its limits and operator policies.
 pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Parameter> {
     let parameter = |component: &str, name: String, value| Parameter {
-        vhost: Some(text(&shard.name)),
+        vhost: Some(name_to_string(&shard.name)),
         component: component.to_owned(),
         name,
         value,
@@ -338,18 +360,25 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
     let stored = catalog.parameters.iter_prefix(shard.name.as_bytes());
     let mut parameters: Vec<_> = stored
         .map(|(key @ [_, component, name], value)| {
-            let component = text(component);
+            let component = name_to_string(component);
             let state = catalog.links.get(key.each_ref());
             Parameter {
                 paused: is_paused(&component, state).then_some(true),
                 created_by: state.and_then(|state| state.creator.clone()),
-                ..parameter(&component, text(name), value.clone())
+                ..parameter(&component, name_to_string(name), value.clone())
             }
         })
         .collect();
     parameters.extend(
-        policies(shard, true)
-            .map(|policy| parameter(OPERATOR_POLICY, text(&policy.name), json!(parts(&policy)))),
+        sorted_policies(shard)
+            .filter(|policy| policy.is_operator)
+            .map(|policy| {
+                parameter(
+                    OPERATOR_POLICY,
+                    name_to_string(&policy.name),
+                    json!(policy_parts(&policy)),
+                )
+            }),
     );
     let limits = &catalog.vhost(shard.name.as_bytes()).limits;
     if !limits.0.is_empty() {
@@ -371,23 +400,20 @@ pub(crate) fn global_parameters(catalog: &Catalog) -> Vec<Value> {
         .iter()
         .map(|([name], value)| {
             json!(GlobalParameter {
-                name: text(name),
+                name: name_to_string(name),
                 value: value.clone()
             })
         })
         .collect()
 }
 
-/// Returns either the operator policies or the ordinary policies of a shard, sorted by name.
-fn policies(shard: &ShardDriver, is_operator: bool) -> impl Iterator<Item = PolicyDefinition> {
+fn sorted_policies(shard: &ShardDriver) -> impl Iterator<Item = PolicyDefinition> {
     let mut policies = shard.policies();
     policies.sort_by(|a, b| a.name.cmp(&b.name));
-    policies
-        .into_iter()
-        .filter(move |policy| policy.is_operator == is_operator)
+    policies.into_iter()
 }
 
-fn parts(policy: &PolicyDefinition) -> PolicyParts {
+fn policy_parts(policy: &PolicyDefinition) -> PolicyParts {
     PolicyParts {
         pattern: Some(text_of(&policy.pattern).into()),
         apply_to: Some(policy.apply_to.name().into()),
@@ -396,11 +422,11 @@ fn parts(policy: &PolicyDefinition) -> PolicyParts {
     }
 }
 
-fn text(name: &Name) -> String {
+fn name_to_string(name: &Name) -> String {
     text_of(name.as_bytes())
 }
 
-fn object_of(table: &Table) -> Arguments {
+fn arguments_to_json(table: &Table) -> Arguments {
     table_to_json(table)
         .as_object_mut()
         .map(std::mem::take)

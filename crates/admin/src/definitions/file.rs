@@ -48,54 +48,44 @@ impl Objects {
     pub(super) fn split_by_vhost(self) -> BTreeMap<Option<String>, Self> {
         let mut by_vhost = BTreeMap::<_, Self>::new();
         for entry in self.parameters {
-            by_vhost
-                .entry(entry.vhost.clone())
-                .or_default()
-                .parameters
-                .push(entry);
+            let objects = by_vhost.entry(entry.vhost.clone()).or_default();
+            objects.parameters.push(entry);
         }
         for entry in self.policies {
-            by_vhost
-                .entry(entry.vhost.clone())
-                .or_default()
-                .policies
-                .push(entry);
+            let objects = by_vhost.entry(entry.vhost.clone()).or_default();
+            objects.policies.push(entry);
         }
         for entry in self.exchanges {
-            by_vhost
-                .entry(entry.vhost.clone())
-                .or_default()
-                .exchanges
-                .push(entry);
+            let objects = by_vhost.entry(entry.vhost.clone()).or_default();
+            objects.exchanges.push(entry);
         }
         for entry in self.queues {
-            by_vhost
-                .entry(entry.vhost.clone())
-                .or_default()
-                .queues
-                .push(entry);
+            let objects = by_vhost.entry(entry.vhost.clone()).or_default();
+            objects.queues.push(entry);
         }
         for entry in self.bindings {
-            by_vhost
-                .entry(entry.vhost.clone())
-                .or_default()
-                .bindings
-                .push(entry);
+            let objects = by_vhost.entry(entry.vhost.clone()).or_default();
+            objects.bindings.push(entry);
         }
         for entry in self.ingest_rules {
-            by_vhost
-                .entry(entry.rule.vhost.clone())
-                .or_default()
-                .ingest_rules
-                .push(entry);
+            let objects = by_vhost.entry(entry.rule.vhost.clone()).or_default();
+            objects.ingest_rules.push(entry);
         }
         by_vhost
     }
 }
 
+/// The objects that [`DefinitionsFile::assign_vhost`] changes.
+#[derive(Clone, Copy)]
+pub(super) enum AssignTo {
+    AllObjects,
+    ObjectsWithoutVhost,
+}
+
 impl DefinitionsFile {
-    /// Assigns the virtual host `name` to the objects that have none or, with `moves_all`, to all.
-    pub(super) fn assign_vhost(&mut self, name: &str, moves_all: bool) {
+    /// Assigns the virtual host `name` to objects, and to the metadata if the file has any.
+    pub(super) fn assign_vhost(&mut self, name: &str, scope: AssignTo) {
+        let moves_all = matches!(scope, AssignTo::AllObjects);
         let objects = &mut self.objects;
         let vhosts = objects
             .parameters
@@ -128,14 +118,14 @@ impl DefinitionsFile {
 
     /// Adds the entries of a later file to each section.
     pub(super) fn append(&mut self, later: Self) {
-        let access = &mut self.catalog;
-        access.vhosts.extend(later.catalog.vhosts);
-        access.users.extend(later.catalog.users);
-        access.permissions.extend(later.catalog.permissions);
-        access
+        let catalog = &mut self.catalog;
+        catalog.vhosts.extend(later.catalog.vhosts);
+        catalog.users.extend(later.catalog.users);
+        catalog.permissions.extend(later.catalog.permissions);
+        catalog
             .topic_permissions
             .extend(later.catalog.topic_permissions);
-        access
+        catalog
             .global_parameters
             .extend(later.catalog.global_parameters);
         self.objects.append(later.objects);
@@ -144,13 +134,13 @@ impl DefinitionsFile {
 
     /// Removes the sections that apply to the whole broker, and reports them as ignored.
     pub(super) fn ignore_global_sections(&mut self) {
-        let access = std::mem::take(&mut self.catalog);
+        let catalog = std::mem::take(&mut self.catalog);
         let counts = [
-            ("vhosts", access.vhosts.len()),
-            ("users", access.users.len()),
-            ("permissions", access.permissions.len()),
-            ("topic_permissions", access.topic_permissions.len()),
-            ("global_parameters", access.global_parameters.len()),
+            ("vhosts", catalog.vhosts.len()),
+            ("users", catalog.users.len()),
+            ("permissions", catalog.permissions.len()),
+            ("topic_permissions", catalog.topic_permissions.len()),
+            ("global_parameters", catalog.global_parameters.len()),
         ];
         for (section, count) in counts {
             if count > 0 {
@@ -280,7 +270,7 @@ fn default_durable() -> bool {
 }
 
 /// The keys that describe the export itself. An import skips them without a report.
-const METADATA: [&str; 10] = [
+const EXPORT_HEADER_KEYS: [&str; 10] = [
     // An export of a single virtual host repeats its limits among the parameters.
     "limits",
     "rabbit_version",
@@ -331,7 +321,7 @@ impl<'de> Visitor<'de> for FileVisitor {
                 "exchanges" => file.objects.exchanges.append(&mut map.next_value()?),
                 "queues" => file.objects.queues.append(&mut map.next_value()?),
                 "bindings" => file.objects.bindings.append(&mut map.next_value()?),
-                name if METADATA.contains(&name) => {
+                name if EXPORT_HEADER_KEYS.contains(&name) => {
                     map.next_value::<IgnoredAny>()?;
                 }
                 _ => {
@@ -363,7 +353,8 @@ impl<'de> Deserialize<'de> for ElementCount {
     }
 }
 
-/// Reads an object of arguments. Like RabbitMQ, it accepts the empty list that some exporters write.
+/// Reads an object of arguments. Like RabbitMQ, it accepts the empty list that some exporters
+/// write.
 fn arguments<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arguments, D::Error> {
     deserializer.deserialize_any(ArgumentsVisitor)
 }

@@ -89,13 +89,15 @@ impl Ignored {
         }
     }
 
-    /// A binding of the default exchange, or a binding to an ignored queue.
-    pub(super) fn binding(is_of_default: bool) -> Self {
-        let why = if is_of_default {
-            "bindings of the default exchange are implicit"
-        } else {
-            "their queues are ignored"
-        };
+    pub(super) fn default_exchange_binding() -> Self {
+        Self::binding("bindings of the default exchange are implicit")
+    }
+
+    pub(super) fn binding_to_ignored_queue() -> Self {
+        Self::binding("their queues are ignored")
+    }
+
+    fn binding(why: &str) -> Self {
         Self {
             what: "bindings".to_owned(),
             count: 1,
@@ -106,8 +108,9 @@ impl Ignored {
 
 /// Adds a report to the list, or increases the count of an equal report.
 pub(super) fn add(list: &mut Vec<Ignored>, ignored: Ignored) {
-    let same = |other: &&mut Ignored| other.what == ignored.what && other.why == ignored.why;
-    match list.iter_mut().find(same) {
+    let is_same_report =
+        |other: &&mut Ignored| other.what == ignored.what && other.why == ignored.why;
+    match list.iter_mut().find(is_same_report) {
         Some(other) => other.count += ignored.count,
         None => list.push(ignored),
     }

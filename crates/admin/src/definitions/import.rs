@@ -39,10 +39,18 @@ pub(crate) struct Imported {
     pub(super) entries: Vec<CatalogEntry>,
 }
 
+impl Imported {
+    /// Returns the number of entries that have been imported so far.
+    fn done_count(&self) -> u64 {
+        self.new + self.kept
+    }
+}
+
 /// A callback that receives the number of finished objects and the total.
 pub(crate) type ProgressCallback<'a> = &'a mut dyn FnMut(u64, u64);
 
-/// Imports definitions. Blocks the thread until they are on disk and policies apply to every object.
+/// Imports definitions. Blocks the thread until they are on disk and policies apply to every
+/// object.
 pub(crate) fn import(
     node: &Node,
     actor: &Actor,
@@ -58,7 +66,7 @@ pub(crate) fn import(
 
     let mut draft = lock.draft();
     let mut imported = prepare_on_node(node, &mut draft, &mut parsed)?;
-    let _space = reserve(node, &parsed)?;
+    let _reservation = reserve_disk_space(node, &parsed)?;
     if let Some(objects) = parsed.objects.take() {
         // This table has at most one row, so its key is empty.
         draft.catalog.pending_import.set([], objects);
@@ -87,10 +95,7 @@ fn audit_record(actor: &Actor, parsed: &ParsedDefinitions, imported: &Imported) 
         _ => None,
     };
     let mut record = actor.new_record("definitions.imported", only_vhost, b"")?;
-    record.add_detail(
-        "objects",
-        object_count(parsed) + imported.new + imported.kept,
-    );
+    record.add_detail("objects", object_count(parsed) + imported.done_count());
     if vhosts.len() > 1 {
         record.add_detail("vhosts", vhosts.join(", "));
     }
@@ -121,7 +126,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> CheckRe
     leaders::split_by_vhost(node, &mut parsed)?;
     // The catalog already stores the objects, so no space must be reserved for that copy.
     parsed.objects = None;
-    let _space = reserve(node, &parsed)?;
+    let _reservation = reserve_disk_space(node, &parsed)?;
     declare_all(
         node,
         lock,
@@ -133,7 +138,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> CheckRe
 }
 
 /// Reserves disk space on a single node. In a cluster, each leader reserves its own.
-fn reserve<'a>(
+fn reserve_disk_space<'a>(
     node: &'a Node,
     parsed: &ParsedDefinitions,
 ) -> Result<Option<DiskReservation<'a>>, ImportError> {
@@ -163,20 +168,21 @@ pub(super) fn prepare_on_node(
     Ok(imported)
 }
 
-/// Adds the catalog entries to the draft, and checks each plan. `check_in_shard` checks a plan against an
-/// existing virtual host. If it returns `None`, the plan is checked against an empty shard.
+/// Adds the catalog entries to the draft, and checks each plan. `check_in_shard` checks a plan
+/// against an existing virtual host. If it returns `None`, the plan is checked against an empty
+/// shard.
 pub(super) fn prepare(
     draft: &mut CatalogDraft<'_>,
     parsed: &mut ParsedDefinitions,
     check_in_shard: impl Fn(&str, &Plan) -> Option<CheckResult>,
 ) -> Result<Imported, ImportError> {
-    let entered = parsed.access.add_to_draft(draft)?;
+    let changes = parsed.access.add_to_draft(draft)?;
     let mut settings = ShardSettings::default();
     settings
         .rules
         .disabled_features
         .clone_from(&draft.settings.disabled_features);
-    let fresh = new_shard(settings, &Name::from("new"), &mut NullLog::default());
+    let empty_shard = new_shard(settings, &Name::from("new"), &mut NullLog::default());
     for (vhost, plan) in &mut parsed.plans {
         if !draft.vhosts.contains(vhost.as_bytes()) {
             // The error is attributed to the first object that names the virtual host.
@@ -188,24 +194,24 @@ pub(super) fn prepare(
             vhost_options.queues_max = None;
         }
         plan.apply_options(vhost_options);
-        check_in_shard(vhost, plan).unwrap_or_else(|| check(&fresh, vhost, plan))?;
+        check_in_shard(vhost, plan).unwrap_or_else(|| check(&empty_shard, vhost, plan))?;
     }
     Ok(Imported {
-        new: entered.new,
-        kept: entered.existing_count,
-        passed_over: [entered.ignored_entries, parsed.ignored_entries.clone()].concat(),
-        entries: entered.entries,
+        new: changes.new,
+        kept: changes.existing_count,
+        passed_over: [changes.ignored_entries, parsed.ignored_entries.clone()].concat(),
+        entries: changes.entries,
     })
 }
 
 pub(super) fn check(shard: &Shard, vhost: &str, plan: &Plan) -> CheckResult {
     match first_refusal(shard, vhost, plan) {
-        Some((number, text)) => Err(plan.error_at(number, text)),
+        Some((index, text)) => Err(plan.error_at(index, text)),
         None => Ok(()),
     }
 }
 
-/// The number of the first definition that the shard would refuse, and the reason.
+/// Returns the index of the first definition that the shard would refuse, and the reason.
 pub(super) fn first_refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(usize, String)> {
     let checked = shard
         .check_definitions(&plan.definitions)
@@ -213,12 +219,12 @@ pub(super) fn first_refusal(shard: &Shard, vhost: &str, plan: &Plan) -> Option<(
     let Err(refused) = checked else {
         return plan.find_conflicting_rule(shard);
     };
-    let (number, refusal) = *refused;
+    let (index, refusal) = *refused;
     let mut text = refusal_text(&refusal, vhost);
     if matches!(refusal, Refusal::Inequivalent { .. }) {
         text.push_str("; delete it first, or change the file to match it");
     }
-    Some((number, text))
+    Some((index, text))
 }
 
 /// Declares the objects of all virtual hosts, then removes the unfinished import from the catalog.
@@ -229,7 +235,7 @@ fn declare_all(
     imported: &mut Imported,
     progress: ProgressCallback<'_>,
 ) -> CheckResult {
-    let total = imported.new + imported.kept + object_count(parsed);
+    let total = imported.done_count() + object_count(parsed);
     let mut last_reported = 0;
     let mut report_progress = |done: u64| {
         if done >= last_reported + PROGRESS_STEP {
@@ -244,12 +250,21 @@ fn declare_all(
     if node.cluster.is_some() {
         for (vhost, plan) in &parsed.plans {
             leaders::declare(node, vhost, plan, imported)?;
-            report_progress(imported.new + imported.kept);
+            report_progress(imported.done_count());
         }
     } else {
-        declare_here(node, parsed, imported, &mut report_progress)?;
+        declare_locally(node, parsed, imported, &mut report_progress)?;
     }
 
+    clear_pending_import(lock);
+    log::info(
+        "definitions imported",
+        &[("new", &imported.new), ("kept", &imported.kept)],
+    );
+    Ok(())
+}
+
+fn clear_pending_import(lock: &CatalogLock<'_>) {
     let mut draft = lock.draft();
     draft.catalog.pending_import.remove_where(|_| true);
     if let Err(reason) = lock.commit(draft) {
@@ -259,15 +274,10 @@ fn declare_all(
             &[("why", &reason.to_string())],
         );
     }
-    log::info(
-        "definitions imported",
-        &[("new", &imported.new), ("kept", &imported.kept)],
-    );
-    Ok(())
 }
 
 /// Declares the objects on a server that is not in a cluster, and waits until they are on disk.
-fn declare_here(
+fn declare_locally(
     node: &Node,
     parsed: &ParsedDefinitions,
     imported: &mut Imported,
@@ -309,14 +319,14 @@ pub(super) fn declare(
         node.flush(&mut flush_list);
         for result in results {
             match result {
-                Ok(true) => imported.new += 1,
-                Ok(false) => imported.kept += 1,
+                Ok(is_new) if is_new => imported.new += 1,
+                Ok(_) => imported.kept += 1,
                 Err(_) => {
                     super::ignored::add(&mut imported.passed_over, Ignored::dependency_deleted());
                 }
             }
         }
-        report_progress(imported.new + imported.kept);
+        report_progress(imported.done_count());
         // Waiting for the disk limits the memory that unwritten records use.
         if node.journal.pending_bytes() >= node.settings.journal_pending_bytes_max.0 {
             node.log.sync_blocking(&shard.commit_progress)?;
@@ -327,4 +337,5 @@ pub(super) fn declare(
 
 /// The number of objects that are handled under one lock of the shard.
 pub(super) const OBJECTS_PER_BATCH: usize = 200;
+/// The number of imported entries between two progress reports.
 const PROGRESS_STEP: u64 = 10_000;

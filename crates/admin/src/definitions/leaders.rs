@@ -29,7 +29,7 @@ use super::{ImportError, ParsedDefinitions, Plan, parse, wait_until_applied};
 
 const SERVICE: &str = "definitions";
 /// How long a task waits for a leader. Other changes of the catalog are blocked during this wait.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
@@ -64,17 +64,17 @@ pub(super) fn split_by_vhost(node: &Node, parsed: &mut ParsedDefinitions) -> Che
     let Some(objects) = &parsed.objects else {
         return Ok(());
     };
-    let objects: Objects = serde_json::from_str(objects).map_err(failed)?;
+    let objects: Objects = serde_json::from_str(objects).map_err(import_error)?;
     for (vhost, objects) in objects.split_by_vhost() {
         if let Some(plan) = vhost.and_then(|vhost| parsed.plans.get_mut(&vhost)) {
-            plan.file = Some(serde_json::to_vec(&objects).map_err(failed)?.into());
+            plan.file = Some(serde_json::to_vec(&objects).map_err(import_error)?.into());
         }
     }
     Ok(())
 }
 
 pub(super) fn export(node: &Node, vhost: &str) -> Result<Objects, ImportError> {
-    Ok(ask(node, vhost, &Plan::default(), Task::Export)?.unwrap_or_default())
+    Ok(run_on_leader(node, vhost, &Plan::default(), Task::Export)?.unwrap_or_default())
 }
 
 /// Has the leader check the plan. Returns `None` if the virtual host is new or the plan is empty.
@@ -82,10 +82,11 @@ pub(super) fn check(node: &Node, vhost: &str, plan: &Plan) -> Option<CheckResult
     // A plan without a file has no objects to check.
     plan.file.as_ref()?;
     // The leader returns the index of the first refused object, and the reason.
-    let refused = ask::<Option<(usize, String)>>(node, vhost, plan, Task::Check).transpose()?;
+    let refused =
+        run_on_leader::<Option<(usize, String)>>(node, vhost, plan, Task::Check).transpose()?;
     Some(match refused {
         Ok(None) => Ok(()),
-        Ok(Some((number, text))) => Err(plan.error_at(number, text)),
+        Ok(Some((index, text))) => Err(plan.error_at(index, text)),
         Err(error) => Err(error),
     })
 }
@@ -100,7 +101,7 @@ pub(super) fn statuses(
     if plan.file.is_none() {
         return Ok(None);
     }
-    ask(node, vhost, plan, Task::Compare)
+    run_on_leader(node, vhost, plan, Task::Compare)
 }
 
 pub(super) fn declare(
@@ -112,20 +113,20 @@ pub(super) fn declare(
     if plan.file.is_none() {
         return Ok(());
     }
-    let counts = ask(node, vhost, plan, Task::Declare).map_err(|error| {
+    let counts = run_on_leader(node, vhost, plan, Task::Declare).map_err(|error| {
         ImportError::temporary(format!(
             "the import is incomplete, and the cluster will finish it as soon as it can: {}",
             error.what
         ))
     })?;
-    let (new, kept, count): (u64, u64, usize) = counts.unwrap_or_default();
+    let (new, kept, skipped): (u64, u64, usize) = counts.unwrap_or_default();
     imported.new += new;
     imported.kept += kept;
-    if count > 0 {
+    if skipped > 0 {
         ignored::add(
             &mut imported.passed_over,
             Ignored {
-                count,
+                count: skipped,
                 ..Ignored::dependency_deleted()
             },
         );
@@ -134,7 +135,7 @@ pub(super) fn declare(
 }
 
 /// Runs a task on the leader, and blocks the thread. Returns `None` for an unknown virtual host.
-fn ask<T: DeserializeOwned>(
+fn run_on_leader<T: DeserializeOwned>(
     node: &Node,
     vhost: &str,
     plan: &Plan,
@@ -147,12 +148,12 @@ fn ask<T: DeserializeOwned>(
         prefers_quorum: plan.vhost_options.prefers_quorum,
         prefers_stream: plan.vhost_options.prefers_stream,
     };
-    let answer = ask_with_retries(node, &request, &plan.file.clone().unwrap_or_default())?
+    let answer = run_with_retries(node, &request, &plan.file.clone().unwrap_or_default())?
         .map(|answer| serde_json::from_str(answer.get()));
-    answer.transpose().map_err(failed)
+    answer.transpose().map_err(import_error)
 }
 
-fn ask_with_retries(
+fn run_with_retries(
     node: &Node,
     request: &TaskRequest,
     file: &Bytes,
@@ -166,8 +167,8 @@ fn ask_with_retries(
         let answer = match cluster.leader_of(vhost.as_bytes()) {
             Err(UnavailableReason::NoVirtualHost) => return Ok(None),
             Err(reason) => Err(reason.to_string()),
-            Ok(leader) if leader == cluster.local_id() => Ok(answer(node, request, file)),
-            Ok(leader) => Ok(send(cluster, leader, request, file.clone())),
+            Ok(leader) if leader == cluster.local_id() => Ok(run_locally(node, request, file)),
+            Ok(leader) => Ok(run_remotely(cluster, leader, request, file.clone())),
         };
         let reason = match answer {
             Ok(Some(answer)) => return answer.map(Some).map_err(ImportError::temporary),
@@ -175,7 +176,7 @@ fn ask_with_retries(
             Err(reason) => reason,
         };
         // The timeout starts at the first failure, because the task itself may take longer.
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + TIMEOUT);
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + LEADER_TIMEOUT);
         if Instant::now() >= deadline || *node.stopping.borrow() {
             return Err(ImportError::temporary(reason));
         }
@@ -184,45 +185,45 @@ fn ask_with_retries(
 }
 
 /// Sends a task to another node. A network failure gives `None`, so that the caller retries.
-fn send(cluster: &Cluster, leader: NodeId, request: &TaskRequest, file: Bytes) -> Answer {
+fn run_remotely(cluster: &Cluster, leader: NodeId, request: &TaskRequest, file: Bytes) -> Answer {
     let peers = Arc::clone(&cluster.peers);
     let request = serde_json::to_vec(request).ok()?;
-    let exchange = Box::pin(async move {
+    let round_trip = Box::pin(async move {
         let mut stream = peers.open(leader, SERVICE).await.ok()?;
         write_frame(&mut stream, &request).await.ok()?;
         write_frame(&mut stream, &file).await.ok()?;
         read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()
     });
-    let answer = cluster.block_on(cluster.while_alive(leader, exchange))??;
+    let answer = cluster.block_on(cluster.while_alive(leader, round_trip))??;
     serde_json::from_slice(&answer).ok()?
 }
 
-/// Answers other nodes.
+/// Registers the service that runs tasks for other nodes.
 pub(super) fn register_service(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
-    cluster.peers.serve(SERVICE, move |from, stream| {
+    cluster.peers.serve(SERVICE, move |peer, stream| {
         let node = Arc::clone(&node);
         async move {
             if let Some(cluster) = &node.cluster {
                 let answered = answer_peer(Arc::clone(&node), stream);
-                cluster.while_alive(from, answered).await;
+                cluster.while_alive(peer, answered).await;
             }
         }
     });
 }
 
-/// Reads one request and writes its answer. Returns `None` if the exchange fails.
+/// Reads one request and writes its answer. Returns `None` if either step fails.
 async fn answer_peer(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
     let request = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
     let request: TaskRequest = serde_json::from_slice(&request).ok()?;
     let file = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
-    let work = move || serde_json::to_vec(&answer(&node, &request, &file));
+    let work = move || serde_json::to_vec(&run_locally(&node, &request, &file));
     let answer = tokio::task::spawn_blocking(work).await.ok()?.ok()?;
     write_frame(&mut stream, &answer).await.ok()
 }
 
 /// Runs a task on this node, and then waits for a commit to confirm that the node still leads.
-fn answer(node: &Node, request: &TaskRequest, file: &[u8]) -> Answer {
+fn run_locally(node: &Node, request: &TaskRequest, file: &[u8]) -> Answer {
     let shard = node.shards.get(request.vhost.as_bytes())?;
     let result = run_task(node, &shard, request, file);
     match wait_until_applied(node, &shard) {
@@ -237,7 +238,7 @@ fn run_task(
     request: &TaskRequest,
     file: &[u8],
 ) -> Result<Box<RawValue>, ImportError> {
-    let parsed = parsed(request, file)?;
+    let parsed = parse_request(request, file)?;
     let vhost = &request.vhost;
     let empty = Plan::default();
     let plan = parsed.plans.get(vhost).unwrap_or(&empty);
@@ -259,11 +260,11 @@ fn run_task(
             to_raw_value(&(imported.new, imported.kept, skipped))
         }
     };
-    result.map_err(failed)
+    result.map_err(import_error)
 }
 
 /// Parses the file of a request, and applies the virtual host's options to its plan.
-fn parsed(request: &TaskRequest, file: &[u8]) -> Result<ParsedDefinitions, ImportError> {
+fn parse_request(request: &TaskRequest, file: &[u8]) -> Result<ParsedDefinitions, ImportError> {
     let mut parsed = parse(if file.is_empty() { b"{}" } else { file }, None)?;
     // The catalog already stores the objects, so no space must be reserved for that copy.
     parsed.objects = None;
@@ -277,6 +278,6 @@ fn parsed(request: &TaskRequest, file: &[u8]) -> Result<ParsedDefinitions, Impor
     Ok(parsed)
 }
 
-fn failed(reason: impl std::fmt::Display) -> ImportError {
+fn import_error(reason: impl std::fmt::Display) -> ImportError {
     ImportError::new("definitions", reason.to_string())
 }

@@ -9,35 +9,39 @@ use menzil_model::{Name, text_of};
 use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
 
 /// Removes these objects, and with them their bindings. The objects of other brokers' links stay.
-pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {
-    let ids: BTreeSet<_> = catalog
+pub(super) fn omit(topology: &mut Outline, catalog: &Catalog) {
+    let link_ids: BTreeSet<_> = catalog
         .links
         .iter()
         .map(|(_, link)| format!("{:08x}", link.id))
         .collect();
     // Federation names its objects `federation: NAME -> CLUSTER`, with an optional suffix.
-    let site = format!(" -> {}", catalog.cluster_name());
-    let is_named = catalog.global_parameters.get([CLUSTER_NAME]).is_some();
+    let cluster_suffix = format!(" -> {}", catalog.cluster_name());
+    let has_explicit_cluster_name = catalog.global_parameters.get([CLUSTER_NAME]).is_some();
     // A link's ID follows `shovel` or the default cluster name, as a hyphen and 8 hex digits.
-    let has_own_id = |rest: &str| {
+    let starts_with_link_id = |rest: &str| {
         let id = rest.strip_prefix('-').and_then(|rest| rest.get(..8));
-        id.is_some_and(|id| ids.contains(id))
+        id.is_some_and(|id| link_ids.contains(id))
     };
-    let is_own = |name: &Name| {
+    let belongs_to_local_link = |name: &Name| {
         let name = text_of(name.as_bytes());
         if let Some(rest) = name.strip_prefix("shovel") {
-            return has_own_id(rest);
+            return starts_with_link_id(rest);
         }
         let parts = name.strip_prefix("federation: ");
-        match parts.and_then(|rest| rest.rsplit_once(&site)) {
+        match parts.and_then(|rest| rest.rsplit_once(&cluster_suffix)) {
             // An explicit cluster name identifies this broker, so no link ID follows it.
-            Some((_, rest)) if is_named => {
+            Some((_, rest)) if has_explicit_cluster_name => {
                 matches!(rest, "" | " A" | " B") || rest.starts_with(':')
             }
-            Some((_, rest)) => has_own_id(rest),
+            Some((_, rest)) => starts_with_link_id(rest),
             None => false,
         }
     };
-    outline.queues.retain(|queue| !is_own(&queue.name));
-    outline.exchanges.retain(|exchange| !is_own(&exchange.name));
+    topology
+        .queues
+        .retain(|queue| !belongs_to_local_link(&queue.name));
+    topology
+        .exchanges
+        .retain(|exchange| !belongs_to_local_link(&exchange.name));
 }

@@ -29,13 +29,17 @@ pub async fn run(node: Arc<Node>, mut setting: Option<ParsedDefinitions>) {
     while let Some(_round) = node.wait_for_next_run(pause).await {
         let is_interrupted = node.catalog.read().pending_import.iter().next().is_some()
             && cluster.catalog_leader() == Ok(cluster.local_id());
-        if !(is_setting_pending || is_interrupted)
-            || cluster
-                .check_catalog_current(node.clock.uptime_ms())
-                .is_err()
+        let has_work = is_setting_pending || is_interrupted;
+        if !has_work {
+            continue;
+        }
+        if cluster
+            .check_catalog_current(node.clock.uptime_ms())
+            .is_err()
         {
             continue;
         }
+
         let task_node = Arc::clone(&node);
         let parsed = setting.take();
         let attempt = tokio::task::spawn_blocking(move || {

@@ -1,6 +1,6 @@
 //! Converts a definitions file into one plan for each virtual host.
 //!
-//! A *plan* lists the objects to declare. A *place* is an entry's section and index in the file,
+//! A *plan* lists the objects to declare. A *location* is an entry's section and index in the file,
 //! which error messages show. The *number* of a definition is its index in the whole plan, in the
 //! order policies, exchanges, queues, exchange bindings, queue bindings and ingest rules.
 
@@ -19,16 +19,16 @@ use serde_json::Value as Json;
 
 use super::access::CatalogSections;
 use super::file::{
-    Arguments, Binding, DefinitionsFile, Exchange, Parameter, Policy, PolicyParts, Queue,
+    Arguments, Binding, DefinitionsFile, Exchange, Parameter, Policy, PolicyParts, Queue, Rule,
 };
-use super::ignored::{Ignored, add};
+use super::ignored::{self, Ignored};
 use super::json::field_from_json;
 use super::{EntryLocation, ImportError, ParsedDefinitions, exact};
 
 /// The component of a parameter that is an operator policy.
 pub(crate) const OPERATOR_POLICY: &str = "operator_policy";
 
-/// The objects to declare in one virtual host, and their places in the file.
+/// The objects to declare in one virtual host, and their locations in the file.
 #[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) definitions: Definitions,
@@ -36,7 +36,7 @@ pub(crate) struct Plan {
     pub(super) vhost_options: VirtualHostOptions,
     /// In a cluster, the same objects as a file for the leader; `None` if there are none.
     pub(super) file: Option<Bytes>,
-    // Each of these lists has the places of the list with the same name in `definitions`.
+    // Each of these lists has the locations of the list with the same name in `definitions`.
     policies: Vec<EntryLocation>,
     exchanges: Vec<EntryLocation>,
     queues: Vec<EntryLocation>,
@@ -58,10 +58,10 @@ impl ParsedDefinitions {
 }
 
 impl Plan {
-    /// Describes the place in the file of the definition with that number.
+    /// Describes the location in the file of the definition with that number.
     pub(crate) fn describe_location(&self, number: usize) -> String {
         match self.entry(number) {
-            Some((EntryLocation(list, number), name)) => format!("{list}[{number}] {name:?}"),
+            Some((EntryLocation(section, index), name)) => format!("{section}[{index}] {name:?}"),
             None => "definitions".to_owned(),
         }
     }
@@ -69,12 +69,12 @@ impl Plan {
     /// An error in the definition of that number.
     pub(super) fn error_at(&self, number: usize, reason: String) -> ImportError {
         match self.entry(number) {
-            Some((place, name)) => error(place, &name, reason),
+            Some((location, name)) => entry_error(location, &name, reason),
             None => ImportError::new("definitions", reason),
         }
     }
 
-    /// Returns the place and the name of the definition with that number.
+    /// Returns the location and the name of the definition with that number.
     fn entry(&self, number: usize) -> Option<(EntryLocation, String)> {
         let name = |name: &Name| name.to_string();
         let definitions = &self.definitions;
@@ -102,7 +102,7 @@ impl Plan {
                     .map(|binding| binding_name(&binding.exchange, &binding.queue)),
             )
             .chain(self.rules.iter().map(|(_, rule)| rule.name().to_owned()));
-        self.places().zip(names).nth(number)
+        self.locations().zip(names).nth(number)
     }
 
     /// Stores the options of the virtual host, and gives its default type to queues without a type.
@@ -113,15 +113,15 @@ impl Plan {
         }
     }
 
-    fn places(&self) -> impl Iterator<Item = EntryLocation> + '_ {
-        let places = self
+    fn locations(&self) -> impl Iterator<Item = EntryLocation> + '_ {
+        let locations = self
             .policies
             .iter()
             .chain(&self.exchanges)
             .chain(&self.queues)
             .chain(&self.exchange_bindings);
-        let rules = self.rules.iter().map(|(place, _)| place);
-        places.chain(&self.queue_bindings).chain(rules).copied()
+        let rules = self.rules.iter().map(|(location, _)| location);
+        locations.chain(&self.queue_bindings).chain(rules).copied()
     }
 
     /// Finds the first ingest rule whose collection name differs only in case from another one.
@@ -129,12 +129,12 @@ impl Plan {
     pub(super) fn find_conflicting_rule(&self, shard: &Shard) -> Option<(usize, String)> {
         let collections = self.rules.iter().map(|(_, rule)| rule.collection.as_str());
         let (number, reason) = ingest_rules::find_case_conflict(shard, collections)?;
-        Some((self.places().count() - self.rules.len() + number, reason))
+        Some((self.locations().count() - self.rules.len() + number, reason))
     }
 }
 
-fn binding_name(source: &Name, target: &Name) -> String {
-    format!("{source} -> {target}")
+fn binding_name(source: &Name, destination: &Name) -> String {
+    format!("{source} -> {destination}")
 }
 
 /// Sorts a file's objects by virtual host.
@@ -146,46 +146,42 @@ pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions
         entry.created_by = None;
     }
     let objects = serde_json::to_string(&file.objects).ok();
-    let named = file
+    let empty_plans = file
         .catalog
         .vhosts
         .iter()
         .map(|entry| (entry.name.clone(), Plan::default()));
-    let mut plans = Plans {
-        plans: named.collect(),
+    let mut builder = PlanBuilder {
+        plans: empty_plans.collect(),
         access: file.catalog,
         ignored_entries: file.ignored_entries,
     };
 
-    for (number, entry) in file.objects.policies.into_iter().enumerate() {
-        plans.policy(number, entry)?;
+    for (index, entry) in file.objects.policies.into_iter().enumerate() {
+        builder.add_policy(index, entry)?;
     }
-    for (number, entry) in file.objects.parameters.into_iter().enumerate() {
-        plans.parameter(number, entry)?;
+    for (index, entry) in file.objects.parameters.into_iter().enumerate() {
+        builder.add_parameter(index, entry)?;
     }
-    for (number, entry) in rules.into_iter().enumerate() {
-        let place = EntryLocation("ingest_rules", number);
-        let rule = &entry.rule;
-        let plan = plans.plan_for(rule.vhost.clone(), place, rule.name())?;
-        plan.rules.push((place, rule.clone()));
-        plans.access.ingest_rules.push(entry);
+    for (index, entry) in rules.into_iter().enumerate() {
+        builder.add_ingest_rule(index, entry)?;
     }
-    for (number, entry) in file.objects.exchanges.into_iter().enumerate() {
-        plans.exchange(number, entry)?;
+    for (index, entry) in file.objects.exchanges.into_iter().enumerate() {
+        builder.add_exchange(index, entry)?;
     }
-    for (number, entry) in file.objects.queues.into_iter().enumerate() {
-        plans.queue(number, entry)?;
+    for (index, entry) in file.objects.queues.into_iter().enumerate() {
+        builder.add_queue(index, entry)?;
     }
-    for (number, entry) in file.objects.bindings.into_iter().enumerate() {
-        plans.binding(number, entry)?;
+    for (index, entry) in file.objects.bindings.into_iter().enumerate() {
+        builder.add_binding(index, entry)?;
     }
 
-    let Plans {
+    let PlanBuilder {
         plans,
         access,
         ignored_entries,
-    } = plans;
-    let has_objects = plans.values().any(|plan| plan.places().next().is_some());
+    } = builder;
+    let has_objects = plans.values().any(|plan| plan.locations().next().is_some());
     Ok(ParsedDefinitions {
         plans,
         objects: if has_objects { objects } else { None },
@@ -196,24 +192,24 @@ pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions
     })
 }
 
-struct Plans {
+struct PlanBuilder {
     plans: BTreeMap<String, Plan>,
     access: CatalogSections,
     ignored_entries: Vec<Ignored>,
 }
 
-impl Plans {
+impl PlanBuilder {
     /// Returns the plan of an entry's virtual host, and creates it if necessary. Fails if the entry
     /// names no virtual host.
     fn plan_for(
         &mut self,
         vhost: Option<String>,
-        place: EntryLocation,
+        location: EntryLocation,
         name: &str,
     ) -> Result<&mut Plan, ImportError> {
         let vhost = vhost.ok_or_else(|| {
-            error(
-                place,
+            entry_error(
+                location,
                 name,
                 "no virtual host is given, as in an export of a single virtual host; add \"vhost\", \
                  or import with --vhost",
@@ -222,59 +218,76 @@ impl Plans {
         Ok(self.plans.entry(vhost).or_default())
     }
 
-    fn policy(&mut self, number: usize, entry: Policy) -> Result<(), ImportError> {
-        let place = EntryLocation("policies", number);
-        let policy = imported_policy(&entry.name, false, &entry.parts)
-            .map_err(|reason| error(place, &entry.name, reason))?;
-        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
+    fn add_policy(&mut self, index: usize, entry: Policy) -> Result<(), ImportError> {
+        let location = EntryLocation("policies", index);
+        let is_operator = false;
+        let policy = parse_imported_policy(&entry.name, is_operator, &entry.parts)
+            .map_err(|reason| entry_error(location, &entry.name, reason))?;
+        let plan = self.plan_for(entry.vhost, location, &entry.name)?;
         plan.definitions.policies.push(policy);
-        plan.policies.push(place);
+        plan.policies.push(location);
         Ok(())
     }
 
-    fn parameter(&mut self, number: usize, entry: Parameter) -> Result<(), ImportError> {
-        let place = EntryLocation("parameters", number);
+    fn add_parameter(&mut self, index: usize, entry: Parameter) -> Result<(), ImportError> {
+        let location = EntryLocation("parameters", index);
         if entry.component != OPERATOR_POLICY {
             // The catalog stores this parameter. The call ensures that it names a virtual host.
-            self.plan_for(entry.vhost.clone(), place, &entry.name)?;
-            self.access.parameters.push((number, entry));
+            self.plan_for(entry.vhost.clone(), location, &entry.name)?;
+            self.access.parameters.push((index, entry));
             return Ok(());
         }
         let parts: Result<PolicyParts, _> = serde_json::from_value(entry.value);
-        let parts = parts.map_err(|reason| error(place, &entry.name, reason.to_string()))?;
-        let policy = imported_policy(&entry.name, true, &parts)
-            .map_err(|reason| error(place, &entry.name, reason))?;
-        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
+        let parts =
+            parts.map_err(|reason| entry_error(location, &entry.name, reason.to_string()))?;
+        let is_operator = true;
+        let policy = parse_imported_policy(&entry.name, is_operator, &parts)
+            .map_err(|reason| entry_error(location, &entry.name, reason))?;
+        let plan = self.plan_for(entry.vhost, location, &entry.name)?;
         plan.definitions.policies.push(policy);
-        plan.policies.push(place);
+        plan.policies.push(location);
         Ok(())
     }
 
-    fn exchange(&mut self, number: usize, entry: Exchange) -> Result<(), ImportError> {
-        let place = EntryLocation("exchanges", number);
-        let name = name_of(place, &entry.name)?;
+    fn add_ingest_rule(&mut self, index: usize, entry: Rule) -> Result<(), ImportError> {
+        let location = EntryLocation("ingest_rules", index);
+        let rule = &entry.rule;
+        let plan = self.plan_for(rule.vhost.clone(), location, rule.name())?;
+        plan.rules.push((location, rule.clone()));
+        self.access.ingest_rules.push(entry);
+        Ok(())
+    }
+
+    fn add_exchange(&mut self, index: usize, entry: Exchange) -> Result<(), ImportError> {
+        let location = EntryLocation("exchanges", index);
+        let name = parse_name(location, &entry.name)?;
         let declare = ExchangeDeclare {
             exchange: name,
-            kind: name_of(place, &entry.r#type)?,
+            kind: parse_name(location, &entry.r#type)?,
             passive: false,
             durable: entry.durable,
             auto_delete: entry.auto_delete,
             internal: entry.internal,
             nowait: true,
-            arguments: arguments_of(place, &entry.name, &entry.arguments, entry.exact.as_deref())?,
+            arguments: parse_arguments(
+                location,
+                &entry.name,
+                &entry.arguments,
+                entry.exact.as_deref(),
+            )?,
         };
-        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
+        let plan = self.plan_for(entry.vhost, location, &entry.name)?;
         if is_reserved(&entry.name) {
-            add(&mut self.ignored_entries, Ignored::reserved("exchanges"));
+            ignored::add(&mut self.ignored_entries, Ignored::reserved("exchanges"));
         } else {
             plan.definitions.exchanges.push(declare);
-            plan.exchanges.push(place);
+            plan.exchanges.push(location);
         }
         Ok(())
     }
 
-    fn queue(&mut self, number: usize, mut entry: Queue) -> Result<(), ImportError> {
-        let place = EntryLocation("queues", number);
+    fn add_queue(&mut self, index: usize, mut entry: Queue) -> Result<(), ImportError> {
+        let location = EntryLocation("queues", index);
         // A queue that got its type from the virtual host's default has no argument for it.
         if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = entry.r#type.as_deref()
             && !entry.arguments.contains_key(QUEUE_TYPE)
@@ -284,63 +297,81 @@ impl Plans {
                 .insert(QUEUE_TYPE.to_owned(), Json::from(kind));
         }
         let declare = QueueDeclare {
-            queue: name_of(place, &entry.name)?,
+            queue: parse_name(location, &entry.name)?,
             passive: false,
             durable: entry.durable,
             exclusive: false,
             auto_delete: entry.auto_delete,
             nowait: true,
-            arguments: arguments_of(place, &entry.name, &entry.arguments, entry.exact.as_deref())?,
+            arguments: parse_arguments(
+                location,
+                &entry.name,
+                &entry.arguments,
+                entry.exact.as_deref(),
+            )?,
             // Randomness is needed only for server-generated names, which an import never requests.
             entropy: 0,
         };
-        let plan = self.plan_for(entry.vhost, place, &entry.name)?;
+        let plan = self.plan_for(entry.vhost, location, &entry.name)?;
         if is_reserved(&entry.name) {
-            add(&mut self.ignored_entries, Ignored::reserved("queues"));
+            ignored::add(&mut self.ignored_entries, Ignored::reserved("queues"));
         } else {
             plan.definitions.queues.push(declare);
-            plan.queues.push(place);
+            plan.queues.push(location);
         }
         Ok(())
     }
 
-    fn binding(&mut self, number: usize, entry: Binding) -> Result<(), ImportError> {
-        let place = EntryLocation("bindings", number);
-        let between = format!("{} -> {}", entry.source, entry.destination);
-        let source = name_of(place, &entry.source)?;
-        let target = name_of(place, &entry.destination)?;
-        let routing_key = name_of(place, &entry.routing_key)?;
-        let arguments = arguments_of(place, &between, &entry.arguments, entry.exact.as_deref())?;
-        let plan = self.plan_for(entry.vhost, place, &between)?;
+    fn add_binding(&mut self, index: usize, entry: Binding) -> Result<(), ImportError> {
+        let location = EntryLocation("bindings", index);
+        let description = format!("{} -> {}", entry.source, entry.destination);
+        let source = parse_name(location, &entry.source)?;
+        let destination = parse_name(location, &entry.destination)?;
+        let routing_key = parse_name(location, &entry.routing_key)?;
+        let arguments = parse_arguments(
+            location,
+            &description,
+            &entry.arguments,
+            entry.exact.as_deref(),
+        )?;
+        let plan = self.plan_for(entry.vhost, location, &description)?;
         match entry.destination_type.as_str() {
-            "queue" if entry.source.is_empty() || is_reserved(&entry.destination) => {
-                let is_of_default = entry.source.is_empty();
-                add(&mut self.ignored_entries, Ignored::binding(is_of_default));
+            "queue" if entry.source.is_empty() => {
+                ignored::add(
+                    &mut self.ignored_entries,
+                    Ignored::default_exchange_binding(),
+                );
+            }
+            "queue" if is_reserved(&entry.destination) => {
+                ignored::add(
+                    &mut self.ignored_entries,
+                    Ignored::binding_to_ignored_queue(),
+                );
             }
             "queue" => {
                 plan.definitions.queue_bindings.push(QueueBind {
-                    queue: target,
+                    queue: destination,
                     exchange: source,
                     routing_key,
                     nowait: true,
                     arguments,
                 });
-                plan.queue_bindings.push(place);
+                plan.queue_bindings.push(location);
             }
             "exchange" => {
                 plan.definitions.exchange_bindings.push(ExchangeBind {
-                    destination: target,
+                    destination,
                     source,
                     routing_key,
                     nowait: true,
                     arguments,
                 });
-                plan.exchange_bindings.push(place);
+                plan.exchange_bindings.push(location);
             }
             other => {
                 let reason =
                     format!("destination_type is {other:?}, but must be \"queue\" or \"exchange\"");
-                return Err(error(place, &between, reason));
+                return Err(entry_error(location, &description, reason));
             }
         }
         Ok(())
@@ -356,27 +387,27 @@ pub(super) fn is_reserved(name: &str) -> bool {
     name.is_empty() || name.starts_with("amq.")
 }
 
-fn error(place: EntryLocation, name: &str, reason: impl Into<String>) -> ImportError {
-    ImportError::in_entry(place, name, reason)
+fn entry_error(location: EntryLocation, name: &str, reason: impl Into<String>) -> ImportError {
+    ImportError::in_entry(location, name, reason)
 }
 
-fn name_of(place: EntryLocation, name: &str) -> Result<Name, ImportError> {
-    let shown: String = name.chars().take(32).collect();
+fn parse_name(location: EntryLocation, name: &str) -> Result<Name, ImportError> {
+    let truncated: String = name.chars().take(32).collect();
     Name::new(name.as_bytes())
-        .ok_or_else(|| error(place, &shown, "the name is longer than 255 bytes"))
+        .ok_or_else(|| entry_error(location, &truncated, "the name is longer than 255 bytes"))
 }
 
-fn arguments_of(
-    place: EntryLocation,
+fn parse_arguments(
+    location: EntryLocation,
     name: &str,
     arguments: &Arguments,
     exact: Option<&str>,
 ) -> Result<Table, ImportError> {
-    exact::decode_arguments(arguments, exact).map_err(|reason| error(place, name, reason))
+    exact::decode_arguments(arguments, exact).map_err(|reason| entry_error(location, name, reason))
 }
 
 /// Validates a policy of a file. The error has RabbitMQ's wording.
-fn imported_policy(
+fn parse_imported_policy(
     name: &str,
     is_operator: bool,
     parts: &PolicyParts,
@@ -384,8 +415,9 @@ fn imported_policy(
     parse_policy(name, is_operator, parts).map_err(|errors| {
         let texts: Vec<String> = errors.into_iter().map(|error| error.text).collect();
         let fields = parts.definition.as_ref().and_then(Json::as_object);
-        let has = |prefix| fields.is_some_and(|fields| fields.keys().any(|key| key.starts_with(prefix)));
-        let fix = if has("ha-") {
+        let has_mirroring_keys =
+            fields.is_some_and(|fields| fields.keys().any(|key| key.starts_with("ha-")));
+        let fix = if has_mirroring_keys {
             "; queue mirroring is not supported: remove the ha-* keys, and any policy that is then empty"
         } else {
             ""
@@ -407,17 +439,17 @@ pub(crate) fn parse_policy(
             plain,
         }]
     };
-    let part = |key: &str, value: &Option<Json>| {
+    let convert_field = |key: &str, value: &Option<Json>| {
         value
             .as_ref()
             .map(field_from_json)
             .transpose()
             .map_err(|reason| unreadable(format!("{key}: {reason}")))
     };
-    let pattern = part("pattern", &parts.pattern)?;
-    let apply_to = part("apply-to", &parts.apply_to)?;
-    let priority = part("priority", &parts.priority)?;
-    let definition = part("definition", &parts.definition)?;
+    let pattern = convert_field("pattern", &parts.pattern)?;
+    let apply_to = convert_field("apply-to", &parts.apply_to)?;
+    let priority = convert_field("priority", &parts.priority)?;
+    let definition = convert_field("definition", &parts.definition)?;
     let request = PolicyRequest {
         name: name.as_bytes(),
         is_operator,
@@ -429,7 +461,8 @@ pub(crate) fn parse_policy(
     request.check()
 }
 
-/// Extracts a value from the result of `field_from_json`, a table with one field whose key is empty.
+/// Extracts a value from the result of `field_from_json`, a table with one field whose key is
+/// empty.
 fn value_of(field: Option<&Table>) -> Option<Value<'_>> {
     field?.find(b"")
 }

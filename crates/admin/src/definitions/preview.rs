@@ -1,4 +1,6 @@
 //! A dry run of an import: it makes the same checks, and reports what would change.
+//!
+//! A *plan* lists the objects that the import declares in one virtual host.
 
 use menzil_core::{Definition, Shard};
 use menzil_model::{Name, text_of};
@@ -82,7 +84,7 @@ pub(crate) fn preview(
     }
     drop(lock);
     for (vhost, plan) in &parsed.plans {
-        preview.add_objects(vhost, plan, &statuses_on(node, vhost, plan)?);
+        preview.add_objects(vhost, plan, &compare_with_vhost(node, vhost, plan)?);
     }
     Ok(preview)
 }
@@ -97,12 +99,12 @@ pub(super) fn check_operator_policies_kept(
         if !policies.iter().any(|policy| policy.is_operator) {
             continue;
         }
-        let statuses = statuses_on(node, vhost, plan)?;
-        for (number, policy) in policies.iter().enumerate() {
-            if policy.is_operator && statuses.get(number).unwrap_or(&ABSENT).differs {
-                let what = "the server's setting disabled_features lists operator_policy_changes: \
+        let statuses = compare_with_vhost(node, vhost, plan)?;
+        for (index, policy) in policies.iter().enumerate() {
+            if policy.is_operator && statuses.get(index).unwrap_or(&ABSENT).differs {
+                let reason = "the server's setting disabled_features lists operator_policy_changes: \
                             remove the entry, or import the file through the control socket";
-                return Err(plan.error_at(number, what.to_owned()));
+                return Err(plan.error_at(index, reason.to_owned()));
             }
         }
     }
@@ -110,7 +112,7 @@ pub(super) fn check_operator_policies_kept(
 }
 
 /// Compares the plan with its virtual host. The result is empty if that does not exist yet.
-fn statuses_on(node: &Node, vhost: &str, plan: &Plan) -> Result<Vec<Status>, ImportError> {
+fn compare_with_vhost(node: &Node, vhost: &str, plan: &Plan) -> Result<Vec<Status>, ImportError> {
     let found = if node.cluster.is_some() {
         leaders::statuses(node, vhost, plan)?
     } else {
@@ -125,9 +127,9 @@ impl ImportPreview {
     /// Adds the objects of one virtual host. `statuses` has one element for each object, or is
     /// empty if the virtual host does not exist yet.
     fn add_objects(&mut self, vhost: &str, plan: &Plan, statuses: &[Status]) {
-        for (number, definition) in plan.definitions.iter().enumerate() {
+        for (index, definition) in plan.definitions.iter().enumerate() {
             let (kind, source, name) = describe(definition);
-            let status = statuses.get(number).copied().unwrap_or(ABSENT);
+            let status = statuses.get(index).copied().unwrap_or(ABSENT);
             self.add(kind, status, Some(vhost), || {
                 let name = text_of(name.as_bytes());
                 match source {
@@ -174,7 +176,11 @@ pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
     let mut found = Vec::new();
     for chunk in definitions.chunks(OBJECTS_PER_BATCH) {
         shard.inspect(|shard| {
-            found.extend(chunk.iter().map(|definition| status(shard, *definition)));
+            found.extend(
+                chunk
+                    .iter()
+                    .map(|definition| compare_definition(shard, *definition)),
+            );
         });
     }
     found
@@ -182,10 +188,14 @@ pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
 
 /// Compares a definition with the shard. `exists` only distinguishes a change from a creation, so
 /// it is set only for policies: an import cannot change any other object.
-fn status(shard: &Shard, definition: Definition<'_>) -> Status {
-    let exists = matches!(definition, Definition::Policy(policy) if shard
-        .policies()
-        .any(|existing| existing.name == policy.name && existing.is_operator == policy.is_operator));
+fn compare_definition(shard: &Shard, definition: Definition<'_>) -> Status {
+    let exists = if let Definition::Policy(policy) = definition {
+        shard.policies().any(|existing| {
+            existing.name == policy.name && existing.is_operator == policy.is_operator
+        })
+    } else {
+        false
+    };
     Status {
         exists,
         differs: !shard.is_defined(definition),

@@ -51,7 +51,7 @@ pub fn screen(definitions: &mut Map<String, Value>) -> Result<Screened, String> 
     };
     for section in SECTIONS {
         if let Some(Value::Array(entries)) = definitions.get_mut(section) {
-            entries.retain(|entry| trial.accepts(section, entry));
+            entries.retain(|entry| trial.screen_entry(section, entry));
         }
     }
     Ok(trial.result)
@@ -75,13 +75,13 @@ struct Trial<'a> {
 
 impl Trial<'_> {
     /// Imports one entry and records any objection. Returns whether the entry stays in the file.
-    fn accepts(&mut self, section: &'static str, entry: &Value) -> bool {
+    fn screen_entry(&mut self, section: &'static str, entry: &Value) -> bool {
         let objection = |reason| Objection {
             section,
             entry: entry.clone(),
             reason,
         };
-        match self.enter(section, entry) {
+        match self.import_entry(section, entry) {
             Ok(ignored) => {
                 let reasons = ignored.into_iter().map(|entry| entry.why);
                 self.result.ignored.extend(reasons.map(objection));
@@ -94,7 +94,7 @@ impl Trial<'_> {
         }
     }
 
-    fn enter(&mut self, section: &str, entry: &Value) -> Result<Vec<Ignored>, String> {
+    fn import_entry(&mut self, section: &str, entry: &Value) -> Result<Vec<Ignored>, String> {
         let file = serde_json::from_value(json!({ section: [entry] }))
             .map_err(|error| menzil_base::mask_uri_passwords(&error.to_string()))?;
         let mut parsed = plan::build_plans(file).map_err(|error| error.what)?;
@@ -107,14 +107,14 @@ impl Trial<'_> {
                 .add_to_draft(&mut empty)
                 .map_err(|error| error.what)?;
         }
-        let entered = parsed
+        let changes = parsed
             .access
             .add_to_draft(&mut self.draft)
             .map_err(|error| error.what)?;
         for (vhost, plan) in &mut parsed.plans {
             self.declare(vhost, plan)?;
         }
-        Ok([entered.ignored_entries, parsed.ignored_entries].concat())
+        Ok([changes.ignored_entries, parsed.ignored_entries].concat())
     }
 
     fn declare(&mut self, vhost: &str, plan: &mut Plan) -> Result<(), String> {

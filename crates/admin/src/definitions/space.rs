@@ -27,11 +27,11 @@ impl<'a> DiskReservation<'a> {
     ) -> Result<Option<Self>, ImportError> {
         let mut record_bytes = 0;
         let mut checkpoint_bytes = 0;
-        let empty = Shard::new(ShardSettings::default());
+        let empty_shard = Shard::new(ShardSettings::default());
         for (vhost, plan) in &parsed.plans {
             let additions = match node.shards.get(vhost.as_bytes()) {
                 Some(shard) => shard.inspect(|shard| shard.durable_additions(&plan.definitions)),
-                None => empty.durable_additions(&plan.definitions),
+                None => empty_shard.durable_additions(&plan.definitions),
             };
             let count = additions.len();
             let bytes = additions.iter().sum::<u64>();
@@ -45,19 +45,19 @@ impl<'a> DiskReservation<'a> {
 
         checkpoint_bytes += parsed.objects.as_ref().map_or(0, String::len) as u64;
         let journal = &node.journal;
-        let needed = record_bytes + RESERVE_COPIES * checkpoint_bytes;
+        let needed_bytes = record_bytes + RESERVE_COPIES * checkpoint_bytes;
         // If the reserves are too small, they are enlarged. The free space is checked first,
         // because a failing attempt would fill the disk for a moment and block publishers.
+        let fits_on_disk = || journal.free_bytes().is_none_or(|free| needed_bytes <= free);
         let has_reserves = journal.admit_checkpoint_bytes(checkpoint_bytes)
-            || journal.free_bytes().is_none_or(|free| needed <= free)
-                && journal.grow_checkpoint_reserve(checkpoint_bytes);
+            || (fits_on_disk() && journal.grow_checkpoint_reserve(checkpoint_bytes));
         let reservation = if has_reserves {
             journal.reserve_room(record_bytes)
         } else {
             None
         };
         let records = reservation.ok_or_else(|| {
-            let mib = needed.div_ceil(1 << 20);
+            let mib = needed_bytes.div_ceil(1 << 20);
             ImportError::temporary(format!(
                 "the disk is full: the import needs about {mib} MiB; free some space and try again"
             ))

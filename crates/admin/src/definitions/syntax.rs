@@ -23,8 +23,9 @@ pub(super) fn read(bytes: &[u8]) -> Result<DefinitionsFile, ImportError> {
         let message = error.to_string();
         let reason = message.split(" at line ").next().unwrap_or_default();
         // Parse again to find the path of the error. Tracking it would slow down the first pass.
-        let mut again = serde_json::Deserializer::from_str(&text);
-        let reason = match serde_path_to_error::deserialize::<_, DefinitionsFile>(&mut again) {
+        let mut deserializer = serde_json::Deserializer::from_str(&text);
+        let reason = match serde_path_to_error::deserialize::<_, DefinitionsFile>(&mut deserializer)
+        {
             Err(found) if error.is_data() => format!("{reason} (in {})", found.path()),
             Ok(_) | Err(_) => format!("{reason}; {}", syntax_advice(&text, &error, reason)),
         };
@@ -57,11 +58,13 @@ impl EntryLocation {
     /// Returns the line on which the entry starts. If the section has too few entries, the error is
     /// their number, so that the caller can continue in the next file.
     pub(super) fn line_in(self, file: &[u8]) -> Result<usize, usize> {
-        let Self(section, number) = self;
+        let Self(section, index) = self;
         let text = Text::decode(file);
         let mut json = serde_json::Deserializer::from_str(text.as_str_lossy());
-        let entries = json.deserialize_map(Section(section)).unwrap_or_default();
-        let entry = entries.get(number).ok_or(entries.len())?;
+        let entries = json
+            .deserialize_map(SectionVisitor(section))
+            .unwrap_or_default();
+        let entry = entries.get(index).ok_or(entries.len())?;
         // The raw entry is a slice of the text, so the difference of the addresses is its offset.
         let offset = entry.get().as_ptr().addr() - text.as_str_lossy().as_ptr().addr();
         let before = text.as_str_lossy().get(..offset).unwrap_or_default();
@@ -70,9 +73,9 @@ impl EntryLocation {
 }
 
 /// Collects the entries of a section, which a file may have more than once.
-struct Section(&'static str);
+struct SectionVisitor(&'static str);
 
-impl<'de> Visitor<'de> for Section {
+impl<'de> Visitor<'de> for SectionVisitor {
     type Value = Vec<&'de RawValue>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -21,12 +21,14 @@ const CONNECTION_BYTES_MIN: u64 = 1 << 20;
 
 /// When each active alarm was first seen, by its name.
 #[derive(Default)]
-pub(super) struct AlarmCheck(Map<&'static str, u64>);
+pub(super) struct AlarmCheck {
+    raised_at: Map<&'static str, u64>,
+}
 
 /// The largest queues, each as its size in bytes and its description.
 pub(super) struct LargestQueues {
     /// Whether the queues are collected, which is needed only near or beyond a resource limit.
-    is_wanted: bool,
+    is_collecting: bool,
     by_memory: Vec<(u64, String)>,
     by_disk: Vec<(u64, String)>,
 }
@@ -34,14 +36,14 @@ pub(super) struct LargestQueues {
 impl LargestQueues {
     pub(super) fn new(node: &Node) -> Self {
         Self {
-            is_wanted: node.alarms.is_near_limit() || node.alarms.has_capacity_alarm(),
+            is_collecting: node.alarms.is_near_limit() || node.alarms.has_capacity_alarm(),
             by_memory: Vec::new(),
             by_disk: Vec::new(),
         }
     }
 
     pub(super) fn observe(&mut self, vhost: &Name, queue: &QueueView) {
-        if !self.is_wanted || queue.ready + queue.unsettled == 0 {
+        if !self.is_collecting || queue.ready + queue.unsettled == 0 {
             return;
         }
         let name = || {
@@ -51,8 +53,8 @@ impl LargestQueues {
                 quoted(vhost)
             )
         };
-        rank(&mut self.by_memory, queue.memory_bytes, name);
-        rank(
+        insert_if_largest(&mut self.by_memory, queue.memory_bytes, name);
+        insert_if_largest(
             &mut self.by_disk,
             queue.ready_bytes + queue.unsettled_bytes,
             name,
@@ -60,11 +62,10 @@ impl LargestQueues {
     }
 
     /// Returns a sentence that lists the largest holders, with a leading space; empty without any.
-    fn describe(&self, node: &Node, is_memory: bool) -> String {
-        let largest = if is_memory {
-            self.largest_in_memory(node)
-        } else {
-            self.by_disk.clone()
+    fn describe(&self, node: &Node, resource: Resource) -> String {
+        let largest = match resource {
+            Resource::Memory => self.largest_in_memory(node),
+            Resource::Disk => self.by_disk.clone(),
         };
         if largest.is_empty() {
             return String::new();
@@ -89,7 +90,7 @@ impl LargestQueues {
                         .client_name()
                         .unwrap_or_else(|| connection.name())
                 };
-                rank(&mut largest, bytes, || {
+                insert_if_largest(&mut largest, bytes, || {
                     format!("connection {}", quoted(name()))
                 });
             }
@@ -99,7 +100,7 @@ impl LargestQueues {
 }
 
 /// Adds a holder to the sorted list if it is among the [`HOLDERS_MAX`] largest.
-fn rank(largest: &mut Vec<(u64, String)>, bytes: u64, name: impl FnOnce() -> String) {
+fn insert_if_largest(largest: &mut Vec<(u64, String)>, bytes: u64, name: impl FnOnce() -> String) {
     if largest
         .get(HOLDERS_MAX - 1)
         .is_none_or(|(least, _)| bytes > *least)
@@ -118,52 +119,67 @@ impl AlarmCheck {
         holders: &LargestQueues,
         report: &mut Report,
     ) {
-        let before = std::mem::take(&mut self.0);
-        let reading = node.alarms.usage();
+        let previously_raised_at = std::mem::take(&mut self.raised_at);
+        let usage = node.alarms.usage();
         for alarm in node.alarms.raised() {
-            let since = before.get(alarm.name()).copied().unwrap_or(now);
-            self.0.insert(alarm.name(), since);
+            let since = previously_raised_at
+                .get(alarm.name())
+                .copied()
+                .unwrap_or(now);
+            self.raised_at.insert(alarm.name(), since);
             // A stalled disk is reported from its second sample on, so that one slow write is
             // ignored.
             if alarm == Alarm::DiskStalled && since == now {
                 continue;
             }
-            let Shortage {
-                setting,
-                cause,
-                fix,
-            } = describe(alarm, &reading);
-            let connections = views::connections(node);
-            let blocked = connections
-                .filter(|connection| connection.handle.flow.is_blocked.load(Ordering::Relaxed));
-            let time = format_duration(now - since);
-            let blocked = blocked.count() as u64;
-            let text = format!(
-                "Publishers have been blocked for {time} ({} waiting), because {cause}.{}",
-                format_count(blocked, "connection"),
-                holders.describe(node, alarm == Alarm::Memory),
-            );
-            let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
-            report.add(Audience::MonitoringUsers, finding.serious_if(true));
-
-            // Users without the `monitoring` tag get a version without figures or other users'
-            // queues.
-            let text = format!(
-                "Publishers have been blocked for {time} by a {} alarm. Consumers continue.",
-                alarm.resource()
-            );
-            let fix = "Consume the queues that have a backlog, and tell an administrator.";
-            let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
-            report.add(Audience::OtherUsers, finding.serious_if(true));
+            report_alarm(node, alarm, now - since, &usage, holders, report);
         }
         // Throttling is reported only while no memory or disk alarm blocks the publishers.
         if node.alarms.is_near_limit() && !node.alarms.has_capacity_alarm() {
             report.add(
                 Audience::MonitoringUsers,
-                near_watermark(node, &reading, holders),
+                throttling_finding(node, &usage, holders),
             );
         }
     }
+}
+
+fn report_alarm(
+    node: &Node,
+    alarm: Alarm,
+    age_seconds: u64,
+    usage: &ResourceUsage,
+    holders: &LargestQueues,
+    report: &mut Report,
+) {
+    let Shortage {
+        resource,
+        setting,
+        cause,
+        fix,
+    } = alarm_shortage(alarm, usage);
+    let connections = views::connections(node);
+    let blocked =
+        connections.filter(|connection| connection.handle.flow.is_blocked.load(Ordering::Relaxed));
+    let time = format_duration(age_seconds);
+    let blocked = blocked.count() as u64;
+    let text = format!(
+        "Publishers have been blocked for {time} ({} waiting), because {cause}.{}",
+        format_count(blocked, "connection"),
+        holders.describe(node, resource),
+    );
+    let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
+    report.add(Audience::MonitoringUsers, finding.serious_if(true));
+
+    // Users without the `monitoring` tag get a version without figures or other users'
+    // queues.
+    let text = format!(
+        "Publishers have been blocked for {time} by a {} alarm. Consumers continue.",
+        alarm.resource()
+    );
+    let fix = "Consume the queues that have a backlog, and tell an administrator.";
+    let finding = Finding::new(Kind::Alarm, setting, text, fix.to_owned());
+    report.add(Audience::OtherUsers, finding.serious_if(true));
 }
 
 const MEMORY_FIX: &str = "Consume the largest queues; purging them is faster, and deletes their \
@@ -175,18 +191,26 @@ const DISK_FIX: &str = "Consume the largest queues, or free space outside the da
                         deletes its messages. If the limit is too high, lower it: `menzil ctl \
                         set_disk_free_limit 50MB` (`disk_free_limit` in the configuration).";
 
+#[derive(Clone, Copy)]
+enum Resource {
+    Memory,
+    Disk,
+}
+
 /// The parts of a finding about a resource.
 struct Shortage {
+    resource: Resource,
     setting: &'static str,
     cause: String,
     fix: &'static str,
 }
 
-fn describe(alarm: Alarm, reading: &ResourceUsage) -> Shortage {
+fn alarm_shortage(alarm: Alarm, usage: &ResourceUsage) -> Shortage {
     match alarm {
-        Alarm::Memory => memory_shortage(reading, "above"),
-        Alarm::DiskLow => disk_shortage(reading, "below"),
+        Alarm::Memory => memory_shortage(usage, "above"),
+        Alarm::DiskLow => disk_shortage(usage, "below"),
         Alarm::DiskFull => Shortage {
+            resource: Resource::Disk,
             setting: "data_dir",
             cause: "the disk is full".to_owned(),
             fix: "Consume the largest queues, or free space outside the data directory; deleting \
@@ -194,6 +218,7 @@ fn describe(alarm: Alarm, reading: &ResourceUsage) -> Shortage {
                   messages.",
         },
         Alarm::DiskStalled => Shortage {
+            resource: Resource::Disk,
             setting: "data_dir",
             cause: "writes to the disk take longer than a second".to_owned(),
             fix: "Check the disk's health, and its load from other processes.",
@@ -201,36 +226,40 @@ fn describe(alarm: Alarm, reading: &ResourceUsage) -> Shortage {
     }
 }
 
-fn near_watermark(node: &Node, reading: &ResourceUsage, holders: &LargestQueues) -> Finding {
-    let is_memory = reading.memory_used >= reading.memory_limit / 4 * 3;
+fn throttling_finding(node: &Node, usage: &ResourceUsage, holders: &LargestQueues) -> Finding {
+    // Memory is named as the cause if at least three quarters of its limit are in use.
+    let is_memory = usage.memory_used >= usage.memory_limit / 4 * 3;
     let Shortage {
+        resource,
         setting,
         cause,
         fix,
     } = if is_memory {
-        memory_shortage(reading, "near")
+        memory_shortage(usage, "near")
     } else {
-        disk_shortage(reading, "near")
+        disk_shortage(usage, "near")
     };
-    let largest = holders.describe(node, is_memory);
+    let largest = holders.describe(node, resource);
     let text = format!("Publishers to growing queues are throttled, because {cause}.{largest}");
     Finding::new(Kind::LowLimit, setting, text, fix.to_owned())
 }
 
-fn memory_shortage(reading: &ResourceUsage, relation: &str) -> Shortage {
-    let used = format_size(reading.memory_used);
-    let limit = format_size(reading.memory_limit);
+fn memory_shortage(usage: &ResourceUsage, relation: &str) -> Shortage {
+    let used = format_size(usage.memory_used);
+    let limit = format_size(usage.memory_limit);
     Shortage {
+        resource: Resource::Memory,
         setting: "memory_high_watermark",
         cause: format!("memory use ({used}) is {relation} the high watermark ({limit})"),
         fix: MEMORY_FIX,
     }
 }
 
-fn disk_shortage(reading: &ResourceUsage, relation: &str) -> Shortage {
-    let free = format_size(reading.disk_free);
-    let limit = format_size(reading.disk_free_limit);
+fn disk_shortage(usage: &ResourceUsage, relation: &str) -> Shortage {
+    let free = format_size(usage.disk_free);
+    let limit = format_size(usage.disk_free_limit);
     Shortage {
+        resource: Resource::Disk,
         setting: "disk_free_limit",
         cause: format!("free disk space ({free}) is {relation} the limit ({limit})"),
         fix: DISK_FIX,

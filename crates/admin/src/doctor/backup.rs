@@ -21,29 +21,29 @@ pub(crate) struct BackupSample {
     status: BackupStatus,
     /// Whether the server started empty although the store had other backups, so that a restore
     /// would now choose this server's backup.
-    hides_others: bool,
+    supersedes_other_backups: bool,
     /// The reports of the other cluster nodes. They are collected only if this node has a backup.
-    others: Reports,
+    peer_reports: Reports,
 }
 
 impl BackupSample {
     pub(crate) async fn take(
         node: &Arc<Node>,
         monitor: &Monitor,
-        survey: &Arc<PeerReports>,
+        peers: &Arc<PeerReports>,
     ) -> Self {
         let status = BackupStatus::from_monitor(monitor);
-        let others = match status.url {
-            Some(_) => survey.recent(node).await,
+        let peer_reports = match status.url {
+            Some(_) => peers.recent(node).await,
             None => Reports::new(),
         };
-        let hides_others = monitor
+        let supersedes_other_backups = monitor
             .status()
             .is_some_and(|status| status.supersedes_other_backups);
         Self {
             status,
-            hides_others,
-            others,
+            supersedes_other_backups,
+            peer_reports,
         }
     }
 
@@ -53,20 +53,20 @@ impl BackupSample {
         let Some(url) = &status.url else {
             return;
         };
-        let backup = match node.cluster {
+        let backup_name = match node.cluster {
             Some(_) => format!("backup of node {} to {}", host::node_name(), quoted(url)),
             None => format!("backup to {}", quoted(url)),
         };
         let is_empty_start =
-            (status.started_empty || self.hides_others) && now < STARTED_EMPTY_SECONDS;
+            (status.started_empty || self.supersedes_other_backups) && now < STARTED_EMPTY_SECONDS;
         let findings = [
-            behind(status, &backup),
+            lag_finding(status, &backup_name),
             status
                 .retention_error
                 .as_ref()
-                .map(|error| retention(error, &backup)),
-            is_empty_start.then(|| started_empty(node, status, url, now)),
-            mismatch(url, &self.others),
+                .map(|error| retention_finding(error, &backup_name)),
+            is_empty_start.then(|| empty_start_finding(node, status, url, now)),
+            url_mismatch_finding(url, &self.peer_reports),
         ];
         for finding in findings.into_iter().flatten() {
             report.add(Audience::MonitoringUsers, finding);
@@ -74,8 +74,8 @@ impl BackupSample {
     }
 }
 
-/// Returns a finding if the backup is failing or behind. `backup` is the phrase that names it.
-fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
+/// Returns a finding if the backup is failing or behind. `backup_name` is the phrase that names it.
+fn lag_finding(status: &BackupStatus, backup_name: &str) -> Option<Finding> {
     let seconds = status.whole_lag_seconds();
     let missing = match seconds {
         0 => String::new(),
@@ -87,14 +87,14 @@ fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
     let (text, fix) = match &status.error {
         Some(error) => (
             format!(
-                "The {backup} is failing: {}.{missing}",
+                "The {backup_name} is failing: {}.{missing}",
                 without_final_period(error)
             ),
             "Make the store reachable and writable; the backup then continues by itself. If \
              `backup_url` or a credential is wrong, correct it and restart the server.",
         ),
         None if status.state == BackupState::Behind => (
-            format!("The {backup} is behind.{missing}"),
+            format!("The {backup_name} is behind.{missing}"),
             "If the server has much data and the backup is new, wait for its first upload. \
              Otherwise check that the store responds, and that the network to it is faster than \
              the publishers.",
@@ -109,9 +109,9 @@ fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
     ))
 }
 
-fn retention(error: &str, backup: &str) -> Finding {
+fn retention_finding(error: &str, backup_name: &str) -> Finding {
     let text = format!(
-        "Expired objects of the {backup} cannot be deleted, so it grows: {}.",
+        "Expired objects of the {backup_name} cannot be deleted, so it grows: {}.",
         without_final_period(error)
     );
     let fix = "Allow the server to list and delete objects under `backup_url`. It tries again \
@@ -125,14 +125,14 @@ fn retention(error: &str, backup: &str) -> Finding {
     )
 }
 
-fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Finding {
-    let key = if status.encrypted {
+fn empty_start_finding(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Finding {
+    let key_option = if status.encrypted {
         let file = node.settings.backup_key_file.as_os_str();
         format!(" --key-file {}", shell_quote(file.as_encoded_bytes()))
     } else {
         String::new()
     };
-    let list = format!("`menzil restore {} --list{key}`", shell_quote(url));
+    let list_command = format!("`menzil restore {} --list{key_option}`", shell_quote(url));
     let (setting, cause, fix) = if status.started_empty {
         (
             "restore_if_empty",
@@ -141,7 +141,7 @@ fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Fin
                 quoted(url)
             ),
             format!(
-                "check `backup_url`; {list} shows the backups there. To restore from another URL, \
+                "check `backup_url`; {list_command} shows the backups there. To restore from another URL, \
                  stop the server, move its data directory away, correct `backup_url` and start it"
             ),
         )
@@ -154,7 +154,7 @@ fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Fin
             ),
             format!(
                 "stop the server, move its data directory away, and restore with `--from ID`; \
-                 {list} shows the IDs"
+                 {list_command} shows the IDs"
             ),
         )
     };
@@ -170,11 +170,11 @@ fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Fin
 }
 
 /// Reports nodes with different URLs. The text is the same on every node, so it is listed once.
-fn mismatch(url: &str, others: &Reports) -> Option<Finding> {
-    let others = others
+fn url_mismatch_finding(url: &str, peer_reports: &Reports) -> Option<Finding> {
+    let peer_urls = peer_reports
         .values()
         .map(|report| (&*report.name, &*report.backup_url));
-    let urls: BTreeMap<&str, &str> = others.chain([(host::node_name(), url)]).collect();
+    let urls: BTreeMap<&str, &str> = peer_urls.chain([(host::node_name(), url)]).collect();
     if urls.values().all(|other| *other == url) {
         return None;
     }

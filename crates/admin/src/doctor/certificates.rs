@@ -19,7 +19,7 @@ struct Expiry {
     /// The end of the certificate's validity, in seconds since 1970.
     not_after: u64,
     /// Whether the certificate stays trusted after it expires, because of `tls_allow_expired_ca`.
-    is_allowed: bool,
+    stays_trusted: bool,
     fix: &'static str,
 }
 
@@ -35,11 +35,11 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
         report.add(Audience::MonitoringUsers, expiry.finding(now));
     }
     for subject in node.tls.unusable_cas() {
-        report.add(Audience::MonitoringUsers, unusable_ca(&subject));
+        report.add(Audience::MonitoringUsers, unusable_ca_finding(&subject));
     }
 }
 
-fn unusable_ca(subject: &str) -> Finding {
+fn unusable_ca_finding(subject: &str) -> Finding {
     let text = format!(
         "CA {} in tls_client_ca may not issue client certificates, so its clients are refused.",
         quoted(subject)
@@ -58,7 +58,7 @@ fn listener_expiries(node: &Node) -> impl Iterator<Item = Expiry> {
         .map(|certificate| Expiry {
             title: format!("Certificate {}", quoted(&certificate.subject)),
             not_after: certificate.not_after,
-            is_allowed: node.tls.allows_expiry_of(&certificate),
+            stays_trusted: node.tls.allows_expiry_of(&certificate),
             name: certificate.subject,
             fix: "Replace the certificate's file. The server loads it within 10 seconds, and \
               open connections stay open.",
@@ -74,7 +74,7 @@ fn outgoing_ca_expiries() -> impl Iterator<Item = Expiry> {
             quoted(&ca.source)
         ),
         not_after: ca.not_after,
-        is_allowed: is_expired_ca_allowed(),
+        stays_trusted: is_expired_ca_allowed(),
         fix: "Add the renewed CA certificate there. Then restart the link that uses it, or for \
               any other connection the server.",
     })
@@ -82,13 +82,13 @@ fn outgoing_ca_expiries() -> impl Iterator<Item = Expiry> {
 
 impl Expiry {
     fn finding(&self, now: u64) -> Finding {
-        let left = self.not_after.saturating_sub(now);
-        let when = match left {
+        let seconds_left = self.not_after.saturating_sub(now);
+        let when = match seconds_left {
             0 => format!("expired {} ago", format_duration(now - self.not_after)),
-            _ => format!("expires in {}", format_duration(left)),
+            _ => format!("expires in {}", format_duration(seconds_left)),
         };
-        let effect = match left {
-            _ if self.is_allowed => "It stays trusted only because of tls_allow_expired_ca",
+        let effect = match seconds_left {
+            _ if self.stays_trusted => "It stays trusted only because of tls_allow_expired_ca",
             0 => "TLS handshakes fail",
             _ => "TLS handshakes will then fail",
         };
@@ -99,6 +99,6 @@ impl Expiry {
             text,
             self.fix.to_owned(),
         )
-        .serious_if(left <= SERIOUS_SECONDS && !self.is_allowed)
+        .serious_if(seconds_left <= SERIOUS_SECONDS && !self.stays_trusted)
     }
 }

@@ -1,6 +1,6 @@
 //! Finds queues, bindings and connections that are created and removed at a high rate.
 //!
-//! This is called *churn*. The counters are sampled at each examination, and an *episode* is a
+//! This is called *churn*. The counters are sampled at each examination, and a *burst* is a
 //! series of samples with churn and without a long pause.
 
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use super::words::{format_number, quoted};
 /// The number of objects that must be both created and removed in one sample to count as churn.
 const OBJECTS_PER_SAMPLE: u64 = 25;
 const CONNECTIONS_PER_SAMPLE: u64 = 250;
-/// An episode ends after this long without churn.
+/// A burst ends after this long without churn.
 const PAUSE_SECONDS: u64 = 60;
 
 /// The churn of one virtual host.
@@ -29,41 +29,39 @@ pub(super) struct TopologyChurn {
 
 impl TopologyChurn {
     pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
-        let (counters, routing) = host
+        let (counters, (routing_created, routing_deleted)) = host
             .shard
             .inspect(|shard| (shard.counters(), shard.routing_changes()));
-        let (created, deleted) = routing;
+
         let has_queue_churn = self.queues.observe(
             counters.queues_created,
             counters.queues_deleted,
             OBJECTS_PER_SAMPLE,
             host.now,
         );
-        let has_routing_churn =
-            self.routing
-                .observe(created, deleted, OBJECTS_PER_SAMPLE, host.now);
+        let has_routing_churn = self.routing.observe(
+            routing_created,
+            routing_deleted,
+            OBJECTS_PER_SAMPLE,
+            host.now,
+        );
 
-        let (episode, object, noun, fix) = if has_queue_churn {
+        let (burst, object, noun, fix) = if has_queue_churn {
             let fix = "Use long-lived queues, use `amq.rabbitmq.reply-to` for RPC replies, and \
                        reconnect with exponential backoff and jitter.";
-            (self.queues.episode, "queues", "queues", fix)
+            (self.queues.burst, "queues", "queues", fix)
         } else if has_routing_churn {
             let fix = "Declare exchanges and bindings once, at startup or in a definitions file.";
-            (
-                self.routing.episode,
-                "bindings",
-                "bindings or exchanges",
-                fix,
-            )
+            (self.routing.burst, "bindings", "bindings or exchanges", fix)
         } else {
             return;
         };
         let text = format!(
             "Clients created and deleted {} {noun} in virtual host {} {}. They probably declare \
              them for each request, or reconnect in a loop.",
-            format_number(episode.count),
+            format_number(burst.count),
             quoted(&host.shard.name),
-            episode.describe_period(host.now),
+            burst.describe_period(host.now),
         );
         let finding = Finding::new(Kind::TopologyChurn, object, text, fix.to_owned());
         report.add(host.audience(), finding);
@@ -79,12 +77,12 @@ pub(super) struct Churn {
     /// together may lose their queues in one sample and declare them in the next.
     unmatched_created: u64,
     unmatched_removed: u64,
-    episode: EventBurst,
+    burst: EventBurst,
 }
 
 impl Churn {
     /// Adds a sample, and returns whether churn should be reported. That requires three samples
-    /// that reach `threshold`, or ten times that many objects in the episode.
+    /// that reach `threshold`, or ten times that many objects in the burst.
     fn observe(
         &mut self,
         created_total: u64,
@@ -102,8 +100,8 @@ impl Churn {
         self.unmatched_removed = removed.min(recently_removed - replaced);
 
         let counted = if replaced >= threshold { replaced } else { 0 };
-        self.episode.observe(counted, now, PAUSE_SECONDS);
-        self.episode.samples >= 3 || self.episode.count >= 10 * threshold
+        self.burst.observe(counted, now, PAUSE_SECONDS);
+        self.burst.samples >= 3 || self.burst.count >= 10 * threshold
     }
 
     pub(super) fn examine_connections(&mut self, node: &Node, now: u64, report: &mut Report) {
@@ -115,8 +113,8 @@ impl Churn {
         let text = format!(
             "Clients opened and closed {} connections {}. They probably connect for each message, \
              or reconnect in a loop.",
-            format_number(self.episode.count),
-            self.episode.describe_period(now),
+            format_number(self.burst.count),
+            self.burst.describe_period(now),
         );
         let fix = "Keep connections open, and reconnect with exponential backoff and jitter. The \
                    server's log shows the clients' addresses.";

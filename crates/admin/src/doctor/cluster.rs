@@ -1,6 +1,6 @@
 //! Problems of a cluster: lost quorums, missing replicas, and nodes that differ from the others.
 //!
-//! Each function that returns an `Option<Finding>` checks for one problem. A *group* is the Raft
+//! Each `check_` function returns a finding if its problem exists. A *group* is the Raft
 //! group of a virtual host or of the catalog.
 
 #[cfg(test)]
@@ -25,20 +25,22 @@ const NAMES_MAX: usize = 3;
 /// The kind and object of each problem in the last examination. A problem is reported only when two
 /// consecutive examinations find it, which excludes brief elections and restarts.
 #[derive(Default)]
-pub(super) struct ClusterCheck(BTreeSet<(Kind, String)>);
+pub(super) struct ClusterCheck {
+    problems: BTreeSet<(Kind, String)>,
+}
 
 impl ClusterCheck {
     pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
         let Some(cluster) = &node.cluster else { return };
         let local_report = cluster_status::Report::from_node(node);
         let reports = Reports::from([(cluster.local_id(), local_report.into())]);
-        let before = std::mem::take(&mut self.0);
+        let previous_problems = std::mem::take(&mut self.problems);
         for finding in findings(&ClusterStatus::build(node, cluster, &reports)) {
             let key = (finding.kind, finding.object.clone());
             // The `alarms` module reports this node's own alarms in more detail.
-            let is_own_alarm =
+            let is_local_alarm =
                 finding.kind == Kind::Alarm && finding.object == menzil_base::host::node_name();
-            if before.contains(&key) && !is_own_alarm {
+            if previous_problems.contains(&key) && !is_local_alarm {
                 if finding.kind == Kind::NoQuorum {
                     // A lost quorum affects every client, so users without the `monitoring` tag see
                     // it too.
@@ -46,49 +48,40 @@ impl ClusterCheck {
                 }
                 report.add(Audience::MonitoringUsers, finding);
             }
-            self.0.insert(key);
+            self.problems.insert(key);
         }
         for link in cluster_status::partly_configured_links(node, cluster) {
-            report.add(Audience::MonitoringUsers, partial_link(&link));
+            report.add(Audience::MonitoringUsers, partial_link_finding(&link));
         }
     }
 }
 
 /// Returns the findings, the most severe first. There is at most one of a kind for each node.
 pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(no_quorum(status).or_else(|| no_leader(status)));
-    findings.extend(status.nodes.iter().filter_map(|node| stalled(status, node)));
-    findings.extend(status.nodes.iter().filter_map(node_down));
-    findings.extend(status.nodes.iter().filter_map(node_alarm));
-    findings.extend(status.nodes.iter().filter_map(needs_space));
-    findings.extend(quorum_critical(status));
-    findings.extend(under_replicated(status));
-    findings.extend(status.nodes.iter().filter_map(|node| lagging(status, node)));
-    findings.extend(
-        status
-            .nodes
-            .iter()
-            .filter_map(|node| clock_skew(status, node)),
-    );
-    findings.extend(few_voters(status));
-    findings.extend(mixed_versions(status));
-    findings.extend(
-        status
-            .nodes
-            .iter()
-            .find_map(|node| unbalanced(status, node)),
-    );
+    let nodes = || status.nodes.iter();
+    let mut findings = Vec::from_iter(check_no_quorum(status).or_else(|| check_no_leader(status)));
+    findings.extend(nodes().filter_map(|node| check_stalled(status, node)));
+    findings.extend(nodes().filter_map(check_node_down));
+    findings.extend(nodes().filter_map(check_node_alarm));
+    findings.extend(nodes().filter_map(check_needs_space));
+    findings.extend(check_quorum_critical(status));
+    findings.extend(check_under_replicated(status));
+    findings.extend(nodes().filter_map(|node| check_lagging(status, node)));
+    findings.extend(nodes().filter_map(|node| check_clock_skew(status, node)));
+    findings.extend(check_few_voters(status));
+    findings.extend(check_mixed_versions(status));
+    findings.extend(nodes().find_map(|node| check_unbalanced(status, node)));
     findings
 }
 
-fn finding(kind: Kind, object: &str, text: String, fix: &str) -> Finding {
+fn cluster_finding(kind: Kind, object: &str, text: String, fix: &str) -> Finding {
     Finding {
         object_type: ObjectType::Cluster,
         ..Finding::new(kind, object, text, fix.to_owned())
     }
 }
 
-fn no_quorum(status: &ClusterStatus) -> Option<Finding> {
+fn check_no_quorum(status: &ClusterStatus) -> Option<Finding> {
     let reason = status.unavailable.as_ref()?;
     let text = format!("Node {} cannot serve clients ({reason}).", status.node);
     let fix = if status.has_majority() {
@@ -98,19 +91,19 @@ fn no_quorum(status: &ClusterStatus) -> Option<Finding> {
         "Start the stopped nodes or repair the network, until more than half of the nodes reach \
          each other. If most nodes are lost for good, see `menzil cluster recover --help`."
     };
-    Some(finding(Kind::NoQuorum, &status.node, text, fix).serious_if(true))
+    Some(cluster_finding(Kind::NoQuorum, &status.node, text, fix).serious_if(true))
 }
 
-fn no_leader(status: &ClusterStatus) -> Option<Finding> {
+fn check_no_leader(status: &ClusterStatus) -> Option<Finding> {
     let names = names_in_state(status, GroupState::NoLeader)?;
     let text = format!("There is no leader for {names}, so clients are refused there.");
     let fix = "A leader needs more than half of the replicas. Start the nodes that \
                `menzil ctl cluster_status` lists as offline. If they are lost for good, \
                `menzil ctl recover_vhost VHOST` shows what a forced recovery would lose.";
-    Some(finding(Kind::NoLeader, "cluster", text, fix).serious_if(true))
+    Some(cluster_finding(Kind::NoLeader, "cluster", text, fix).serious_if(true))
 }
 
-fn stalled(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+fn check_stalled(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     let groups: Vec<_> = status
         .groups()
@@ -125,10 +118,10 @@ fn stalled(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     );
     let fix = "A commit needs more than half of the replicas. Start the nodes that are down, \
                and add disk space on those that have a disk alarm.";
-    Some(finding(Kind::NoLeader, name, text, fix).serious_if(true))
+    Some(cluster_finding(Kind::NoLeader, name, text, fix).serious_if(true))
 }
 
-fn node_down(node: &NodeStatus) -> Option<Finding> {
+fn check_node_down(node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     if node.running {
         return None;
@@ -140,10 +133,10 @@ fn node_down(node: &NodeStatus) -> Option<Finding> {
         node.address,
         shell_quote(name)
     );
-    Some(finding(Kind::NodeDown, name, text, &fix))
+    Some(cluster_finding(Kind::NodeDown, name, text, &fix))
 }
 
-fn node_alarm(node: &NodeStatus) -> Option<Finding> {
+fn check_node_alarm(node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     let resources = node.alarms.join(" and a ");
     if resources.is_empty() {
@@ -160,10 +153,10 @@ fn node_alarm(node: &NodeStatus) -> Option<Finding> {
     let fix = "Give it more of what it lacks, or correct its limit. `menzil doctor` on that \
                node shows the figures. Leaders do not move back until you run \
                `menzil ctl rebalance`.";
-    Some(finding(Kind::Alarm, name, text, fix))
+    Some(cluster_finding(Kind::Alarm, name, text, fix))
 }
 
-fn needs_space(node: &NodeStatus) -> Option<Finding> {
+fn check_needs_space(node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     let megabytes = node.disk_bytes_needed.div_ceil(1_000_000);
     if megabytes == 0 {
@@ -175,30 +168,31 @@ fn needs_space(node: &NodeStatus) -> Option<Finding> {
         "Add at least {megabytes} MB to its disk, or let consumers reduce the backlog. It then \
          catches up by itself, once the other replicas are online."
     );
-    Some(finding(Kind::LaggingFollower, name, text, &fix))
+    Some(cluster_finding(Kind::LaggingFollower, name, text, &fix))
 }
 
-fn quorum_critical(status: &ClusterStatus) -> Option<Finding> {
+fn check_quorum_critical(status: &ClusterStatus) -> Option<Finding> {
     let names = names_in_state(status, GroupState::QuorumCritical)?;
     let text = format!("A replica is offline, and one more failure would stop {names}.");
     let fix = "Bring the offline replicas back. Until then, stop no node on which \
                `menzil ctl check_if_node_is_quorum_critical` fails.";
-    Some(finding(Kind::QuorumCritical, "cluster", text, fix))
+    Some(cluster_finding(Kind::QuorumCritical, "cluster", text, fix))
 }
 
-fn under_replicated(status: &ClusterStatus) -> Option<Finding> {
+fn check_under_replicated(status: &ClusterStatus) -> Option<Finding> {
     let names = names_in_state(status, GroupState::UnderReplicated)?;
     let text = format!("There are fewer current replicas than intended of {names}.");
     let fix = "Start the nodes that are down. A new replica votes as soon as it has caught up.";
-    Some(finding(Kind::UnderReplicated, "cluster", text, fix))
+    Some(cluster_finding(Kind::UnderReplicated, "cluster", text, fix))
 }
 
-fn lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+fn check_lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let behind: Vec<_> = status
         .groups()
         .filter(|group| group.is_behind_on(&node.name))
         .collect();
-    if !node.running || node.disk_bytes_needed > 0 || behind.is_empty() {
+    let has_other_finding = !node.running || node.disk_bytes_needed > 0;
+    if has_other_finding || behind.is_empty() {
         return None;
     }
     let name = &node.name;
@@ -206,10 +200,10 @@ fn lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let text = format!("Node {name} is running, but is behind the leader of {groups}.");
     let fix = "After a restart, wait for it to catch up. Otherwise check its disk, its alarms, \
                and the network between it and the leader.";
-    Some(finding(Kind::LaggingFollower, name, text, fix))
+    Some(cluster_finding(Kind::LaggingFollower, name, text, fix))
 }
 
-fn clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+fn check_clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let offset_ms = node.clock_offset_ms?;
     if offset_ms.unsigned_abs() < CLOCK_OFFSET_MS_MAX {
         return None;
@@ -222,10 +216,10 @@ fn clock_skew(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
         status.node
     );
     let fix = "Synchronise the clocks of all nodes, for example with NTP.";
-    Some(finding(Kind::ClockSkew, &node.name, text, fix))
+    Some(cluster_finding(Kind::ClockSkew, &node.name, text, fix))
 }
 
-fn few_voters(status: &ClusterStatus) -> Option<Finding> {
+fn check_few_voters(status: &ClusterStatus) -> Option<Finding> {
     let (kind, text, nodes) = match status.nodes.len() {
         1 => (
             Kind::OneVoter,
@@ -240,7 +234,7 @@ fn few_voters(status: &ClusterStatus) -> Option<Finding> {
         _ => return None,
     };
     let fix = format!("Add {nodes}. `menzil cluster token` prints a token for one node.");
-    Some(finding(
+    Some(cluster_finding(
         kind,
         "cluster",
         format!("The cluster has {text}."),
@@ -248,7 +242,7 @@ fn few_voters(status: &ClusterStatus) -> Option<Finding> {
     ))
 }
 
-fn mixed_versions(status: &ClusterStatus) -> Option<Finding> {
+fn check_mixed_versions(status: &ClusterStatus) -> Option<Finding> {
     let versions: BTreeSet<_> = status
         .nodes
         .iter()
@@ -261,10 +255,10 @@ fn mixed_versions(status: &ClusterStatus) -> Option<Finding> {
     let versions = Vec::from_iter(versions).join(", ");
     let text = format!("The nodes run different versions: {versions}.");
     let fix = "Finish the rolling upgrade. `menzil ctl cluster_status` shows each node's version.";
-    Some(finding(Kind::MixedVersions, "cluster", text, fix))
+    Some(cluster_finding(Kind::MixedVersions, "cluster", text, fix))
 }
 
-fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
+fn check_unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let could_lead = |other: &NodeStatus| {
         other.name != node.name && other.running && !other.being_drained && other.replicas > 0
     };
@@ -278,11 +272,16 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
                STOMP, stream and Redis clients have to reconnect. If cluster_keep_connections \
                is off or a node runs 0.2.0, all clients do, and exclusive and transient queues \
                and transient messages are lost.";
-    Some(finding(Kind::UnbalancedLeaders, &node.name, text, fix))
+    Some(cluster_finding(
+        Kind::UnbalancedLeaders,
+        &node.name,
+        text,
+        fix,
+    ))
 }
 
 /// Describes a shovel or other link that is in the settings of only some nodes.
-fn partial_link(link: &PartlyConfiguredLink) -> Finding {
+fn partial_link_finding(link: &PartlyConfiguredLink) -> Finding {
     let [vhost, _, name] = &link.key;
     let lacking = link.voters_without_link.join(" and ");
     let effect = match &link.leader_without_link {

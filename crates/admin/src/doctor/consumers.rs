@@ -19,32 +19,32 @@ const SINGLE_MESSAGE_SECONDS: u64 = 300;
 /// The recorded progress of each consumer of a virtual host, by [`ConsumerProgress::id`].
 pub(super) type ProgressTrackers = Map<u64, ProgressTracker>;
 
-struct Stuck {
+struct StuckConsumer {
     consumer: ConsumerView,
     progress: ConsumerProgress,
     seconds: u64,
 }
 
-/// Adds one finding for each queue with stuck consumers. `before` is the progress from the previous
-/// examination. Returns the updated progress, and the names of those queues.
+/// Adds one finding for each queue with stuck consumers. `previous` is the progress from the
+/// previous examination. Returns the updated progress, and the names of those queues.
 pub(super) fn examine(
     host: &Host<'_>,
-    before: Option<&ProgressTrackers>,
+    previous: Option<&ProgressTrackers>,
     report: &mut Report,
 ) -> (ProgressTrackers, Set<Name>) {
-    let mut tracks = ProgressTrackers::default();
-    tracks.reserve(before.map_or(0, ProgressTrackers::len));
-    let mut by_queue: Map<Name, Vec<Stuck>> = Map::default();
+    let mut trackers = ProgressTrackers::default();
+    trackers.reserve(previous.map_or(0, ProgressTrackers::len));
+    let mut by_queue: Map<Name, Vec<StuckConsumer>> = Map::default();
     for (consumer, progress) in views::consumers_with_progress(host.shard) {
-        let known = before.and_then(|tracks| tracks.get(&progress.id));
-        let track = ProgressTracker::with_sample(known, &progress, host.now);
-        tracks.insert(progress.id, track);
-        let holds_up_others = progress.queue_ready > 0 || progress.unsettled > 1;
-        if let Some(seconds) = track.stuck_seconds(host.now)
-            && (holds_up_others || seconds >= SINGLE_MESSAGE_SECONDS)
+        let previous_tracker = previous.and_then(|trackers| trackers.get(&progress.id));
+        let tracker = ProgressTracker::with_sample(previous_tracker, &progress, host.now);
+        trackers.insert(progress.id, tracker);
+        let delays_other_messages = progress.queue_ready > 0 || progress.unsettled > 1;
+        if let Some(seconds) = tracker.stuck_seconds(host.now)
+            && (delays_other_messages || seconds >= SINGLE_MESSAGE_SECONDS)
         {
             let consumers = by_queue.entry(consumer.queue.clone()).or_default();
-            consumers.push(Stuck {
+            consumers.push(StuckConsumer {
                 consumer,
                 progress,
                 seconds,
@@ -53,24 +53,24 @@ pub(super) fn examine(
     }
 
     // Each finding describes the consumer that has been stuck longest, and counts the others.
-    let rank = |stuck: &Stuck| (Reverse(stuck.seconds), stuck.progress.id);
+    let sort_key = |stuck: &StuckConsumer| (Reverse(stuck.seconds), stuck.progress.id);
     let mut queues: Vec<_> = by_queue
         .into_values()
         .filter_map(|consumers| {
             let others = consumers.len() as u64 - 1;
-            Some((consumers.into_iter().min_by_key(rank)?, others))
+            Some((consumers.into_iter().min_by_key(sort_key)?, others))
         })
         .collect();
-    queues.sort_unstable_by_key(|(worst, _)| rank(worst));
+    queues.sort_unstable_by_key(|(worst, _)| sort_key(worst));
     for (worst, others) in &queues {
         let describe = || describe(host, worst, *others);
         report.add_with(Kind::StuckConsumer, host.audience(), describe);
     }
     let names = queues.into_iter().map(|(worst, _)| worst.consumer.queue);
-    (tracks, names.collect())
+    (trackers, names.collect())
 }
 
-fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
+fn describe(host: &Host<'_>, stuck: &StuckConsumer, others: u64) -> Option<Finding> {
     let consumer = &stuck.consumer;
     let progress = &stuck.progress;
     let connection = views::connection(host.node, consumer.channel.connection)?;
@@ -81,8 +81,8 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     let problem = if consumer.no_ack {
         format!("has not read from its socket for {time}")
     } else {
-        let held = format_count(progress.unsettled, "message");
-        format!("holds {held} and has acknowledged none for {time}")
+        let unacknowledged = format_count(progress.unsettled, "message");
+        format!("holds {unacknowledged} and has acknowledged none for {time}")
     };
     let waiting = match progress.queue_ready {
         0 => String::new(),
@@ -124,7 +124,7 @@ fn closing_advice(consumer: &ConsumerView, queue: &QueueView, connection: &str) 
             format_count(queue.ready + queue.unsettled, "message")
         );
     }
-    let held = if queue.stream.is_some() {
+    let consequence = if queue.stream.is_some() {
         "The stream keeps its messages, and the consumer can read them again"
     } else if consumer.no_ack {
         "The messages that it was sent are then lost, because it uses automatic acknowledgement"
@@ -135,7 +135,7 @@ fn closing_advice(consumer: &ConsumerView, queue: &QueueView, connection: &str) 
     };
     format!(
         "To release the queue, close the connection: `menzil ctl close_connection {} stuck`. \
-         {held}. Exclusive and auto-delete queues that only this connection uses are deleted with \
+         {consequence}. Exclusive and auto-delete queues that only this connection uses are deleted with \
          their messages.",
         shell_quote(connection)
     )

@@ -18,35 +18,41 @@ use super::words::{format_count, quoted};
 const REPORTED_SECONDS: u64 = 300;
 const NAME_BYTES_MAX: usize = 256;
 
-/// The recent discards for each virtual host, source and reason. An [`EventBurst`] sums the discards
-/// that follow each other without a long pause.
+/// The recent discards for each virtual host, source and reason. An [`EventBurst`] sums the
+/// discards that follow each other without a long pause.
 #[derive(Default)]
-pub(super) struct DiscardCheck(HashMap<DiscardKey, EventBurst>);
+pub(super) struct DiscardCheck {
+    bursts: HashMap<DiscardKey, EventBurst>,
+}
 
 impl DiscardCheck {
     pub(super) fn examine(&mut self, node: &Node, now: u64, report: &mut Report) {
         for (key, count) in node.discards.take_counts() {
             // The `unroutable` module reports these messages, together with their routing keys.
             if key.reason != Reason::DelayedUnroutable {
-                discards::entry_or_overflow(&mut self.0, key).observe(count, now, REPORTED_SECONDS);
+                discards::entry_or_overflow(&mut self.bursts, key).observe(
+                    count,
+                    now,
+                    REPORTED_SECONDS,
+                );
             }
         }
-        self.0.retain(|key, episode| {
-            // A sample of zero events ends an episode whose last discard is old enough.
-            episode.observe(0, now, REPORTED_SECONDS);
-            !episode.is_over() && node.shards.get(key.virtual_host.as_bytes()).is_some()
+        self.bursts.retain(|key, burst| {
+            // A sample of zero events ends a burst whose last discard is old enough.
+            burst.observe(0, now, REPORTED_SECONDS);
+            !burst.is_over() && node.shards.get(key.virtual_host.as_bytes()).is_some()
         });
-        let mut episodes: Vec<_> = self.0.iter().collect();
-        episodes.sort_by_key(|(key, episode)| (!is_serious(key.reason), Reverse(episode.count)));
-        for (key, episode) in episodes {
+        let mut bursts: Vec<_> = self.bursts.iter().collect();
+        bursts.sort_by_key(|(key, burst)| (!is_serious(key.reason), Reverse(burst.count)));
+        for (key, burst) in bursts {
             let audience = Audience::VirtualHost(key.virtual_host.clone());
-            let describe = || Some(describe(node, key, episode, now));
-            report.add_with(kind_of(key.reason), audience, describe);
+            let describe = || Some(describe(node, key, burst, now));
+            report.add_with(finding_kind(key.reason), audience, describe);
         }
     }
 }
 
-fn kind_of(reason: Reason) -> Kind {
+fn finding_kind(reason: Reason) -> Kind {
     if matches!(
         reason,
         Reason::SessionMessages | Reason::SessionBytes | Reason::Qos0Memory
@@ -71,7 +77,7 @@ fn is_serious(reason: Reason) -> bool {
     )
 }
 
-fn describe(node: &Node, key: &DiscardKey, episode: &EventBurst, now: u64) -> Finding {
+fn describe(node: &Node, key: &DiscardKey, burst: &EventBurst, now: u64) -> Finding {
     let (cause, setting) = key.reason.describe();
     let (noun, object_type, name): (_, _, &[u8]) = match &key.source {
         Source::Session(client_id) => ("MQTT session", ObjectType::MqttSession, client_id),
@@ -88,26 +94,26 @@ fn describe(node: &Node, key: &DiscardKey, episode: &EventBurst, now: u64) -> Fi
     let text = format!(
         "{noun} {} dropped {} {}: {cause}.",
         quoted(name.get(..NAME_BYTES_MAX).unwrap_or(name)),
-        format_count(episode.count, "message"),
-        episode.describe_period(now),
+        format_count(burst.count, "message"),
+        burst.describe_period(now),
     );
     let fix = match (&key.source, node.shards.get(key.virtual_host.as_bytes())) {
         (Source::Queue(queue), Some(shard)) if key.reason == Reason::DeliveryLimit => format!(
             "Keep such messages in a dead-letter queue: {}.",
             remedies::dead_letter_queue_commands(&shard, queue)
         ),
-        _ => fix(key.reason, setting.unwrap_or_default()),
+        _ => advice(key.reason, setting.unwrap_or_default()),
     };
     let finding = Finding {
         object_type,
-        ..Finding::new(kind_of(key.reason), &text_of(name), text, fix)
+        ..Finding::new(finding_kind(key.reason), &text_of(name), text, fix)
     };
     finding.serious_if(is_serious(key.reason))
 }
 
 /// Returns advice on avoiding such discards. `setting` names the limit that caused them, if any.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the enum is not exhaustive")]
-fn fix(reason: Reason, setting: &str) -> String {
+fn advice(reason: Reason, setting: &str) -> String {
     let fix = match reason {
         Reason::SessionMessages | Reason::SessionBytes => {
             return format!(

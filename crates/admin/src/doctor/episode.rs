@@ -10,22 +10,22 @@ pub(super) struct EventBurst {
     /// Samples that had events.
     pub(super) samples: u64,
     /// The time of the first sample that had events.
-    first: u64,
+    first_at: u64,
     /// The time of the latest sample that had events.
-    last: u64,
+    last_at: u64,
 }
 
 impl EventBurst {
-    /// Adds the events of one sample. The episode ends after `pause` seconds without any.
-    pub(super) fn observe(&mut self, events: u64, now: u64, pause: u64) {
+    /// Adds the events of one sample. The burst ends after `pause_seconds` without any.
+    pub(super) fn observe(&mut self, events: u64, now: u64, pause_seconds: u64) {
         if events > 0 {
             if self.count == 0 {
-                self.first = now;
+                self.first_at = now;
             }
             self.count += events;
             self.samples += 1;
-            self.last = now;
-        } else if now.saturating_sub(self.last) >= pause {
+            self.last_at = now;
+        } else if now.saturating_sub(self.last_at) >= pause_seconds {
             *self = Self::default();
         }
     }
@@ -34,20 +34,20 @@ impl EventBurst {
         self.count == 0
     }
 
-    /// Describes the episode's time span, as in `in the last 40 s`. The time of the last event is
+    /// Describes the burst's time span, as in `in the last 40 s`. The time of the last event is
     /// added unless it is recent.
     pub(super) fn describe_period(&self, now: u64) -> String {
         let age = |at: u64| now.saturating_sub(at);
         let period = format!(
             "in the last {}",
-            format_duration(age(self.first) + SAMPLE_SECONDS)
+            format_duration(age(self.first_at) + SAMPLE_SECONDS)
         );
-        if age(self.last) < 3 * SAMPLE_SECONDS {
+        if age(self.last_at) < 3 * SAMPLE_SECONDS {
             return period;
         }
         format!(
             "{period}, most recently {} ago",
-            format_duration(age(self.last))
+            format_duration(age(self.last_at))
         )
     }
 }

@@ -26,11 +26,13 @@ const FAN_OUT_SECONDS: u64 = 130;
 
 /// The exchanges of one virtual host that have had messages.
 #[derive(Default)]
-pub(super) struct ExchangeCheck(Map<ExchangeId, Track>);
+pub(super) struct ExchangeCheck {
+    traffic: Map<ExchangeId, Traffic>,
+}
 
 /// The recent traffic of one exchange, and the problems that the last examination reported.
 #[derive(Default)]
-struct Track {
+struct Traffic {
     published: DecayingSum,
     copies: DecayingSum,
     steps: DecayingSum,
@@ -38,11 +40,11 @@ struct Track {
     extra_copies: u64,
     fan_out: EventBurst,
     is_expensive: bool,
-    is_skewed: bool,
+    has_hot_queue: bool,
 }
 
 /// A queue without consumers that receives the unroutable messages of an exchange.
-struct Capture {
+struct CaptureQueue {
     id: QueueId,
     name: Name,
     ready: u64,
@@ -50,7 +52,7 @@ struct Capture {
     is_limited: bool,
 }
 
-/// A queue of a hash exchange.
+/// The recent messages and the weight of one queue of a hash exchange.
 struct Share {
     queue: Name,
     messages: u64,
@@ -65,7 +67,7 @@ impl ExchangeCheck {
         queues: &QueueCheck,
         report: &mut Report,
     ) -> Set<QueueId> {
-        let mut before = std::mem::take(&mut self.0);
+        let mut previous_traffic = std::mem::take(&mut self.traffic);
         let mut ids = Vec::new();
         for (exchange, cost) in views::exchanges_with_routing_cost(host.shard) {
             let definition = &exchange.definition;
@@ -78,37 +80,37 @@ impl ExchangeCheck {
             if exchange.publishes.published == 0 && !is_hash {
                 continue;
             }
-            let mut track = before.remove(&definition.id).unwrap_or_default();
-            track.observe(&exchange, cost, host.now);
-            if track.is_expensive {
-                report.add(host.audience(), expensive(&exchange, &track));
+            let mut traffic = previous_traffic.remove(&definition.id).unwrap_or_default();
+            traffic.observe(&exchange, cost, host.now);
+            if traffic.is_expensive {
+                report.add(host.audience(), routing_cost_finding(&exchange, &traffic));
             }
             if is_hash {
                 let shares = host
                     .shard
-                    .inspect(|shard| shares(shard, definition, queues));
-                let hot = hot_share(&shares, track.is_skewed);
-                track.is_skewed = hot.is_some();
+                    .inspect(|shard| queue_shares(shard, definition, queues));
+                let hot = hot_share(&shares, traffic.has_hot_queue);
+                traffic.has_hot_queue = hot.is_some();
                 if let Some(hot) = hot {
-                    report.add(host.audience(), skewed(definition, hot, &shares));
+                    report.add(host.audience(), hot_queue_finding(definition, hot, &shares));
                 }
             }
-            self.0.insert(definition.id, track);
+            self.traffic.insert(definition.id, traffic);
         }
-        captures(host, &ids, report)
+        report_capture_queues(host, &ids, report)
     }
 
     /// Returns whether one queue may refuse a message that others accept: the exchange has recently
     /// routed to several queues, and does not use `atomic-routing`.
     pub(super) fn routes_partially(&self, exchange: &ExchangeDefinition) -> bool {
         let atomic = exchange.arguments.find(b"atomic-routing");
-        let track = self.0.get(&exchange.id);
+        let traffic = self.traffic.get(&exchange.id);
         !matches!(atomic, Some(Value::Bool(true)))
-            && track.is_some_and(|track| !track.fan_out.is_over())
+            && traffic.is_some_and(|traffic| !traffic.fan_out.is_over())
     }
 }
 
-impl Track {
+impl Traffic {
     fn observe(&mut self, exchange: &ExchangeView, cost: RoutingCost, now: u64) {
         let counts = exchange.publishes;
         let routed = counts
@@ -121,14 +123,14 @@ impl Track {
         self.steps.observe(cost.visits);
         // Two steps are allowed for each queue that was reached. The thresholds are halved while
         // the exchange is reported, so that the finding does not come and go.
-        let wasted = self.steps.sum.saturating_sub(2 * self.copies.sum);
+        let excess_steps = self.steps.sum.saturating_sub(2 * self.copies.sum);
         let scale = if self.is_expensive { 2 } else { 1 };
         self.is_expensive = self.published.sum * scale >= RECENT_MESSAGES_MIN
-            && wasted * scale >= STEPS_PER_MESSAGE * self.published.sum;
+            && excess_steps * scale >= STEPS_PER_MESSAGE * self.published.sum;
     }
 }
 
-fn expensive(exchange: &ExchangeView, track: &Track) -> Finding {
+fn routing_cost_finding(exchange: &ExchangeView, traffic: &Traffic) -> Finding {
     let definition = &exchange.definition;
     let (cause, fix) = if definition.routes_as() == ExchangeKind::Headers {
         (
@@ -146,7 +148,7 @@ fn expensive(exchange: &ExchangeView, track: &Track) -> Finding {
         "Exchange {} takes {} matching steps per message, where about 5 are usual, which slows \
          down its virtual host. It has {}; {cause}.",
         quoted(&definition.name),
-        format_number(track.steps.sum / track.published.sum.max(1)),
+        format_number(traffic.steps.sum / traffic.published.sum.max(1)),
         format_count(exchange.bindings, "binding"),
     );
     let fix = format!(
@@ -157,7 +159,7 @@ fn expensive(exchange: &ExchangeView, track: &Track) -> Finding {
 }
 
 /// The queues whose messages can be attributed to the exchange, because they have no other binding.
-fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &QueueCheck) -> Vec<Share> {
+fn queue_shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &QueueCheck) -> Vec<Share> {
     let topology = shard.topology();
     let bound = paths::bound_queues(topology, &exchange.name).into_iter();
     let shares = bound.filter_map(|(queue, key)| {
@@ -169,7 +171,11 @@ fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &QueueCheck) -> 
         } else {
             1
         };
-        (weight > 0 && bindings.nth(1).is_none()).then(|| Share {
+        if weight == 0 {
+            return None;
+        }
+        let has_one_binding = bindings.nth(1).is_none();
+        has_one_binding.then(|| Share {
             queue,
             messages: queues.recent_arrivals(id),
             weight,
@@ -179,7 +185,7 @@ fn shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &QueueCheck) -> 
 }
 
 /// The queue that gets at least three times as many messages for its weight as the median of the
-/// others. A finding ends at lower thresholds.
+/// others. The thresholds are lower while the queue is reported, so that the finding is stable.
 fn hot_share(shares: &[Share], is_reported: bool) -> Option<&Share> {
     let (messages_min, factor) = if is_reported { (50, 2) } else { (200, 3) };
     // The factor 1000 preserves precision in the integer division.
@@ -191,8 +197,9 @@ fn hot_share(shares: &[Share], is_reported: bool) -> Option<&Share> {
     (hottest.messages >= messages_min && load(hottest) >= factor * load(median)).then_some(*hottest)
 }
 
-fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Finding {
-    let percent = |of: fn(&Share) -> u64| 100 * of(hot) / shares.iter().map(of).sum::<u64>().max(1);
+fn hot_queue_finding(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Finding {
+    let percent =
+        |field: fn(&Share) -> u64| 100 * field(hot) / shares.iter().map(field).sum::<u64>().max(1);
     let text = format!(
         "Queue {} gets {} % of the recent messages of hash exchange {}, where its share among {} \
          would be {} %. A few keys carry most of the traffic, and more queues will not help.",
@@ -208,7 +215,11 @@ fn skewed(exchange: &ExchangeDefinition, hot: &Share, shares: &[Share]) -> Findi
 }
 
 /// Reports the capture queues that hold messages, and returns them.
-fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> Set<QueueId> {
+fn report_capture_queues(
+    host: &Host<'_>,
+    exchanges: &[ExchangeId],
+    report: &mut Report,
+) -> Set<QueueId> {
     let mut alternates = Vec::new();
     // The shard is locked for one chunk at a time, so that clients are not delayed.
     for chunk in exchanges.chunks(menzil_core::VIEW_PAGE_SLOTS) {
@@ -221,23 +232,26 @@ fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> S
     alternates.dedup();
     let mut captures = Vec::new();
     for alternate in &alternates {
-        captures.extend(host.shard.inspect(|shard| captures_of(shard, alternate)));
+        captures.extend(
+            host.shard
+                .inspect(|shard| find_capture_queues(shard, alternate)),
+        );
     }
     captures.sort_by(|a, b| a.name.cmp(&b.name));
     captures.dedup_by_key(|capture| capture.id);
     for capture in &captures {
-        report.add(host.audience(), captured(host, capture));
+        report.add(host.audience(), capture_finding(host, capture));
     }
     captures.iter().map(|capture| capture.id).collect()
 }
 
-fn captures_of(shard: &Shard, alternate: &Name) -> Vec<Capture> {
+fn find_capture_queues(shard: &Shard, alternate: &Name) -> Vec<CaptureQueue> {
     let bound = paths::bound_queues(shard.topology(), alternate);
     let waiting = bound
         .iter()
         .filter_map(|(name, _)| shard.view_queue(name.as_bytes()))
         .filter(|queue| queue.ready > 0 && queue.consumers == 0);
-    let captures = waiting.map(|queue| Capture {
+    let captures = waiting.map(|queue| CaptureQueue {
         is_limited: queue.has_message_ttl() || queue.length_limits() != (None, None),
         id: queue.definition.id,
         name: queue.definition.name,
@@ -246,7 +260,7 @@ fn captures_of(shard: &Shard, alternate: &Name) -> Vec<Capture> {
     captures.collect()
 }
 
-fn captured(host: &Host<'_>, capture: &Capture) -> Finding {
+fn capture_finding(host: &Host<'_>, capture: &CaptureQueue) -> Finding {
     let name = &capture.name;
     let origin = match name.as_bytes().strip_prefix(CAPTURE_PREFIX.as_bytes()) {
         Some(exchange) => format!("of exchange {}", quoted(exchange)),

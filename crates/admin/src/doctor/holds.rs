@@ -14,19 +14,19 @@ pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     for id in host.shard.inspect(Shard::protected_queues) {
         // An ID belongs either to a queue or to an MQTT session.
         report.add_with(Kind::OnHold, host.audience(), || {
-            of_queue(host, id).or_else(|| of_session(host, id))
+            queue_finding(host, id).or_else(|| session_finding(host, id))
         });
     }
 }
 
-fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
+fn queue_finding(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     let queue = host.shard.inspect(|shard| shard.view_queue_by_id(id))?;
     if queue.consumers > 0 {
         return None;
     }
     let name = &queue.definition.name;
     if !queue.is_on_hold {
-        return Some(of_overdue_queue(host, name));
+        return Some(overdue_queue_finding(host, name));
     }
     let text = format!(
         "Queue {} is on hold with {}, because a client lost a permission or reached a limit, the \
@@ -46,7 +46,7 @@ fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
 }
 
 /// Describes a queue that is not on hold, but whose expiry is restarted by refused clients.
-fn of_overdue_queue(host: &Host<'_>, name: &Name) -> Finding {
+fn overdue_queue_finding(host: &Host<'_>, name: &Name) -> Finding {
     let text = format!(
         "Queue {} is unused but has not expired, because a permission or a limit refuses a user \
          who has read it. Each refusal restarts its expiry, so it can grow.",
@@ -61,7 +61,7 @@ fn of_overdue_queue(host: &Host<'_>, name: &Name) -> Finding {
     Finding::for_queue(Kind::OnHold, name, text, fix)
 }
 
-fn of_session(host: &Host<'_>, id: QueueId) -> Option<Finding> {
+fn session_finding(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     let session = host
         .shard
         .inspect(|shard| shard.view_session(&shard.session_client(id)?.client_id))?;

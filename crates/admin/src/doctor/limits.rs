@@ -16,10 +16,16 @@ use super::words::{format_number, quoted, shell_quote, vhost_option};
 
 /// An upper bound for the number of files that a node opens besides its client connections.
 const OTHER_FILES_MAX: u64 = 8192;
+/// A limit is reported when this many tenths of it are used.
+const REPORT_TENTHS: u64 = 8;
+/// The report ends when the usage falls below this many tenths.
+const CLEAR_TENTHS: u64 = 7;
 
 /// The limits that were reported last time, by owner and name.
 #[derive(Default)]
-pub(super) struct LimitCheck(Set<(String, &'static str)>);
+pub(super) struct LimitCheck {
+    reported: Set<(String, &'static str)>,
+}
 
 /// A limit and how much of it is used.
 struct Usage {
@@ -36,7 +42,7 @@ struct Usage {
 
 impl LimitCheck {
     pub(super) fn examine(&mut self, node: &Node, report: &mut Report) {
-        let before = std::mem::take(&mut self.0);
+        let previously_reported = std::mem::take(&mut self.reported);
         let mut usages = node_usages(node);
         let mut by_vhost: Map<Name, u64> = Map::default();
         let mut by_user: Map<Name, u64> = Map::default();
@@ -55,18 +61,22 @@ impl LimitCheck {
         );
         for usage in usages {
             let key = (usage.owner.clone(), usage.name);
-            if is_nearly_reached(usage.used, usage.limit, before.contains(&key)) {
-                self.0.insert(key);
+            let threshold = if previously_reported.contains(&key) {
+                CLEAR_TENTHS
+            } else {
+                REPORT_TENTHS
+            };
+            if reaches_threshold(usage.used, usage.limit, threshold) {
+                self.reported.insert(key);
                 report.add(usage.audience.clone(), usage.finding());
             }
         }
     }
 }
 
-/// Whether a limit is reported: from 80 % of it, until the usage falls below 70 %. A limit of 0
-/// is a deliberate prohibition, and is never reported.
-fn is_nearly_reached(used: u64, limit: u64, is_reported: bool) -> bool {
-    let tenths = if is_reported { 7 } else { 8 };
+/// Whether at least `tenths` tenths of the limit are used. A limit of 0 is a deliberate
+/// prohibition, and is never reported.
+fn reaches_threshold(used: u64, limit: u64, tenths: u64) -> bool {
     limit > 0 && used * 10 >= limit.saturating_mul(tenths)
 }
 
@@ -84,8 +94,9 @@ impl Usage {
             "{} uses {used} of {limit} {}. {outcome}.",
             self.owner, self.unit
         );
-        let is_of_node = self.owner == NODE;
-        Finding::new(Kind::LowLimit, self.name, text, self.fix).serious_if(is_reached && is_of_node)
+        let is_node_limit = self.owner == NODE;
+        Finding::new(Kind::LowLimit, self.name, text, self.fix)
+            .serious_if(is_reached && is_node_limit)
     }
 }
 
@@ -125,8 +136,7 @@ fn node_usages(node: &Node) -> Vec<Usage> {
 /// The open files and their limit. Counting takes time, so it is skipped far from the limit.
 fn open_files(connections: u64) -> Option<(u64, u64)> {
     let limit = getrlimit(Resource::Nofile).current?;
-    // `true` selects the lower threshold, so that no reportable usage is skipped.
-    if !is_nearly_reached(connections + OTHER_FILES_MAX, limit, true) {
+    if !reaches_threshold(connections + OTHER_FILES_MAX, limit, CLEAR_TENTHS) {
         return None;
     }
     match std::fs::read_dir("/proc/self/fd") {

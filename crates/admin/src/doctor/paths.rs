@@ -59,10 +59,11 @@ pub(super) fn catch_all_binding(topology: &Topology, queue: &Name) -> Option<Bin
         let source = topology.exchange(binding.source.as_bytes());
         let kind = source.map(menzil_model::fact::ExchangeDefinition::routes_as);
         let mut words = binding.key.as_bytes().split(|byte| *byte == b'.');
-        matches!(
+        let is_fanout = matches!(
             kind,
             Some(ExchangeKind::Fanout | ExchangeKind::RecentHistory)
-        ) || kind == Some(ExchangeKind::Topic) && words.any(|word| word == b"#")
+        );
+        is_fanout || (kind == Some(ExchangeKind::Topic) && words.any(|word| word == b"#"))
     })
 }
 
@@ -84,17 +85,17 @@ pub(super) fn dead_letter_cycle(shard: &Shard, queue: &Name) -> Option<Name> {
     // This breadth-first search returns `None` as soon as `to_visit` is exhausted.
     for next in 0..CYCLE_QUEUES_MAX {
         let (id, key) = to_visit.get(next)?.clone();
-        let from = shard.view_queue_by_id(id)?;
-        let Some((exchange, new_key)) = from.dead_letter_route() else {
+        let source_queue = shard.view_queue_by_id(id)?;
+        let Some((exchange, new_key)) = source_queue.dead_letter_route() else {
             continue;
         };
-        if id != start && from.consumers > 0 {
+        if id != start && source_queue.consumers > 0 {
             continue;
         }
         let key = new_key.unwrap_or(&key);
         let targets = routing_targets(topology, exchange, key);
         if targets.queues().contains(&start) {
-            return Some(from.definition.name);
+            return Some(source_queue.definition.name);
         }
         let reached = targets.queues().iter().take(CYCLE_QUEUES_MAX);
         to_visit.extend(reached.map(|id| (*id, key.clone())));

@@ -42,9 +42,9 @@ pub(crate) struct ConsumerActivity {
 /// The state that is kept for a consumer between samples. All times are in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ProgressTracker {
-    last: ConsumerProgress,
+    last_sample: ConsumerProgress,
     progress_at: Option<u64>,
-    /// Since when it has had work without making progress.
+    /// The time since which the consumer has had work without making progress.
     waiting_since: Option<u64>,
     /// The longest such wait that ended with progress.
     pause_max: u64,
@@ -53,28 +53,34 @@ pub(super) struct ProgressTracker {
 }
 
 impl ProgressTracker {
-    /// Returns the track after a new sample. `track` is `None` for a consumer's first sample.
-    pub(super) fn with_sample(track: Option<&Self>, sample: &ConsumerProgress, now: u64) -> Self {
-        let mut track = track.copied().unwrap_or_else(|| Self::new(sample));
-        let last = std::mem::replace(&mut track.last, *sample);
-        let settled = sample.channel_settled.saturating_sub(last.channel_settled);
+    /// Returns the tracker after a new sample. `tracker` is `None` for a consumer's first sample.
+    pub(super) fn with_sample(tracker: Option<&Self>, sample: &ConsumerProgress, now: u64) -> Self {
+        let mut tracker = tracker.copied().unwrap_or_else(|| Self::new(sample));
+        let last_sample = std::mem::replace(&mut tracker.last_sample, *sample);
+        let settled = sample
+            .channel_settled
+            .saturating_sub(last_sample.channel_settled);
         // `last_turn` changes whenever the queue delivers to this consumer.
-        let has_received = sample.last_turn != last.last_turn;
+        let has_received = sample.last_turn != last_sample.last_turn;
         let has_progressed = if sample.no_ack {
             has_received
         } else {
             // The counter covers the whole channel. This consumer is credited only if it is the
             // channel's only one, has received more messages, or holds fewer than before.
-            let is_involved = sample.is_alone || has_received || sample.unsettled < last.unsettled;
-            settled > 0 && is_involved
+            let is_credited =
+                sample.is_alone || has_received || sample.unsettled < last_sample.unsettled;
+            settled > 0 && is_credited
         };
         if has_progressed {
-            let pause = track.waiting_since.take().map(|at| now.saturating_sub(at));
-            track.pause_max = track.pause_max.max(pause.unwrap_or(0));
-            track.progress_at = Some(now);
-            let is_rejecting = !sample.no_ack && sample.channel_acks == last.channel_acks;
-            track.rejections = if is_rejecting {
-                track.rejections + settled
+            let pause = tracker
+                .waiting_since
+                .take()
+                .map(|at| now.saturating_sub(at));
+            tracker.pause_max = tracker.pause_max.max(pause.unwrap_or(0));
+            tracker.progress_at = Some(now);
+            let is_rejecting = !sample.no_ack && sample.channel_acks == last_sample.channel_acks;
+            tracker.rejections = if is_rejecting {
+                tracker.rejections + settled
             } else {
                 0
             };
@@ -85,23 +91,23 @@ impl ProgressTracker {
         } else {
             sample.unsettled > 0
         };
-        track.waiting_since = has_work.then(|| track.waiting_since.unwrap_or(now));
-        track
+        tracker.waiting_since = has_work.then(|| tracker.waiting_since.unwrap_or(now));
+        tracker
     }
 
-    /// Creates a track with a baseline against which the consumer's first sample is compared.
+    /// Creates a tracker with a baseline against which the consumer's first sample is compared.
     fn new(sample: &ConsumerProgress) -> Self {
-        let mut last = *sample;
-        last.last_turn = 0;
-        last.unsettled = 0;
+        let mut last_sample = *sample;
+        last_sample.last_turn = 0;
+        last_sample.unsettled = 0;
         // The channel's earlier settlements can be this consumer's only if it has received a
         // message. In that case, they count as progress.
         if sample.last_turn > 0 {
-            last.channel_settled = 0;
-            last.channel_acks = 0;
+            last_sample.channel_settled = 0;
+            last_sample.channel_acks = 0;
         }
         Self {
-            last,
+            last_sample,
             progress_at: None,
             waiting_since: None,
             pause_max: 0,
@@ -112,7 +118,8 @@ impl ProgressTracker {
     /// For how long the consumer has been without progress, if it is stuck.
     pub(super) fn stuck_seconds(&self, now: u64) -> Option<u64> {
         let limit = (2 * self.pause_max).clamp(STUCK_SECONDS, STUCK_SECONDS_MAX);
-        Some(now.saturating_sub(self.waiting_since?)).filter(|waited| *waited >= limit)
+        let waited = now.saturating_sub(self.waiting_since?);
+        (waited >= limit).then_some(waited)
     }
 
     pub(super) fn activity(&self, now: u64) -> ConsumerActivity {
@@ -121,7 +128,7 @@ impl ProgressTracker {
             || seconds_since_ack.is_some_and(|age| age <= ACTIVE_SECONDS);
         let state = if self.stuck_seconds(now).is_some() {
             ConsumerState::Stuck
-        } else if self.last.is_standby && self.last.unsettled == 0 {
+        } else if self.last_sample.is_standby && self.last_sample.unsettled == 0 {
             ConsumerState::Standby
         } else if !is_busy {
             ConsumerState::Idle
@@ -145,13 +152,13 @@ mod tests {
     /// The seconds of five minutes at which the state changes.
     fn changes(update: impl Fn(u64, &mut ConsumerProgress)) -> Vec<(u64, ConsumerState)> {
         let mut sample = ConsumerProgress::default();
-        let mut track = None;
+        let mut tracker = None;
         let mut states = Vec::new();
         for now in (0..300).step_by(5) {
             update(now, &mut sample);
-            let next = ProgressTracker::with_sample(track.as_ref(), &sample, now);
+            let next = ProgressTracker::with_sample(tracker.as_ref(), &sample, now);
             states.push((now, next.activity(now).state));
-            track = Some(next);
+            tracker = Some(next);
         }
         states.dedup_by_key(|(_, state)| *state);
         states

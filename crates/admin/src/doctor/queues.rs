@@ -1,9 +1,9 @@
 //! Follows every queue that has had messages, and finds growth, refusals, retry loops and old
 //! messages.
 //!
-//! Each examination first calls [`QueueCheck::observe`] for every queue, and then [`QueueCheck::examine`]
-//! to report the *suspects*, which are the queues whose counters show a problem. An [`EventBurst`]
-//! counts events that follow each other without a long pause.
+//! Each examination first calls [`QueueCheck::observe`] for every queue, and then
+//! [`QueueCheck::examine`] to report the *suspects*, which are the queues whose counters show a
+//! problem. An [`EventBurst`] counts events that follow each other without a long pause.
 
 mod dead_letters;
 mod findings;
@@ -22,7 +22,7 @@ use super::trend::{QueueSample, Trend};
 use super::{Host, SAMPLE_SECONDS};
 
 /// Refusals and drops are reported for this long after the last one.
-const FULL_SECONDS: u64 = 120;
+const FULL_QUEUE_REPORT_SECONDS: u64 = 120;
 /// A retry loop ends after this long without a retry.
 const RETRY_PAUSE_SECONDS: u64 = 40;
 /// Suspect queues of one virtual host whose topology is inspected in one examination.
@@ -31,15 +31,15 @@ const INSPECTED_MAX: usize = 200;
 /// The queues of one virtual host.
 #[derive(Default)]
 pub(super) struct QueueCheck {
-    tracks: Map<QueueId, Track>,
-    /// The queues that matched a rule in this examination.
+    trackers: Map<QueueId, QueueTracker>,
+    /// The queues whose counters show a problem in this examination.
     suspects: Vec<(QueueView, Symptoms)>,
     /// The queues of this examination that have dead-lettered messages.
-    sources: Vec<QueueView>,
-    old: old_messages::OldMessageCheck,
+    dead_letter_sources: Vec<QueueView>,
+    old_messages: old_messages::OldMessageCheck,
 }
 
-/// What the other rules have found that explains a queue's symptoms.
+/// What the other checks have found that explains a queue's symptoms.
 pub(super) struct KnownCauses<'a> {
     pub(super) exchanges: &'a ExchangeCheck,
     /// Queues that hold captured messages, which are reported as such.
@@ -52,14 +52,14 @@ pub(super) struct KnownCauses<'a> {
 
 /// A queue's length and counters at the previous sample, from which the increases are computed.
 #[derive(Default)]
-struct Track {
-    level: QueueSample,
+struct QueueTracker {
+    sample: QueueSample,
     entered: DecayingSum,
     acknowledged: u64,
     requeued: u64,
     rejected: u64,
     refused: u64,
-    refused_of_clients: u64,
+    client_refusals: u64,
     overflowed: u64,
     /// The queue's current symptoms. They are boxed because most queues have none.
     symptoms: Option<Box<Symptoms>>,
@@ -71,7 +71,7 @@ struct Symptoms {
     refused: EventBurst,
     /// The refused messages that clients published, as opposed to shovels and other links. Other
     /// queues may have accepted the same messages.
-    refused_of_clients: EventBurst,
+    client_refusals: EventBurst,
     overflowed: EventBurst,
     /// The requeued messages. Like `rejected`, they are counted only in samples in which most
     /// deliveries failed.
@@ -82,40 +82,45 @@ struct Symptoms {
 impl QueueCheck {
     /// Starts an examination. `now_ms` is the time of the virtual host.
     pub(super) fn begin(&mut self, now_ms: u64) {
-        self.old = old_messages::OldMessageCheck::new(now_ms);
+        self.old_messages = old_messages::OldMessageCheck::new(now_ms);
         self.suspects = Vec::new();
-        self.sources = Vec::new();
+        self.dead_letter_sources = Vec::new();
     }
 
     pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
-        self.old.observe(queue);
+        self.old_messages.observe(queue);
         let length = queue.ready + queue.unsettled;
         let counters = &queue.counters;
         // A stream is meant to grow.
-        if queue.stream.is_some()
-            || length + counters.entered + counters.delivered + counters.refused == 0
-        {
+        if queue.stream.is_some() {
             return;
         }
-        let track = self.tracks.entry(queue.definition.id).or_insert_with(|| {
-            let mut track = Track::default();
-            track.level.uptime_seconds = now.saturating_sub(SAMPLE_SECONDS);
+        let is_unused = length + counters.entered + counters.delivered + counters.refused == 0;
+        if is_unused {
+            return;
+        }
+
+        let tracker = self.trackers.entry(queue.definition.id).or_insert_with(|| {
+            let mut tracker = QueueTracker::default();
+            tracker.sample.uptime_seconds = now.saturating_sub(SAMPLE_SECONDS);
             // Messages that were recovered at startup do not count as growth.
-            track.level.length = length.saturating_sub(counters.entered);
-            track
+            tracker.sample.length = length.saturating_sub(counters.entered);
+            tracker
         });
-        let symptoms = track.observe(length, counters, now);
+        let symptoms = tracker.observe(length, counters, now);
         if symptoms.is_suspect() {
             self.suspects.push((queue.clone(), symptoms));
         }
         if counters.dead_lettered > 0 {
-            self.sources.push(queue.clone());
+            self.dead_letter_sources.push(queue.clone());
         }
     }
 
     /// The messages that entered a queue recently; see [`DecayingSum`].
     pub(super) fn recent_arrivals(&self, id: QueueId) -> u64 {
-        self.tracks.get(&id).map_or(0, |track| track.entered.sum)
+        self.trackers
+            .get(&id)
+            .map_or(0, |tracker| tracker.entered.sum)
     }
 
     pub(super) fn examine(
@@ -125,25 +130,27 @@ impl QueueCheck {
         report: &mut Report,
     ) {
         // A queue that this examination has not observed no longer needs its state.
-        self.tracks
-            .retain(|_, track| track.level.uptime_seconds == host.now);
-        self.tracks.shrink_to(2 * self.tracks.len());
-        std::mem::take(&mut self.old).examine(host, causes, report);
+        self.trackers
+            .retain(|_, tracker| tracker.sample.uptime_seconds == host.now);
+        self.trackers.shrink_to(2 * self.trackers.len());
+        std::mem::take(&mut self.old_messages).examine(host, causes, report);
         let mut suspects = std::mem::take(&mut self.suspects);
         suspects.retain(|(queue, _)| !causes.capture_queues.contains(&queue.definition.id));
         suspects.sort_by_key(|(queue, _)| Reverse(queue.ready + queue.unsettled));
-        let sources = std::mem::take(&mut self.sources);
+        let dead_letter_sources = std::mem::take(&mut self.dead_letter_sources);
         if suspects.is_empty() {
             return;
         }
-        let sources = dead_letters::sources_by_target(host, &sources);
+        let dead_letter_sources = dead_letters::sources_by_target(host, &dead_letter_sources);
         for (index, (queue, symptoms)) in suspects.iter().enumerate() {
             let suspect = findings::ProblemQueue {
                 host,
                 causes,
                 queue,
                 symptoms,
-                dead_letter_sources: sources.get(&queue.definition.id).map_or(&[], Vec::as_slice),
+                dead_letter_sources: dead_letter_sources
+                    .get(&queue.definition.id)
+                    .map_or(&[], Vec::as_slice),
                 inspects_topology: index < INSPECTED_MAX,
             };
             if symptoms.trend.is_some_and(|trend| trend.is_growing()) {
@@ -161,39 +168,44 @@ impl QueueCheck {
     }
 }
 
-impl Track {
+impl QueueTracker {
     fn observe(&mut self, length: u64, counters: &QueueCounters, now: u64) -> Symptoms {
-        let level = QueueSample {
+        let sample = QueueSample {
             uptime_seconds: now,
             length,
             arrivals: counters.entered,
         };
         self.entered.observe(counters.entered);
         let mut symptoms = self.symptoms.as_deref().copied().unwrap_or_default();
-        let previous = std::mem::replace(&mut self.level, level);
-        symptoms.trend = Trend::with_sample(symptoms.trend, previous, level);
+        let previous = std::mem::replace(&mut self.sample, sample);
+        symptoms.trend = Trend::with_sample(symptoms.trend, previous, sample);
 
         // Refusals for lack of disk space do not mean that the queue has reached its length limit.
         let refused = counters.refused.saturating_sub(counters.refused_for_disk);
-        let of_clients = refused.saturating_sub(counters.refused_of_links);
-        let of_clients = update_counter(&mut self.refused_of_clients, of_clients);
+        let client_refusals = refused.saturating_sub(counters.refused_of_links);
+        let client_refusals = update_counter(&mut self.client_refusals, client_refusals);
         symptoms
-            .refused_of_clients
-            .observe(of_clients, now, FULL_SECONDS);
+            .client_refusals
+            .observe(client_refusals, now, FULL_QUEUE_REPORT_SECONDS);
         let refused = update_counter(&mut self.refused, refused);
         let overflowed = update_counter(&mut self.overflowed, counters.overflowed);
-        symptoms.refused.observe(refused, now, FULL_SECONDS);
-        symptoms.overflowed.observe(overflowed, now, FULL_SECONDS);
+        symptoms
+            .refused
+            .observe(refused, now, FULL_QUEUE_REPORT_SECONDS);
+        symptoms
+            .overflowed
+            .observe(overflowed, now, FULL_QUEUE_REPORT_SECONDS);
 
         let acknowledged = update_counter(&mut self.acknowledged, counters.acknowledged);
         let requeued = update_counter(&mut self.requeued, counters.requeued);
         let rejected = update_counter(&mut self.rejected, counters.rejected);
-        for (episode, failed) in [
+        for (burst, failed) in [
             (&mut symptoms.requeued, requeued),
             (&mut symptoms.rejected, rejected),
         ] {
-            let failed = if failed > 2 * acknowledged { failed } else { 0 };
-            episode.observe(failed, now, RETRY_PAUSE_SECONDS);
+            let have_most_failed = failed > 2 * acknowledged;
+            let failed = if have_most_failed { failed } else { 0 };
+            burst.observe(failed, now, RETRY_PAUSE_SECONDS);
         }
 
         if symptoms.is_empty() {
@@ -207,8 +219,8 @@ impl Track {
 
 impl Symptoms {
     fn is_empty(&self) -> bool {
-        let episodes = [self.refused, self.overflowed, self.requeued, self.rejected];
-        self.trend.is_none() && episodes.iter().all(EventBurst::is_over)
+        let bursts = [self.refused, self.overflowed, self.requeued, self.rejected];
+        self.trend.is_none() && bursts.iter().all(EventBurst::is_over)
     }
 
     fn is_suspect(&self) -> bool {
@@ -220,7 +232,7 @@ impl Symptoms {
     }
 }
 
-/// Whether an episode outlasts a consumer's restart or a burst, which affect at most two samples.
-fn is_sustained(episode: &EventBurst) -> bool {
-    episode.samples >= 3 && episode.count >= 10
+/// Whether a burst outlasts a consumer's restart or a load spike, which affect at most two samples.
+fn is_sustained(burst: &EventBurst) -> bool {
+    burst.samples >= 3 && burst.count >= 10
 }

@@ -14,24 +14,25 @@ use super::words::{format_count, format_number, quoted};
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     for (name, flaws) in ingest.flaws(host.shard) {
         let name = name.as_str();
-        for finding in [payloads(name, &flaws), series_limit(name, &flaws)]
-            .into_iter()
-            .flatten()
-        {
+        let findings = [
+            payload_finding(name, &flaws),
+            series_limit_finding(name, &flaws),
+        ];
+        for finding in findings.into_iter().flatten() {
             report.add(host.audience(), finding);
         }
     }
 }
 
-fn payloads(name: &str, flaws: &Flaws) -> Option<Finding> {
+fn payload_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     let mut texts = Vec::new();
     let mut fixes = Vec::new();
-    let mut add = |tally: &FlawCounter, noun: &str, problem: &str, fix: &'static str| {
-        if tally.recent() > 0 {
+    let mut add = |counter: &FlawCounter, noun: &str, problem: &str, fix: &'static str| {
+        if counter.recent() > 0 {
             texts.push(format!(
                 "{} {problem}, {}",
-                format_count(tally.recent(), noun),
-                examples(tally)
+                format_count(counter.recent(), noun),
+                examples(counter)
             ));
             fixes.push(fix);
         }
@@ -75,7 +76,7 @@ fn payloads(name: &str, flaws: &Flaws) -> Option<Finding> {
     ))
 }
 
-fn series_limit(name: &str, flaws: &Flaws) -> Option<Finding> {
+fn series_limit_finding(name: &str, flaws: &Flaws) -> Option<Finding> {
     let skipped = &flaws.skipped_readings;
     if skipped.recent() == 0 {
         return None;
@@ -96,7 +97,7 @@ fn series_limit(name: &str, flaws: &Flaws) -> Option<Finding> {
     Some(Finding::new(Kind::SeriesLimit, name, text, fix.to_owned()))
 }
 
-fn examples(tally: &FlawCounter) -> String {
-    let topics: Vec<_> = tally.topics.iter().map(quoted).collect();
+fn examples(counter: &FlawCounter) -> String {
+    let topics: Vec<_> = counter.topics.iter().map(quoted).collect();
     format!("for example from {}", topics.join(", "))
 }

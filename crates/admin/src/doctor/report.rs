@@ -98,7 +98,7 @@ impl Report {
         }
 
         let mut findings = Vec::<Finding>::new();
-        let mut total = 0;
+        let mut omitted_total = 0;
         for (mut visible, omitted) in kinds.into_values() {
             visible.sort_by_key(|finding| finding.severity);
             let omitted = omitted + visible.len().saturating_sub(PER_KIND_MAX) as u64;
@@ -109,12 +109,12 @@ impl Report {
                 let more = format_count(omitted, "more finding");
                 let _ = write!(last.text, " Not listed: {more} of this kind.");
             }
-            total += omitted;
+            omitted_total += omitted;
         }
         findings.sort_by_key(|finding| finding.severity);
         Diagnosis {
             findings,
-            omitted: (total > 0).then_some(total),
+            omitted: (omitted_total > 0).then_some(omitted_total),
         }
     }
 }

@@ -24,23 +24,23 @@ impl TransientLossCheck {
         totals.retain(|name, _| node.has_vhost(name.as_bytes()));
         self.0.retain(|name, _| totals.contains_key(name));
         for (name, total) in totals {
-            let (seen, episode) = self.0.entry(name.clone()).or_default();
-            episode.observe(update_counter(seen, total), now, LOSS_SECONDS);
-            if !episode.is_over() {
-                let finding = finding(&name, episode, now);
+            let (seen, burst) = self.0.entry(name.clone()).or_default();
+            burst.observe(update_counter(seen, total), now, LOSS_SECONDS);
+            if !burst.is_over() {
+                let finding = finding(&name, burst, now);
                 report.add(Audience::VirtualHost(name), finding);
             }
         }
     }
 }
 
-fn finding(vhost: &Name, episode: &EventBurst, now: u64) -> Finding {
+fn finding(vhost: &Name, burst: &EventBurst, now: u64) -> Finding {
     let text = format!(
         "Virtual host {} changed its leader without a complete handoff {} {}. Transient messages \
          that only the previous leader had may be lost.",
         quoted(vhost),
-        format_count(episode.count, "time"),
-        episode.describe_period(now),
+        format_count(burst.count, "time"),
+        burst.describe_period(now),
     );
     let fix = "Have the publishers send again what is missing. To keep messages when a node fails, \
                publish them as persistent to durable queues, or use quorum queues; with MQTT, use \

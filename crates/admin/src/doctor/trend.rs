@@ -29,9 +29,9 @@ pub(super) struct QueueSample {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trend {
     pub(super) start: QueueSample,
-    /// The levels before and after the last rise.
-    before: QueueSample,
-    high: QueueSample,
+    /// The samples before and after the last rise.
+    previous_peak: QueueSample,
+    peak: QueueSample,
     /// The number of rises. Each amounts to at least 1 % of the messages that entered during it.
     rises: u64,
     /// The number of rises that amount to at least 10 % of those messages.
@@ -40,56 +40,57 @@ pub(super) struct Trend {
 }
 
 impl Trend {
-    /// Updates `trend` with the sample `level`, or starts a trend if the queue has grown since
+    /// Updates `trend` with `sample`, or starts a trend if the queue has grown since
     /// `previous`. Returns `None` if there is no trend or it has ended.
     pub(super) fn with_sample(
         trend: Option<Self>,
         previous: QueueSample,
-        level: QueueSample,
+        sample: QueueSample,
     ) -> Option<Self> {
         let mut trend = match trend {
             Some(trend) => trend,
-            None if level.length > previous.length => Self::new(previous),
+            None if sample.length > previous.length => Self::new(previous),
             None => return None,
         };
-        trend.observe(level);
-        let has_ended = level.length <= trend.start.length
-            || level.length < trend.high.length / 2
-            || level
-                .uptime_seconds
-                .saturating_sub(trend.high.uptime_seconds)
-                > PAUSE_SECONDS;
+        trend.observe(sample);
+        let has_shrunk =
+            sample.length <= trend.start.length || sample.length < trend.peak.length / 2;
+        let has_paused = sample
+            .uptime_seconds
+            .saturating_sub(trend.peak.uptime_seconds)
+            > PAUSE_SECONDS;
+        let has_ended = has_shrunk || has_paused;
         (!has_ended).then_some(trend)
     }
 
     fn new(start: QueueSample) -> Self {
         Self {
             start,
-            before: start,
-            high: start,
+            previous_peak: start,
+            peak: start,
             rises: 0,
             steep_rises: 0,
             is_growing: false,
         }
     }
 
-    fn observe(&mut self, level: QueueSample) {
-        let rise = level.length.saturating_sub(self.high.length);
-        let entered = level.arrivals.saturating_sub(self.high.arrivals);
-        if level.uptime_seconds < self.high.uptime_seconds + RISE_SECONDS
-            || rise < RISE_MIN.max(entered / 100)
-        {
+    fn observe(&mut self, sample: QueueSample) {
+        let rise = sample.length.saturating_sub(self.peak.length);
+        let arrivals = sample.arrivals.saturating_sub(self.peak.arrivals);
+        let is_too_soon = sample.uptime_seconds < self.peak.uptime_seconds + RISE_SECONDS;
+        let is_too_small = rise < RISE_MIN.max(arrivals / 100);
+        if is_too_soon || is_too_small {
             return;
         }
-        self.before = std::mem::replace(&mut self.high, level);
+        self.previous_peak = std::mem::replace(&mut self.peak, sample);
         self.rises += 1;
-        if rise >= entered / 10 {
+        if rise >= arrivals / 10 {
             self.steep_rises += 1;
         }
         // If messages also leave the queue, its length fluctuates, so one more rise is required.
-        let needed = if rise >= entered { 3 } else { 4 };
-        if level.length >= LENGTH_MIN && (self.steep_rises >= needed || self.rises >= GRADUAL_RISES)
-        {
+        let steep_rises_min = if rise >= arrivals { 3 } else { 4 };
+        let has_enough_rises = self.steep_rises >= steep_rises_min || self.rises >= GRADUAL_RISES;
+        if sample.length >= LENGTH_MIN && has_enough_rises {
             self.is_growing = true;
         }
     }
@@ -101,10 +102,10 @@ impl Trend {
     /// The growth per minute during the last rise.
     pub(super) fn growth_per_minute(&self) -> u64 {
         let seconds = self
-            .high
+            .peak
             .uptime_seconds
-            .saturating_sub(self.before.uptime_seconds);
-        self.high.length.saturating_sub(self.before.length) * 60 / seconds.max(1)
+            .saturating_sub(self.previous_peak.uptime_seconds);
+        self.peak.length.saturating_sub(self.previous_peak.length) * 60 / seconds.max(1)
     }
 }
 
@@ -119,13 +120,13 @@ mod tests {
         let mut previous = QueueSample::default();
         let mut seconds = Vec::new();
         for second in (5..=600).step_by(5) {
-            let level = QueueSample {
+            let sample = QueueSample {
                 uptime_seconds: second,
                 length: length_at(second),
                 arrivals: rate * second,
             };
-            trend = Trend::with_sample(trend, previous, level);
-            previous = level;
+            trend = Trend::with_sample(trend, previous, sample);
+            previous = sample;
             seconds.extend(trend.filter(Trend::is_growing).map(|_| second));
         }
         seconds

@@ -25,7 +25,9 @@ const QUEUES_MAX: usize = 10;
 
 /// The routing keys that the shard tracks, by exchange.
 #[derive(Default)]
-pub(super) struct UnroutableCheck(Map<Name, Map<Name, KeyLosses>>);
+pub(super) struct UnroutableCheck {
+    losses: Map<Name, Map<Name, KeyLosses>>,
+}
 
 #[derive(Default)]
 struct KeyLosses {
@@ -34,15 +36,15 @@ struct KeyLosses {
     first_at: u64,
     /// The shard's count of dropped messages at the previous sample.
     dropped: u64,
-    lost: EventBurst,
+    burst: EventBurst,
     /// The number of bindings at the last search for the nearest one, and its result. The search
     /// is expensive, so it is repeated only when that number changes.
-    nearest: Option<(usize, Option<Nearest>)>,
+    nearest: Option<(usize, Option<NearestBinding>)>,
 }
 
 /// The binding that comes closest to matching an unroutable key.
 #[derive(Clone)]
-struct Nearest {
+struct NearestBinding {
     binding_key: Name,
     /// The routing key that would match it, which the publisher probably means.
     routing_key: Option<Name>,
@@ -53,56 +55,66 @@ impl UnroutableCheck {
         let now_ms = host.shard.now_ms(host.node);
         let mut exchanges = host.shard.inspect(|shard| shard.unroutable(now_ms));
         exchanges.sort_by_key(|exchange| (Reverse(exchange.counts.dropped), exchange.first_at));
-        let mut before = std::mem::take(&mut self.0);
+        let mut previous_losses = std::mem::take(&mut self.losses);
         for exchange in exchanges {
-            let known = before.remove(&exchange.exchange).unwrap_or_default();
-            let mut keys = observe(host, &exchange, known);
-            let mut lost: Vec<_> = keys
+            let previous = previous_losses
+                .remove(&exchange.exchange)
+                .unwrap_or_default();
+            let mut keys = observe(host, &exchange, previous);
+            let mut dropped_keys: Vec<_> = keys
                 .iter_mut()
-                .filter(|(_, key)| !key.lost.is_over())
+                .filter(|(_, losses)| !losses.burst.is_over())
                 .collect();
-            lost.sort_by_key(|(name, key)| (Reverse(key.lost.count), key.first_at, *name));
-            let others = lost.len().saturating_sub(KEYS_MAX) as u64;
-            for (index, (name, key)) in lost.into_iter().take(KEYS_MAX).enumerate() {
+            dropped_keys
+                .sort_by_key(|(key, losses)| (Reverse(losses.burst.count), losses.first_at, *key));
+            let unlisted_keys = dropped_keys.len().saturating_sub(KEYS_MAX) as u64;
+            for (index, (key, losses)) in dropped_keys.into_iter().take(KEYS_MAX).enumerate() {
                 // Only the last finding mentions the keys that are not listed.
-                let others = if index + 1 == KEYS_MAX { others } else { 0 };
-                let describe = || describe(host, &exchange.exchange, name, key, others);
+                let unlisted_keys = if index + 1 == KEYS_MAX {
+                    unlisted_keys
+                } else {
+                    0
+                };
+                let describe = || describe(host, &exchange.exchange, key, losses, unlisted_keys);
                 report.add_with(Kind::SilentLoss, host.audience(), describe);
             }
-            self.0.insert(exchange.exchange, keys);
+            self.losses.insert(exchange.exchange, keys);
         }
     }
 }
 
-/// Updates the losses of an exchange's routing keys from their previous state in `known`. A loss
+/// Updates the losses of an exchange's routing keys from their previous state in `previous`. A loss
 /// ends if its key can now be routed.
 fn observe(
     host: &Host<'_>,
     exchange: &UnroutableExchange,
-    mut known: Map<Name, KeyLosses>,
+    mut previous: Map<Name, KeyLosses>,
 ) -> Map<Name, KeyLosses> {
     let mut keys = Map::default();
-    for seen in &exchange.keys {
-        if seen.counts.dropped == 0 || is_reply_address(&exchange.exchange, &seen.key) {
+    for sample in &exchange.keys {
+        if sample.counts.dropped == 0 || is_reply_address(&exchange.exchange, &sample.key) {
             continue;
         }
-        let mut key = known.remove(&seen.key).unwrap_or_default();
-        if key.first_at != seen.first_at {
-            key.first_at = seen.first_at;
-            key.dropped = 0;
+        let mut losses = previous.remove(&sample.key).unwrap_or_default();
+        if losses.first_at != sample.first_at {
+            losses.first_at = sample.first_at;
+            losses.dropped = 0;
         }
-        let dropped = update_counter(&mut key.dropped, seen.counts.dropped);
-        key.lost.observe(dropped, host.now, REPORTED_SECONDS);
-        keys.insert(seen.key.clone(), key);
+        let dropped = update_counter(&mut losses.dropped, sample.counts.dropped);
+        losses.burst.observe(dropped, host.now, REPORTED_SECONDS);
+        keys.insert(sample.key.clone(), losses);
     }
-    if keys.values().any(|key| !key.lost.is_over()) {
+    if keys.values().any(|losses| !losses.burst.is_over()) {
         host.shard.inspect(|shard| {
-            for (name, key) in keys.iter_mut().filter(|(_, key)| !key.lost.is_over()) {
-                let targets = paths::routing_targets(shard.topology(), &exchange.exchange, name);
+            for (key, losses) in keys
+                .iter_mut()
+                .filter(|(_, losses)| !losses.burst.is_over())
+            {
+                let targets = paths::routing_targets(shard.topology(), &exchange.exchange, key);
                 // `stores` are exchanges that retain messages for replay, so those messages are not
                 // lost.
                 if !(targets.queues().is_empty() && targets.stores().is_empty()) {
-                    key.lost = EventBurst::default();
+                    losses.burst = EventBurst::default();
                 }
             }
         });
@@ -120,77 +132,89 @@ fn is_reply_address(exchange: &Name, key: &Name) -> bool {
 fn describe(
     host: &Host<'_>,
     exchange: &Name,
-    name: &Name,
-    key: &mut KeyLosses,
-    others: u64,
+    key: &Name,
+    losses: &mut KeyLosses,
+    unlisted_keys: u64,
 ) -> Option<Finding> {
-    let (kind, bindings, alternate) = host.shard.inspect(|shard| {
+    let (kind, binding_count, alternate) = host.shard.inspect(|shard| {
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes())?;
-        let bindings = topology.count_from(definition.id);
+        let binding_count = topology.count_from(definition.id);
         let alternate = topology.alternate_of(definition.id).cloned();
-        Some((definition.routes_as(), bindings, alternate))
+        Some((definition.routes_as(), binding_count, alternate))
     })?;
     // The cached search result is discarded if the number of bindings has changed.
-    key.nearest.take_if(|(searched, _)| *searched != bindings);
-    let search = || (bindings, nearest_key(host, exchange, name));
-    let (_, nearest) = key.nearest.get_or_insert_with(search);
+    losses
+        .nearest
+        .take_if(|(searched, _)| *searched != binding_count);
+    let search = || (binding_count, find_nearest_binding(host, exchange, key));
+    let (_, nearest) = losses.nearest.get_or_insert_with(search);
     let intended = nearest.as_ref().and_then(|near| near.routing_key.clone());
 
-    let cause = match nearest.as_ref().map(|near| &near.binding_key) {
-        Some(near) if exchange.is_empty() => {
-            format!("No queue has that name; the nearest is {}", quoted(near))
-        }
-        None if exchange.is_empty() => "No queue has that name".to_owned(),
-        _ if bindings == 0 => "The exchange has no bindings".to_owned(),
-        _ if kind == ExchangeKind::Headers => "No binding matches their headers".to_owned(),
-        Some(near) => format!("No binding matches; the nearest is {}", quoted(near)),
-        None => "No binding matches".to_owned(),
-    };
+    let cause = describe_cause(exchange, kind, binding_count, nearest.as_ref());
     let alternate = alternate.map_or_else(String::new, |name| {
         format!(
             " Its alternate exchange {} is missing or does not route them.",
             quoted(name)
         )
     });
-    let others = match others {
+    let unlisted_keys = match unlisted_keys {
         0 => String::new(),
         _ => format!(
             " It also drops at least {}.",
-            format_count(others, "other key")
+            format_count(unlisted_keys, "other key")
         ),
     };
     let text = format!(
-        "Exchange {} dropped {} with routing key {} {}. {cause}.{alternate}{others}",
+        "Exchange {} dropped {} with routing key {} {}. {cause}.{alternate}{unlisted_keys}",
         quoted(exchange_name(exchange)),
-        format_count(key.lost.count, "message"),
-        quoted(name),
-        key.lost.describe_period(host.now),
+        format_count(losses.burst.count, "message"),
+        quoted(key),
+        losses.burst.describe_period(host.now),
     );
     let finding = Finding {
-        routing_key: Some(menzil_model::text_of(name.as_bytes())),
+        routing_key: Some(menzil_model::text_of(key.as_bytes())),
         ..Finding::for_exchange(
             Kind::SilentLoss,
             exchange,
             text,
-            fix(host, exchange, kind, name, intended.as_ref()),
+            advice(host, exchange, kind, key, intended.as_ref()),
         )
     };
     // A broadcast may have no subscribers for a while.
-    Some(finding.serious_if(kind != ExchangeKind::Fanout || bindings > 0))
+    Some(finding.serious_if(kind != ExchangeKind::Fanout || binding_count > 0))
 }
 
-fn nearest_key(host: &Host<'_>, exchange: &Name, key: &Name) -> Option<Nearest> {
+fn describe_cause(
+    exchange: &Name,
+    kind: ExchangeKind,
+    binding_count: usize,
+    nearest: Option<&NearestBinding>,
+) -> String {
+    let is_default_exchange = exchange.is_empty();
+    match nearest.map(|near| &near.binding_key) {
+        Some(near) if is_default_exchange => {
+            format!("No queue has that name; the nearest is {}", quoted(near))
+        }
+        None if is_default_exchange => "No queue has that name".to_owned(),
+        _ if binding_count == 0 => "The exchange has no bindings".to_owned(),
+        _ if kind == ExchangeKind::Headers => "No binding matches their headers".to_owned(),
+        Some(near) => format!("No binding matches; the nearest is {}", quoted(near)),
+        None => "No binding matches".to_owned(),
+    }
+}
+
+fn find_nearest_binding(host: &Host<'_>, exchange: &Name, key: &Name) -> Option<NearestBinding> {
     let keys = RoutingKeys::one(key.as_bytes());
     let explanation = explain_incrementally(host.shard, exchange, &keys, &Properties::default());
     let mut near = explanation.visits.into_iter().flat_map(|visit| visit.near);
-    near.next().map(|near| Nearest {
+    near.next().map(|near| NearestBinding {
         routing_key: corrected_key(key.as_bytes(), &near.misses),
         binding_key: near.binding.key,
     })
 }
 
-fn fix(
+fn advice(
     host: &Host<'_>,
     exchange: &Name,
     kind: ExchangeKind,
@@ -210,7 +234,7 @@ fn fix(
         format!(
             "Correct the publisher's routing key, or bind it to {}: `menzil ctl declare \
              binding{vhost} source={} destination=QUEUE routing_key={key}`",
-            destinations(host, exchange, intended),
+            describe_destinations(host, exchange, intended),
             shell_quote(exchange)
         )
     } else {
@@ -224,7 +248,7 @@ fn fix(
 
 /// Describes the queues to which the unroutable key should be bound: those that the `intended` key
 /// reaches, if it is known.
-fn destinations(host: &Host<'_>, exchange: &Name, intended: Option<&Name>) -> String {
+fn describe_destinations(host: &Host<'_>, exchange: &Name, intended: Option<&Name>) -> String {
     let reached = |key| {
         host.shard
             .inspect(|shard| paths::reached_queues(shard, exchange, key))

@@ -33,15 +33,15 @@ pub(super) fn align(pattern: &str, key: &str, is_topic: bool) -> Vec<AlignedWord
 
     let steps = keys.best_steps();
     let mut aligned = Vec::new();
-    let mut at = WordCounts::default();
-    while let Some(Some(step)) = steps.get(keys.index(at)) {
-        let (pattern_word, key_words) = keys.words_at(at, step.taken);
+    let mut position = WordCounts::default();
+    while let Some(Some(step)) = steps.get(keys.index(position)) {
+        let (pattern_word, key_words) = keys.words_at(position, step.consumed);
         aligned.push(AlignedWord {
             pattern: pattern_word.map(str::to_owned),
             key: (!key_words.is_empty()).then(|| key_words.join(".")),
-            matches: keys.matches(at, step.taken),
+            matches: keys.matches(position, step.consumed),
         });
-        at = at.plus(step.taken);
+        position = position.plus(step.consumed);
     }
     aligned
 }
@@ -63,7 +63,7 @@ struct WordCounts {
 /// The first step of the best alignment from some position.
 #[derive(Clone, Copy)]
 struct Step {
-    taken: WordCounts,
+    consumed: WordCounts,
     /// The differences in this step and all later ones.
     differences: usize,
 }
@@ -83,9 +83,9 @@ impl Keys<'_> {
         let mut steps = vec![None; (self.pattern.len() + 1) * (self.key.len() + 1)];
         for pattern in (0..=self.pattern.len()).rev() {
             for key in (0..=self.key.len()).rev() {
-                let at = WordCounts { pattern, key };
-                let best = self.best_step(at, &steps);
-                if let Some(cell) = steps.get_mut(self.index(at)) {
+                let position = WordCounts { pattern, key };
+                let best = self.best_step(position, &steps);
+                if let Some(cell) = steps.get_mut(self.index(position)) {
                     *cell = best;
                 }
             }
@@ -93,57 +93,68 @@ impl Keys<'_> {
         steps
     }
 
-    /// Returns the best step from `at`. A step consumes either one word of the pattern with zero or
-    /// more words of the key, or one extra word of the key. `steps` must already have the results
-    /// for all later positions.
-    fn best_step(&self, at: WordCounts, steps: &[Option<Step>]) -> Option<Step> {
-        let is_hash = self.is_topic && self.pattern.get(at.pattern) == Some(&"#");
+    /// Returns the best step from `position`. A step consumes either one word of the pattern with
+    /// zero or more words of the key, or one extra word of the key. `steps` must already have the
+    /// results for all later positions.
+    fn best_step(&self, position: WordCounts, steps: &[Option<Step>]) -> Option<Step> {
+        let is_hash = self.is_topic && self.pattern.get(position.pattern) == Some(&"#");
         let key_words_max = if is_hash { self.key.len() } else { 1 };
         (0..=key_words_max)
             .rev()
             .map(|key| WordCounts { pattern: 1, key })
             .chain([WordCounts { pattern: 0, key: 1 }])
-            .filter_map(|taken| self.step(at, taken, steps))
+            .filter_map(|consumed| self.evaluate_step(position, consumed, steps))
             .min_by_key(|step| step.differences)
     }
 
     /// Evaluates a step, or returns `None` if it would pass the end of a key.
-    fn step(&self, at: WordCounts, taken: WordCounts, steps: &[Option<Step>]) -> Option<Step> {
-        let next = at.plus(taken);
+    fn evaluate_step(
+        &self,
+        position: WordCounts,
+        consumed: WordCounts,
+        steps: &[Option<Step>],
+    ) -> Option<Step> {
+        let next = position.plus(consumed);
         if next.pattern > self.pattern.len() || next.key > self.key.len() {
             return None;
         }
         let mut differences = steps
             .get(self.index(next))?
             .map_or(0, |step| step.differences);
-        if !self.matches(at, taken) {
+        if !self.matches(position, consumed) {
             differences += 1;
         }
-        Some(Step { taken, differences })
+        Some(Step {
+            consumed,
+            differences,
+        })
     }
 
-    fn matches(&self, at: WordCounts, taken: WordCounts) -> bool {
-        let (pattern_word, key_words) = self.words_at(at, taken);
+    fn matches(&self, position: WordCounts, consumed: WordCounts) -> bool {
+        let (pattern_word, key_words) = self.words_at(position, consumed);
         match pattern_word {
             Some("#") if self.is_topic => true,
-            Some("*") if self.is_topic => taken.key == 1,
+            Some("*") if self.is_topic => consumed.key == 1,
             Some(word) => key_words.first() == Some(&word),
             None => false,
         }
     }
 
-    /// Returns the word of the pattern and the words of the key that a step takes.
-    fn words_at(&self, at: WordCounts, taken: WordCounts) -> (Option<&str>, &[&str]) {
-        let key_words = self.key.get(at.key..at.key + taken.key).unwrap_or_default();
-        if taken.pattern == 0 {
+    /// Returns the word of the pattern and the words of the key that a step consumes.
+    fn words_at(&self, position: WordCounts, consumed: WordCounts) -> (Option<&str>, &[&str]) {
+        let key_words = self
+            .key
+            .get(position.key..position.key + consumed.key)
+            .unwrap_or_default();
+        if consumed.pattern == 0 {
             return (None, key_words);
         }
-        (self.pattern.get(at.pattern).copied(), key_words)
+        (self.pattern.get(position.pattern).copied(), key_words)
     }
 
     /// Returns the index of a position in the table of steps.
-    fn index(&self, at: WordCounts) -> usize {
-        at.pattern * (self.key.len() + 1) + at.key
+    fn index(&self, position: WordCounts) -> usize {
+        position.pattern * (self.key.len() + 1) + position.key
     }
 }
 

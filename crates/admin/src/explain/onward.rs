@@ -45,12 +45,15 @@ impl ServerContext<'_> {
                 .is_ok()
         };
         let forwardings = self.links.iter().filter_map(|link| {
-            let ends = link.endpoints();
-            if ends.source.vhost.as_ref() != Some(vhost) {
+            let endpoints = link.endpoints();
+            if endpoints.source.vhost.as_ref() != Some(vhost) {
                 return None;
             }
-            let topic = topics.iter().find_map(|topic| ends.remote_topic(topic));
-            let forwards = topic.is_some() || ends.source.queue.as_ref().is_some_and(is_reached);
+            let topic = topics
+                .iter()
+                .find_map(|topic| endpoints.remote_topic(topic));
+            let forwards =
+                topic.is_some() || endpoints.source.queue.as_ref().is_some_and(is_reached);
             forwards.then(|| Forwarding {
                 link: LinkSummary::new(link, &link.status()),
                 topic: topic.map(|topic| text_of(&topic)),

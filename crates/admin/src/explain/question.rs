@@ -41,7 +41,7 @@ impl Question {
     /// Validates the routing key, the headers and the properties.
     pub fn check(&self) -> Result<(), String> {
         let message = self.message()?;
-        RoutingKeys::new(name_of(&self.key)?.as_bytes(), &message.properties())
+        RoutingKeys::new(parse_name(&self.key)?.as_bytes(), &message.properties())
             .map(drop)
             .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())
     }
@@ -106,8 +106,8 @@ impl Message {
         exchange: &str,
         key: &str,
     ) -> Result<Explanation, String> {
-        let exchange = name_of(exchange)?;
-        let key = name_of(key)?;
+        let exchange = parse_name(exchange)?;
+        let key = parse_name(key)?;
         let properties = self.properties();
         let keys = RoutingKeys::new(key.as_bytes(), &properties)
             .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())?;
@@ -137,6 +137,6 @@ impl Message {
     }
 }
 
-fn name_of(text: &str) -> Result<Name, String> {
+fn parse_name(text: &str) -> Result<Name, String> {
     Name::new(text.as_bytes()).ok_or_else(|| format!("{text:.40}…: longer than 255 bytes"))
 }

@@ -57,8 +57,7 @@ pub(super) fn reached_streams(shard: &Shard, queues: &[Reach]) -> Vec<Name> {
 
 /// Returns the routing key that would match a binding, if `misses` is a difference of one word.
 pub(crate) fn corrected_key(key: &[u8], misses: &[Miss]) -> Option<Name> {
-    // At the position `place`, the correction removes `removed` words and inserts `added`.
-    let (place, removed, added) = match misses {
+    let (place, removed_count, inserted_word) = match misses {
         [Miss::Word { place, wanted, .. }] => (place, 1, Some(wanted)),
         [Miss::WordMore { place, .. }] => (place, 1, None),
         [Miss::WordLess { place, wanted }] => (place, 0, Some(wanted)),
@@ -71,9 +70,9 @@ pub(crate) fn corrected_key(key: &[u8], misses: &[Miss]) -> Option<Name> {
     // `place` counts from 1.
     let index = place.checked_sub(1)?;
     let before = original.iter().copied().take(index);
-    let after = original.iter().copied().skip(index + removed);
+    let after = original.iter().copied().skip(index + removed_count);
     let words: Vec<_> = before
-        .chain(added.map(Name::as_bytes))
+        .chain(inserted_word.map(Name::as_bytes))
         .chain(after)
         .collect();
     Name::new(&words.join(&b'.'))

@@ -1,6 +1,6 @@
 //! Formats the explanation of a message's route as text. A [`Visit`] is the message's passage
-//! through one exchange, and [`MatchedBinding`] describes one of its bindings. A [`Near`] is a binding that
-//! nearly matches, and each [`Miss`] is one of its differences from the message.
+//! through one exchange, and [`MatchedBinding`] describes one of its bindings. A [`Near`] is a
+//! binding that nearly matches, and each [`Miss`] is one of its differences from the message.
 
 use std::fmt::Write as _;
 
@@ -23,8 +23,9 @@ pub(super) fn describe_route(route: &Route) -> String {
         out.push('\n');
     }
     // The caller reports a failure separately.
-    if explanation.refusal.is_none() && !explanation.is_unroutable() {
-        let _ = writeln!(out, "{}", outcome(explanation));
+    let reaches_queue = explanation.refusal.is_none() && !explanation.is_unroutable();
+    if reaches_queue {
+        let _ = writeln!(out, "{}", describe_outcome(explanation));
     } else if route.is_unroutable() && !explanation.is_cut {
         // Remove the blank line after the last exchange, since nothing follows it.
         out.pop();
@@ -32,11 +33,11 @@ pub(super) fn describe_route(route: &Route) -> String {
     for stream in &route.streams {
         let _ = writeln!(out, "The message is appended to stream '{stream}'");
     }
-    for collection in collections(route) {
+    for collection in describe_collections(route) {
         let _ = writeln!(out, "The message is stored in {collection}");
     }
-    for forwarded in &route.forwarding_links {
-        let _ = writeln!(out, "{}", forwarding(forwarded));
+    for forwarding in &route.forwarding_links {
+        let _ = writeln!(out, "{}", describe_forwarding(forwarding));
     }
     // The explanation was truncated at its size limit.
     if explanation.is_cut {
@@ -45,7 +46,7 @@ pub(super) fn describe_route(route: &Route) -> String {
     out
 }
 
-fn collections(route: &Route) -> impl Iterator<Item = String> {
+fn describe_collections(route: &Route) -> impl Iterator<Item = String> {
     let hidden = (route.hidden_collections > 0).then_some("a collection that you may not read");
     let named = route
         .collections
@@ -54,21 +55,22 @@ fn collections(route: &Route) -> impl Iterator<Item = String> {
     named.chain(hidden.map(str::to_owned))
 }
 
-fn forwarding(Forwarding { link, topic }: &Forwarding) -> String {
-    let to = &link.destination;
+fn describe_forwarding(Forwarding { link, topic }: &Forwarding) -> String {
+    let destination = &link.destination;
     let state = format!("{:?}", link.state).to_lowercase();
     let path = if let Some(topic) = topic {
-        let uri = Escaped(to.uri.as_bytes());
+        let uri = Escaped(destination.uri.as_bytes());
         let topic = Escaped(topic.as_bytes());
         format!("to topic '{topic}' at {uri}")
     } else {
         let queue = link.source.queue.as_deref().unwrap_or_default();
-        format!("from '{}' to {to}", Escaped(queue.as_bytes()))
+        format!("from '{}' to {destination}", Escaped(queue.as_bytes()))
     };
     format!("The {link} ({state}) forwards it {path}")
 }
 
-/// Describes one key of a list in one line: its destinations, or else a binding that nearly matches.
+/// Describes one key of a list in one line: its destinations, or else a binding that nearly
+/// matches.
 pub(super) fn summarize_route(route: &Route, key: &str, vhost: &str) -> String {
     let explanation = &route.explanation;
     let key = Escaped(key.as_bytes());
@@ -82,7 +84,7 @@ pub(super) fn summarize_route(route: &Route, key: &str, vhost: &str) -> String {
             .iter()
             .flat_map(|visit| &visit.near)
             .next()
-            .map(|near| format!(", nearly {}", near_text(near)));
+            .map(|near| format!(", nearly {}", describe_near_miss(near)));
         return format!("LOST  {key}{}\n", near.unwrap_or_default());
     }
     let by_alternate = explanation
@@ -92,12 +94,13 @@ pub(super) fn summarize_route(route: &Route, key: &str, vhost: &str) -> String {
             Arrival::AlternateOf(exchange) => Some(format!(", by the alternate of '{exchange}'")),
             Arrival::Publisher | Arrival::Exchange(_) => None,
         });
-    let queues = Some(queues(explanation, QUEUES_PER_LINE_MAX)).filter(|names| !names.is_empty());
+    let queues =
+        Some(list_queues(explanation, QUEUES_PER_LINE_MAX)).filter(|names| !names.is_empty());
     let links = route
         .forwarding_links
         .iter()
-        .map(|forwarded| forwarded.link.to_string());
-    let others = collections(route).chain(links);
+        .map(|forwarding| forwarding.link.to_string());
+    let others = describe_collections(route).chain(links);
     let destinations: Vec<_> = queues.into_iter().chain(others).collect();
     format!(
         "ok    {key} → {}{}\n",
@@ -126,9 +129,9 @@ pub(super) fn describe_refusal(refusal: &Refusal, similar: &[Name], vhost: &str)
 
 /// Summarizes the queues that the message reaches. Those behind a random exchange are marked as
 /// reached "by chance".
-fn outcome(explanation: &Explanation) -> String {
+fn describe_outcome(explanation: &Explanation) -> String {
     let count = explanation.queues.len();
-    let queues = queues(explanation, usize::MAX);
+    let queues = list_queues(explanation, usize::MAX);
     let by_chance = explanation
         .queues
         .iter()
@@ -141,10 +144,10 @@ fn outcome(explanation: &Explanation) -> String {
     }
 }
 
-fn queues(explanation: &Explanation, names_max: usize) -> String {
+fn list_queues(explanation: &Explanation, names_max: usize) -> String {
     let names = explanation.queues.iter().take(names_max).map(|reach| {
-        let perhaps = if reach.by_chance { " (by chance)" } else { "" };
-        format!("{}{perhaps}", reach.queue)
+        let suffix = if reach.by_chance { " (by chance)" } else { "" };
+        format!("{}{suffix}", reach.queue)
     });
     let mut text = names.collect::<Vec<_>>().join(", ");
     let omitted = explanation.queues.len().saturating_sub(names_max);
@@ -193,29 +196,30 @@ fn write_heading(out: &mut String, visit: &Visit) {
 /// Writes how the exchange delays the message or chooses a binding, and why nothing matches.
 fn write_notes(out: &mut String, visit: &Visit) {
     if let Some(wait) = visit.wait {
-        let _ = writeln!(out, "  {}", wait_text(wait));
+        let _ = writeln!(out, "  {}", describe_delay(wait));
     }
-    if let Some(chosen) = &visit.choice {
-        let _ = writeln!(out, "  {}", describe_selection(chosen));
+    if let Some(choice) = &visit.choice {
+        let _ = writeln!(out, "  {}", describe_selection(choice));
     }
-    if visit.matched.is_empty() && visit.exchange.is_empty() {
+    if !visit.matched.is_empty() {
+        return;
+    }
+
+    if visit.exchange.is_empty() {
         out.push_str("  there is no queue of that name\n");
-    } else if visit.matched.is_empty()
-        && visit.kind == ExchangeKind::FederationUpstream
-        && visit.bindings > 0
-    {
+    } else if visit.kind == ExchangeKind::FederationUpstream && visit.bindings > 0 {
         out.push_str(
             "  federation stops here: x-received-from has max-hops entries, or the downstream's \
              cluster name and virtual host\n",
         );
-    } else if visit.matched.is_empty() {
+    } else {
         out.push_str("  no binding takes the message\n");
     }
 }
 
 /// Writes the bindings that match, and those that nearly match.
 fn write_bindings(out: &mut String, visit: &Visit) {
-    let condition_of = |taken: &MatchedBinding| describe_condition(visit.routes_as, taken);
+    let condition_of = |binding: &MatchedBinding| describe_condition(visit.routes_as, binding);
     let rows = visit.matched.iter().map(condition_of);
     let near_rows = visit.near.iter().map(|near| condition_of(&near.binding));
     let width = rows
@@ -225,12 +229,12 @@ fn write_bindings(out: &mut String, visit: &Visit) {
         .unwrap_or_default()
         .min(WIDTH_MAX);
 
-    for taken in &visit.matched {
+    for binding in &visit.matched {
         let _ = writeln!(
             out,
             "  ✓ {:width$}  → {}",
-            condition_of(taken),
-            object(&taken.to)
+            condition_of(binding),
+            describe_object(&binding.to)
         );
     }
     let omitted = visit.matched_count - visit.matched.len();
@@ -242,8 +246,12 @@ fn write_bindings(out: &mut String, visit: &Visit) {
         out.push_str("  nearly:\n");
     }
     for near in &visit.near {
-        let to = object(&near.binding.to);
-        let _ = writeln!(out, "  ✗ {:width$}  → {to}", condition_of(&near.binding));
+        let destination = describe_object(&near.binding.to);
+        let _ = writeln!(
+            out,
+            "  ✗ {:width$}  → {destination}",
+            condition_of(&near.binding)
+        );
         for miss in &near.misses {
             let _ = writeln!(out, "      {}", describe_mismatch(miss));
         }
@@ -262,7 +270,7 @@ fn write_alternate(out: &mut String, visit: &Visit) {
     }
 }
 
-fn wait_text(wait: Wait) -> String {
+fn describe_delay(wait: Wait) -> String {
     match wait {
         Wait::For(milliseconds) => {
             format!("the message waits here for {milliseconds} ms, and when it is due goes on:")
@@ -277,43 +285,50 @@ fn wait_text(wait: Wait) -> String {
 
 /// Describes how a hash or random exchange selects one of its destinations.
 pub(super) fn describe_selection(choice: &Choice) -> String {
-    format!("chooses one of {} {}", choice.of, chosen_by(&choice.by))
+    format!(
+        "chooses one of {} {}",
+        choice.of,
+        describe_criterion(&choice.by)
+    )
 }
 
-fn chosen_by(by: &ChosenBy) -> String {
-    let absent = |is_absent: &bool| {
+fn describe_criterion(criterion: &ChosenBy) -> String {
+    let absence_note = |is_absent: &bool| {
         if *is_absent {
             ", which the message has not: all such messages go to one place"
         } else {
             ""
         }
     };
-    match by {
+    match criterion {
         ChosenBy::RoutingKey => "by a hash of the routing key".to_owned(),
         ChosenBy::RoutingKeys => "by a hash of the routing keys".to_owned(),
         ChosenBy::Header { header, is_absent } => {
-            format!("by a hash of the header '{header}'{}", absent(is_absent))
+            format!(
+                "by a hash of the header '{header}'{}",
+                absence_note(is_absent)
+            )
         }
         ChosenBy::Property {
             property,
             is_absent,
-        } => format!("by a hash of {property}{}", absent(is_absent)),
+        } => format!("by a hash of {property}{}", absence_note(is_absent)),
         ChosenBy::Chance => "by chance".to_owned(),
     }
 }
 
 /// Describes what a binding requires: its headers for a headers exchange, and otherwise its key.
-pub(super) fn describe_condition(kind: ExchangeKind, taken: &MatchedBinding) -> String {
+pub(super) fn describe_condition(kind: ExchangeKind, binding: &MatchedBinding) -> String {
     if kind != ExchangeKind::Headers {
-        return if taken.key.is_empty() {
+        return if binding.key.is_empty() {
             "(no key)".to_owned()
         } else {
-            taken.key.to_string()
+            binding.key.to_string()
         };
     }
-    let fields = taken.arguments.fields().map(|(name, value)| {
+    let fields = binding.arguments.fields().map(|(name, value)| {
         let name = Escaped(name);
-        if taken.empty_matches_any && matches!(value, Value::LongString(b"")) {
+        if binding.empty_matches_any && matches!(value, Value::LongString(b"")) {
             format!("{name} present (x-empty-matches-any)")
         } else if let Value::LongString(text) = value {
             format!("{name}={}", Escaped(text))
@@ -333,7 +348,7 @@ pub(super) fn describe_condition(kind: ExchangeKind, taken: &MatchedBinding) -> 
     }
 }
 
-fn near_text(near: &Near) -> String {
+fn describe_near_miss(near: &Near) -> String {
     let misses: Vec<String> = near.misses.iter().map(describe_mismatch).collect();
     let key = &near.binding.key;
     let key = if key.is_empty() {
@@ -341,7 +356,11 @@ fn near_text(near: &Near) -> String {
     } else {
         format!("'{key}' → ")
     };
-    format!("{key}{}: {}", object(&near.binding.to), misses.join("; "))
+    format!(
+        "{key}{}: {}",
+        describe_object(&near.binding.to),
+        misses.join("; ")
+    )
 }
 
 pub(super) fn describe_mismatch(miss: &Miss) -> String {
@@ -383,7 +402,7 @@ pub(super) fn describe_mismatch(miss: &Miss) -> String {
     }
 }
 
-fn object(object: &Object) -> String {
+fn describe_object(object: &Object) -> String {
     match object {
         Object::Queue(name) => format!("queue '{name}'"),
         Object::Exchange(name) => format!("exchange '{name}'"),

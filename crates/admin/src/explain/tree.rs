@@ -47,6 +47,21 @@ enum RouteVerdict {
     Refused,
 }
 
+impl RouteVerdict {
+    fn new(route: &Route, queues: &[ReachedQueue]) -> Self {
+        let is_capture_queue = |queue: &ReachedQueue| queue.name.starts_with(CAPTURE_PREFIX);
+        if route.explanation.refusal.is_some() {
+            Self::Refused
+        } else if route.is_unroutable() {
+            Self::Unroutable
+        } else if !queues.is_empty() && queues.iter().all(is_capture_queue) {
+            Self::Captured
+        } else {
+            Self::Routed
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ReachedQueue {
@@ -172,21 +187,9 @@ impl RouteExplanation {
                 stream: route.streams.binary_search(&reach.queue).is_ok(),
             })
             .collect();
-        let verdict = if explanation.refusal.is_some() {
-            RouteVerdict::Refused
-        } else if route.is_unroutable() {
-            RouteVerdict::Unroutable
-        } else if !queues.is_empty()
-            && queues
-                .iter()
-                .all(|queue| queue.name.starts_with(CAPTURE_PREFIX))
-        {
-            RouteVerdict::Captured
-        } else {
-            RouteVerdict::Routed
-        };
+        let verdict = RouteVerdict::new(route, &queues);
         let visits = explanation.visits.iter();
-        let mut tree = Tree {
+        let mut builder = TreeBuilder {
             key,
             remaining: visits
                 .skip(1)
@@ -200,8 +203,11 @@ impl RouteExplanation {
             hidden_collections: route.hidden_collections,
             links: route.forwarding_links.clone(),
             similar_exchanges: explanation.similar.iter().map(name_text).collect(),
-            path: explanation.visits.first().map(|first| tree.step(first, 1)),
-            truncated: explanation.is_cut || !tree.remaining.is_empty(),
+            path: explanation
+                .visits
+                .first()
+                .map(|first| builder.build_step(first, 1)),
+            truncated: explanation.is_cut || !builder.remaining.is_empty(),
         }
     }
 }
@@ -210,28 +216,30 @@ impl RouteExplanation {
 const DEPTH_MAX: usize = 32;
 
 /// Builds the tree from the flat list of *visits*, one for each exchange that the message passes.
-struct Tree<'a> {
+struct TreeBuilder<'a> {
     key: &'a str,
     /// The visits that are not in the tree yet.
     remaining: Map<&'a Name, &'a Visit>,
 }
 
-impl Tree<'_> {
+impl TreeBuilder<'_> {
     /// Converts a visit and the exchanges behind it. The first exchange has the depth 1.
-    fn step(&mut self, visit: &Visit, depth: usize) -> RouteStep {
+    fn build_step(&mut self, visit: &Visit, depth: usize) -> RouteStep {
         let source = &visit.exchange;
         let key = self.key;
-        let matched = visit.matched.iter().map(|taken| RouteBranch {
-            binding: ExplainedBinding::new(source, visit.routes_as, taken, key, &[]),
-            next: match &taken.to {
-                Object::Exchange(to) => {
-                    self.next(to, &Arrival::Exchange(visit.exchange.clone()), depth)
-                }
+        let matched = visit.matched.iter().map(|binding| RouteBranch {
+            binding: ExplainedBinding::new(source, visit.routes_as, binding, key, &[]),
+            next: match &binding.to {
+                Object::Exchange(destination) => self.build_subtree(
+                    destination,
+                    &Arrival::Exchange(visit.exchange.clone()),
+                    depth,
+                ),
                 Object::Queue(_) => None,
             },
         });
         let matched = matched.collect();
-        let from = Arrival::AlternateOf(visit.exchange.clone());
+        let arrival = Arrival::AlternateOf(visit.exchange.clone());
         RouteStep {
             exchange: name_text(&visit.exchange),
             kind: visit.kind.name(),
@@ -254,20 +262,25 @@ impl Tree<'_> {
                 exchange: name_text(&alternate.exchange),
                 exists: !alternate.is_missing,
                 used: alternate.is_taken,
-                next: self.next(&alternate.exchange, &from, depth),
+                next: self.build_subtree(&alternate.exchange, &arrival, depth),
             }),
         }
     }
 
-    /// Builds the subtree of `exchange`, if the message first arrives there through `from`. Returns
-    /// `None` for any other route, so that each exchange appears once.
-    fn next(&mut self, exchange: &Name, from: &Arrival, depth: usize) -> Option<Box<RouteStep>> {
+    /// Builds the subtree of `exchange`, if the message first arrives there through `arrival`.
+    /// Returns `None` for any other route, so that each exchange appears once.
+    fn build_subtree(
+        &mut self,
+        exchange: &Name,
+        arrival: &Arrival,
+        depth: usize,
+    ) -> Option<Box<RouteStep>> {
         let visit = *self.remaining.get(exchange)?;
-        if visit.from != *from || depth >= DEPTH_MAX {
+        if visit.from != *arrival || depth >= DEPTH_MAX {
             return None;
         }
         self.remaining.remove(exchange);
-        Some(Box::new(self.step(visit, depth + 1)))
+        Some(Box::new(self.build_step(visit, depth + 1)))
     }
 }
 

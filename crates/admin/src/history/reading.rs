@@ -1,6 +1,7 @@
 //! The values that are sampled for each kind of object, under their names in RabbitMQ's API.
 //!
-//! Each value is called a *figure*, and a *reading* has all figures of one object at one time.
+//! Each value is called a *figure*, and [`ObjectMetrics`] has all figures of one object at one
+//! time.
 
 use std::borrow::Borrow;
 use std::sync::atomic::Ordering;
@@ -23,7 +24,7 @@ pub(crate) enum Key {
     Exchange(ShardId, ExchangeId),
     Connection(ConnectionId),
     Channel(ChannelKey),
-    /// A shovel, federation link or bridge, identified by [`menzil_links::Key::stable_hash`].
+    /// A shovel, federation link or bridge, identified by [`menzil_links::LinkKey::stable_hash`].
     Link(u64),
 }
 
@@ -66,22 +67,22 @@ pub(crate) struct QueueLengthTotals {
 
 impl QueueLengthTotals {
     pub(crate) fn from_queues(queues: impl Iterator<Item = impl Borrow<QueueView>>) -> Self {
-        let mut sum = Self::default();
+        let mut totals = Self::default();
         for queue in queues {
             let queue: &QueueView = queue.borrow();
-            sum.queues += 1;
-            sum.ready += queue.ready;
-            sum.unsettled += queue.unsettled;
+            totals.queues += 1;
+            totals.ready += queue.ready;
+            totals.unsettled += queue.unsettled;
             if queue.stream.is_some() {
-                sum.in_streams += queue.ready;
+                totals.in_streams += queue.ready;
             }
             if let Some(entry) = OldestEntry::from_queue(queue)
-                && sum.oldest.is_none_or(|oldest| entry < oldest)
+                && totals.oldest.is_none_or(|oldest| entry < oldest)
             {
-                sum.oldest = Some(entry);
+                totals.oldest = Some(entry);
             }
         }
-        sum
+        totals
     }
 }
 
@@ -107,8 +108,8 @@ impl ObjectMetrics {
 
     pub(crate) fn from_queue(shard: ShardId, queue: &QueueView) -> Self {
         let figures = [(Messages, "publish", queue.counters.entered)];
-        let backlog = backlog(queue.ready, queue.unsettled);
-        let deliveries = deliveries(&queue.consumed);
+        let backlog = backlog_figures(queue.ready, queue.unsettled);
+        let deliveries = delivery_figures(&queue.consumed);
         Self::new(
             Key::Queue(shard, queue.definition.id),
             &[&figures, &backlog, &deliveries],
@@ -121,10 +122,10 @@ impl ObjectMetrics {
             (Messages, "publish_in", publishes.published),
             (Messages, "publish_out", publishes.copies),
         ];
-        let lost = unroutable(publishes.dropped, publishes.returned);
+        let unroutable = unroutable_figures(publishes.dropped, publishes.returned);
         Self::new(
             Key::Exchange(shard, exchange.definition.id),
-            &[&figures, &lost],
+            &[&figures, &unroutable],
         )
     }
 
@@ -145,10 +146,10 @@ impl ObjectMetrics {
             (Messages, "publish", publishes.published),
             (Messages, "confirm", channel.confirms.unwrap_or(0)),
         ];
-        let lost = unroutable(publishes.dropped, publishes.returned);
+        let unroutable = unroutable_figures(publishes.dropped, publishes.returned);
         Self::new(
             Key::Channel(channel.key),
-            &[&figures, &lost, &deliveries(&channel.consumed)],
+            &[&figures, &unroutable, &delivery_figures(&channel.consumed)],
         )
     }
 
@@ -173,12 +174,13 @@ impl ObjectMetrics {
             (Churn, "queue_deleted", counters.queues_deleted),
             (Length, "messages_in_streams", lengths.in_streams),
         ];
-        let lost = unroutable(counters.unroutable_dropped, counters.unroutable_returned);
-        let backlog = backlog(lengths.ready, lengths.unsettled);
-        let deliveries = deliveries(&counters.consumed());
+        let unroutable =
+            unroutable_figures(counters.unroutable_dropped, counters.unroutable_returned);
+        let backlog = backlog_figures(lengths.ready, lengths.unsettled);
+        let deliveries = delivery_figures(&counters.consumed());
         Self::new(
             Key::VirtualHost(shard.id),
-            &[&figures, &lost, &backlog, &deliveries],
+            &[&figures, &unroutable, &backlog, &deliveries],
         )
     }
 
@@ -205,7 +207,7 @@ impl ObjectMetrics {
     }
 }
 
-fn backlog(ready: u64, unsettled: u64) -> [Figure; 3] {
+fn backlog_figures(ready: u64, unsettled: u64) -> [Figure; 3] {
     [
         (Length, "messages", ready + unsettled),
         (Length, "messages_ready", ready),
@@ -213,14 +215,14 @@ fn backlog(ready: u64, unsettled: u64) -> [Figure; 3] {
     ]
 }
 
-fn unroutable(dropped: u64, returned: u64) -> [Figure; 2] {
+fn unroutable_figures(dropped: u64, returned: u64) -> [Figure; 2] {
     [
         (Messages, "drop_unroutable", dropped),
         (Messages, "return_unroutable", returned),
     ]
 }
 
-fn deliveries(consumed: &Consumed) -> [Figure; 8] {
+fn delivery_figures(consumed: &Consumed) -> [Figure; 8] {
     [
         (Messages, "deliver_get", consumed.deliver_get()),
         (Messages, "deliver", consumed.deliver),

@@ -37,15 +37,16 @@ impl Series {
             self.samples.reserve_exact(1);
             self.samples.push(Sample { second, values });
         }
-        if self.sampled_at / MINUTE != second / MINUTE && self.len() > 1 {
-            self.thin_out(second);
+        let is_new_minute = self.sampled_at / MINUTE != second / MINUTE;
+        if is_new_minute && self.len() > 1 {
+            self.downsample(second);
         }
         self.sampled_at = second;
     }
 
     /// Returns the value with the index `figure` at the time `second`, if it is known.
     pub(super) fn value_at(&self, second: u64, figure: usize) -> Option<u64> {
-        match self.last_until(second) {
+        match self.index_at(second) {
             Some(index) => self.samples.get(index)?.values.get(figure).copied(),
             None => self.began_at_zero.then_some(0),
         }
@@ -69,7 +70,7 @@ impl Series {
     }
 
     /// Returns the index of the last sample that was taken at or before `second`.
-    fn last_until(&self, second: u64) -> Option<usize> {
+    fn index_at(&self, second: u64) -> Option<usize> {
         self.samples
             .partition_point(|sample| sample.second <= second)
             .checked_sub(1)
@@ -77,7 +78,7 @@ impl Series {
 
     /// Reduces the resolution of old samples: to one per minute after a minute, and to one per five
     /// minutes after an hour. Samples that are older than a day are dropped.
-    fn thin_out(&mut self, now: u64) {
+    fn downsample(&mut self, now: u64) {
         self.samples.dedup_by(|later, earlier| {
             let step = match now.saturating_sub(later.second) {
                 ..MINUTE => 1,
@@ -91,8 +92,8 @@ impl Series {
             }
             is_same_step
         });
-        let too_old = self.last_until(now.saturating_sub(24 * HOUR + 5 * MINUTE));
-        self.keep_last(self.len() - too_old.unwrap_or(0));
+        let oldest_needed_index = self.index_at(now.saturating_sub(24 * HOUR + 5 * MINUTE));
+        self.keep_last(self.len() - oldest_needed_index.unwrap_or(0));
     }
 }
 

@@ -60,7 +60,7 @@ impl Admin {
     /// Takes samples for rates, charts and findings until the server stops, and answers the other
     /// nodes' questions about them.
     pub async fn sample_history(self) {
-        self.serve_status();
+        self.register_status_services();
         history::sample_loop(
             self.node,
             self.ingest,
@@ -74,7 +74,7 @@ impl Admin {
     }
 
     /// Answers other nodes' questions about this one.
-    fn serve_status(&self) {
+    fn register_status_services(&self) {
         if let Some(cluster) = &self.node.cluster {
             PeerReports::register_service(&self.node, cluster, &self.backups.monitor);
             crate::http::node::nodes::register_services(self, cluster);

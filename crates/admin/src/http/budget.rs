@@ -1,10 +1,11 @@
 //! Limits the memory of the responses that contain messages ([`menzil_node::inspection::reader`]).
 //!
-//! All such requests share one budget, in which each has an account that is called a reader. A turn
-//! is the budget's permission to load messages into memory. To charge a response is to count its
-//! size against the budget.
+//! All such requests share one budget, in which each has an account that is called a reader. A read
+//! permit is the budget's permission to load messages into memory. To charge a response is to count
+//! its size against the budget.
 //!
-//! Invariant: the handler starts in a turn, and its response is charged until it is sent or dropped.
+//! Invariant: the handler starts with a read permit, and its response is charged until it is sent
+//! or dropped.
 
 mod charged;
 pub(crate) mod removal;
@@ -25,7 +26,7 @@ use crate::http::response::answer::ResponseMemoryBytes;
 use crate::http::routes::effect::Effect;
 use crate::http::transport::quota::RequestPermit;
 
-/// How long a request waits for its first turn.
+/// How long a request waits for its first read permit.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 tokio::task_local! {
@@ -46,7 +47,7 @@ pub(crate) enum Budget {
     /// The route returns or scans messages.
     Messages,
     /// The route returns documents. A query has its own limits while it runs, which may be long, so
-    /// it gives its turn back at once.
+    /// it gives its read permit back at once.
     Documents,
 }
 
@@ -69,21 +70,23 @@ impl Budget {
             }
             handler(request, admin).await
         };
-        charge(&node, effect, request, run).await.into_response()
+        run_and_charge(&node, effect, request, run)
+            .await
+            .into_response()
     }
 }
 
-/// Runs a handler in a turn, and charges its response.
-async fn charge<F: Future<Output = Response>>(
+/// Runs a handler with a read permit, and charges its response.
+async fn run_and_charge<F: Future<Output = Response>>(
     node: &Arc<Node>,
     effect: &Effect,
     request: Request,
     handler: impl FnOnce(Request) -> F,
 ) -> Reply {
-    // The body is read first, so that a client that sends it slowly does not hold a turn.
+    // The body is read first, so that a client that sends it slowly does not hold a read permit.
     let (parts, body) = request.into_parts();
-    let unread = Request::from_parts(parts.clone(), body);
-    let body = read_body(node, unread, JSON_BYTES_MAX).await?;
+    let request = Request::from_parts(parts.clone(), body);
+    let body = read_body(node, request, JSON_BYTES_MAX).await?;
     // Note the queue's state before the wait, so that a removal can be refused if it has changed.
     let removal = if matches!(effect, Effect::Destroys(_)) {
         PendingRemoval::from_request(node, &parts, &body)
@@ -92,13 +95,13 @@ async fn charge<F: Future<Output = Response>>(
     };
 
     let caller = parts.extensions.get::<Caller>();
-    let reader = admit(node, caller.ok_or_else(ApiError::login_required)?).await?;
+    let reader = open_reader(node, caller.ok_or_else(ApiError::login_required)?).await?;
     if let Some(removal) = removal {
         removal.check_queue_unchanged(&reader)?;
     }
 
-    let permit = parts.extensions.get::<RequestPermit>();
-    let slot = permit.map(|permit| Arc::downgrade(&permit.slot));
+    let request_permit = parts.extensions.get::<RequestPermit>();
+    let slot = request_permit.map(|request_permit| Arc::downgrade(&request_permit.slot));
     let request = Request::from_parts(parts, body.into());
     let response = READER.scope(Arc::clone(&reader), handler(request)).await;
     reader.finish_read(response_memory_bytes(&response));
@@ -137,8 +140,8 @@ pub(crate) fn response_memory_bytes(response: &Response) -> u64 {
     }
 }
 
-/// Creates the caller's reader and waits for its first turn.
-async fn admit(node: &Arc<Node>, caller: &Caller) -> Result<Arc<Reader>, ApiError> {
+/// Creates the caller's reader and waits for its first read permit.
+async fn open_reader(node: &Arc<Node>, caller: &Caller) -> Result<Arc<Reader>, ApiError> {
     let reader = Arc::new(Reader::new(node, &caller.identity));
     timeout(WAIT_MAX, reader.acquire_permit())
         .await

@@ -1,7 +1,7 @@
 //! Builds the doctor's findings about one queue: a growing backlog, a reached length limit or a
 //! retry loop. A *finding* describes a problem and suggests a fix.
 
-use menzil_core::{BindingView, QueueView, Shard, Targets};
+use menzil_core::{BindingView, QueueView, Shard, Targets, Topology};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Table, Value};
 
@@ -30,6 +30,18 @@ pub(super) struct ProblemQueue<'a> {
     pub(super) inspects_topology: bool,
 }
 
+/// Returns a clause with the growth rate. A rate per second is rounded to the nearest integer.
+fn describe_rate(per_minute: u64) -> String {
+    match per_minute {
+        0 => String::new(),
+        1..120 => format!(", now by {} a minute,", format_count(per_minute, "message")),
+        _ => format!(
+            ", now by {} a second,",
+            format_count((per_minute + 30) / 60, "message")
+        ),
+    }
+}
+
 impl ProblemQueue<'_> {
     /// Describes a growing backlog. Returns `None` for a delay queue, which is meant to fill.
     pub(super) fn backlog_finding(&self) -> Option<Finding> {
@@ -40,18 +52,11 @@ impl ProblemQueue<'_> {
         }
         let growth = (self.causes.growth_per_minute)(queue.definition.id);
         let per_minute = growth.unwrap_or_else(|| trend.growth_per_minute());
-        let rate = match per_minute {
-            0 => String::new(),
-            1..120 => format!(", now by {} a minute,", format_count(per_minute, "message")),
-            _ => format!(
-                ", now by {} a second,",
-                format_count((per_minute + 30) / 60, "message")
-            ),
-        };
-        let until_full = self
+        let rate = describe_rate(per_minute);
+        let seconds_until_full = self
             .remaining_capacity()
             .map(|remaining_capacity| remaining_capacity * 60 / per_minute.max(1));
-        let limit = match until_full {
+        let limit = match seconds_until_full {
             Some(0) => ", its length limit".to_owned(),
             Some(seconds) => format!(
                 "; it will reach its length limit in {}",
@@ -59,7 +64,31 @@ impl ProblemQueue<'_> {
             ),
             None => String::new(),
         };
-        let (cause, remedy) = match queue.consumers {
+        let (cause, remedy) = self.backlog_cause_and_remedy();
+        let text = format!(
+            "Queue {} has been growing for {}{rate} and holds {}{limit}. {cause}",
+            self.quoted_name(),
+            format_duration(self.host.now.saturating_sub(trend.start.uptime_seconds)),
+            format_number(queue.ready + queue.unsettled),
+        );
+        let finding = if self.is_dead_letter_backlog() {
+            let text = format!("{text}.{}", self.dead_letter_origin());
+            self.finding(Kind::DeadLetterBacklog, text, self.replay_advice())
+        } else {
+            let limit_advice = if seconds_until_full.is_some() {
+                String::new()
+            } else {
+                self.length_limit_advice()
+            };
+            self.growth_finding(&text, remedy, &limit_advice)
+        };
+        let is_full_soon = seconds_until_full.is_some_and(|seconds| seconds <= LIMIT_SOON_SECONDS);
+        Some(finding.serious_if(is_full_soon))
+    }
+
+    fn backlog_cause_and_remedy(&self) -> (&'static str, &'static str) {
+        let queue = self.queue;
+        match queue.consumers {
             0 => ("It has no consumers", "Start a consumer"),
             _ if self.causes.stuck_queues.contains(&queue.definition.name) => (
                 "A consumer is stuck",
@@ -69,40 +98,22 @@ impl ProblemQueue<'_> {
                 "Its consumers do not keep up",
                 "Add consumers or raise their prefetch count",
             ),
-        };
-        let text = format!(
-            "Queue {} has been growing for {}{rate} and holds {}{limit}. {cause}",
-            self.name(),
-            format_duration(self.host.now.saturating_sub(trend.start.uptime_seconds)),
-            format_number(queue.ready + queue.unsettled),
-        );
-        let finding = if self.holds_failures() {
-            let text = format!("{text}.{}", self.dead_letter_origin());
-            self.finding(Kind::DeadLetterBacklog, text, self.replay_advice())
-        } else {
-            let limit = if until_full.is_some() {
-                String::new()
-            } else {
-                self.limit()
-            };
-            self.growth(&text, remedy, &limit)
-        };
-        Some(finding.serious_if(until_full.is_some_and(|seconds| seconds <= LIMIT_SOON_SECONDS)))
+        }
     }
 
     /// Completes the finding about a growing queue. It also names a *wide* binding, which is one to
     /// a fanout exchange or with `#`, as a likely cause.
-    fn growth(&self, text: &str, remedy: &str, limit: &str) -> Finding {
+    fn growth_finding(&self, text: &str, remedy: &str, limit_advice: &str) -> Finding {
         let origin = self.dead_letter_origin();
-        let wide = self.inspect(|shard| {
+        let wide_binding = self.inspect(|shard| {
             let topology = shard.topology();
             let binding = paths::catch_all_binding(topology, &self.queue.definition.name)?;
             let source = topology.exchange(binding.source.as_bytes())?;
             Some((binding, topology.count_from(source.id)))
         });
-        let Some((BindingView { source, key, .. }, bindings)) = wide else {
+        let Some((BindingView { source, key, .. }, bindings)) = wide_binding else {
             let text = format!("{text}.{origin}");
-            let fix = format!("{remedy}.{limit}");
+            let fix = format!("{remedy}.{limit_advice}");
             return self.finding(Kind::GrowingBacklog, text, fix);
         };
         let matching = if key.as_bytes().contains(&b'#') {
@@ -113,7 +124,7 @@ impl ProblemQueue<'_> {
         let source = quoted(source);
         // Narrowing the binding is not suggested if it is the exchange's only one, or if the queue
         // receives dead letters, because those messages would then be dropped.
-        let narrow = if bindings == 1 || !self.dead_letter_sources.is_empty() {
+        let narrowing_advice = if bindings == 1 || !self.dead_letter_sources.is_empty() {
             String::new()
         } else {
             format!(
@@ -124,19 +135,19 @@ impl ProblemQueue<'_> {
         self.finding(
             Kind::WideBindingBacklog,
             format!("{text}, and it gets a copy of every message of exchange {source}{matching}.{origin}"),
-            format!("{remedy}.{narrow}{limit}"),
+            format!("{remedy}.{narrowing_advice}{limit_advice}"),
         )
     }
 
     /// Whether nobody consumes the queue, and most of its messages have failed in other queues.
-    fn holds_failures(&self) -> bool {
+    fn is_dead_letter_backlog(&self) -> bool {
         let mut sources = self.dead_letter_sources.iter();
-        let dead: u64 = sources
+        let dead_letter_count: u64 = sources
             .clone()
             .map(|source| source.counters.dead_lettered)
             .sum();
         self.queue.consumers == 0
-            && 2 * dead >= self.queue.counters.entered
+            && 2 * dead_letter_count >= self.queue.counters.entered
             && sources.any(|source| !dead_letters::is_delay_queue(source))
     }
 
@@ -161,17 +172,18 @@ impl ProblemQueue<'_> {
 
     /// Returns advice to set a length limit, with a leading space. It is empty if a limit would
     /// drop the queue's oldest messages, or the dead letters of other queues.
-    fn limit(&self) -> String {
-        let drops = |table: &Table, key: &[u8]| {
+    fn length_limit_advice(&self) -> String {
+        let is_drop_head = |table: &Table, key: &[u8]| {
             matches!(table.find(key), Some(Value::LongString(b"drop-head")))
         };
-        let is_imposed = self.host.shard.inspect(|shard| {
+        let has_dropping_operator_policy = self.host.shard.inspect(|shard| {
             let mut policies = shard.policies();
-            policies.any(|policy| policy.is_operator && drops(&policy.definition, b"overflow"))
+            policies
+                .any(|policy| policy.is_operator && is_drop_head(&policy.definition, b"overflow"))
         });
         let definition = &self.queue.definition;
-        if is_imposed
-            || drops(&definition.arguments, b"x-overflow")
+        if has_dropping_operator_policy
+            || is_drop_head(&definition.arguments, b"x-overflow")
             || !self.dead_letter_sources.is_empty()
         {
             return String::new();
@@ -187,13 +199,13 @@ impl ProblemQueue<'_> {
 
     /// How to make room in a full queue.
     fn full_queue_advice(&self) -> String {
-        if self.holds_failures() {
+        if self.is_dead_letter_backlog() {
             return self.replay_advice();
         }
         let definition = &self.queue.definition;
-        let name = self.name();
-        let has = |key: &[u8]| definition.arguments.find(key).is_some();
-        if has(b"x-max-length") || has(b"x-max-length-bytes") {
+        let name = self.quoted_name();
+        let has_argument = |key: &[u8]| definition.arguments.find(key).is_some();
+        if has_argument(b"x-max-length") || has_argument(b"x-max-length-bytes") {
             return format!(
                 "Add consumers to {name}. Its limit is an argument, which no policy can raise, and \
                  deleting the queue to declare it again loses its messages."
@@ -230,9 +242,9 @@ impl ProblemQueue<'_> {
     fn remaining_capacity(&self) -> Option<u64> {
         let queue = self.queue;
         let (length_max, bytes_max) = queue.length_limits();
-        let average = (queue.ready_bytes / queue.ready.max(1)).max(1);
+        let average_bytes = (queue.ready_bytes / queue.ready.max(1)).max(1);
         let by_length = length_max.map(|max| max.saturating_sub(queue.ready));
-        let by_bytes = bytes_max.map(|max| max.saturating_sub(queue.ready_bytes) / average);
+        let by_bytes = bytes_max.map(|max| max.saturating_sub(queue.ready_bytes) / average_bytes);
         let remaining_capacity = by_length.into_iter().chain(by_bytes).min();
         // The caller multiplies the result by 60, which must not overflow.
         remaining_capacity.map(|remaining_capacity| remaining_capacity.min(u64::MAX / 60))
@@ -241,30 +253,20 @@ impl ProblemQueue<'_> {
     /// Returns a finding if this queue refuses messages that other queues of the same exchange
     /// accept, so that a publisher's retries create duplicates.
     pub(super) fn partial_routing_finding(&self) -> Option<Finding> {
-        let refused = self.symptoms.refused_of_clients;
+        let refused = self.symptoms.client_refusals;
         if refused.is_over() {
             return None;
         }
         let source = self.inspect(|shard| {
             let topology = shard.topology();
             let bindings = paths::bindings_to(topology, &self.queue.definition.name);
-            let is_shared = |binding: &BindingView| {
-                let exchange = topology.exchange(binding.source.as_bytes());
-                exchange.is_some_and(|exchange| {
-                    self.causes.exchanges.routes_partially(exchange)
-                        && (exchange.routes_as() != ExchangeKind::Direct
-                            || paths::routing_targets(topology, &binding.source, &binding.key)
-                                .queues()
-                                .len()
-                                > 1)
-                })
-            };
+
             bindings
                 .into_iter()
-                .find(is_shared)
+                .find(|binding| self.routes_partially(topology, binding))
                 .map(|binding| binding.source)
         })?;
-        let name = self.name();
+        let name = self.quoted_name();
         let source = quoted(source);
         let text = format!(
             "Queue {name} is full and refused {} {}, while other queues of exchange {source} \
@@ -281,25 +283,40 @@ impl ProblemQueue<'_> {
         Some(self.finding(Kind::PartialRouting, text, fix))
     }
 
+    /// Whether other queues may accept a message that this queue refuses through `binding`.
+    fn routes_partially(&self, topology: &Topology, binding: &BindingView) -> bool {
+        let Some(exchange) = topology.exchange(binding.source.as_bytes()) else {
+            return false;
+        };
+        if !self.causes.exchanges.routes_partially(exchange) {
+            return false;
+        }
+        if exchange.routes_as() != ExchangeKind::Direct {
+            return true;
+        }
+        let targets = paths::routing_targets(topology, &binding.source, &binding.key);
+        targets.queues().len() > 1
+    }
+
     /// Returns a finding if the queue keeps refusing or dropping messages at its length limit.
     pub(super) fn length_limit_finding(&self) -> Option<Finding> {
         let queue = self.queue;
         let symptoms = self.symptoms;
         let (length_max, _) = queue.length_limits();
         let is_short = length_max.is_some_and(|max| max < FULL_LENGTH_MIN);
-        let drops = !is_short && queue.dead_letter_route().is_none();
-        let (verb, episode) = if is_sustained(&symptoms.refused) {
+        let reports_drops = !is_short && queue.dead_letter_route().is_none();
+        let (verb, burst) = if is_sustained(&symptoms.refused) {
             ("refused", symptoms.refused)
-        } else if drops && is_sustained(&symptoms.overflowed) {
+        } else if reports_drops && is_sustained(&symptoms.overflowed) {
             ("dropped", symptoms.overflowed)
         } else {
             return None;
         };
         let text = format!(
             "Queue {} reached its length limit and {verb} {} {}. It has {}.{}",
-            self.name(),
-            format_count(episode.count, "message"),
-            episode.describe_period(self.host.now),
+            self.quoted_name(),
+            format_count(burst.count, "message"),
+            burst.describe_period(self.host.now),
             format_count(queue.consumers, "consumer"),
             self.dead_letter_origin(),
         );
@@ -307,7 +324,7 @@ impl ProblemQueue<'_> {
     }
 
     pub(super) fn retry_loop_finding(&self) -> Option<Finding> {
-        let name = self.name();
+        let name = self.quoted_name();
         let now = self.host.now;
         let Symptoms {
             requeued, rejected, ..
@@ -332,11 +349,11 @@ impl ProblemQueue<'_> {
             return None;
         }
         let queue = &self.queue.definition.name;
-        let last = self.inspect(|shard| paths::dead_letter_cycle(shard, queue))?;
-        let route = if last == *queue {
+        let last_in_cycle = self.inspect(|shard| paths::dead_letter_cycle(shard, queue))?;
+        let route = if last_in_cycle == *queue {
             "Its dead-letter exchange routes them back to it".to_owned()
         } else {
-            format!("They return to it through queue {}", quoted(last))
+            format!("They return to it through queue {}", quoted(last_in_cycle))
         };
         let text = format!(
             "Consumers of queue {name} rejected messages {} {}, and acknowledged few or none. {route}.",
@@ -349,16 +366,16 @@ impl ProblemQueue<'_> {
         Some(self.finding(Kind::RetryLoop, text, fix.to_owned()))
     }
 
-    /// Runs `look` with the shard locked. Returns `None` without running it if this examination has
-    /// reached its limit of inspected queues.
-    fn inspect<T>(&self, look: impl FnOnce(&Shard) -> Option<T>) -> Option<T> {
+    /// Runs `inspect` with the shard locked. Returns `None` without running it if this examination
+    /// has reached its limit of inspected queues.
+    fn inspect<T>(&self, inspect: impl FnOnce(&Shard) -> Option<T>) -> Option<T> {
         if !self.inspects_topology {
             return None;
         }
-        self.host.shard.inspect(look)
+        self.host.shard.inspect(inspect)
     }
 
-    fn name(&self) -> String {
+    fn quoted_name(&self) -> String {
         quoted(&self.queue.definition.name)
     }
 

@@ -1,8 +1,8 @@
 //! Authenticates a request and checks the user's tags and virtual host access.
 //!
 //! A shard is the state of a virtual host on its leader. The catalog is the store of users,
-//! permissions, virtual hosts and parameters. The owner is a client of the control socket in the
-//! data directory, which needs no login and has every permission.
+//! permissions, virtual hosts and parameters. The data directory owner is a client of the control
+//! socket in that directory, which needs no login and has every permission.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ use crate::http::transport::site::WildcardOrigin;
 pub(crate) struct Caller {
     pub(crate) identity: Identity,
     /// The virtual hosts to which an external backend has granted access.
-    granted: Vec<Name>,
+    granted_vhosts: Vec<Name>,
     /// The limits on concurrent requests and memory, which all requests of this user share.
     pub(crate) quota: Arc<Quota>,
     /// The virtual hosts to cover, if this node supplies one part of a cluster-wide response.
@@ -108,13 +108,13 @@ impl Caller {
                 .identity
                 .try_check_permission(PermissionCheck::virtual_host(vhost))
             || self
-                .granted
+                .granted_vhosts
                 .iter()
-                .any(|granted| granted.as_bytes() == vhost)
+                .any(|name| name.as_bytes() == vhost)
     }
 
     /// Returns a virtual host for a change. Fails unless the caller [may
-    /// access](Caller::may_access) it.
+    /// access](Caller::can_access_vhost) it.
     pub(crate) fn accessible_shard(
         &self,
         node: &Node,
@@ -125,7 +125,8 @@ impl Caller {
         Ok(shard)
     }
 
-    /// Returns a virtual host for reading. Fails unless the caller [sees](Caller::sees) it.
+    /// Returns a virtual host for reading. Fails unless the caller [sees](Caller::can_see_vhost)
+    /// it.
     pub(crate) fn visible_shard(
         &self,
         node: &Node,
@@ -187,25 +188,15 @@ impl Caller {
             Some(Peer::Tcp(peer)) => peer.ip(),
             Some(Peer::ControlSocket) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
-        // Some users may log in only from the loopback address. A request that merely passes
-        // through a local browser or proxy must not qualify, so it gets a non-local address.
-        let is_from_elsewhere = browser::is_proxied_or_foreign_host(&parts.headers)
-            || parts.extensions.get::<WildcardOrigin>().is_some();
-        let is_untrusted_loopback = peer.to_canonical().is_loopback() && is_from_elsewhere;
-        let from = if is_untrusted_loopback {
-            IpAddr::V4(Ipv4Addr::UNSPECIFIED)
-        } else {
-            peer
-        };
 
         let attempt = Attempt {
             user,
             password,
-            from,
+            from: login_address(peer, parts),
             protocol: Protocol::Http,
         };
         let refused = match menzil_node::auth::login::login(node, attempt).await {
-            Ok(identity) => return Self::of(node, identity).await,
+            Ok(identity) => return Self::from_identity(node, identity).await,
             Err(refused) => refused,
         };
         node.logins.log_refusal(
@@ -222,27 +213,29 @@ impl Caller {
 
     /// Creates the caller for an identity that may use the API. An external backend is asked about
     /// every virtual host now, so that later access checks need not wait.
-    async fn of(node: &Node, identity: Identity) -> Result<Self, ApiError> {
+    async fn from_identity(node: &Node, identity: Identity) -> Result<Self, ApiError> {
         // Released versions of `menzil ctl` depend on this exact wording.
         require_allowed(identity.tags.has(Tag::Management), "Not management user")?;
-        let mut granted = Vec::new();
+        let mut granted_vhosts = Vec::new();
         if !identity.tags.has(Tag::Administrator) {
             for vhost in node.vhost_names() {
                 let check = PermissionCheck::virtual_host(vhost.as_bytes());
-                if !identity.try_check_permission(check)
-                    && identity
-                        .is_permitted(&node.users, check)
-                        .await
-                        .ok_or(LoginRefused::Unreachable)?
-                {
-                    granted.push(vhost);
+                if identity.try_check_permission(check) {
+                    continue;
+                }
+                let is_granted_by_backend = identity
+                    .is_permitted(&node.users, check)
+                    .await
+                    .ok_or(LoginRefused::Unreachable)?;
+                if is_granted_by_backend {
+                    granted_vhosts.push(vhost);
                 }
             }
         }
-        Ok(Self::new(node, identity, granted))
+        Ok(Self::new(node, identity, granted_vhosts))
     }
 
-    pub(crate) fn new(node: &Node, identity: Identity, granted: Vec<Name>) -> Self {
+    pub(crate) fn new(node: &Node, identity: Identity, granted_vhosts: Vec<Name>) -> Self {
         let quota = Quota::get_or_create(
             node,
             if identity.is_data_dir_owner {
@@ -253,7 +246,7 @@ impl Caller {
         );
         Self {
             identity,
-            granted,
+            granted_vhosts,
             quota,
             vhost_scope: None,
             address: None,
@@ -285,10 +278,10 @@ impl Caller {
         let token = credentials(&parts.headers, "bearer");
         // A session is looked up again, because it may have expired or been logged out.
         if token.is_some_and(|token| token.starts_with(sessions::TOKEN_PREFIX)) {
-            return Self::of_request(parts, admin).await;
+            return Self::authenticate(parts, admin).await;
         }
         let identity = self.identity.with_current_tags(&node.users, &node.clock);
-        Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
+        Self::from_identity(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 
     /// Returns the caller of a session that this node opened.
@@ -298,14 +291,14 @@ impl Caller {
             .sessions
             .find(token, node.clock.now_ms())
             .and_then(|identity| identity.with_current_tags(&node.users, &node.clock));
-        Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
+        Self::from_identity(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 
     /// Authenticates a request by its socket, its bearer token or its basic credentials.
-    async fn of_request(parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
+    async fn authenticate(parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
         let node = &admin.node;
         if let Some(Peer::ControlSocket) = parts.extensions.get() {
-            return Self::of(node, Identity::data_dir_owner()).await;
+            return Self::from_identity(node, Identity::data_dir_owner()).await;
         }
         if let Some(token) = credentials(&parts.headers, "bearer") {
             if !token.starts_with(sessions::TOKEN_PREFIX) {
@@ -335,7 +328,7 @@ impl FromRequestParts<Admin> for Caller {
         if let Some(caller) = parts.extensions.get::<Self>() {
             return Ok(caller.clone());
         }
-        let mut caller = Self::of_request(parts, admin).await?;
+        let mut caller = Self::authenticate(parts, admin).await?;
         if let Some(Peer::Tcp(address)) = parts.extensions.get() {
             caller.address = Some(*address);
         }
@@ -356,6 +349,20 @@ impl FromRequestParts<Admin> for Caller {
     }
 }
 
+/// Returns the address against which a login is checked.
+///
+/// Some users may log in only from the loopback address. A request that merely passes through a
+/// local browser or proxy must not qualify, so it gets a non-local address.
+fn login_address(peer: IpAddr, parts: &Parts) -> IpAddr {
+    let has_remote_origin = browser::is_proxied_or_foreign_host(&parts.headers)
+        || parts.extensions.get::<WildcardOrigin>().is_some();
+    if peer.to_canonical().is_loopback() && has_remote_origin {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED)
+    } else {
+        peer
+    }
+}
+
 /// Waits until this node has the cluster's catalog. A catalog from before the node joined may still
 /// have `guest` or other deleted users.
 async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
@@ -372,8 +379,8 @@ async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
 /// Returns the credentials in the `Authorization` header, if it uses the given scheme.
 pub(crate) fn credentials<'h>(headers: &'h HeaderMap, scheme: &str) -> Option<&'h str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-    let (given, credentials) = value.split_once(' ')?;
-    given
+    let (header_scheme, credentials) = value.split_once(' ')?;
+    header_scheme
         .eq_ignore_ascii_case(scheme)
         .then(|| credentials.trim())
 }

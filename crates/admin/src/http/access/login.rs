@@ -12,7 +12,7 @@ use crate::http::prelude::*;
 #[cfg_attr(test, utoipa::path(get, path = "/api/whoami", tag = "login",
     responses((status = 200, body = CurrentUser))))]
 pub(crate) async fn whoami(caller: Caller, query: Query) -> Reply {
-    query.object_response(json!(user(&caller)))
+    query.object_response(json!(current_user(&caller)))
 }
 
 #[derive(Serialize)]
@@ -89,7 +89,7 @@ pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
         .open(caller.identity.clone(), issuer, now_ms, lifetime_ms)
         .ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
     Ok(LoginSession {
-        user: user(caller),
+        user: current_user(caller),
         token: SessionToken {
             r#type: "bearer",
             value: token,
@@ -134,11 +134,11 @@ struct CurrentUser {
     is_internal_user: bool,
 }
 
-fn user(caller: &Caller) -> CurrentUser {
+fn current_user(caller: &Caller) -> CurrentUser {
     CurrentUser {
         name: caller.name(),
         tags: caller.identity.tags.names().to_vec(),
-        // Only an account in the broker's own user database has a stamp.
+        // Only an account in the broker's own user database has a password fingerprint.
         is_internal_user: caller.identity.password_fingerprint.is_some(),
     }
 }

@@ -82,7 +82,7 @@ pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply 
     let state = random()?;
     let code_verifier = random()?;
     let challenge = Base64UrlUnpadded::encode_string(&Sha256::digest(&code_verifier));
-    let server = server(&node, query.text("resource_server"))?;
+    let server = find_authorization_server(&node, query.text("resource_server"))?;
     let redirect_uri = callback_uri(server, redirect_uri);
     let url = server
         .authorization_url(&redirect_uri, &state, &challenge)
@@ -146,7 +146,7 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
     // The client is not authenticated yet, so the small body is charged to no user's memory.
     let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
     let login: OAuth2Login = crate::http::request::body::parse(&body)?;
-    let server = server(&admin.node, login.resource_server())?;
+    let server = find_authorization_server(&admin.node, login.resource_server())?;
 
     let tokens = match &login {
         OAuth2Login::Code {
@@ -167,14 +167,7 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
             server.exchange_grant(Grant::Refresh(refresh_token)).await
         }
     };
-    let tokens = tokens.map_err(|error| match error {
-        TokenError::Refused(code) => ApiError::not_authorised(format_args!(
-            "the authorization server refused the login with the error '{code}'; see the broker's log"
-        )),
-        TokenError::Unavailable => {
-            ApiError::unavailable("the authorization server is unavailable; see the broker's log")
-        }
-    })?;
+    let tokens = tokens.map_err(token_error_response)?;
 
     let logout_url = server.logout_url(&tokens);
     // An empty user name means that the password is an access token.
@@ -186,23 +179,34 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
     })
 }
 
+fn token_error_response(error: TokenError) -> ApiError {
+    match error {
+        TokenError::Refused(code) => ApiError::not_authorised(format_args!(
+            "the authorization server refused the login with the error '{code}'; see the broker's log"
+        )),
+        TokenError::Unavailable => {
+            ApiError::unavailable("the authorization server is unavailable; see the broker's log")
+        }
+    }
+}
+
 /// Serves the redirect URI that RabbitMQ uses, and passes the authorization server's response on to
 /// the console.
 pub(crate) async fn callback(uri: Uri) -> Reply {
-    let console = format!("../../?{}", uri.query().unwrap_or_default());
-    Ok(Redirect::to(&console).into_response())
+    let console_url = format!("../../?{}", uri.query().unwrap_or_default());
+    Ok(Redirect::to(&console_url).into_response())
 }
 
 /// Logs in with the access token that an external portal has posted, and redirects to the console.
 /// The session is passed in the URL's fragment, which browsers send to no server.
 pub(crate) async fn log_in_from_portal(State(admin): State<Admin>, request: Request) -> Reply {
-    if !admin
+    let has_portal = admin
         .node
         .settings
         .oauth2
         .resource_server_settings()
-        .any(|server| server.portal_url.is_some())
-    {
+        .any(|server| server.portal_url.is_some());
+    if !has_portal {
         return Err(ApiError::not_found());
     }
     let (parts, body) = request.into_parts();
@@ -247,7 +251,10 @@ pub(crate) async fn add_signing_key(
 }
 
 /// Returns the authorization server for a resource server ID, or the first one if `id` is `None`.
-fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServer, ApiError> {
+fn find_authorization_server<'n>(
+    node: &'n Node,
+    id: Option<&str>,
+) -> Result<&'n AuthorizationServer, ApiError> {
     menzil_node::auth::login::authorization_servers(node)
         .iter()
         .find(|server| id.is_none() || server.settings.resource_server_id.as_deref() == id)
@@ -256,11 +263,11 @@ fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServe
         })
 }
 
-/// Returns the redirect URI for the console at the URL `console`. With `rabbitmq_callback`, it has
-/// the path that RabbitMQ uses, so an existing registration stays valid.
-fn callback_uri(server: &AuthorizationServer, console: &str) -> String {
-    if server.settings.rabbitmq_callback == Some(true) && console.ends_with('/') {
-        return format!("{console}js/oidc-oauth/login-callback.html");
+/// Returns the redirect URI for the console at the URL `console_url`. With `rabbitmq_callback`, it
+/// has the path that RabbitMQ uses, so an existing registration stays valid.
+fn callback_uri(server: &AuthorizationServer, console_url: &str) -> String {
+    if server.settings.rabbitmq_callback == Some(true) && console_url.ends_with('/') {
+        return format!("{console_url}js/oidc-oauth/login-callback.html");
     }
-    console.to_owned()
+    console_url.to_owned()
 }

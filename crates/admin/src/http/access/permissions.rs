@@ -1,9 +1,10 @@
 //! `/api/permissions` and `/api/topic-permissions`: lists, sets and revokes permissions.
 //!
 //! The function `change` applies a closure to a draft of the catalog, which stores users,
-//! permissions, virtual hosts and parameters, and then commits the draft. The function `removed`
-//! fails with 404 if there was nothing to remove.
+//! permissions, virtual hosts and parameters, and then commits the draft. The function
+//! `require_removed` fails with 404 if there was nothing to remove.
 
+use menzil_core::Shard;
 use menzil_node::metadata::catalog::{Expression, Permission, TopicPermission};
 use menzil_node::metadata::changes::ChangeError;
 
@@ -87,8 +88,8 @@ pub(crate) async fn show(
     Path((vhost, user)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    let mut found = find(node, &caller, Kind::Resources, Some(vhost), Some(user)).await?;
-    query.object_response(found.pop().ok_or_else(ApiError::not_found)?)
+    let mut permissions = find(node, &caller, Kind::Resources, Some(vhost), Some(user)).await?;
+    query.object_response(permissions.pop().ok_or_else(ApiError::not_found)?)
 }
 
 /// Regular expressions matched against queue and exchange names.
@@ -126,14 +127,13 @@ pub(crate) async fn put(
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<PermissionBody>,
 ) -> Reply {
-    created(
-        change(node, caller, move |draft| {
-            draft
-                .set_permission(&user, &vhost, body.into())
-                .map_err(into_bad_request)
-        })
-        .await?,
-    )
+    let is_new = change(node, caller, move |draft| {
+        draft
+            .set_permission(&user, &vhost, body.into())
+            .map_err(into_bad_request)
+    })
+    .await?;
+    created(is_new)
 }
 
 /// Revokes a user's permissions in a virtual host.
@@ -162,11 +162,11 @@ pub(crate) async fn show_topics(
     Path((vhost, user)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    let found = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
-    if found.is_empty() {
+    let permissions = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
+    if permissions.is_empty() {
         Err(ApiError::not_found())
     } else {
-        query.list_response(found)
+        query.list_response(permissions)
     }
 }
 
@@ -197,14 +197,11 @@ pub(crate) async fn put_topic(
     // An unknown exchange is refused. If a mistyped name were accepted, the intended exchange would
     // stay open to all routing keys.
     let shard = node.shards.get(vhost.as_bytes());
-    if shard.is_some_and(|shard| {
-        shard.inspect(|shard| {
-            shard
-                .topology()
-                .exchange(body.exchange.as_bytes())
-                .is_none()
-        })
-    }) {
+    let lacks_exchange = |shard: &Shard| {
+        let name = body.exchange.as_bytes();
+        shard.topology().exchange(name).is_none()
+    };
+    if shard.is_some_and(|shard| shard.inspect(lacks_exchange)) {
         return Err(ApiError::bad_request(format_args!(
             "exchange: no_such_exchange {:?}",
             body.exchange
@@ -281,12 +278,12 @@ pub(crate) async fn show_topic(
     Path((vhost, user, exchange)): Path<(String, String, String)>,
     query: Query,
 ) -> Reply {
-    let mut found = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
-    found.retain(|permission| field_equals(permission, "exchange", &exchange));
-    if found.is_empty() {
+    let mut permissions = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
+    permissions.retain(|permission| field_equals(permission, "exchange", &exchange));
+    if permissions.is_empty() {
         Err(ApiError::not_found())
     } else {
-        query.list_response(found)
+        query.list_response(permissions)
     }
 }
 
@@ -319,17 +316,16 @@ async fn find(
                 )],
                 None => directory.accounts().collect(),
             };
-            let found = users.into_iter().flat_map(|(user, _)| match kind {
+            let permissions = users.into_iter().flat_map(|(user, _)| match kind {
                 Kind::Resources => export::permissions(&node, directory, user),
                 Kind::Topics => export::topic_permissions(directory, user),
             });
-            Ok(found
-                .filter(|permission| {
-                    vhost
-                        .as_ref()
-                        .is_none_or(|vhost| field_equals(permission, "vhost", vhost))
-                })
-                .collect())
+            let is_in_vhost = |permission: &Value| {
+                vhost
+                    .as_ref()
+                    .is_none_or(|vhost| field_equals(permission, "vhost", vhost))
+            };
+            Ok(permissions.filter(is_in_vhost).collect())
         })
     })
     .await

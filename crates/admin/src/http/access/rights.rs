@@ -35,7 +35,7 @@ pub(crate) async fn show(
     caller.check_vhost_visible(&node, &vhost)?;
     let identity = &caller.identity;
     let vhost = vhost.as_bytes();
-    let target = Target::of(&query)?;
+    let target = Target::from_query(&query)?;
     let has_access = has_permission(&node, identity, vhost, Subject::VirtualHost).await?;
     ok(&Rights {
         configure: has_access
@@ -57,7 +57,7 @@ enum Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    fn of(query: &'a Query) -> Result<Self, ApiError> {
+    fn from_query(query: &'a Query) -> Result<Self, ApiError> {
         let name = |key| match query.values(key).next() {
             Some(name) if name.len() > Name::BYTES_MAX => Err(ApiError::bad_request(format_args!(
                 "{key}: a name must not exceed 255 bytes"

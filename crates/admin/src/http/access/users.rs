@@ -1,9 +1,8 @@
 //! `/api/users`: lists, creates, updates and deletes users.
 //!
 //! The function `change` applies a closure to a draft of the catalog, which stores users,
-//! permissions, virtual hosts and parameters, and then commits the draft. The directory is a
-//! read-only view of all accounts. The owner is a caller on the control socket in the data
-//! directory.
+//! permissions, virtual hosts and parameters, and then commits the draft. The user directory is a
+//! read-only view of all accounts.
 
 use axum::http::HeaderMap;
 use axum::http::header::IF_NONE_MATCH;
@@ -108,12 +107,12 @@ pub(crate) async fn put(
         return Err(ApiError::bad_request("tags_not_present"));
     }
     let must_be_new = headers.get(IF_NONE_MATCH).is_some_and(|value| value == "*");
-    let is_owner = caller.identity.is_data_dir_owner;
+    let uses_control_socket = caller.identity.is_data_dir_owner;
     let is_new = change(node, caller, move |draft| {
         if must_be_new && draft.user_directory().account(user.as_bytes()).is_some() {
             return Err(ChangeError::UserExists(user));
         }
-        check_unprotected(draft, &user, is_owner)?;
+        check_unprotected(draft, &user, uses_control_socket)?;
         // `PUT` replaces the user, so it keeps no earlier password or tags.
         body.apply(draft, &user, StoredPassword::None, Vec::new())
     });
@@ -128,9 +127,9 @@ pub(crate) async fn patch(
     Path(user): Path<String>,
     Body(body): Body<UserBody>,
 ) -> Reply {
-    let is_owner = caller.identity.is_data_dir_owner;
+    let uses_control_socket = caller.identity.is_data_dir_owner;
     change(node, caller, move |draft| {
-        check_unprotected(draft, &user, is_owner)?;
+        check_unprotected(draft, &user, uses_control_socket)?;
         let account = draft
             .user_directory()
             .account(user.as_bytes())
@@ -185,9 +184,9 @@ pub(crate) async fn delete(
     caller: Caller,
     Path(user): Path<String>,
 ) -> Reply {
-    let is_owner = caller.identity.is_data_dir_owner;
+    let uses_control_socket = caller.identity.is_data_dir_owner;
     change(node, caller, move |draft| {
-        check_unprotected(draft, &user, is_owner)?;
+        check_unprotected(draft, &user, uses_control_socket)?;
         draft.delete_user(&user)
     })
     .await?;
@@ -208,11 +207,11 @@ pub(crate) async fn bulk_delete(
     caller: Caller,
     Body(body): Body<UserNames>,
 ) -> Reply {
-    let is_owner = caller.identity.is_data_dir_owner;
+    let uses_control_socket = caller.identity.is_data_dir_owner;
     change(node, caller, move |draft| {
         for user in &body.users {
             let exists = draft.user_directory().account(user.as_bytes()).is_some();
-            if exists && check_unprotected(draft, user, is_owner).is_ok() {
+            if exists && check_unprotected(draft, user, uses_control_socket).is_ok() {
                 draft.delete_user(user)?;
             }
         }
@@ -226,9 +225,9 @@ pub(crate) async fn bulk_delete(
 fn check_unprotected(
     draft: &CatalogDraft<'_>,
     user: &str,
-    is_owner: bool,
+    uses_control_socket: bool,
 ) -> Result<(), ChangeError> {
-    if is_owner {
+    if uses_control_socket {
         return Ok(());
     }
     let user = draft.catalog.users.get([user]);

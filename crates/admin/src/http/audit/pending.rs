@@ -23,9 +23,9 @@ pub(crate) struct PendingRecord {
     pub(super) audit_mode: AuditMode,
     /// Whether the virtual host is missing or the caller has no access to it. The request is then
     /// certain to be refused, so no record is written in advance.
-    is_outside_vhost: bool,
+    lacks_vhost_access: bool,
     /// Whether a commit of the record has failed. Later writes are then appended without waiting.
-    is_deferred: bool,
+    has_commit_failed: bool,
 }
 
 impl PendingRecord {
@@ -47,9 +47,9 @@ impl PendingRecord {
                 .actor()
                 .new_record(action, vhost.map(str::as_bytes), object)?,
             audit_mode: AuditMode::Committed,
-            is_outside_vhost: vhost
+            lacks_vhost_access: vhost
                 .is_some_and(|vhost| caller.check_vhost_access(node, vhost).is_err()),
-            is_deferred: false,
+            has_commit_failed: false,
         })
     }
 
@@ -64,25 +64,26 @@ impl PendingRecord {
     /// Writes the record ahead of the action. This is skipped below feature level 3, where the
     /// record could not be updated.
     pub(crate) async fn begin(&mut self) {
-        if self.is_outside_vhost || !self.node.has_feature_level(feature_level::RELEASE_0_4) {
+        if self.lacks_vhost_access || !self.node.has_feature_level(feature_level::RELEASE_0_4) {
             return;
         }
         self.record.revision = Some(Revision::first());
-        let mut first = self.record.clone();
+        let mut first_revision = self.record.clone();
         if self.audit_mode != AuditMode::Final {
-            first.add_detail("outcome", "unknown");
+            first_revision.add_detail("outcome", "unknown");
         }
-        self.write(first).await;
+        self.write(first_revision).await;
     }
 
     /// Records that the action succeeded.
     pub(crate) async fn finish(mut self) {
         // A `Final` record that `begin` has written is complete, because its action stops the
         // server.
-        if self.audit_mode != AuditMode::Final || self.record.revision.is_none() {
+        let is_complete = self.audit_mode == AuditMode::Final && self.has_begun();
+        if !is_complete {
             self.write_stage(Stage::Finished).await;
         }
-        if self.is_deferred {
+        if self.has_commit_failed {
             log::warn(
                 "an audit record is not committed yet, and is lost if this node stops first",
                 &[("record", &json!(self.record))],
@@ -96,11 +97,15 @@ impl PendingRecord {
             self.add_detail("outcome", "failed");
             self.add_detail("status", status.as_u16());
             self.write_stage(Stage::Finished).await;
-        // The record has a revision only if `begin` has written it.
-        } else if self.record.revision.is_some() {
+        } else if self.has_begun() {
             self.record.details.clear();
             self.write_stage(Stage::Withdrawn).await;
         }
+    }
+
+    /// Whether [`PendingRecord::begin`] has written the record.
+    fn has_begun(&self) -> bool {
+        self.record.revision.is_some()
     }
 
     async fn write_stage(&mut self, stage: Stage) {
@@ -113,10 +118,10 @@ impl PendingRecord {
 
     async fn write(&mut self, record: Record) {
         let shard = self.shard.as_deref();
-        if self.is_deferred || self.audit_mode == AuditMode::Appended {
+        if self.has_commit_failed || self.audit_mode == AuditMode::Appended {
             collector::append(&self.node, shard, &record);
         } else {
-            self.is_deferred = !collector::commit(&self.node, shard, record).await;
+            self.has_commit_failed = !collector::commit(&self.node, shard, record).await;
         }
     }
 }

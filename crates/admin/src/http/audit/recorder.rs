@@ -24,12 +24,12 @@ pub(crate) fn prepare_record(
     options: &Options,
 ) -> Option<PendingRecord> {
     let vhost = options.parameter("vhost");
-    let mut names = options.path.iter().filter(|(name, _)| *name != "vhost");
+    let mut parameters = options.path.iter().filter(|(name, _)| *name != "vhost");
     // The first parameter besides the virtual host names the object, and the others are details.
-    let object = names.next().map_or("", |(_, value)| value.as_str());
+    let object = parameters.next().map_or("", |(_, value)| value.as_str());
     let mut record = PendingRecord::new(node, caller, action.name, vhost, object.as_bytes())?;
     record.audit_mode = action.audit_mode;
-    for (name, value) in names {
+    for (name, value) in parameters {
         record.add_detail(name, value.as_str());
     }
     if vhost.is_none() && node.cluster.is_some() {
@@ -86,10 +86,10 @@ async fn add_outcome(mut record: PendingRecord, action: &Action, response: Respo
         record.fail(response.status(), may_have_acted).await;
         return Ok(response);
     }
-    let (response, answer) = with_json(response).await?;
+    let (response, body) = parse_json_body(response).await?;
     for field in action.fields {
         if field.source == Source::Response {
-            add_field(&mut record, field, answer.get(field.name).cloned());
+            add_field(&mut record, field, body.get(field.name).cloned());
         }
     }
     record.finish().await;
@@ -97,7 +97,7 @@ async fn add_outcome(mut record: PendingRecord, action: &Action, response: Respo
 }
 
 /// Returns the response with its parsed body, which is null if the body is streamed or large.
-async fn with_json(response: Response) -> Result<(Response, Value), ApiError> {
+async fn parse_json_body(response: Response) -> Result<(Response, Value), ApiError> {
     let bytes = response.body().size_hint().exact();
     if bytes.is_none_or(|bytes| bytes > JSON_BYTES_MAX as u64) {
         return Ok((response, Value::Null));

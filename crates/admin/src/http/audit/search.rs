@@ -95,8 +95,8 @@ impl ListItem for Item<'_> {
 ),
     responses((status = 200, body = Listing<AuditRecord>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    let since = time_of(&query, "since")?.unwrap_or(0);
-    let times = since..time_of(&query, "until")?.unwrap_or(u64::MAX);
+    let since = parse_time_parameter(&query, "since")?.unwrap_or(0);
+    let time_range = since..parse_time_parameter(&query, "until")?.unwrap_or(u64::MAX);
     // Recent records are still in their virtual hosts. Move them to the audit trail first.
     menzil_node::audit::collector::collect(&node).await;
     run_blocking(move || {
@@ -104,7 +104,9 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
         let mut found: Vec<_> = catalog
             .audit
             .records()
-            .filter(|(_, record)| times.contains(&record.time_ms) && is_selected(&query, record))
+            .filter(|(_, record)| {
+                time_range.contains(&record.time_ms) && matches_filters(&query, record)
+            })
             .map(|(id, record)| Item { id, record })
             .collect();
         found.sort_unstable_by_key(|item| Reverse((item.record.time_ms, item.id)));
@@ -113,21 +115,21 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     .await
 }
 
-fn is_selected(query: &Query, record: &Record) -> bool {
+fn matches_filters(query: &Query, record: &Record) -> bool {
     let option_matches =
         |name, value: Option<&str>| query.text(name).is_none_or(|wanted| Some(wanted) == value);
-    let is_action = |wanted: &str| {
+    let action_matches = |wanted: &str| {
         let rest = record.action.strip_prefix(wanted);
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
     };
     option_matches("user", Some(record.user.as_str()))
         && option_matches("object", Some(record.object.as_str()))
         && option_matches("vhost", record.vhost.as_deref())
-        && query.text("action").is_none_or(is_action)
+        && query.text("action").is_none_or(action_matches)
 }
 
 /// Returns a time parameter, in milliseconds since 1970.
-fn time_of(query: &Query, name: &str) -> Result<Option<u64>, ApiError> {
+fn parse_time_parameter(query: &Query, name: &str) -> Result<Option<u64>, ApiError> {
     let Some(text) = query.text(name) else {
         return Ok(None);
     };

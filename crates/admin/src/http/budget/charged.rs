@@ -26,19 +26,19 @@ pub(super) struct BudgetedBody(Arc<Mutex<Option<Content>>>);
 struct Content {
     body: Body,
     /// What is left of the last frame.
-    rest: Bytes,
-    /// Whether the task has yielded to the runtime since the last piece.
+    unsent: Bytes,
+    /// Whether the task has yielded to the runtime since the last chunk.
     has_yielded: bool,
     reader: Arc<Reader>,
 }
 
-type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
+type FramePoll = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
 impl BudgetedBody {
     pub(super) fn new(body: Body, reader: Arc<Reader>) -> Self {
         Self(Arc::new(Mutex::new(Some(Content {
             body,
-            rest: Bytes::new(),
+            unsent: Bytes::new(),
             has_yielded: true,
             reader,
         }))))
@@ -63,8 +63,8 @@ impl BudgetedBody {
 }
 
 impl Content {
-    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Polled {
-        // Yield between pieces, so that encoding for a fast client does not starve other
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> FramePoll {
+        // Yield between chunks, so that encoding for a fast client does not starve other
         // connections.
         if !self.has_yielded {
             self.has_yielded = true;
@@ -72,17 +72,17 @@ impl Content {
             ready!(pin!(tokio::task::yield_now()).poll(cx));
         }
         self.reader.record_progress();
-        if self.rest.is_empty() {
+        if self.unsent.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) => self.unsent = frame.into_data().unwrap_or_default(),
                 end => return Poll::Ready(end),
             }
         }
         self.has_yielded = false;
-        let piece = self.rest.split_to(self.rest.len().min(2 * CHUNK_BYTES));
-        // The piece is copied, because a slice in hyper's buffer would keep the whole frame in
+        let chunk = self.unsent.split_to(self.unsent.len().min(2 * CHUNK_BYTES));
+        // The chunk is copied, because a slice in hyper's buffer would keep the whole frame in
         // memory.
-        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&piece)))))
+        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&chunk)))))
     }
 }
 
@@ -90,16 +90,16 @@ impl HttpBody for BudgetedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
         match &mut *self.0.lock() {
-            Some(content) => content.poll_piece(cx),
+            Some(content) => content.poll_chunk(cx),
             None => Poll::Ready(Some(Err(axum::Error::new("the client is too slow")))),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         let bytes = self.0.lock().as_ref().and_then(|content| {
-            Some(content.body.size_hint().exact()? + content.rest.len() as u64)
+            Some(content.body.size_hint().exact()? + content.unsent.len() as u64)
         });
         bytes.map(SizeHint::with_exact).unwrap_or_default()
     }
