@@ -10,28 +10,19 @@ use crate::violation::{Code, Violation};
 
 /// Returns the reply code and text for a refusal in `vhost`.
 pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
-    let queue = |name: &Name| resource(&Object::Queue(name.clone()), vhost);
-    let exchange = |name: &Name| resource(&Object::Exchange(name.clone()), vhost);
+    let queue = |name: &Name| format_resource(&Object::Queue(name.clone()), vhost);
+    let exchange = |name: &Name| format_resource(&Object::Exchange(name.clone()), vhost);
     let (code, text) = match refusal {
-        Refusal::NotFound(object) => (Code::NotFound, join(&[b"no ", &resource(object, vhost)])),
+        Refusal::NotFound(object) => (
+            Code::NotFound,
+            join(&[b"no ", &format_resource(object, vhost)]),
+        ),
         Refusal::NoQueueDeclared => (Code::NotFound, b"no previously declared queue".to_vec()),
         Refusal::DefaultExchange => (
             Code::AccessRefused,
             b"operation not permitted on the default exchange".to_vec(),
         ),
-        Refusal::ReservedPrefix(object) => {
-            let (kind, name) = kind_and_name(object);
-            let quoted = join(&[kind, b" name '", name, b"' "]);
-            let prefix: &[u8] = if name.starts_with(b"amq.") {
-                b"amq.*"
-            } else {
-                b"mqtt.share/*"
-            };
-            (
-                Code::AccessRefused,
-                join(&[&quoted, b"contains reserved prefix '", prefix, b"'"]),
-            )
-        }
+        Refusal::ReservedPrefix(object) => (Code::AccessRefused, reserved_prefix_text(object)),
         Refusal::Access {
             right,
             object,
@@ -58,7 +49,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 Code::AccessRefused,
                 join(&[
                     &subject,
-                    &resource(object, vhost),
+                    &format_resource(object, vhost),
                     &refused_for,
                     hint.as_bytes(),
                 ]),
@@ -73,19 +64,20 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             )
         }
         Refusal::ClusterLimit { object, limit } => {
-            let subject = match object {
-                Object::Queue(name) => {
-                    join(&[b"queue '", name.as_bytes(), b"': queue limit in cluster"])
-                }
-                Object::Exchange(name) => join(&[&exchange(name), b": exchange limit of"]),
-            };
-            let limit = match object {
-                Object::Queue(_) => format!(" ({limit}) is reached"),
-                Object::Exchange(_) => format!(" {limit} is reached"),
+            let detail = match object {
+                Object::Queue(name) => join(&[
+                    b"queue '",
+                    name.as_bytes(),
+                    format!("': queue limit in cluster ({limit})").as_bytes(),
+                ]),
+                Object::Exchange(name) => join(&[
+                    &exchange(name),
+                    format!(": exchange limit of {limit}").as_bytes(),
+                ]),
             };
             (
                 Code::PreconditionFailed,
-                join(&[b"cannot declare ", &subject, limit.as_bytes()]),
+                join(&[b"cannot declare ", &detail, b" is reached"]),
             )
         }
         Refusal::ConsumerLimit(limit) => (
@@ -109,12 +101,12 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             join(&[
                 b"cannot obtain access to locked ",
                 &queue(name),
-                GET_UNSUPPORTED,
+                GET_UNSUPPORTED_SUFFIX,
             ]),
         ),
         Refusal::Locked(name) => (
             Code::ResourceLocked,
-            join(&[LOCKED_BEFORE, &queue(name), LOCKED_AFTER]),
+            join(&[LOCKED_PREFIX, &queue(name), LOCKED_SUFFIX]),
         ),
         Refusal::Inequivalent {
             object,
@@ -122,7 +114,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             received,
             current,
         } => {
-            let subject = argument_of(argument, object, vhost);
+            let subject = format_argument(argument, object, vhost);
             let received_text = format_argument_value(received, current);
             let current_text = format_argument_value(current, received);
             (
@@ -139,7 +131,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
         }
         Refusal::InUse(object) => (
             Code::PreconditionFailed,
-            join(&[&resource(object, vhost), b" in use"]),
+            join(&[&format_resource(object, vhost), b" in use"]),
         ),
         Refusal::NotEmpty(name) => (
             Code::PreconditionFailed,
@@ -168,14 +160,14 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             argument,
             reason,
         } => {
-            let subject = argument_of(argument, object, vhost);
+            let subject = format_argument(argument, object, vhost);
             (
                 Code::PreconditionFailed,
                 join(&[b"invalid arg ", &subject, b": ", reason.as_bytes()]),
             )
         }
         Refusal::UnsupportedArgument { object, argument } => {
-            let subject = argument_of(argument, object, vhost);
+            let subject = format_argument(argument, object, vhost);
             (
                 Code::PreconditionFailed,
                 join(&[
@@ -190,7 +182,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             argument,
             known,
         } => {
-            let subject = argument_of(argument, object, vhost);
+            let subject = format_argument(argument, object, vhost);
             (
                 Code::PreconditionFailed,
                 join(&[b"unknown argument ", &subject, b": ", known.as_bytes()]),
@@ -202,7 +194,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 b"invalid property '",
                 property.as_bytes(),
                 b"' for ",
-                &resource(object, vhost),
+                &format_resource(object, vhost),
             ]),
         ),
         Refusal::InvalidType {
@@ -214,7 +206,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 b"'",
                 argument.as_bytes(),
                 b"' in ",
-                &resource(object, vhost),
+                &format_resource(object, vhost),
             ]);
             (
                 Code::PreconditionFailed,
@@ -226,7 +218,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             argument,
             kind,
         } => {
-            let subject = argument_of(argument, object, vhost);
+            let subject = format_argument(argument, object, vhost);
             let kind = format!(" of queue type rabbit_{kind}_queue");
             (
                 Code::PreconditionFailed,
@@ -402,8 +394,9 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
     Violation::new(code, text)
 }
 
-/// Returns the reply code for an imported message that its destination queue refused. Code 405
-/// tells the client that later messages must wait too, and 406 that it may continue with them.
+/// Returns the reply code for an imported message that its destination queue refused.
+/// `ResourceLocked` tells the client that later messages must wait too, and `PreconditionFailed`
+/// that it may continue with them.
 fn destination_code(error: menzil_core::TransferError) -> Code {
     if error.is_temporary() || error == menzil_core::TransferError::StreamFull {
         Code::ResourceLocked
@@ -412,23 +405,40 @@ fn destination_code(error: menzil_core::TransferError) -> Code {
     }
 }
 
+fn reserved_prefix_text(object: &Object) -> Vec<u8> {
+    let (kind, name) = kind_and_name(object);
+    let prefix: &[u8] = if name.starts_with(b"amq.") {
+        b"amq.*"
+    } else {
+        b"mqtt.share/*"
+    };
+    join(&[
+        kind,
+        b" name '",
+        name,
+        b"' contains reserved prefix '",
+        prefix,
+        b"'",
+    ])
+}
+
 fn precondition_failed(text: String) -> (Code, Vec<u8>) {
     (Code::PreconditionFailed, text.into_bytes())
 }
 
 /// Formats a resource name for an error text, such as `queue 'q' in vhost '/'`.
-fn resource(object: &Object, vhost: &[u8]) -> Vec<u8> {
+fn format_resource(object: &Object, vhost: &[u8]) -> Vec<u8> {
     let (kind, name) = kind_and_name(object);
     join(&[kind, b" '", name, b"' in vhost '", vhost, b"'"])
 }
 
 /// Formats an argument with its resource, such as `'durable' for queue 'q' in vhost '/'`.
-fn argument_of(argument: &Name, object: &Object, vhost: &[u8]) -> Vec<u8> {
+fn format_argument(argument: &Name, object: &Object, vhost: &[u8]) -> Vec<u8> {
     join(&[
         b"'",
         argument.as_bytes(),
         b"' for ",
-        &resource(object, vhost),
+        &format_resource(object, vhost),
     ])
 }
 
@@ -441,8 +451,8 @@ fn kind_and_name(object: &Object) -> (&'static [u8], &[u8]) {
 
 /// Formats one value of an "inequivalent arg" error. RabbitMQ names the type only if the other
 /// value is absent.
-fn format_argument_value(side: &ArgumentValue, other: &ArgumentValue) -> String {
-    match side {
+fn format_argument_value(value: &ArgumentValue, other: &ArgumentValue) -> String {
+    match value {
         ArgumentValue::Flag(flag) => format!("'{flag}'"),
         ArgumentValue::Value { text, kind } if *other == ArgumentValue::Absent => {
             format!("the value '{text}' of type '{kind}'")
@@ -460,11 +470,11 @@ fn join(parts: &[&[u8]]) -> Vec<u8> {
 
 /// The end of the error text for `basic.get` on a queue with a single active consumer. It shows the
 /// queue type as an Erlang term, as RabbitMQ does.
-const GET_UNSUPPORTED: &[u8] =
+const GET_UNSUPPORTED_SUFFIX: &[u8] =
     b". basic.get operations are not supported by <<\"quorum\">> queues with \
 single active consumer";
-const LOCKED_BEFORE: &[u8] = b"cannot obtain exclusive access to locked ";
-const LOCKED_AFTER: &[u8] = b". It could be originally declared on another connection or the \
+const LOCKED_PREFIX: &[u8] = b"cannot obtain exclusive access to locked ";
+const LOCKED_SUFFIX: &[u8] = b". It could be originally declared on another connection or the \
 exclusive property value does not match that of the original declaration.";
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Follows an AMQP 0-9-1 connection on its entry node, so that it can continue on the next leader
-//! of its virtual host (ADR 0037).
+//! Relays an AMQP 0-9-1 connection from the node that has its socket to the *leader*, the node that
+//! runs its virtual host. The relay tracks the traffic, so that the connection can be *resumed* on
+//! the next leader (ADR 0037).
 //!
 //! ```text
 //!          input ──> keeps publishes and requests, drops stale acknowledgements ──>
@@ -7,14 +8,15 @@
 //!         <── whole messages <── learns replies, confirms and delivery tags <── output
 //! ```
 //!
-//! The relay never refuses input: it passes on what it does not understand, and the connection can
-//! then no longer be resumed. It relies on the leader to send a reply or a confirm only after the
-//! progress that covers it is committed.
+//! The relay keeps a copy of input that may have to be sent again. It drops the copy when the
+//! leader's *progress* record shows that the input was executed. The leader must commit that record
+//! before it sends the reply or confirm.
 //!
-//! The *entry node* is the node that the client is connected to. Its relay *follows* the traffic by
-//! parsing it in passing, and *keeps* a copy of input that may have to be sent again. *Progress* is
-//! the leader's record of how much input it has executed. A *move* is a planned change of leader.
-//! An acknowledgement is *stale* if its delivery came from a leader that has crashed.
+//! An acknowledgement is *stale* if its delivery came from a leader that has crashed. A *move* is a
+//! planned change of leader.
+//!
+//! The relay never refuses input. It forwards what it does not understand, and the connection can
+//! then no longer be resumed.
 
 mod answers;
 mod channel;
@@ -51,37 +53,45 @@ pub struct AmqpRelay {
     output: OutputBuffer,
     channels: Channels,
     /// The state of the heartbeats and blocked notices that the relay itself sends to the client.
-    notices: ClientNotifier,
+    notifier: ClientNotifier,
     frame_bytes_max: u32,
     /// The limit on the frames of all incomplete publishes. Beyond it, a message is not kept.
     incomplete_bytes_max: usize,
-    /// The position of the client's latest frame. Kept input is sent again in this order.
-    order: u64,
+    /// A counter that increases with the client's input. Kept input is sent again in this order.
+    input_position: u64,
     /// The number of times that the client has opened a channel.
-    openings: u64,
-    /// The frames of `connection.update-secret` that are not answered yet, with their order.
-    secrets: VecDeque<(u64, Secret)>,
-    secret_bytes: usize,
+    channels_opened: u64,
+    /// The frames of `connection.update-secret` that are not answered yet, with their input
+    /// positions.
+    secret_updates: VecDeque<(u64, Secret)>,
+    secret_update_bytes: usize,
     has_published: bool,
     /// Whether the client has sent `connection.close`.
     has_client_closed: bool,
     /// Whether the client has disconnected.
     is_client_gone: bool,
     /// Whether the leader has sent `connection.open-ok`. This stays true after a close.
-    is_open: bool,
+    is_handshake_complete: bool,
     /// Whether the leader has sent `connection.close`, `connection.close-ok` or an invalid frame.
     is_closed: bool,
     /// Why the connection cannot be resumed. Its input is then passed on without being parsed.
     unresumable_reason: Option<&'static str>,
-    wait: Option<Wait>,
-    last_to_leader_ms: u64,
+    leader_wait: Option<LeaderWait>,
+    last_sent_to_leader_ms: u64,
     /// When to free the buffers that are empty.
     shrink_at_ms: Option<u64>,
 }
 
+/// Whether the relay forwards a frame or a message to the other side.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Disposition {
+    Forward,
+    Discard,
+}
+
 /// A period without a leader.
 #[derive(Debug)]
-struct Wait {
+struct LeaderWait {
     since_ms: u64,
     /// The size of the input during this period, which the caller buffers.
     input_bytes: usize,
@@ -95,23 +105,23 @@ impl AmqpRelay {
             input: InputBuffer::before_handshake(),
             output: OutputBuffer::default(),
             channels: Channels::default(),
-            notices: ClientNotifier::new(now_ms),
+            notifier: ClientNotifier::new(now_ms),
             frame_bytes_max: config
                 .frame_bytes_max
                 .max(config.frame_bytes_max_before_tune),
             incomplete_bytes_max: message_bytes_max.saturating_add(KEPT_BYTES_MAX),
-            order: 0,
-            openings: 0,
-            secrets: VecDeque::new(),
-            secret_bytes: 0,
+            input_position: 0,
+            channels_opened: 0,
+            secret_updates: VecDeque::new(),
+            secret_update_bytes: 0,
             has_published: false,
             has_client_closed: false,
             is_client_gone: false,
-            is_open: false,
+            is_handshake_complete: false,
             is_closed: false,
             unresumable_reason: None,
-            wait: None,
-            last_to_leader_ms: now_ms,
+            leader_wait: None,
+            last_sent_to_leader_ms: now_ms,
             shrink_at_ms: None,
         }
     }
@@ -131,10 +141,11 @@ impl AmqpRelay {
             session.negotiated.frame_max,
             session.negotiated.heartbeat_seconds,
         );
-        relay.notices.blocked_notify = session.capabilities().blocked_notify;
-        relay.notices.is_leader_blocking = session.is_blocked;
-        relay.openings = state.channels_opened;
-        relay.is_open = true;
+        relay.notifier.blocked_notify = session.capabilities().blocked_notify;
+        relay.notifier.is_leader_blocking = session.is_blocked;
+        relay.channels_opened = state.channels_opened;
+        relay.is_handshake_complete = true;
+
         for channel in &state.channels {
             let suspended = session.channel(channel.progress.channel);
             let confirms = suspended.map(|channel| &channel.confirms);
@@ -150,19 +161,23 @@ impl AmqpRelay {
 
     fn tune(&mut self, frame_bytes_max: u32, heartbeat_seconds: u64) {
         self.frame_bytes_max = frame_bytes_max.max(FRAME_BYTES_MIN);
-        self.notices.heartbeat_ms = heartbeat_seconds.saturating_mul(1000);
+        self.notifier.heartbeat_ms = heartbeat_seconds.saturating_mul(1000);
     }
 
     /// Records why the connection cannot be resumed, and drops the kept input.
     fn disable_resumption(&mut self, reason: &'static str) {
         self.unresumable_reason.get_or_insert(reason);
         self.channels = Channels::default();
-        self.secrets = VecDeque::new();
-        self.secret_bytes = 0;
+        self.secret_updates = VecDeque::new();
+        self.secret_update_bytes = 0;
+    }
+
+    fn is_resumable(&self) -> bool {
+        self.unresumable_reason.is_none()
     }
 
     fn kept_bytes(&self) -> usize {
-        self.channels.memory_usage().complete_bytes + self.secret_bytes
+        self.channels.memory_usage().complete_bytes + self.secret_update_bytes
     }
 
     /// Drops the executed publishes of open transactions if the kept input has reached its limit. A
@@ -176,68 +191,74 @@ impl AmqpRelay {
     /// Returns the time at which a publisher that waits for a leader gets `connection.blocked`,
     /// unless its buffer fills up sooner.
     fn block_at_ms(&self) -> Option<u64> {
-        let wait = self.wait.as_ref()?;
-        let is_due = self.has_published && self.kept_bytes() > 0 && self.notices.can_block();
-        (is_due && self.is_running()).then_some(wait.since_ms + BLOCK_AFTER_MS)
+        let leader_wait = self.leader_wait.as_ref()?;
+        let is_waiting_publisher = self.has_published && self.kept_bytes() > 0;
+        let can_notify = self.notifier.can_block() && self.is_established();
+        (is_waiting_publisher && can_notify).then_some(leader_wait.since_ms + BLOCK_AFTER_MS)
     }
 
     fn block_if_due(&mut self, now_ms: u64, out: &mut RelayOutput) {
-        if self
-            .block_at_ms()
-            .is_some_and(|at| at <= now_ms || !self.wants_input())
-        {
-            self.notices.block(now_ms, &mut out.to_client);
+        let Some(block_at_ms) = self.block_at_ms() else {
+            return;
+        };
+        if block_at_ms <= now_ms || !self.wants_input() {
+            self.notifier.block(now_ms, &mut out.to_client);
         }
     }
 
-    fn is_running(&self) -> bool {
-        self.is_open && !self.is_closed
+    fn is_established(&self) -> bool {
+        self.is_handshake_complete && !self.is_closed
     }
 
     fn client_heartbeat_at_ms(&self) -> Option<u64> {
-        if !self.is_running() || self.output.is_malformed {
+        if !self.is_established() || self.output.is_malformed {
             return None;
         }
-        self.notices.heartbeat_at_ms(self.wait.is_some())
+        self.notifier.heartbeat_at_ms(self.leader_wait.is_some())
     }
 
     /// Returns the time at which to send the leader a heartbeat, so that it does not time out a
-    /// client whose input the relay holds back.
+    /// client from which the relay has stopped reading.
     fn leader_heartbeat_at_ms(&self) -> Option<u64> {
-        if self.wait.is_some() || self.wants_input() || !self.can_add_heartbeat() {
+        let has_leader = self.leader_wait.is_none();
+        let is_paused_for_leader = has_leader && !self.wants_input();
+        if !is_paused_for_leader || !self.can_send_leader_heartbeat() {
             return None;
         }
-        Some(self.last_to_leader_ms + self.notices.heartbeat_ms / 2)
+        Some(self.last_sent_to_leader_ms + self.notifier.heartbeat_ms / 2)
     }
 
-    fn can_add_heartbeat(&self) -> bool {
-        self.notices.heartbeat_ms > 0
-            && self.is_running()
-            && self.unresumable_reason.is_none()
-            && self.input.has_passed_whole_frames()
+    fn needs_heartbeat_for_unforwarded_input(&self, now_ms: u64) -> bool {
+        now_ms >= self.last_sent_to_leader_ms + UNFORWARDED_INPUT_HEARTBEAT_MS
+            && self.can_send_leader_heartbeat()
     }
 
-    fn add_heartbeat(&mut self, now_ms: u64, out: &mut RelayOutput) {
+    fn can_send_leader_heartbeat(&self) -> bool {
+        self.notifier.heartbeat_ms > 0
+            && self.is_established()
+            && self.is_resumable()
+            && self.input.has_forwarded_whole_frames()
+    }
+
+    fn send_leader_heartbeat(&mut self, now_ms: u64, out: &mut RelayOutput) {
         out.to_leader.extend_from_slice(&HEARTBEAT_FRAME);
-        self.last_to_leader_ms = now_ms;
+        self.last_sent_to_leader_ms = now_ms;
     }
 }
 
 impl Relay for AmqpRelay {
     fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
-        let before = out.to_leader.len();
+        let length_before = out.to_leader.len();
         self.forward_input(bytes, out);
-        if out.to_leader.len() > before {
-            self.last_to_leader_ms = now_ms;
-        } else if !bytes.is_empty()
-            && now_ms >= self.last_to_leader_ms + HELD_INPUT_SILENCE_MS_MAX
-            && self.can_add_heartbeat()
-        {
+        if out.to_leader.len() > length_before {
+            self.last_sent_to_leader_ms = now_ms;
+        } else if !bytes.is_empty() && self.needs_heartbeat_for_unforwarded_input(now_ms) {
             // The input was incomplete or dropped, so show the leader that the client is alive.
-            self.add_heartbeat(now_ms, out);
+            self.send_leader_heartbeat(now_ms, out);
         }
-        if let Some(wait) = &mut self.wait {
-            wait.input_bytes += out.to_leader.len() - before;
+
+        if let Some(leader_wait) = &mut self.leader_wait {
+            leader_wait.input_bytes += out.to_leader.len() - length_before;
         }
         self.shrink_at_ms.get_or_insert(now_ms + SHRINK_AFTER_MS);
         self.trim_kept_input();
@@ -245,10 +266,10 @@ impl Relay for AmqpRelay {
     }
 
     fn on_leader_output(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
-        let before = out.to_client.len();
+        let length_before = out.to_client.len();
         self.forward_output(bytes, &mut out.to_client);
-        if out.to_client.len() > before {
-            self.notices.last_sent_ms = now_ms;
+        if out.to_client.len() > length_before {
+            self.notifier.last_sent_ms = now_ms;
         }
         if self.output.capacity() > 0 {
             self.shrink_at_ms.get_or_insert(now_ms + SHRINK_AFTER_MS);
@@ -266,15 +287,15 @@ impl Relay for AmqpRelay {
 
     fn set_waiting(&mut self, now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
         if is_waiting {
-            self.wait.get_or_insert(Wait {
+            self.leader_wait.get_or_insert(LeaderWait {
                 since_ms: now_ms,
                 input_bytes: 0,
             });
             self.block_if_due(now_ms, out);
-        } else if self.wait.is_some() {
-            self.wait = None;
-            if self.is_running() {
-                self.notices.unblock(&mut out.to_client);
+        } else if self.leader_wait.is_some() {
+            self.leader_wait = None;
+            if self.is_established() {
+                self.notifier.unblock(&mut out.to_client);
             }
         }
     }
@@ -290,9 +311,9 @@ impl Relay for AmqpRelay {
             self.disable_resumption(reason);
             reason.to_owned()
         })?;
-        self.wait = None;
-        self.last_to_leader_ms = now_ms;
-        self.notices.reset_for_new_leader(&mut out.to_client);
+        self.leader_wait = None;
+        self.last_sent_to_leader_ms = now_ms;
+        self.notifier.reset_for_new_leader(&mut out.to_client);
         let mut encoded = Vec::new();
         state.encode(&mut encoded);
         Ok(encoded)
@@ -307,11 +328,15 @@ impl Relay for AmqpRelay {
     }
 
     fn idle_timeout_ms(&self) -> Option<u64> {
-        (self.notices.heartbeat_ms > 0).then_some(2 * self.notices.heartbeat_ms)
+        // A client is considered dead after two heartbeat intervals without input.
+        (self.notifier.heartbeat_ms > 0).then_some(2 * self.notifier.heartbeat_ms)
     }
 
     fn wants_input(&self) -> bool {
-        let buffered = self.wait.as_ref().map_or(0, |wait| wait.input_bytes);
+        let buffered = self
+            .leader_wait
+            .as_ref()
+            .map_or(0, |leader_wait| leader_wait.input_bytes);
         self.kept_bytes() < KEPT_BYTES_MAX && buffered < WAITING_BYTES_MAX
     }
 
@@ -331,13 +356,13 @@ impl Relay for AmqpRelay {
     }
 
     fn on_timer(&mut self, now_ms: u64, out: &mut RelayOutput) {
-        let is_due = |at: Option<u64>| at.is_some_and(|at| at <= now_ms);
+        let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         self.block_if_due(now_ms, out);
         if is_due(self.client_heartbeat_at_ms()) {
-            self.notices.write_heartbeat(now_ms, &mut out.to_client);
+            self.notifier.write_heartbeat(now_ms, &mut out.to_client);
         }
         if is_due(self.leader_heartbeat_at_ms()) {
-            self.add_heartbeat(now_ms, out);
+            self.send_leader_heartbeat(now_ms, out);
         }
         if is_due(self.shrink_at_ms) {
             self.input.shrink();
@@ -352,7 +377,7 @@ impl Relay for AmqpRelay {
     }
 
     fn is_open(&self) -> bool {
-        self.is_open
+        self.is_handshake_complete
     }
 }
 
@@ -362,6 +387,6 @@ const KEPT_BYTES_MAX: usize = 4 << 20;
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// How long a publisher waits for a leader before it gets `connection.blocked`.
 const BLOCK_AFTER_MS: u64 = 1000;
-/// After this time, the leader gets a heartbeat in place of input that is held or dropped.
-const HELD_INPUT_SILENCE_MS_MAX: u64 = 250;
+/// After this time, the leader gets a heartbeat in place of input that is incomplete or dropped.
+const UNFORWARDED_INPUT_HEARTBEAT_MS: u64 = 250;
 const SHRINK_AFTER_MS: u64 = 5000;

@@ -1,4 +1,4 @@
-//! Parses SASL responses. The driver verifies the credentials.
+//! Parses SASL responses. The caller verifies the credentials.
 
 use std::fmt;
 
@@ -35,8 +35,8 @@ impl Mechanism {
     /// Extracts the user name and password from a response, or `None` if it is malformed.
     pub fn read(self, response: &[u8]) -> Option<(Vec<u8>, Secret)> {
         match self {
-            Self::Plain => plain(response),
-            Self::AmqPlain => amq_plain(response),
+            Self::Plain => parse_plain(response),
+            Self::AmqPlain => parse_amq_plain(response),
             // Clients send arbitrary responses for these mechanisms, and RabbitMQ ignores them.
             Self::Anonymous | Self::External => Some((Vec::new(), Secret::new(b""))),
         }
@@ -49,7 +49,7 @@ impl fmt::Display for Mechanism {
     }
 }
 
-/// A password. Never shown, and overwritten when it is dropped.
+/// A password, which `Debug` hides and which is overwritten when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Vec<u8>);
 
@@ -78,7 +78,7 @@ impl Drop for Secret {
 }
 
 /// Parses `\0user\0password`. As in RabbitMQ, an authorization identity is not allowed.
-fn plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
+fn parse_plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
     let mut parts = response.split(|byte| *byte == 0);
     let authorization_id = parts.next()?;
     let user = parts.next()?;
@@ -90,8 +90,9 @@ fn plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
 }
 
 /// Parses an AMQPLAIN response, which is a field table without its length prefix.
-fn amq_plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
-    check_table(response, 0).ok()?;
+fn parse_amq_plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
+    let nesting_depth = 0;
+    check_table(response, nesting_depth).ok()?;
     let find = |name: &[u8]| {
         let (_, value) = Fields::of(response).find(|(field, _)| *field == name)?;
         if let Value::LongString(text) | Value::Binary(text) = value {
@@ -132,10 +133,14 @@ mod tests {
             .build();
         let read = Mechanism::AmqPlain.read(table.as_bytes()).unwrap();
         assert_eq!(read, (b"guest".to_vec(), Secret::new(b"secret")));
-        let half = TableBuilder::new()
+        let without_password = TableBuilder::new()
             .field("LOGIN", Value::LongString(b"guest"))
             .build();
-        assert!(Mechanism::AmqPlain.read(half.as_bytes()).is_none());
+        assert!(
+            Mechanism::AmqPlain
+                .read(without_password.as_bytes())
+                .is_none()
+        );
         assert!(Mechanism::AmqPlain.read(b"\x05LOGINS\0\0\0\x7f").is_none());
     }
 

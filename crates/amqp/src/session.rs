@@ -67,7 +67,7 @@ impl AmqpSession {
         self.outbound.send(outgoing);
     }
 
-    /// Calls [`Outbound::release_committed`].
+    /// Calls [`Outbound::committed`].
     pub fn committed(&mut self, index: u64) {
         self.outbound.committed(index);
     }

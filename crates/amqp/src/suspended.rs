@@ -74,19 +74,22 @@ impl SuspendedSession {
         Some((session, inbound.unexecuted_input()))
     }
 
-    /// Adds the channels that the client's entry node has reported after a crash.
+    /// Adds the channels that the node with the client's socket has reported after a crash.
     pub fn add_channels(&mut self, state: &ClientState) {
-        self.channels
-            .extend(state.channels.iter().filter_map(|channel| {
-                Some(SuspendedChannel {
-                    id: ChannelId::new(channel.progress.channel)?,
-                    is_closing: false,
-                    confirms: SentConfirms {
-                        contiguous_through: channel.last_confirm.unwrap_or(0),
-                        out_of_order: Vec::new(),
-                    },
-                })
-            }));
+        for channel in &state.channels {
+            let Some(id) = ChannelId::new(channel.progress.channel) else {
+                continue;
+            };
+            let confirms = SentConfirms {
+                contiguous_through: channel.last_confirm.unwrap_or(0),
+                out_of_order: Vec::new(),
+            };
+            self.channels.push(SuspendedChannel {
+                id,
+                is_closing: false,
+                confirms,
+            });
+        }
     }
 
     /// Restores the inbound half. It assumes that the shard has the connection and its channels.
@@ -200,14 +203,14 @@ impl SuspendedChannel {
 
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         let id = ChannelId::new(reader.u16().ok()?)?;
-        let [is_closing, through] = read_numbers(reader)?;
-        let ahead = read_list(reader, |reader| reader.varint().ok())?;
+        let [is_closing, contiguous_through] = read_numbers(reader)?;
+        let out_of_order = read_list(reader, |reader| reader.varint().ok())?;
         Some(Self {
             id,
             is_closing: is_closing != 0,
             confirms: SentConfirms {
-                contiguous_through: through,
-                out_of_order: ahead,
+                contiguous_through,
+                out_of_order,
             },
         })
     }

@@ -1,8 +1,9 @@
 //! Buffers one channel's outputs in order until the journal commits the changes that they reveal.
 //!
-//! An output is sent when it is first in the buffer and its journal index is committed. Outputs may
-//! overtake publisher confirms, but confirms never overtake outputs. A channel close overtakes
-//! nothing.
+//! An *output* is anything that the channel sends other than a publisher confirm, such as a reply
+//! or a delivery. It is sent when it is first in the buffer and its journal index is committed.
+//! Outputs may overtake publisher confirms, but confirms never overtake outputs. A channel close
+//! overtakes nothing.
 //!
 //! An output is *released* when it is handed over for encoding. Each confirm records how many
 //! outputs preceded it, and waits until that many have been released.
@@ -20,7 +21,7 @@ use crate::violation::Violation;
 /// The pending output of one channel.
 #[derive(Debug, Default)]
 pub(super) struct ChannelBuffer {
-    waiting: VecDeque<PendingItem>,
+    pending: VecDeque<BufferedOutput>,
     /// The total number of outputs released so far.
     released_count: u64,
     pub(super) confirms: Confirms,
@@ -36,9 +37,9 @@ pub(super) struct ChannelBuffer {
 }
 
 #[derive(Debug)]
-struct PendingItem {
+struct BufferedOutput {
     /// The journal index that must be committed before the item is sent.
-    after: u64,
+    commit_index: u64,
     item: PendingOutput,
 }
 
@@ -57,7 +58,7 @@ pub(super) enum PendingOutput {
 
 impl ChannelBuffer {
     /// Appends an item, or returns it if the channel must not send it.
-    pub(super) fn push(&mut self, after: u64, item: PendingOutput) -> Option<PendingOutput> {
+    pub(super) fn push(&mut self, commit_index: u64, item: PendingOutput) -> Option<PendingOutput> {
         match &item {
             PendingOutput::Output(Output::Reply(Reply::ChannelOpened)) => {
                 self.is_closing = false;
@@ -76,18 +77,20 @@ impl ChannelBuffer {
             PendingOutput::Close(_) => self.is_closing = true,
             PendingOutput::Output(_) | PendingOutput::Frame(_) => {}
         }
-        self.waiting.push_back(PendingItem { after, item });
+        self.pending
+            .push_back(BufferedOutput { commit_index, item });
         None
     }
 
-    /// Suppresses the core's next close-ok, because the session itself closed the channel.
+    /// Suppresses the core's next close-ok, because the broker closed the channel for a protocol
+    /// error.
     pub(super) fn suppress_close_ok(&mut self) {
         self.suppresses_close_ok = true;
     }
 
     /// Whether an output that needs no commit can bypass the buffer.
     pub(super) fn can_bypass(&self) -> bool {
-        self.waiting.is_empty() && !self.is_closing
+        self.pending.is_empty() && !self.is_closing
     }
 
     /// Counts outputs that were encoded without entering the buffer as released.
@@ -96,13 +99,13 @@ impl ChannelBuffer {
     }
 
     /// Buffers a publisher confirm, unless the channel is closing.
-    pub(super) fn push_confirm(&mut self, sequence: u64, accepted: bool, after: u64) {
+    pub(super) fn push_confirm(&mut self, sequence: u64, is_ack: bool, commit_index: u64) {
         if !self.is_closing {
             self.confirms.push(Confirm {
                 sequence,
-                is_ack: accepted,
-                commit_index: after,
-                preceding_outputs: self.released_count + self.waiting.len() as u64,
+                is_ack,
+                commit_index,
+                preceding_outputs: self.released_count + self.pending.len() as u64,
             });
         }
     }
@@ -114,9 +117,11 @@ impl ChannelBuffer {
 
     /// Whether the pending confirms must be encoded now, because the first item is a close that is
     /// ready to send but must follow them.
-    pub(super) fn must_flush_confirms(&self, committed: u64) -> bool {
-        self.waiting.front().is_some_and(|first| {
-            first.after <= committed && ends_channel(&first.item) && self.confirms_precede()
+    pub(super) fn must_flush_confirms(&self, committed_index: u64) -> bool {
+        self.pending.front().is_some_and(|first| {
+            first.commit_index <= committed_index
+                && ends_channel(&first.item)
+                && self.confirms_precede()
         })
     }
 
@@ -125,28 +130,32 @@ impl ChannelBuffer {
     }
 
     /// Removes the first item if it is ready to send.
-    pub(super) fn pop(&mut self, committed: u64) -> Option<PendingOutput> {
-        let first = self.waiting.front()?;
-        let ends = ends_channel(&first.item);
-        if first.after > committed || ends && self.confirms_precede() {
+    pub(super) fn pop(&mut self, committed_index: u64) -> Option<PendingOutput> {
+        let first = self.pending.front()?;
+        let is_close = ends_channel(&first.item);
+        if first.commit_index > committed_index {
             return None;
         }
+        if is_close && self.confirms_precede() {
+            return None;
+        }
+
         self.released_count += 1;
-        if ends {
+        if is_close {
             self.confirms.reset();
         }
-        self.waiting.pop_front().map(|waiting| waiting.item)
+        self.pending.pop_front().map(|pending| pending.item)
     }
 
     /// Removes all pending items and confirms without sending them.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = PendingOutput> + '_ {
         self.confirms = Confirms::default();
-        self.waiting.drain(..).map(|waiting| waiting.item)
+        self.pending.drain(..).map(|pending| pending.item)
     }
 
     /// Returns the connection error among the pending items, if there is one.
     pub(super) fn connection_error(&self) -> Option<&Violation> {
-        self.waiting.iter().find_map(|pending| match &pending.item {
+        self.pending.iter().find_map(|pending| match &pending.item {
             PendingOutput::Close(violation) if violation.code.is_hard() => Some(violation),
             PendingOutput::Close(_)
             | PendingOutput::Output(_)
@@ -157,16 +166,16 @@ impl ChannelBuffer {
 
     /// Whether no items or confirms are pending.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.confirms.is_empty()
+        self.pending.is_empty() && self.confirms.is_empty()
     }
 
-    /// Returns the lowest journal index above `committed` that an item or confirm waits for.
-    pub(super) fn waits_for(&self, committed: u64) -> Option<u64> {
-        let first = self.waiting.front().map(|first| first.after);
+    /// Returns the lowest journal index above `committed_index` that an item or confirm waits for.
+    pub(super) fn waits_for(&self, committed_index: u64) -> Option<u64> {
+        let first = self.pending.front().map(|first| first.commit_index);
         [first, self.confirms.waits_for()]
             .into_iter()
             .flatten()
-            .filter(|after| *after > committed)
+            .filter(|commit_index| *commit_index > committed_index)
             .min()
     }
 }

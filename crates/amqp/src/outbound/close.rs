@@ -1,7 +1,8 @@
-//! The final frame of a connection.
+//! Sends the final frame of a connection: `connection.close` after an error, or
+//! `connection.close-ok` in reply to the client.
 //!
-//! Invariant: the broker's `connection.close` follows the confirms of all channels, unless the driver
-//! stops waiting for their commit. As in RabbitMQ, `connection.close-ok` waits for no confirm.
+//! The broker's `connection.close` follows the confirms of all channels, unless the connection's
+//! task stops waiting for their commit. As in RabbitMQ, `connection.close-ok` waits for no confirm.
 
 use super::{CloseState, Outbound, encode};
 use crate::methods::{ConnectionCloseOk, Method};
@@ -23,16 +24,16 @@ impl Outbound {
         }
     }
 
-    /// Starts to close the connection with an error. `is_open` says whether the core has registered
-    /// the connection. If it has, the error waits for `on_core_closed`, so that the connection's
-    /// exclusive queues are deleted first.
-    pub(super) fn close_with_error(&mut self, violation: Violation, is_open: bool) {
+    /// Starts to close the connection with an error. If the connection is registered with the core,
+    /// the error waits for `on_core_closed`, so that the connection's exclusive queues are deleted
+    /// first.
+    pub(super) fn close_with_error(&mut self, violation: Violation, is_registered: bool) {
         match &self.close_state {
-            CloseState::Open | CloseState::Exception(_) if is_open => {
+            CloseState::Open | CloseState::Exception(_) if is_registered => {
                 self.close_state = CloseState::Exception(violation);
             }
             // An earlier error is already waiting, and the client gets that one.
-            CloseState::AwaitingCommit(_, Some(_)) if is_open => {}
+            CloseState::AwaitingCommit(_, Some(_)) if is_registered => {}
             CloseState::Open | CloseState::Exception(_) | CloseState::AwaitingCommit(..) => {
                 self.send_final_frame(Some(&violation));
             }
@@ -41,27 +42,28 @@ impl Outbound {
     }
 
     /// Handles the core's notice that it has closed the connection. The final frame then waits for
-    /// journal index `after` to be committed.
-    pub(super) fn on_core_closed(&mut self, after: u64) {
+    /// journal index `commit_index` to be committed.
+    pub(super) fn on_core_closed(&mut self, commit_index: u64) {
         let violation = match std::mem::replace(&mut self.close_state, CloseState::Sent) {
             CloseState::Open => None,
             CloseState::Exception(violation) => Some(violation),
             CloseState::AwaitingCommit(_, violation) => violation,
             CloseState::Sent => return,
         };
-        self.close_state = CloseState::AwaitingCommit(after, violation);
+        self.close_state = CloseState::AwaitingCommit(commit_index, violation);
         self.close_if_due();
     }
 
     /// Sends the final frame if its index is committed and, for an error, no output is pending.
     #[inline]
     pub(super) fn close_if_due(&mut self) {
-        if let CloseState::AwaitingCommit(after, violation) = &self.close_state
-            && *after <= self.committed
+        if let CloseState::AwaitingCommit(commit_index, violation) = &self.close_state
+            && *commit_index <= self.committed
         {
             let violation = violation.clone();
             self.flush();
-            if violation.is_none() || self.pending_channels.is_empty() {
+            let is_close_ok = violation.is_none();
+            if is_close_ok || self.pending_channels.is_empty() {
                 self.send_final_frame(violation.as_ref());
             }
         }
@@ -78,6 +80,7 @@ impl Outbound {
             let close_ok = Method::ConnectionCloseOk(ConnectionCloseOk {});
             encode::write_method(&mut self.outbox, 0, &close_ok);
         }
+
         self.close_state = CloseState::Sent;
         self.pending_channels.clear();
         for mut buffer in std::mem::take(&mut self.buffers).drain() {

@@ -4,9 +4,8 @@
 //! sequence number that is unconfirmed or has the opposite result. The rest are sent one by one.
 //! Acks are sent before nacks.
 //!
-//! A confirm is *ready* when its journal index is committed and the channel's earlier outputs have
-//! been encoded. The parameter `committed` is the highest committed index, and `released` is the
-//! number of outputs that the channel has encoded.
+//! A confirm is *ready* when its journal index is committed and the channel's earlier outputs
+//! (replies and deliveries) have been *released* for encoding.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -17,8 +16,8 @@ use crate::suspended::SentConfirms;
 pub(super) struct Confirms {
     pending: VecDeque<Run>,
     /// The lowest sequence number whose confirm has not been sent.
-    next: u64,
-    /// Sequence numbers above `next` whose confirms have been sent.
+    first_unsent: u64,
+    /// Sequence numbers above `first_unsent` whose confirms have been sent.
     sent_out_of_order: BTreeSet<u64>,
 }
 
@@ -41,11 +40,11 @@ struct Run {
     /// The first and last sequence numbers, both inclusive.
     first: u64,
     last: u64,
-    accepted: bool,
+    is_ack: bool,
     /// The journal index that the first confirm waits for.
-    after: u64,
+    commit_index: u64,
     /// The difference between the journal indexes of adjacent confirms: 0 or 1.
-    step: u64,
+    index_step: u64,
     preceding_outputs: u64,
 }
 
@@ -57,24 +56,30 @@ pub(super) struct ConfirmFrame {
     pub(super) multiple: bool,
 }
 
+#[derive(Clone, Copy)]
+enum ConfirmKind {
+    Ack,
+    Nack,
+}
+
 impl Default for Confirms {
     fn default() -> Self {
         Self {
             pending: VecDeque::new(),
-            next: 1,
+            first_unsent: 1,
             sent_out_of_order: BTreeSet::new(),
         }
     }
 }
 
 impl Run {
-    fn of(confirm: Confirm) -> Self {
+    fn new(confirm: Confirm) -> Self {
         Self {
             first: confirm.sequence,
             last: confirm.sequence,
-            accepted: confirm.is_ack,
-            after: confirm.commit_index,
-            step: 0,
+            is_ack: confirm.is_ack,
+            commit_index: confirm.commit_index,
+            index_step: 0,
             preceding_outputs: confirm.preceding_outputs,
         }
     }
@@ -85,39 +90,40 @@ impl Run {
 
     /// Appends the confirm if it continues the run, and returns whether it did.
     #[inline]
-    fn extend(&mut self, next: &Confirm) -> bool {
-        if next.is_ack != self.accepted
-            || next.preceding_outputs != self.preceding_outputs
-            || next.sequence != self.last.wrapping_add(1)
-            || next.commit_index < self.after
-        {
+    fn extend(&mut self, confirm: &Confirm) -> bool {
+        let is_consecutive = confirm.sequence == self.last.wrapping_add(1);
+        let is_compatible = confirm.is_ack == self.is_ack
+            && confirm.preceding_outputs == self.preceding_outputs
+            && confirm.commit_index >= self.commit_index;
+        if !is_consecutive || !is_compatible {
             return false;
         }
-        let index_gap = next.commit_index - self.after;
+
+        let index_gap = confirm.commit_index - self.commit_index;
         // The second confirm of a run determines the step, and later ones must keep to it.
         if self.first == self.last && index_gap <= 1 {
-            self.step = index_gap;
-        } else if index_gap != self.step * self.len() {
+            self.index_step = index_gap;
+        } else if index_gap != self.index_step * self.len() {
             return false;
         }
-        self.last = next.sequence;
+        self.last = confirm.sequence;
         true
     }
 
     /// Splits off the leading confirms that are ready to send.
-    fn split_ready(&mut self, committed: u64, released: u64) -> Option<Self> {
-        if self.preceding_outputs > released || self.after > committed {
+    fn split_ready(&mut self, committed_index: u64, released_outputs: u64) -> Option<Self> {
+        if self.preceding_outputs > released_outputs || self.commit_index > committed_index {
             return None;
         }
         let length = self.len();
-        let count = match self.step {
+        let count = match self.index_step {
             0 => length,
-            _ => length.min((committed - self.after).saturating_add(1)),
+            _ => length.min((committed_index - self.commit_index).saturating_add(1)),
         };
         let mut ready = *self;
         ready.last = self.first + count - 1;
         self.first += count;
-        self.after += count * self.step;
+        self.commit_index += count * self.index_step;
         Some(ready)
     }
 
@@ -131,14 +137,14 @@ impl Confirms {
     pub(super) fn resume_after(sent: &SentConfirms) -> Self {
         Self {
             pending: VecDeque::new(),
-            next: sent.contiguous_through.saturating_add(1),
+            first_unsent: sent.contiguous_through.saturating_add(1),
             sent_out_of_order: sent.out_of_order.iter().copied().collect(),
         }
     }
 
     pub(super) fn sent(&self) -> SentConfirms {
         SentConfirms {
-            contiguous_through: self.next - 1,
+            contiguous_through: self.first_unsent - 1,
             out_of_order: self.sent_out_of_order.iter().copied().collect(),
         }
     }
@@ -154,7 +160,7 @@ impl Confirms {
         {
             return;
         }
-        self.pending.push_back(Run::of(confirm));
+        self.pending.push_back(Run::new(confirm));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -162,20 +168,20 @@ impl Confirms {
     }
 
     /// Whether a pending confirm was produced before the next output to be released.
-    pub(super) fn precedes_next_output(&self, released: u64) -> bool {
+    pub(super) fn precedes_next_output(&self, released_outputs: u64) -> bool {
         self.pending
             .front()
-            .is_some_and(|first| first.preceding_outputs <= released)
+            .is_some_and(|first| first.preceding_outputs <= released_outputs)
     }
 
     /// Returns the journal index that the oldest confirm waits for.
     pub(super) fn waits_for(&self) -> Option<u64> {
-        self.pending.front().map(|first| first.after)
+        self.pending.front().map(|first| first.commit_index)
     }
 
     /// Resets the sequence numbers when the channel closes; a reopened channel counts from 1.
     pub(super) fn reset(&mut self) {
-        self.next = 1;
+        self.first_unsent = 1;
         self.sent_out_of_order.clear();
     }
 
@@ -183,20 +189,11 @@ impl Confirms {
     /// which they were produced, so a confirm waits for earlier ones and is coalesced with them.
     pub(super) fn coalesce(
         &mut self,
-        committed: u64,
-        released: u64,
+        committed_index: u64,
+        released_outputs: u64,
         mut write: impl FnMut(ConfirmFrame),
     ) {
-        let mut ready = Vec::new();
-        while let Some(first) = self.pending.front_mut()
-            && let Some(run) = first.split_ready(committed, released)
-        {
-            ready.push(run);
-            if !first.is_empty() {
-                break;
-            }
-            self.pending.pop_front();
-        }
+        let mut ready = self.take_ready(committed_index, released_outputs);
         if ready.is_empty() {
             return;
         }
@@ -208,61 +205,75 @@ impl Confirms {
             self.mark_sent(run);
         }
 
-        let smallest = |accepted: bool| {
-            let found = ready.iter().find(|run| run.accepted == accepted);
-            found.map_or(u64::MAX, |run| run.first)
-        };
-        let first_accepted = smallest(true);
-        let first_refused = smallest(false);
-        let acks: u64 = ready.iter().filter(|run| run.accepted).map(Run::len).sum();
-        // RabbitMQ sends a lone ack, though not a lone nack, without `multiple`. A bound of 0
-        // prevents the cumulative frame. Otherwise that frame must stop before the first publish
-        // that is unconfirmed or has the opposite result.
-        let cumulative_ack_end = if acks == 1 {
-            0
-        } else {
-            self.next.min(first_refused)
-        };
-        coalesce_one_kind(&ready, true, cumulative_ack_end, &mut write);
-        coalesce_one_kind(&ready, false, self.next.min(first_accepted), &mut write);
+        let acks = || ready.iter().filter(|run| run.is_ack);
+        let nacks = || ready.iter().filter(|run| !run.is_ack);
+        let first_ack = acks().next().map_or(u64::MAX, |run| run.first);
+        let first_nack = nacks().next().map_or(u64::MAX, |run| run.first);
+        let ack_count: u64 = acks().map(Run::len).sum();
+
+        // A cumulative frame must stop before the first publish that is unconfirmed or has the
+        // opposite result.
+        let mut cumulative_ack_end = self.first_unsent.min(first_nack);
+        let cumulative_nack_end = self.first_unsent.min(first_ack);
+        if ack_count == 1 {
+            // RabbitMQ sends a lone ack, though not a lone nack, without `multiple`.
+            cumulative_ack_end = first_ack;
+        }
+        write_frames(&ready, ConfirmKind::Ack, cumulative_ack_end, &mut write);
+        write_frames(&ready, ConfirmKind::Nack, cumulative_nack_end, &mut write);
     }
 
-    /// Records the run as sent, and advances `next` past all confirms that are now contiguous.
+    /// Removes the leading confirms that are ready to send.
+    #[inline]
+    fn take_ready(&mut self, committed_index: u64, released_outputs: u64) -> Vec<Run> {
+        let mut ready = Vec::new();
+        while let Some(oldest) = self.pending.front_mut()
+            && let Some(run) = oldest.split_ready(committed_index, released_outputs)
+        {
+            ready.push(run);
+            if !oldest.is_empty() {
+                break;
+            }
+            self.pending.pop_front();
+        }
+        ready
+    }
+
+    /// Records the run as sent, and advances `first_unsent` past all confirms that are now
+    /// contiguous.
     fn mark_sent(&mut self, run: &Run) {
-        if run.first != self.next {
+        if run.first != self.first_unsent {
             self.sent_out_of_order.extend(run.first..=run.last);
             return;
         }
-        self.next = run.last + 1;
-        while self.sent_out_of_order.remove(&self.next) {
-            self.next += 1;
+        self.first_unsent = run.last + 1;
+        while self.sent_out_of_order.remove(&self.first_unsent) {
+            self.first_unsent += 1;
         }
     }
 }
 
-/// Writes the acks if `accepted` is true, and otherwise the nacks. One cumulative frame covers the
-/// sequence numbers less than `cumulative_end`, and the others get one frame each.
-fn coalesce_one_kind(
+/// Writes the ready confirms of one kind. One cumulative frame covers the sequence numbers less
+/// than `cumulative_end`, and the others get one frame each.
+fn write_frames(
     ready: &[Run],
-    accepted: bool,
+    kind: ConfirmKind,
     cumulative_end: u64,
     write: &mut impl FnMut(ConfirmFrame),
 ) {
-    let of_kind = || ready.iter().filter(|run| run.accepted == accepted);
-    if let Some(last) = of_kind()
-        .take_while(|run| run.first < cumulative_end)
-        .last()
-    {
+    let is_ack = matches!(kind, ConfirmKind::Ack);
+    let runs = || ready.iter().filter(|run| run.is_ack == is_ack);
+    if let Some(run) = runs().take_while(|run| run.first < cumulative_end).last() {
         write(ConfirmFrame {
-            is_ack: accepted,
-            sequence: last.last.min(cumulative_end - 1),
+            is_ack,
+            sequence: run.last.min(cumulative_end - 1),
             multiple: true,
         });
     }
-    for run in of_kind() {
+    for run in runs() {
         for sequence in run.first.max(cumulative_end)..=run.last {
             write(ConfirmFrame {
-                is_ack: accepted,
+                is_ack,
                 sequence,
                 multiple: false,
             });
@@ -276,10 +287,10 @@ mod tests {
     use proptest::prelude::*;
 
     fn coalesce(confirms: &mut Confirms, results: &[(u64, bool)]) -> Vec<(u64, bool, bool)> {
-        for (sequence, accepted) in results {
+        for (sequence, is_ack) in results {
             confirms.push(Confirm {
                 sequence: *sequence,
-                is_ack: *accepted,
+                is_ack: *is_ack,
                 commit_index: 0,
                 preceding_outputs: 0,
             });
@@ -321,9 +332,9 @@ mod tests {
             });
         }
         assert_eq!(confirms.pending.len(), 1);
-        let mut coalesce = |committed| {
+        let mut coalesce = |committed_index| {
             let mut out = Vec::new();
-            confirms.coalesce(committed, 0, |f| out.push((f.sequence, f.multiple)));
+            confirms.coalesce(committed_index, 0, |f| out.push((f.sequence, f.multiple)));
             (out, confirms.waits_for())
         };
         assert_eq!(coalesce(500), (vec![], Some(501)));
@@ -353,7 +364,7 @@ mod tests {
             let mut results: Vec<Confirm> = publishes
                 .iter()
                 .zip(1..)
-                .map(|(&(accepted, after), sequence)| Confirm { sequence, is_ack: accepted, commit_index: after, preceding_outputs: 0 })
+                .map(|(&(is_ack, commit_index), sequence)| Confirm { sequence, is_ack, commit_index, preceding_outputs: 0 })
                 .collect();
             for (a, b) in swaps {
                 let length = results.len();
@@ -366,15 +377,15 @@ mod tests {
             commits.sort_unstable();
             commits.push(u64::MAX);
             let mut rest = results.into_iter();
-            for committed in commits {
+            for committed_index in commits {
                 for confirm in rest.by_ref().take(7) {
                     confirms.push(confirm);
                 }
-                confirms.coalesce(committed, 0, |frame| apply(&mut outstanding, frame, &mut confirmed));
-                for (sequence, accepted) in &confirmed {
-                    let (expected, after) = publishes[usize::try_from(*sequence).unwrap() - 1];
-                    prop_assert_eq!(*accepted, expected);
-                    prop_assert!(after <= committed);
+                confirms.coalesce(committed_index, 0, |frame| apply(&mut outstanding, frame, &mut confirmed));
+                for (sequence, is_ack) in &confirmed {
+                    let (expected, commit_index) = publishes[usize::try_from(*sequence).unwrap() - 1];
+                    prop_assert_eq!(*is_ack, expected);
+                    prop_assert!(commit_index <= committed_index);
                 }
             }
             rest.for_each(|confirm| confirms.push(confirm));

@@ -79,7 +79,7 @@ pub(super) fn write_content(
 ) {
     outbox.write(|out| {
         write_frame(out, HEADER, channel, |out| {
-            out.put_u16(BASIC);
+            out.put_u16(BASIC_CLASS_ID);
             out.put_u16(0); // weight
             out.put_u64(message.body_bytes());
             out.put(properties);
@@ -92,12 +92,12 @@ pub(super) fn write_content(
             outbox.write(|out| write_frame(out, BODY, channel, |out| out.put(inline)));
         }
     } else {
-        body(outbox, channel, message, payload_max);
+        write_body_frames(outbox, channel, message, payload_max);
     }
 }
 
 /// Splits a large body into frames. Large chunks are shared instead of copied.
-fn body(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize) {
+fn write_body_frames(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize) {
     let mut parts = message.body_parts();
     let mut body_bytes_left: usize = message.body_parts().map(|part| part.len()).sum();
     let Some(mut part) = parts.next() else {
@@ -116,17 +116,17 @@ fn body(outbox: &mut Outbox, channel: u16, message: &Message, payload_max: usize
                 };
                 part = next;
             }
-            let taken = part.split_to(part.len().min(frame_bytes_left));
-            frame_bytes_left -= taken.len();
-            outbox.share(taken);
+            let piece = part.split_to(part.len().min(frame_bytes_left));
+            frame_bytes_left -= piece.len();
+            outbox.share(piece);
         }
         outbox.write(|out| out.put_u8(FRAME_END));
     }
 }
 
-/// The class identifier of `basic`.
-const BASIC: u16 = 60;
-/// Frame overhead, class, weight and body size.
+const BASIC_CLASS_ID: u16 = 60;
+/// The size of a content header frame without properties: 8 bytes of framing, and 12 bytes for the
+/// class, the weight and the body size.
 const CONTENT_HEADER_BYTES: usize = 8 + 12;
 /// Bodies up to this size are copied into the output buffer instead of shared.
 pub(super) const COPIED_BYTES_MAX: usize = 4096;

@@ -6,11 +6,13 @@
 //! │ body: │ size │
 //! ```
 //!
-//! The method frame is reused while the consumer, exchange and routing key stay the same. A
-//! message's *envelope* is its exchange, routing key and properties. The core gives equal *envelope
-//! numbers* only to equal envelopes, so properties never need to be compared here; 0 means that
-//! there is no number. The content header and the start of the body frame are cached once the same
-//! number has been seen twice in a row.
+//! Each row is one frame. The method frame is reused while the consumer, exchange and routing key
+//! stay the same.
+//!
+//! A message's *envelope* is its exchange, routing key and properties. A message that is delivered
+//! as it is published carries an *envelope number* from the core. Equal numbers imply equal
+//! envelopes, so properties never need to be compared here. After two consecutive deliveries with
+//! the same number, the content header and the start of the body frame are cached too.
 
 use menzil_core::{Body, DeliveryContent, DeliveryRef};
 use menzil_model::wire::Writer;
@@ -25,22 +27,22 @@ use crate::methods::BasicDeliver;
 pub(super) struct DeliveryTemplate {
     bytes: Vec<u8>,
     consumer_tag: Name,
-    /// The envelope number whose content header follows the method frame in `bytes`, or 0.
+    /// The envelope number whose content header follows the method frame in `bytes`, if any.
     envelope_number: u64,
     /// The envelope number of the last delivery that was encoded from its parts.
-    last_number: u64,
+    previous_envelope_number: u64,
     /// The offset of the delivery tag in `bytes`.
     tag_offset: usize,
     /// The offset of the content header frame in `bytes`.
-    header: usize,
+    header_offset: usize,
     /// The offset of the body frame in `bytes`.
-    body: usize,
+    body_offset: usize,
 }
 
 /// The parts of a message whose body is contiguous.
 #[derive(Clone, Copy)]
 pub(super) struct Content<'a> {
-    /// The envelope number from [`DeliveryContent::Passing`], or 0 for a stored message.
+    /// The envelope number from [`DeliveryContent::Passing`]. A stored message has none.
     envelope_number: u64,
     exchange: &'a [u8],
     routing_key: &'a [u8],
@@ -85,7 +87,7 @@ impl<'a> Content<'a> {
         let (exchange, rest) = message.envelope().split_at_checked(exchange_bytes)?;
         let (routing_key, properties) = rest.split_at_checked(routing_key_bytes)?;
         message.chunks().is_empty().then(|| Self {
-            envelope_number: 0,
+            envelope_number: NO_ENVELOPE_NUMBER,
             exchange,
             routing_key,
             properties,
@@ -116,26 +118,26 @@ impl DeliveryTemplate {
             body,
             ..
         } = content;
-        if envelope_number != self.envelope_number
-            || envelope_number == 0
-            || !self.consumer_tag.is_clone_of(delivery.consumer_tag)
-        {
+        let is_envelope_cached =
+            envelope_number == self.envelope_number && envelope_number != NO_ENVELOPE_NUMBER;
+        if !is_envelope_cached || !self.consumer_tag.is_clone_of(delivery.consumer_tag) {
             return self.write_uncached(delivery, out);
         }
 
-        let tag = tag_bytes(delivery.delivery_tag, delivery.redelivered);
-        patch(&mut self.bytes, self.tag_offset, tag);
+        let delivery_tag = encode_tag_and_flag(delivery.delivery_tag, delivery.redelivered);
+        patch(&mut self.bytes, self.tag_offset, delivery_tag);
         let size = (body.len() as u64).to_be_bytes();
-        patch(&mut self.bytes, self.header + BODY_SIZE_OFFSET, size);
+        patch(&mut self.bytes, self.header_offset + BODY_SIZE_OFFSET, size);
         patch(
             &mut self.bytes,
-            self.body + FRAME_SIZE_OFFSET,
-            frame_size(body.len()),
+            self.body_offset + FRAME_SIZE_OFFSET,
+            encode_frame_size(body.len()),
         );
-        out.reserve(self.bytes.len() + body.len() + 1);
+
+        out.reserve(self.bytes.len() + body.len() + size_of_val(&FRAME_END));
         if body.is_empty() {
             // An empty body has no body frame.
-            out.put(self.bytes.get(..self.body).unwrap_or_default());
+            out.put(self.bytes.get(..self.body_offset).unwrap_or_default());
             return;
         }
         out.put(&self.bytes);
@@ -159,18 +161,18 @@ impl DeliveryTemplate {
             &content,
             out,
         );
-        if number == 0 {
+        if number == NO_ENVELOPE_NUMBER {
             return;
         }
 
-        let is_repeated = self.last_number == number;
-        self.last_number = number;
+        let is_repeated = self.previous_envelope_number == number;
+        self.previous_envelope_number = number;
         if is_repeated && content.properties.len() <= CACHED_PROPERTIES_BYTES_MAX {
-            self.bytes.truncate(self.header);
+            self.bytes.truncate(self.header_offset);
             write_header(channel, &content, &mut self.bytes);
             // The body frame starts after the header's end marker. Its size of 0 is a placeholder
             // that `write` overwrites.
-            self.body = self.bytes.len() + 1;
+            self.body_offset = self.bytes.len() + size_of_val(&FRAME_END);
             self.bytes.put(&header_end_and_body_start(channel, 0));
             self.envelope_number = number;
         }
@@ -183,17 +185,24 @@ impl DeliveryTemplate {
         &mut self,
         channel: ChannelId,
         consumer_tag: &Name,
-        tag: DeliveryTag,
+        delivery_tag: DeliveryTag,
         redelivered: bool,
         content: &Content<'_>,
         out: &mut Vec<u8>,
     ) {
-        if !self.consumer_tag.is_clone_of(consumer_tag) || !self.has_address(content) {
+        if !self.consumer_tag.is_clone_of(consumer_tag)
+            || !self.has_exchange_and_routing_key(content)
+        {
             self.encode_method(channel, consumer_tag, content.exchange, content.routing_key);
         }
+
         let tag_offset = out.len() + self.tag_offset;
-        out.put(self.bytes.get(..self.header).unwrap_or_default());
-        patch(out, tag_offset, tag_bytes(tag, redelivered));
+        out.put(self.bytes.get(..self.header_offset).unwrap_or_default());
+        patch(
+            out,
+            tag_offset,
+            encode_tag_and_flag(delivery_tag, redelivered),
+        );
         write_header(channel, content, out);
         if !content.body.is_empty() {
             out.put(&header_end_and_body_start(channel, content.body.len()));
@@ -204,9 +213,9 @@ impl DeliveryTemplate {
 
     /// Whether the cached method frame has the message's exchange and routing key.
     #[inline]
-    fn has_address(&self, content: &Content<'_>) -> bool {
+    fn has_exchange_and_routing_key(&self, content: &Content<'_>) -> bool {
         self.bytes
-            .get(self.tag_offset + TAG_BYTES..)
+            .get(self.tag_offset + TAG_AND_FLAG_BYTES..)
             .and_then(|rest| strip_short_string(rest, content.exchange))
             .and_then(|rest| strip_short_string(rest, content.routing_key))
             .is_some()
@@ -214,22 +223,28 @@ impl DeliveryTemplate {
 
     /// Replaces the cache with a new `basic.deliver` frame, whose delivery tag is a placeholder.
     #[inline(never)]
-    fn encode_method(&mut self, channel: ChannelId, tag: &Name, exchange: &[u8], key: &[u8]) {
-        if !self.consumer_tag.is_clone_of(tag) {
-            self.consumer_tag = tag.clone();
+    fn encode_method(
+        &mut self,
+        channel: ChannelId,
+        consumer_tag: &Name,
+        exchange: &[u8],
+        routing_key: &[u8],
+    ) {
+        if !self.consumer_tag.is_clone_of(consumer_tag) {
+            self.consumer_tag = consumer_tag.clone();
         }
-        self.envelope_number = 0;
-        self.last_number = 0;
+        self.envelope_number = NO_ENVELOPE_NUMBER;
+        self.previous_envelope_number = NO_ENVELOPE_NUMBER;
         self.bytes.clear();
         write_frame(&mut self.bytes, METHOD, channel.number(), |out| {
             BasicDeliver::ID.write(out);
-            out.put_short_string(tag.as_bytes());
+            out.put_short_string(consumer_tag.as_bytes());
             self.tag_offset = out.len();
-            out.put(&[0; TAG_BYTES]);
+            out.put(&[0; TAG_AND_FLAG_BYTES]);
             out.put_short_string(exchange);
-            out.put_short_string(key);
+            out.put_short_string(routing_key);
         });
-        self.header = self.bytes.len();
+        self.header_offset = self.bytes.len();
     }
 }
 
@@ -239,11 +254,11 @@ impl Default for DeliveryTemplate {
         Self {
             bytes: Vec::new(),
             consumer_tag: Name::empty(),
-            envelope_number: 0,
-            last_number: 0,
+            envelope_number: NO_ENVELOPE_NUMBER,
+            previous_envelope_number: NO_ENVELOPE_NUMBER,
             tag_offset: 0,
-            header: 0,
-            body: 0,
+            header_offset: 0,
+            body_offset: 0,
         }
     }
 }
@@ -253,7 +268,7 @@ impl Default for DeliveryTemplate {
 fn write_header(channel: ChannelId, content: &Content<'_>, out: &mut Vec<u8>) {
     let (_, properties) = Properties::split(content.properties);
     let mut start = [0; BODY_SIZE_OFFSET + size_of::<u64>()];
-    let size = frame_size(start.len() - FRAME_HEADER_BYTES + properties.len());
+    let size = encode_frame_size(start.len() - FRAME_HEADER_BYTES + properties.len());
     patch(&mut start, 0, [HEADER]);
     patch(&mut start, CHANNEL_OFFSET, channel.number().to_be_bytes());
     patch(&mut start, FRAME_SIZE_OFFSET, size);
@@ -271,27 +286,27 @@ fn write_header(channel: ChannelId, content: &Content<'_>, out: &mut Vec<u8>) {
 #[inline]
 fn header_end_and_body_start(channel: ChannelId, body_bytes: usize) -> [u8; 8] {
     let [c0, c1] = channel.number().to_be_bytes();
-    let [s0, s1, s2, s3] = frame_size(body_bytes);
+    let [s0, s1, s2, s3] = encode_frame_size(body_bytes);
     [FRAME_END, BODY, c0, c1, s0, s1, s2, s3]
 }
 
 #[inline]
-fn frame_size(bytes: usize) -> [u8; 4] {
+fn encode_frame_size(bytes: usize) -> [u8; 4] {
     u32::try_from(bytes).unwrap_or(u32::MAX).to_be_bytes()
 }
 
 /// Encodes the delivery tag, followed by the `redelivered` flag.
 #[inline]
-fn tag_bytes(tag: DeliveryTag, redelivered: bool) -> [u8; TAG_BYTES] {
-    let mut bytes = [u8::from(redelivered); TAG_BYTES];
-    patch(&mut bytes, 0, tag.0.to_be_bytes());
+fn encode_tag_and_flag(delivery_tag: DeliveryTag, redelivered: bool) -> [u8; TAG_AND_FLAG_BYTES] {
+    let mut bytes = [u8::from(redelivered); TAG_AND_FLAG_BYTES];
+    patch(&mut bytes, 0, delivery_tag.0.to_be_bytes());
     bytes
 }
 
-/// Overwrites the bytes at offset `at`.
+/// Overwrites the bytes at `offset`.
 #[inline]
-fn patch<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
-    if let Some(target) = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
+fn patch<const N: usize>(bytes: &mut [u8], offset: usize, value: [u8; N]) {
+    if let Some(target) = bytes.get_mut(offset..).and_then(<[u8]>::first_chunk_mut) {
         *target = value;
     }
 }
@@ -302,11 +317,13 @@ fn strip_short_string<'a>(bytes: &'a [u8], expected: &[u8]) -> Option<&'a [u8]> 
     let (length, rest) = bytes.split_first()?;
     let (found, rest) = rest.split_at_checked(usize::from(*length))?;
     // Two empty strings, as for the default exchange, match without a memory comparison.
-    (found.is_empty() && expected.is_empty() || found == expected).then_some(rest)
+    let are_both_empty = found.is_empty() && expected.is_empty();
+    (are_both_empty || found == expected).then_some(rest)
 }
 
+const NO_ENVELOPE_NUMBER: u64 = 0;
 /// The delivery tag and the `redelivered` flag.
-const TAG_BYTES: usize = 9;
+const TAG_AND_FLAG_BYTES: usize = 9;
 /// The offsets of the channel number and the payload size in a frame.
 const CHANNEL_OFFSET: usize = 1;
 const FRAME_SIZE_OFFSET: usize = 3;

@@ -1,11 +1,11 @@
-//! The confirms and returns that one channel's client has not received yet.
+//! Tracks the confirms and returns that one channel's client has not received yet.
 //!
-//! A publish has a *number*, which counts from the opening of the channel, and in confirm mode a
-//! *sequence number*, which counts from `confirm.select`.
+//! The *relay* forwards a client's connection to the *leader*, the node that runs its virtual host.
+//! It learns the outcome of each publish from the leader's *progress* records, and compares the
+//! outcomes with the confirms and returns that it has forwarded to the client.
 //!
-//! The *relay* forwards a client's connection to the leader of its virtual host. It learns the
-//! outcome of each publish from the leader's *progress* records, and compares them with the
-//! confirms and returns that it has *passed*, that is, forwarded to the client.
+//! Every publish has a *publish number*, which counts from the opening of the channel. In confirm
+//! mode it also has a *sequence number*, which counts from `confirm.select`.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,22 +23,30 @@ use crate::violation::Code;
 pub(super) struct PublishOutcomes {
     /// The number of publishes before the client's first `confirm.select`.
     pub(super) confirm_offset: Option<u64>,
-    /// The client has the confirms up to this sequence number, and those in `confirmed_ahead`.
-    confirmed: u64,
-    confirmed_ahead: BTreeSet<u64>,
+    /// The client has the confirms up to this sequence number, and those in
+    /// `confirmed_out_of_order`.
+    confirmed_through: u64,
+    confirmed_out_of_order: BTreeSet<u64>,
     /// Ranges of refused publishes, in ascending order, whose nacks the client may not have
     /// received.
     nacked: VecDeque<Outcome>,
     /// The outcomes of the publishes up to this number may be unknown.
     unknown_through: u64,
-    /// The number of returns that the shard has produced.
+    /// The number of returns that the leader has produced.
     pub(super) return_count: u64,
     /// The number of returns that the client has received.
-    returns_passed: u64,
-    /// The frames of returned publishes that the client lacks, each with its return's number.
+    returns_forwarded: u64,
+    /// The frames of returned publishes that the client lacks, each with the value of
+    /// `return_count` that counted it.
     returns: VecDeque<(u64, Vec<u8>)>,
     /// The total size of the frames in `returns`.
     pub(super) return_bytes: usize,
+}
+
+#[derive(Clone, Copy)]
+enum ConfirmKind {
+    Ack,
+    Nack,
 }
 
 impl PublishOutcomes {
@@ -50,40 +58,41 @@ impl PublishOutcomes {
             confirm_offset: state
                 .last_confirm
                 .map(|sequence| progress.publishes.saturating_sub(sequence)),
-            confirmed: sent.map_or(0, |sent| sent.contiguous_through),
-            confirmed_ahead: sent
+            confirmed_through: sent.map_or(0, |sent| sent.contiguous_through),
+            confirmed_out_of_order: sent
                 .iter()
                 .flat_map(|sent| &sent.out_of_order)
                 .copied()
                 .collect(),
             unknown_through: progress.publishes,
             return_count: progress.returned,
-            returns_passed: progress.returned,
+            returns_forwarded: progress.returned,
             ..Self::default()
         }
     }
 
-    /// Records the outcomes of the publishes that `progress` newly reports as executed. Publishes
-    /// up to number `droppable` may be dropped to reach those that were returned.
+    /// Records the outcomes of the publishes that `progress` newly reports as executed. To find the
+    /// frames of a returned message, this drops the earlier `publishes`, but none after number
+    /// `last_droppable`.
     pub(super) fn record(
         &mut self,
         progress: &ChannelProgress,
         publishes: &mut Publishes,
-        droppable: u64,
+        last_droppable: u64,
     ) {
-        let known = publishes.executed;
+        let previously_executed = publishes.executed;
         let executed = progress.publishes;
-        // The leader no longer records the outcomes up to `forgotten`. Any of them that the relay
-        // has not seen yet are lost.
-        if progress.outcomes_dropped_through > known {
+        // The leader drops old outcomes from its record. Any of them that the relay has not seen
+        // yet are lost.
+        if progress.outcomes_dropped_through > previously_executed {
             self.unknown_through = self.unknown_through.max(progress.outcomes_dropped_through);
         }
 
         for outcome in &progress.outcomes {
-            let first = outcome.first.max(known + 1);
+            let first = outcome.first.max(previously_executed + 1);
             let last = outcome.last.min(executed);
             if outcome.code == Outcome::RETURNED {
-                for number in first..=last.min(droppable) {
+                for number in first..=last.min(last_droppable) {
                     self.keep_return(publishes.skip_to(number));
                 }
             } else if first <= last && self.confirm_offset.is_some() {
@@ -95,14 +104,14 @@ impl PublishOutcomes {
             }
         }
         self.return_count = self.return_count.max(progress.returned);
-        self.drop_passed_nacks();
+        self.drop_forwarded_nacks();
     }
 
     /// Counts a return, and keeps its frames unless the client has already received it.
     fn keep_return(&mut self, frames: Option<&[u8]>) {
         self.return_count += 1;
         if let Some(frames) = frames
-            && self.return_count > self.returns_passed
+            && self.return_count > self.returns_forwarded
         {
             self.return_bytes += frames.len();
             self.returns.push_back((self.return_count, frames.to_vec()));
@@ -116,9 +125,9 @@ impl PublishOutcomes {
 
     /// Records that the client gets a `basic.return`.
     pub(super) fn on_return_forwarded(&mut self) {
-        self.returns_passed += 1;
-        while let Some((number, frames)) = self.returns.front()
-            && *number <= self.returns_passed
+        self.returns_forwarded += 1;
+        while let Some((ordinal, frames)) = self.returns.front()
+            && *ordinal <= self.returns_forwarded
         {
             self.return_bytes -= frames.len();
             self.returns.pop_front();
@@ -127,26 +136,32 @@ impl PublishOutcomes {
 
     /// Records that the client gets a `basic.ack` or `basic.nack`.
     pub(super) fn on_confirm_forwarded(&mut self, sequence: u64, multiple: bool) {
-        if sequence <= self.confirmed {
-            return;
+        let leaves_gap = sequence.saturating_sub(self.confirmed_through) > 1;
+        if !multiple && leaves_gap {
+            self.confirmed_out_of_order.insert(sequence);
+        } else {
+            self.mark_confirmed_through(sequence);
         }
-        if !multiple && sequence - 1 > self.confirmed {
-            self.confirmed_ahead.insert(sequence);
-            return;
-        }
-        self.confirmed = sequence;
-        // Advance over the out-of-order confirms that are now covered or contiguous.
-        while let Some(&next) = self.confirmed_ahead.first()
-            && next - 1 <= self.confirmed
-        {
-            self.confirmed = self.confirmed.max(next);
-            self.confirmed_ahead.pop_first();
-        }
-        self.drop_passed_nacks();
     }
 
-    fn drop_passed_nacks(&mut self) {
-        let number = self.number_of(self.confirmed);
+    fn mark_confirmed_through(&mut self, sequence: u64) {
+        if sequence <= self.confirmed_through {
+            return;
+        }
+        self.confirmed_through = sequence;
+
+        // Advance over the out-of-order confirms that are now covered or contiguous.
+        while let Some(&next) = self.confirmed_out_of_order.first()
+            && next - 1 <= self.confirmed_through
+        {
+            self.confirmed_through = self.confirmed_through.max(next);
+            self.confirmed_out_of_order.pop_first();
+        }
+        self.drop_forwarded_nacks();
+    }
+
+    fn drop_forwarded_nacks(&mut self) {
+        let number = self.publish_number(self.confirmed_through);
         while self
             .nacked
             .front()
@@ -157,22 +172,26 @@ impl PublishOutcomes {
     }
 
     /// Converts a sequence number into a publish number.
-    fn number_of(&self, sequence: u64) -> u64 {
+    fn publish_number(&self, sequence: u64) -> u64 {
         sequence.saturating_add(self.confirm_offset.unwrap_or(0))
     }
 
     /// The number of the last publish whose confirm the client has, or 0.
     pub(super) fn last_confirmed(&self) -> u64 {
-        match self.confirmed_ahead.last().unwrap_or(&self.confirmed) {
+        match self
+            .confirmed_out_of_order
+            .last()
+            .unwrap_or(&self.confirmed_through)
+        {
             0 => 0,
-            sequence => self.number_of(*sequence),
+            sequence => self.publish_number(*sequence),
         }
     }
 
     /// Writes the returns that the client has not received. Fails if the frames of a returned
     /// message are no longer available.
     pub(super) fn write_returns(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
-        if self.return_count > self.returns_passed + self.returns.len() as u64 {
+        if self.return_count > self.returns_forwarded + self.returns.len() as u64 {
             return Err("a returned message was lost");
         }
         for (_, frames) in std::mem::take(&mut self.returns) {
@@ -190,8 +209,8 @@ impl PublishOutcomes {
             write_method(channel, &method, out);
             out.extend_from_slice(content);
         }
-        self.return_count = self.return_count.max(self.returns_passed);
-        self.returns_passed = self.return_count;
+        self.return_count = self.return_count.max(self.returns_forwarded);
+        self.returns_forwarded = self.return_count;
         self.return_bytes = 0;
         Ok(())
     }
@@ -205,18 +224,18 @@ impl PublishOutcomes {
         out: &mut Vec<u8>,
     ) -> Result<(), &'static str> {
         let offset = self.confirm_offset.unwrap_or(0);
-        while self.number_of(self.confirmed) < executed {
-            let number = self.number_of(self.confirmed) + 1;
+        while self.publish_number(self.confirmed_through) < executed {
+            let number = self.publish_number(self.confirmed_through) + 1;
             if number <= self.unknown_through {
                 return Err("the outcome of a publish is unknown");
             }
             // Find the longest range from `number` in which all publishes have the same outcome.
-            let (is_accepted, last) = match self.nacked.front() {
-                Some(nacked) if nacked.first <= number => (false, nacked.last),
-                Some(nacked) => (true, nacked.first - 1),
-                None => (true, executed),
+            let (kind, last) = match self.nacked.front() {
+                Some(nacked) if nacked.first <= number => (ConfirmKind::Nack, nacked.last),
+                Some(nacked) => (ConfirmKind::Ack, nacked.first - 1),
+                None => (ConfirmKind::Ack, executed),
             };
-            self.write_confirm_range(channel, last.min(executed) - offset, is_accepted, out);
+            self.write_confirm_range(channel, last.min(executed) - offset, kind, out);
         }
         Ok(())
     }
@@ -225,9 +244,9 @@ impl PublishOutcomes {
     /// confirms.
     pub(super) fn write_nacks(&mut self, channel: u16, received: u64, out: &mut Vec<u8>) {
         if let Some(offset) = self.confirm_offset
-            && self.number_of(self.confirmed) < received
+            && self.publish_number(self.confirmed_through) < received
         {
-            self.write_confirm_range(channel, received - offset, false, out);
+            self.write_confirm_range(channel, received - offset, ConfirmKind::Nack, out);
         }
     }
 
@@ -237,28 +256,26 @@ impl PublishOutcomes {
         &mut self,
         channel: u16,
         last: u64,
-        is_accepted: bool,
+        kind: ConfirmKind,
         out: &mut Vec<u8>,
     ) {
         let delivery_tag = self
-            .confirmed_ahead
+            .confirmed_out_of_order
             .first()
             .map_or(last, |next| last.min(next - 1));
-        let multiple = delivery_tag > self.confirmed + 1;
-        let method = if is_accepted {
-            Method::BasicAck(BasicAck {
+        let multiple = delivery_tag > self.confirmed_through + 1;
+        let method = match kind {
+            ConfirmKind::Ack => Method::BasicAck(BasicAck {
                 delivery_tag,
                 multiple,
-            })
-        } else {
-            Method::BasicNack(BasicNack {
+            }),
+            ConfirmKind::Nack => Method::BasicNack(BasicNack {
                 delivery_tag,
                 multiple,
                 requeue: false,
-            })
+            }),
         };
         write_method(channel, &method, out);
-        // The range starts at the first unconfirmed publish, so it is recorded as cumulative.
-        self.on_confirm_forwarded(delivery_tag, true);
+        self.mark_confirmed_through(delivery_tag);
     }
 }

@@ -1,11 +1,16 @@
-//! The relay's state for one channel. An *opening* is one use of a channel number, from the
-//! client's `channel.open` to the end of the closing handshake.
+//! The relay's state for one channel, from the client's `channel.open` to the end of the closing
+//! handshake.
 //!
-//! The *relay* forwards a client's connection to the leader of its virtual host, and *keeps* copies
-//! of input to send again if that leader crashes. The leader's *progress* records say how much
-//! input its shard has executed. An `order` is a position in the client's input. A request is
-//! *complete* when the client has its reply or, if it has none, when it is known to be executed. A
-//! delivery is *stale* if it came from a leader that has crashed.
+//! The *relay* forwards a client's connection to the *leader*, the node that runs its virtual host.
+//! It keeps copies of the client's publishes and requests, so that it can *resume* the channel on
+//! the next leader after a crash. The leader's *progress* records say how much of that input it has
+//! executed. Each piece of input has a *position*, which gives its order within the connection.
+//!
+//! A request is *complete* when the client has its reply. A request without a reply is complete
+//! when it is known to be executed.
+//!
+//! A *settlement* is an ack, nack or reject of a delivery. A delivery is *stale* if it came from a
+//! leader that has crashed.
 #![expect(
     clippy::wildcard_enum_match_arm,
     reason = "all other methods are requests or their replies"
@@ -13,11 +18,10 @@
 
 use menzil_core::resume::{ChannelProgress, ChannelState};
 
+use super::Disposition;
 use super::answers::PublishOutcomes;
 use super::channels::MemoryUsage;
-use super::content::{
-    ExpectedFrame, PUBLISH_PREFIX, decode_method, simple_message_length, write_method,
-};
+use super::content::{PUBLISH_PREFIX, decode_method, simple_message_length, write_method};
 use super::deliveries::{Deliveries, SettlementTarget};
 use super::publishes::Publishes;
 use super::requests::{self, INVALID_INPUT, PendingRequest, Requests};
@@ -29,19 +33,19 @@ use crate::suspended::SentConfirms;
 #[derive(Debug, Default)]
 pub(super) struct Channel {
     pub(super) number: u16,
-    /// The serial number of this opening among all those of the connection.
+    /// The serial number of this channel's `channel.open` among all those of the connection.
     pub(super) generation: u64,
     /// The position of the client's `channel.open` in its input, while that is unanswered.
     pub(super) open_position: Option<u64>,
     /// The position of the client's `channel.close`, while that is unanswered.
     pub(super) close_position: Option<u64>,
-    /// Whether progress has shown that the shard opened the channel.
+    /// Whether progress has shown that the leader opened the channel.
     pub(super) is_open_recorded: bool,
     /// Who has sent the client a `channel.close`.
     pub(super) closed_by: Option<CloseInitiator>,
     /// Whether the client has yet to answer that close.
     pub(super) awaits_close_ok: bool,
-    /// Why the channel cannot be rebuilt. Its input is then not kept.
+    /// Why the channel cannot be resumed. Its input is then not kept.
     pub(super) unresumable_reason: Option<&'static str>,
     pub(super) publishes: Publishes,
     /// The publisher confirms and returns that the client has yet to receive.
@@ -52,7 +56,8 @@ pub(super) struct Channel {
     /// The transaction state, which exists from the client's `tx.select` on, even before that is
     /// executed.
     pub(super) transaction: Option<Transaction>,
-    /// The unanswered `channel.flow` and `access.request` methods, which the shard never sees.
+    /// The unanswered `channel.flow` and `access.request` methods, which progress records do not
+    /// count.
     pub(super) pending_flows: u64,
     pub(super) pending_access_requests: u64,
     /// The number of the last publish before a complete request.
@@ -70,19 +75,19 @@ pub(super) enum CloseInitiator {
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     /// The number of the last publish before the first transaction that has not ended.
-    pub(super) start: u64,
-    /// The order of the last settlement, until a later commit or rollback is complete.
+    pub(super) preceding_publishes: u64,
+    /// The position of the last settlement, until a later commit or rollback is complete.
     pub(super) last_settlement: Option<u64>,
     /// The deliveries that a rollback would make unsettled again.
-    settled: u64,
+    settled_count: u64,
 }
 
 impl Channel {
-    pub(super) fn new(number: u16, opening: u64, order: u64) -> Self {
+    pub(super) fn new(number: u16, generation: u64, position: u64) -> Self {
         Self {
             number,
-            generation: opening,
-            open_position: Some(order),
+            generation,
+            open_position: Some(position),
             ..Self::default()
         }
     }
@@ -91,10 +96,11 @@ impl Channel {
     /// leader.
     pub(super) fn after_move(state: &ChannelState, confirms: Option<&SentConfirms>) -> Self {
         let progress = &state.progress;
-        // The relay lacks the publishes of a transaction that was open during the move. A start
-        // before the last publish marks that transaction as one that cannot be sent again.
+        // The relay lacks the publishes of a transaction that was open during the move. Counting
+        // the last publish as part of that transaction makes a later resumption see that a publish
+        // is missing, and close the channel.
         let transaction = state.is_transactional.then(|| Transaction {
-            start: if state.has_pending_work {
+            preceding_publishes: if state.has_pending_work {
                 progress.publishes.saturating_sub(1)
             } else {
                 progress.publishes
@@ -130,24 +136,35 @@ impl Channel {
     }
 
     /// Records that the client is sent a `channel.close`, and drops the channel's other state.
-    pub(super) fn close(&mut self, closer: CloseInitiator) {
+    pub(super) fn close(&mut self, initiator: CloseInitiator) {
         *self = Self {
             number: self.number,
             generation: self.generation,
             close_position: self.close_position,
-            closed_by: Some(closer),
+            closed_by: Some(initiator),
             awaits_close_ok: true,
             ..Self::default()
         };
     }
 
-    /// Whether both sides have finished with this opening.
+    /// Whether either side has sent `channel.close`.
+    #[inline]
+    pub(super) fn is_closing(&self) -> bool {
+        self.closed_by.is_some() || self.close_position.is_some()
+    }
+
+    #[inline]
+    fn is_resumable(&self) -> bool {
+        self.unresumable_reason.is_none()
+    }
+
+    /// Whether both sides have finished with the channel.
     #[inline]
     pub(super) fn has_ended(&self) -> bool {
         self.closed_by.is_some() && !self.awaits_close_ok && self.close_position.is_none()
     }
 
-    /// Records why the channel cannot be rebuilt, and drops its kept input.
+    /// Records why the channel cannot be resumed, and drops its kept input.
     pub(super) fn disable_resumption(&mut self, reason: &'static str) {
         self.unresumable_reason.get_or_insert(reason);
         self.publishes = Publishes::default();
@@ -159,14 +176,14 @@ impl Channel {
     /// this struct, so that the limit on kept input also covers pending channels.
     #[inline]
     pub(super) fn memory_usage(&self) -> MemoryUsage {
-        let logs = self.publishes.log.complete_bytes() + self.requests.log.complete_bytes();
-        let unopened = if self.open_position.is_some() {
+        let log_bytes = self.publishes.log.complete_bytes() + self.requests.log.complete_bytes();
+        let pending_open_bytes = if self.open_position.is_some() {
             size_of::<Self>()
         } else {
             0
         };
         MemoryUsage {
-            complete_bytes: logs + self.outcomes.return_bytes + unopened,
+            complete_bytes: log_bytes + self.outcomes.return_bytes + pending_open_bytes,
             incomplete_bytes: self.publishes.log.incomplete_bytes(),
         }
     }
@@ -176,62 +193,72 @@ impl Channel {
         self.requests.log.shrink();
     }
 
-    /// Tracks a frame from the client, other than `channel.open`. Returns whether to forward it to
-    /// the leader.
+    /// Tracks a frame from the client, other than `channel.open`.
     #[inline]
     pub(super) fn on_input(
         &mut self,
         frame: Frame<'_>,
         bytes: &[u8],
-        order: u64,
+        position: u64,
         to_client: &mut Vec<u8>,
-    ) -> bool {
-        if self.closed_by.is_some() || self.close_position.is_some() {
-            return self.on_input_while_closing(frame, order, to_client);
+    ) -> Disposition {
+        if self.is_closing() {
+            return self.on_input_while_closing(frame, position, to_client);
         }
-        let is_content = frame.kind != METHOD
+        let is_part_of_publish = frame.kind != METHOD
             || frame.payload.starts_with(&PUBLISH_PREFIX)
-            || self.publishes.expected_frame != ExpectedFrame::Method;
-        if !is_content {
-            return self.on_method(decode_method(frame), bytes, order);
+            || self.publishes.has_incomplete_message();
+        if !is_part_of_publish {
+            return self.on_method(decode_method(frame), bytes, position);
         }
-        if self.unresumable_reason.is_none() && !self.publishes.add_frame(frame, bytes, order) {
+        if self.is_resumable() && self.publishes.add_frame(frame, bytes, position).is_err() {
             self.disable_resumption(INVALID_INPUT);
         }
-        true
+        Disposition::Forward
     }
 
     /// Keeps the complete publishes at the start of `bytes` that have at most one body frame each.
-    /// Advances `order` for each publish, and returns their total length in bytes.
+    /// Advances `position` for each publish, and returns their total length in bytes.
     #[inline]
-    pub(super) fn on_publishes(&mut self, bytes: &[u8], frame_max: u32, order: &mut u64) -> usize {
-        let is_open = self.closed_by.is_none() && self.close_position.is_none();
-        if !is_open
-            || self.unresumable_reason.is_some()
-            || self.publishes.expected_frame != ExpectedFrame::Method
-        {
+    pub(super) fn on_publishes(
+        &mut self,
+        bytes: &[u8],
+        frame_max: u32,
+        position: &mut u64,
+    ) -> usize {
+        let keeps_input = !self.is_closing() && self.is_resumable();
+        if !keeps_input || self.publishes.has_incomplete_message() {
             return 0;
         }
-        let before = *order;
+        let start_position = *position;
         let length = self.publishes.log.append_messages(bytes, |rest| {
             let length = simple_message_length(rest, self.number, PUBLISH_PREFIX, frame_max)?;
-            *order += 1;
-            Some((length, *order))
+            *position += 1;
+            Some((length, *position))
         });
-        self.publishes.received += *order - before;
+        self.publishes.received += *position - start_position;
         length
     }
 
-    /// Tracks the closing handshake. Returns whether to forward the frame to the leader.
-    fn on_input_while_closing(&mut self, frame: Frame<'_>, order: u64, out: &mut Vec<u8>) -> bool {
-        let is_local = self.closed_by == Some(CloseInitiator::Relay);
+    /// Tracks the closing handshake.
+    fn on_input_while_closing(
+        &mut self,
+        frame: Frame<'_>,
+        position: u64,
+        out: &mut Vec<u8>,
+    ) -> Disposition {
+        let is_closed_by_relay = self.closed_by == Some(CloseInitiator::Relay);
         match decode_method(frame) {
             Some(Method::ChannelCloseOk(_)) => self.awaits_close_ok = false,
-            Some(Method::ChannelClose(_)) if is_local => self.write_close_ok(out),
-            Some(Method::ChannelClose(_)) => self.close_position = Some(order),
+            Some(Method::ChannelClose(_)) if is_closed_by_relay => self.write_close_ok(out),
+            Some(Method::ChannelClose(_)) => self.close_position = Some(position),
             _ => {}
         }
-        !is_local
+        if is_closed_by_relay {
+            Disposition::Discard
+        } else {
+            Disposition::Forward
+        }
     }
 
     pub(super) fn write_close_ok(&self, out: &mut Vec<u8>) {
@@ -239,30 +266,38 @@ impl Channel {
     }
 
     /// Tracks a method other than `basic.publish`; `None` stands for one that cannot be decoded.
-    /// Returns whether to forward it to the leader.
-    fn on_method(&mut self, method: Option<Method<'_>>, bytes: &[u8], order: u64) -> bool {
+    fn on_method(
+        &mut self,
+        method: Option<Method<'_>>,
+        bytes: &[u8],
+        position: u64,
+    ) -> Disposition {
         match method {
-            Some(Method::BasicAck(m)) => return self.settle(m.delivery_tag, m.multiple, order),
+            Some(Method::BasicAck(m)) => return self.settle(m.delivery_tag, m.multiple, position),
             Some(Method::BasicNack(m)) => {
-                if m.requeue && m.multiple && m.delivery_tag == 0 && self.is_ending_after_crash() {
+                let requeues_all = m.requeue && m.multiple && m.delivery_tag == 0;
+                if requeues_all && self.is_shutting_down_with_stale_deliveries() {
                     self.deliveries.clear_stale();
                 }
-                return self.settle(m.delivery_tag, m.multiple, order);
+                return self.settle(m.delivery_tag, m.multiple, position);
             }
-            Some(Method::BasicReject(m)) => return self.settle(m.delivery_tag, false, order),
-            Some(Method::ChannelClose(_)) => self.close_position = Some(order),
+            Some(Method::BasicReject(m)) => {
+                let multiple = false;
+                return self.settle(m.delivery_tag, multiple, position);
+            }
+            Some(Method::ChannelClose(_)) => self.close_position = Some(position),
             Some(Method::ChannelFlow(flow)) if flow.active => self.pending_flows += 1,
             Some(Method::AccessRequest(_)) => self.pending_access_requests += 1,
-            Some(request) => self.keep_request(&request, bytes, order),
+            Some(request) => self.keep_request(&request, bytes, position),
             None => self.disable_resumption(INVALID_INPUT),
         }
-        true
+        Disposition::Forward
     }
 
     /// Whether a client with stale deliveries has cancelled all its consumers. If such a client
     /// requeues all its deliveries, that nack must reach the leader. Otherwise closing the channel
     /// would count as a failed delivery of those messages.
-    fn is_ending_after_crash(&self) -> bool {
+    fn is_shutting_down_with_stale_deliveries(&self) -> bool {
         if !self.deliveries.has_stale() || self.transaction.is_some() {
             return false;
         }
@@ -274,27 +309,30 @@ impl Channel {
         self.settings.consumers().len() <= pending_cancels
     }
 
-    /// Records an ack, nack or reject. Returns whether the leader gets the settlement.
+    /// Records an ack, nack or reject.
     #[inline]
-    fn settle(&mut self, tag: u64, multiple: bool, order: u64) -> bool {
+    fn settle(&mut self, tag: u64, multiple: bool, position: u64) -> Disposition {
         let settlement = self.deliveries.settle(tag, multiple);
         let Some(transaction) = &mut self.transaction else {
-            return matches!(settlement, SettlementTarget::Current(_));
+            return match settlement {
+                SettlementTarget::Current(_) => Disposition::Forward,
+                SettlementTarget::Stale | SettlementTarget::Ambiguous => Disposition::Discard,
+            };
         };
         match settlement {
-            SettlementTarget::Current(count) => transaction.settled += count,
+            SettlementTarget::Current(count) => transaction.settled_count += count,
             // The transaction must not commit without this settlement, so the leader gets the
             // stale tag and refuses it.
             SettlementTarget::Stale => {}
-            SettlementTarget::Ambiguous => return false,
+            SettlementTarget::Ambiguous => return Disposition::Discard,
         }
-        transaction.last_settlement = Some(order);
-        true
+        transaction.last_settlement = Some(position);
+        Disposition::Forward
     }
 
-    fn keep_request(&mut self, request: &Method<'_>, bytes: &[u8], order: u64) {
+    fn keep_request(&mut self, request: &Method<'_>, bytes: &[u8], position: u64) {
         let has_reply = match requests::has_reply(request) {
-            Ok(has_reply) if self.unresumable_reason.is_none() => has_reply,
+            Ok(has_reply) if self.is_resumable() => has_reply,
             Ok(_) => return,
             Err(reason) => return self.disable_resumption(reason),
         };
@@ -306,26 +344,26 @@ impl Channel {
             }
             (Method::TxSelect(_), None) => {
                 self.transaction = Some(Transaction {
-                    start: publishes,
+                    preceding_publishes: publishes,
                     ..Transaction::default()
                 });
             }
-            (Method::TxCommit(_), Some(transaction)) => transaction.settled = 0,
+            (Method::TxCommit(_), Some(transaction)) => transaction.settled_count = 0,
             (Method::TxRollback(_), Some(transaction)) => {
-                self.deliveries.unsettled += std::mem::take(&mut transaction.settled);
+                self.deliveries.unsettled += std::mem::take(&mut transaction.settled_count);
             }
             _ => {}
         }
 
         self.requests.log.append(bytes);
         self.requests.log.finish_message(PendingRequest {
-            input_position: order,
+            input_position: position,
             preceding_publishes: publishes,
             has_reply,
         });
     }
 
-    /// Follows a method from the leader.
+    /// Tracks a method from the leader.
     #[inline]
     pub(super) fn on_output(&mut self, method: &Method<'_>) {
         match method {
@@ -352,7 +390,7 @@ impl Channel {
         }
     }
 
-    /// Follows `count` deliveries to one consumer.
+    /// Tracks `count` deliveries to one consumer.
     pub(super) fn on_deliveries(&mut self, consumer_tag: &[u8], last_tag: u64, count: u64) {
         let consumer = self.settings.consumer(consumer_tag);
         let needs_ack = consumer.is_none_or(|consumer| !consumer.no_ack);
@@ -365,7 +403,7 @@ impl Channel {
     fn on_cancelled(&mut self, tag: &[u8]) {
         if self.settings.consumer(tag).is_none() {
             for _ in 0..self.requests.count_through_consume(tag) {
-                self.complete_first_request(None);
+                self.complete_first_request();
             }
         }
         self.settings.cancel(tag);
@@ -373,8 +411,8 @@ impl Channel {
 
     /// Completes the request that `reply` answers, and those without a reply before it.
     pub(super) fn on_reply(&mut self, reply: &Method<'_>) {
-        while self.first_request_has_reply() == Some(false) {
-            self.complete_first_request(None);
+        while self.is_first_request_without_reply() {
+            self.complete_first_request();
         }
         let request = self.requests.iter().next().map(|(_, request)| request);
         if let Method::BasicGetOk(get_ok) = reply {
@@ -385,22 +423,28 @@ impl Channel {
         if !request.is_some_and(|request| requests::is_reply_to(&request, reply)) {
             return self.disable_resumption("a channel's replies do not match its requests");
         }
-        self.complete_first_request(match reply {
+
+        let name = match reply {
             Method::QueueDeclareOk(m) => Some(m.queue),
             Method::BasicConsumeOk(m) => Some(m.consumer_tag),
             _ => None,
-        });
+        };
+        self.complete_first_request_with_name(name);
         self.complete_executed_requests();
     }
 
-    fn first_request_has_reply(&self) -> Option<bool> {
+    fn is_first_request_without_reply(&self) -> bool {
         let first = self.requests.log.iter().next();
-        first.map(|(pending, _)| pending.has_reply)
+        first.is_some_and(|(pending, _)| !pending.has_reply)
+    }
+
+    pub(super) fn complete_first_request(&mut self) {
+        self.complete_first_request_with_name(None);
     }
 
     /// Applies the oldest request to the channel's settings, and removes it. `name` is the queue or
     /// consumer tag in the reply.
-    pub(super) fn complete_first_request(&mut self, name: Option<&[u8]>) {
+    fn complete_first_request_with_name(&mut self, name: Option<&[u8]>) {
         let Some((pending, request)) = self.requests.iter().next() else {
             return;
         };
@@ -409,7 +453,7 @@ impl Channel {
         if let (Method::TxCommit(_) | Method::TxRollback(_), Some(transaction)) =
             (request, &mut self.transaction)
         {
-            transaction.start = pending.preceding_publishes;
+            transaction.preceding_publishes = pending.preceding_publishes;
             transaction
                 .last_settlement
                 .take_if(|last| *last < pending.input_position);
@@ -419,18 +463,18 @@ impl Channel {
 
     /// Completes the executed requests that have no reply, and drops what is no longer needed.
     pub(super) fn complete_executed_requests(&mut self) {
-        while self.requests.executed_count() > 0 && self.first_request_has_reply() == Some(false) {
-            self.complete_first_request(None);
+        while self.requests.executed_count() > 0 && self.is_first_request_without_reply() {
+            self.complete_first_request();
         }
-        let droppable = self.droppable(self.publishes.executed);
-        self.publishes.drop_through(droppable);
+        let last_droppable = self.last_droppable(self.publishes.executed);
+        self.publishes.drop_through(last_droppable);
     }
 
     /// The last of the `executed` publishes that is not in an open transaction.
-    fn droppable(&self, executed: u64) -> u64 {
-        self.transaction
-            .as_ref()
-            .map_or(executed, |transaction| executed.min(transaction.start))
+    fn last_droppable(&self, executed: u64) -> u64 {
+        self.transaction.as_ref().map_or(executed, |transaction| {
+            executed.min(transaction.preceding_publishes)
+        })
     }
 
     /// Drops all executed publishes, including those of an open transaction, which then cannot be
@@ -442,17 +486,17 @@ impl Channel {
     /// Applies the leader's record of how many publishes and requests it has executed.
     pub(super) fn record_progress(&mut self, progress: &ChannelProgress) {
         self.is_open_recorded = true;
-        if self.closed_by.is_some() || self.unresumable_reason.is_some() {
+        if self.closed_by.is_some() || !self.is_resumable() {
             return;
         }
-        if progress.publishes > self.publishes.received
-            || progress.requests > self.requests.completed + self.requests.log.count()
-        {
+
+        let received_requests = self.requests.completed + self.requests.log.count();
+        if progress.publishes > self.publishes.received || progress.requests > received_requests {
             return self.disable_resumption("the leader counted more input than the client sent");
         }
-        let droppable = self.droppable(progress.publishes);
+        let last_droppable = self.last_droppable(progress.publishes);
         self.outcomes
-            .record(progress, &mut self.publishes, droppable);
+            .record(progress, &mut self.publishes, last_droppable);
         self.publishes.executed = self.publishes.executed.max(progress.publishes);
         self.requests.executed = self.requests.executed.max(progress.requests);
         self.complete_executed_requests();

@@ -11,8 +11,8 @@ use menzil_model::ChannelId;
 use super::channel::Channel;
 use crate::channel_map::ChannelMap;
 
-/// The openings of all channel numbers. `memory_usage` is always their sum, and an opening is removed as
-/// soon as it has ended.
+/// The openings of all channel numbers. `memory_usage` is always their sum, and an opening is
+/// removed as soon as it has ended.
 #[derive(Debug, Default)]
 pub(super) struct Channels {
     openings: ChannelMap<VecDeque<Channel>>,
@@ -72,11 +72,16 @@ impl Channels {
         self.update_at(number, |_| Some(0), change);
     }
 
-    pub(super) fn update(&mut self, number: u16, opening: u64, change: impl FnOnce(&mut Channel)) {
+    pub(super) fn update(
+        &mut self,
+        number: u16,
+        generation: u64,
+        change: impl FnOnce(&mut Channel),
+    ) {
         let find = |openings: &VecDeque<Channel>| {
             openings
                 .iter()
-                .position(|channel| channel.generation == opening)
+                .position(|channel| channel.generation == generation)
         };
         self.update_at(number, find, change);
     }

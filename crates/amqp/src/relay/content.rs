@@ -20,6 +20,9 @@ const GET_OK_ID: u8 = 71;
 pub(super) const PUBLISH_PREFIX: [u8; 4] = [0, BASIC, 0, PUBLISH_ID];
 pub(super) const DELIVER_PREFIX: [u8; 4] = [0, BASIC, 0, DELIVER_ID];
 
+/// The length of a method frame up to its arguments.
+const METHOD_START_BYTES: usize = FRAME_HEADER_BYTES + PUBLISH_PREFIX.len();
+
 /// The offset of the body size in a content header, after the class and the weight.
 const BODY_SIZE_OFFSET: usize = 4;
 
@@ -54,26 +57,27 @@ impl ExpectedFrame {
     }
 }
 
-/// The channel of the frame at the start of `bytes`, if it is the method with those `id` bytes.
+/// The channel of the frame at the start of `bytes`, if it is a method whose payload starts with
+/// `prefix`.
 #[inline]
-pub(super) fn channel_if_method(bytes: &[u8], id: [u8; 4]) -> Option<u16> {
+pub(super) fn channel_if_method(bytes: &[u8], prefix: [u8; 4]) -> Option<u16> {
     // A method frame begins with its type, channel, size and method identifier.
-    let &[kind, high, low, _, _, _, _, method @ ..] = bytes.first_chunk::<11>()?;
-    (kind == METHOD && method == id).then_some(u16::from_be_bytes([high, low]))
+    let &[kind, high, low, _, _, _, _, method @ ..] = bytes.first_chunk::<METHOD_START_BYTES>()?;
+    (kind == METHOD && method == prefix).then_some(u16::from_be_bytes([high, low]))
 }
 
 /// Returns the length of the message at the start of `bytes`, if it is complete and *simple*. A
-/// simple message consists of the method identified by `id`, a content header and at most one body
-/// frame, all on `channel`.
+/// simple message consists of the method identified by `prefix`, a content header and at most one
+/// body frame, all on `channel`.
 #[inline]
 pub(super) fn simple_message_length(
     bytes: &[u8],
     channel: u16,
-    id: [u8; 4],
+    prefix: [u8; 4],
     frame_bytes_max: u32,
 ) -> Option<usize> {
     let (method, rest) = split_payload(bytes, METHOD, channel, frame_bytes_max)?;
-    if !method.starts_with(&id) {
+    if !method.starts_with(&prefix) {
         return None;
     }
     let (header, rest) = split_payload(rest, HEADER, channel, frame_bytes_max)?;
@@ -98,10 +102,9 @@ fn split_payload(
     let [found_kind, high, low, size @ ..] = *header;
     let size = u32::from_be_bytes(size);
     let (payload, rest) = rest.split_at_checked(size as usize)?;
-    if size > frame::payload_bytes_max(kind, frame_bytes_max)
-        || found_kind != kind
-        || [high, low] != channel.to_be_bytes()
-    {
+    let is_too_large = size > frame::payload_bytes_max(kind, frame_bytes_max);
+    let is_expected = found_kind == kind && [high, low] == channel.to_be_bytes();
+    if is_too_large || !is_expected {
         return None;
     }
     Some((payload, rest.strip_prefix(&[FRAME_END])?))

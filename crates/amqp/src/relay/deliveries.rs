@@ -16,7 +16,7 @@ pub(super) struct Deliveries {
     /// An upper bound on the stale deliveries that the client has yet to settle.
     stale_unsettled: u64,
     /// The number of crashes whose stale deliveries may still be unsettled.
-    stale_batches: u64,
+    unsettled_crashes: u64,
 }
 
 /// What an acknowledgement, nack or reject refers to.
@@ -59,8 +59,12 @@ impl Deliveries {
             return self.settle_all();
         }
         if (1..=self.stale_through).contains(&tag) {
-            let later = self.stale_through - tag;
-            self.set_stale_unsettled(unsettled_after(self.stale_unsettled, later, multiple));
+            let later_deliveries = self.stale_through - tag;
+            self.set_stale_unsettled(unsettled_after(
+                self.stale_unsettled,
+                later_deliveries,
+                multiple,
+            ));
             return SettlementTarget::Stale;
         }
         if multiple {
@@ -78,13 +82,14 @@ impl Deliveries {
     /// client may not have seen the deliveries that followed a crash. For each crash, one such
     /// frame is therefore taken to settle only stale deliveries.
     fn settle_all(&mut self) -> SettlementTarget {
-        if self.stale_batches > 0 {
-            self.stale_batches -= 1;
-            if self.stale_batches == 0 {
+        if self.unsettled_crashes > 0 {
+            self.unsettled_crashes -= 1;
+            if self.unsettled_crashes == 0 {
                 self.stale_unsettled = 0;
             }
             SettlementTarget::Ambiguous
         } else if self.stale_through > 0 && self.unsettled == 0 {
+            // There was a crash, and the current leader has no delivery that the client could mean.
             SettlementTarget::Ambiguous
         } else {
             SettlementTarget::Current(std::mem::take(&mut self.unsettled))
@@ -92,7 +97,7 @@ impl Deliveries {
     }
 
     pub(super) fn has_stale(&self) -> bool {
-        self.stale_batches > 0
+        self.unsettled_crashes > 0
     }
 
     pub(super) fn clear_stale(&mut self) {
@@ -101,24 +106,24 @@ impl Deliveries {
 
     fn set_stale_unsettled(&mut self, count: u64) {
         self.stale_unsettled = count;
-        self.stale_batches = self.stale_batches.min(count);
+        self.unsettled_crashes = self.unsettled_crashes.min(count);
     }
 
     /// Marks all deliveries so far as stale, after the leader's crash.
     pub(super) fn mark_all_stale(&mut self) {
         self.stale_through = self.last_tag;
         if self.unsettled > 0 {
-            self.stale_batches += 1;
+            self.unsettled_crashes += 1;
         }
         self.stale_unsettled += std::mem::take(&mut self.unsettled);
     }
 }
 
-/// Returns an upper bound on the unsettled deliveries after one settlement. `later` is the number
-/// of deliveries with a higher tag than the settled one.
-fn unsettled_after(unsettled: u64, later: u64, multiple: bool) -> u64 {
+/// Returns an upper bound on the unsettled deliveries after one settlement. `later_deliveries` is
+/// the number of deliveries with a higher tag than the settled one.
+fn unsettled_after(unsettled: u64, later_deliveries: u64, multiple: bool) -> u64 {
     if multiple {
-        unsettled.min(later)
+        unsettled.min(later_deliveries)
     } else {
         unsettled.saturating_sub(1)
     }

@@ -42,16 +42,16 @@ impl<T> FrameLog<T> {
     }
 
     /// Adds the complete messages at the start of `bytes` in one copy, and returns their total
-    /// length. `next` returns the length and the `T` of the first message in its argument, or
+    /// length. `parse_next` returns the length and the `T` of the first message in its argument, or
     /// `None` to stop. The log must not end with an incomplete message.
     #[inline]
     pub(super) fn append_messages(
         &mut self,
         bytes: &[u8],
-        mut next: impl FnMut(&[u8]) -> Option<(usize, T)>,
+        mut parse_next: impl FnMut(&[u8]) -> Option<(usize, T)>,
     ) -> usize {
         let mut end = 0;
-        while let Some((length, item)) = bytes.get(end..).and_then(&mut next) {
+        while let Some((length, item)) = bytes.get(end..).and_then(&mut parse_next) {
             self.items.push_back((length, item));
             end += length;
         }
@@ -61,10 +61,10 @@ impl<T> FrameLog<T> {
     }
 
     pub(super) fn discard_incomplete(&mut self) {
-        let complete = self.bytes.len() - self.incomplete_bytes;
+        let complete_length = self.bytes.len() - self.incomplete_bytes;
         self.incomplete_bytes = 0;
         // Copying, unlike truncating, frees the memory of the discarded frames.
-        self.bytes = BytesMut::from(self.bytes.get(..complete).unwrap_or_default());
+        self.bytes = BytesMut::from(self.bytes.get(..complete_length).unwrap_or_default());
     }
 
     /// Removes up to `count` of the oldest messages.

@@ -1,5 +1,8 @@
 //! The heartbeats and `connection.blocked` notices that the relay sends on behalf of the leader.
+//!
+//! The *relay* forwards a client's connection to the *leader*, the node that runs its virtual host.
 
+use super::Disposition;
 use super::content::write_method;
 use crate::frame::HEARTBEAT_FRAME;
 use crate::methods::{ConnectionBlocked, ConnectionUnblocked, Method};
@@ -31,8 +34,8 @@ impl ClientNotifier {
     /// Returns the time of the relay's next heartbeat. Without a leader, that is after half an
     /// interval, when a leader would send one. Otherwise it is after three quarters, because a
     /// frozen leader is not detected at once.
-    pub(super) fn heartbeat_at_ms(&self, is_waiting: bool) -> Option<u64> {
-        let quarters = if is_waiting { 2 } else { 3 };
+    pub(super) fn heartbeat_at_ms(&self, is_waiting_for_leader: bool) -> Option<u64> {
+        let quarters = if is_waiting_for_leader { 2 } else { 3 };
         (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms / 4 * quarters)
     }
 
@@ -41,12 +44,16 @@ impl ClientNotifier {
         self.last_sent_ms = now_ms;
     }
 
-    /// Records that the leader blocks or unblocks the client. Returns whether to forward its
-    /// notice.
-    pub(super) fn set_leader_blocking(&mut self, is_blocking: bool) -> bool {
+    /// Records that the leader blocks or unblocks the client. Its notice is forwarded only if it
+    /// changes whether the client is blocked.
+    pub(super) fn set_leader_blocking(&mut self, is_blocking: bool) -> Disposition {
         let was_blocked = self.is_blocked();
         self.is_leader_blocking = is_blocking;
-        self.is_blocked() != was_blocked
+        if self.is_blocked() == was_blocked {
+            Disposition::Discard
+        } else {
+            Disposition::Forward
+        }
     }
 
     pub(super) fn can_block(&self) -> bool {

@@ -1,15 +1,14 @@
-//! Splits the leader's output into messages, and passes on the whole ones.
+//! Splits the leader's output into messages, and forwards the whole ones to the client. A *message*
+//! here is a heartbeat, or a method with its content. The leader never interleaves messages.
 //!
-//! A message is a heartbeat, or a method with its content. The leader never interleaves messages.
-//!
-//! This is the output side of the *relay*, which forwards a connection to the leader of its virtual
-//! host. Holding back an incomplete message ensures that a leader's crash never leaves the client
-//! in the middle of one. To *follow* a message is to update the relay's state from it.
+//! The *relay* forwards a client's connection to the *leader*, the node that runs its virtual host.
+//! It buffers an incomplete message, so that a leader's crash never leaves the client in the middle
+//! of one.
 
-use super::AmqpRelay;
 use super::content::{
     DELIVER_PREFIX, ExpectedFrame, channel_if_method, decode_first_method, simple_message_length,
 };
+use super::{AmqpRelay, Disposition};
 use crate::frame::{self, FRAME_HEADER_BYTES, Split};
 use crate::methods::Method;
 
@@ -18,7 +17,7 @@ use crate::methods::Method;
 pub(super) struct OutputBuffer {
     bytes: Vec<u8>,
     scanner: Scanner,
-    /// Whether the output was malformed. It is then passed on as it comes.
+    /// Whether the output was malformed. It is then forwarded as it comes.
     pub(super) is_malformed: bool,
 }
 
@@ -89,7 +88,7 @@ impl AmqpRelay {
             rest = self.complete_message(&mut buffer, rest, out);
         }
         if buffer.bytes.is_empty() && !buffer.is_malformed {
-            rest = self.follow_whole_messages(&mut buffer, rest, out);
+            rest = self.track_whole_messages(&mut buffer, rest, out);
         }
         buffer.bytes.extend_from_slice(rest);
         if buffer.is_malformed {
@@ -100,7 +99,7 @@ impl AmqpRelay {
         self.output = buffer;
     }
 
-    /// Adds to the buffered message, and passes it on if it is complete. Returns the other bytes.
+    /// Adds to the buffered message, and forwards it if it is complete. Returns the unused bytes.
     fn complete_message<'a>(
         &mut self,
         buffer: &mut OutputBuffer,
@@ -110,7 +109,7 @@ impl AmqpRelay {
         loop {
             match buffer.scanner.scan(&buffer.bytes, self.frame_bytes_max) {
                 Scanned::Whole(_) => {
-                    if self.on_message(&buffer.bytes) {
+                    if self.on_message(&buffer.bytes) == Disposition::Forward {
                         buffer.move_to(out);
                     } else {
                         buffer.bytes.clear();
@@ -118,9 +117,9 @@ impl AmqpRelay {
                 }
                 Scanned::Incomplete(needed) if !rest.is_empty() => {
                     let missing = needed.saturating_sub(buffer.bytes.len());
-                    let (taken, left) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
-                    buffer.bytes.extend_from_slice(taken);
-                    rest = left;
+                    let (piece, remaining) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
+                    buffer.bytes.extend_from_slice(piece);
+                    rest = remaining;
                     continue;
                 }
                 Scanned::Incomplete(_) => {}
@@ -130,24 +129,24 @@ impl AmqpRelay {
         }
     }
 
-    /// Passes on the whole messages at the start of `bytes`. Returns the other bytes.
-    fn follow_whole_messages<'a>(
+    /// Forwards the whole messages at the start of `bytes`. Returns the unused bytes.
+    fn track_whole_messages<'a>(
         &mut self,
         buffer: &mut OutputBuffer,
         bytes: &'a [u8],
         out: &mut Vec<u8>,
     ) -> &'a [u8] {
-        // `start..end` covers the messages that have been followed but not forwarded yet.
+        // `start..end` covers the messages that have been tracked but not forwarded yet.
         let mut start = 0;
         let mut end = 0;
         let mut forward =
             |start, end| out.extend_from_slice(bytes.get(start..end).unwrap_or_default());
         loop {
-            end += self.follow_deliveries(bytes.get(end..).unwrap_or_default());
+            end += self.track_deliveries(bytes.get(end..).unwrap_or_default());
             let rest = bytes.get(end..).unwrap_or_default();
             match buffer.scanner.scan(rest, self.frame_bytes_max) {
                 Scanned::Whole(length) => {
-                    if !self.on_message(rest) {
+                    if self.on_message(rest) == Disposition::Discard {
                         forward(start, end);
                         start = end + length;
                     }
@@ -162,74 +161,75 @@ impl AmqpRelay {
         }
     }
 
-    /// Follows consecutive deliveries to one consumer, all of which are forwarded. Returns their
+    /// Tracks consecutive deliveries to one consumer, all of which are forwarded. Returns their
     /// length in bytes.
     #[inline]
-    fn follow_deliveries(&mut self, bytes: &[u8]) -> usize {
-        let Some(number) = channel_if_method(bytes, DELIVER_PREFIX) else {
+    fn track_deliveries(&mut self, bytes: &[u8]) -> usize {
+        let Some(channel_number) = channel_if_method(bytes, DELIVER_PREFIX) else {
             return 0;
         };
         let mut end = 0;
         let mut count = 0;
-        let mut last = None;
+        let mut last_tags = None;
         while let Some(rest) = bytes.get(end..)
             && let Some(length) =
-                simple_message_length(rest, number, DELIVER_PREFIX, self.frame_bytes_max)
-            && let Some((consumer, tag)) = delivery_tags(rest)
-            && last.is_none_or(|(earlier, _)| earlier == consumer)
+                simple_message_length(rest, channel_number, DELIVER_PREFIX, self.frame_bytes_max)
+            && let Some((consumer_tag, delivery_tag)) = read_consumer_and_delivery_tags(rest)
         {
+            let is_other_consumer = last_tags.is_some_and(|(previous, _)| previous != consumer_tag);
+            if is_other_consumer {
+                break;
+            }
             end += length;
             count += 1;
-            last = Some((consumer, tag));
+            last_tags = Some((consumer_tag, delivery_tag));
         }
 
-        if let Some((consumer, tag)) = last {
-            // If the client has reused the channel number, output belongs to its oldest open use.
-            self.channels.update_oldest(number, |channel| {
-                channel.on_deliveries(consumer, tag, count);
+        if let Some((consumer_tag, delivery_tag)) = last_tags {
+            // If the client has reused the channel number, output belongs to the oldest channel
+            // with that number.
+            self.channels.update_oldest(channel_number, |channel| {
+                channel.on_deliveries(consumer_tag, delivery_tag, count);
             });
         }
         end
     }
 
-    /// Follows the whole message at the start of `bytes`. Returns whether the client gets it.
+    /// Tracks the whole message at the start of `bytes`.
     #[inline]
-    fn on_message(&mut self, bytes: &[u8]) -> bool {
-        match decode_first_method(bytes) {
-            Some((0, Method::ConnectionOpenOk(_), _)) => self.is_open = true,
-            Some((0, Method::ConnectionClose(_) | Method::ConnectionCloseOk(_), _)) => {
+    fn on_message(&mut self, bytes: &[u8]) -> Disposition {
+        let Some((channel_number, method, _content)) = decode_first_method(bytes) else {
+            return Disposition::Forward;
+        };
+        match (channel_number, &method) {
+            (0, Method::ConnectionOpenOk(_)) => self.is_handshake_complete = true,
+            (0, Method::ConnectionClose(_) | Method::ConnectionCloseOk(_)) => {
                 self.is_closed = true;
                 self.disable_resumption("the connection is closed");
             }
-            // A notice is forwarded only if it changes whether the client is blocked.
-            Some((0, Method::ConnectionBlocked(_), _)) => {
-                return self.notices.set_leader_blocking(true);
+            (0, Method::ConnectionBlocked(_)) => return self.notifier.set_leader_blocking(true),
+            (0, Method::ConnectionUnblocked(_)) => return self.notifier.set_leader_blocking(false),
+            (0, Method::ConnectionUpdateSecretOk(_)) => {
+                if let Some((_, frame)) = self.secret_updates.pop_front() {
+                    self.secret_update_bytes -= frame.as_bytes().len();
+                }
             }
-            Some((0, Method::ConnectionUnblocked(_), _)) => {
-                return self.notices.set_leader_blocking(false);
-            }
-            Some((0, Method::ConnectionUpdateSecretOk(_), _)) => {
-                let answered = self.secrets.pop_front();
-                self.secret_bytes -= answered.map_or(0, |(_, frame)| frame.as_bytes().len());
-            }
-            Some((number, method, _)) => {
-                self.channels
-                    .update_oldest(number, |channel| channel.on_output(&method));
-            }
-            None => {}
+            _ => self
+                .channels
+                .update_oldest(channel_number, |channel| channel.on_output(&method)),
         }
-        true
+        Disposition::Forward
     }
 }
 
 /// The consumer tag and the delivery tag of the `basic.deliver` frame at the start of `bytes`.
 #[inline]
-fn delivery_tags(bytes: &[u8]) -> Option<(&[u8], u64)> {
+fn read_consumer_and_delivery_tags(bytes: &[u8]) -> Option<(&[u8], u64)> {
     let (length, rest) = bytes
         .get(FRAME_HEADER_BYTES + DELIVER_PREFIX.len()..)?
         .split_first()?;
-    let (consumer, rest) = rest.split_at_checked(usize::from(*length))?;
-    Some((consumer, u64::from_be_bytes(*rest.first_chunk()?)))
+    let (consumer_tag, rest) = rest.split_at_checked(usize::from(*length))?;
+    Some((consumer_tag, u64::from_be_bytes(*rest.first_chunk()?)))
 }
 
 /// A larger message is moved into an empty output buffer instead of copied.

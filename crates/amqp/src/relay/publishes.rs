@@ -11,7 +11,7 @@ pub(super) struct Publishes {
     /// large to keep has no bytes.
     pub(super) log: FrameLog<u64>,
     /// The type of frame that must come next on the channel.
-    pub(super) expected_frame: ExpectedFrame,
+    expected_frame: ExpectedFrame,
     /// Whether the incomplete message is too large to keep.
     is_discarding: bool,
     /// The number of the last complete publish.
@@ -19,6 +19,9 @@ pub(super) struct Publishes {
     /// The number of the last publish that is known to be executed.
     pub(super) executed: u64,
 }
+
+/// The error for a frame that is out of place in a publish.
+pub(super) struct UnexpectedFrame;
 
 impl Publishes {
     /// Continues after `count` publishes, which were all executed.
@@ -30,22 +33,32 @@ impl Publishes {
         }
     }
 
-    /// Keeps a frame of a publish. Returns false if the frame is out of place.
+    /// Keeps a frame of a publish.
     #[inline]
-    pub(super) fn add_frame(&mut self, frame: Frame<'_>, bytes: &[u8], order: u64) -> bool {
+    pub(super) fn add_frame(
+        &mut self,
+        frame: Frame<'_>,
+        bytes: &[u8],
+        position: u64,
+    ) -> Result<(), UnexpectedFrame> {
         let Some(expected) = self.expected_frame.next_after(frame) else {
-            return false;
+            return Err(UnexpectedFrame);
         };
         self.expected_frame = expected;
         if !self.is_discarding {
             self.log.append(bytes);
         }
         if expected == ExpectedFrame::Method {
-            self.log.finish_message(order);
+            self.log.finish_message(position);
             self.received += 1;
             self.is_discarding = false;
         }
-        true
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn has_incomplete_message(&self) -> bool {
+        self.expected_frame != ExpectedFrame::Method
     }
 
     /// Discards the frames of the incomplete message. The message still gets a publish number.
@@ -70,11 +83,12 @@ impl Publishes {
     pub(super) fn skip_to(&mut self, number: u64) -> Option<&[u8]> {
         self.drop_through(number.saturating_sub(1));
         let (_, frames) = self.log.iter().next()?;
-        (self.last_dropped() + 1 == number && !frames.is_empty()).then_some(frames)
+        let first_kept = self.last_dropped() + 1;
+        (first_kept == number && !frames.is_empty()).then_some(frames)
     }
 
     /// Whether a message that may have to be sent again was too large to keep.
-    pub(super) fn has_unbuffered_message(&self) -> bool {
+    pub(super) fn has_discarded_message(&self) -> bool {
         self.is_discarding || self.log.iter().any(|(_, frames)| frames.is_empty())
     }
 }

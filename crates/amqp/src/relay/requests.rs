@@ -60,15 +60,16 @@ impl Requests {
             .position(
                 |(_, request)| matches!(request, Method::BasicConsume(m) if m.consumer_tag == tag),
             );
-        position.map_or(0, |at| at + 1)
+        position.map_or(0, |index| index + 1)
     }
 
-    /// Whether a close may have dropped a `basic.get` that was waiting for its message. The shard
+    /// Whether a close may have dropped a `basic.get` that was waiting for its message. The leader
     /// does not count such a request, so its count no longer tells which of the later requests were
     /// executed.
     pub(super) fn may_have_skipped_a_get(&self) -> bool {
         let mut executed = self.iter().take(self.executed_count());
-        self.executed < self.completed + self.log.count()
+        let has_uncounted_requests = self.executed < self.completed + self.log.count();
+        has_uncounted_requests
             && executed.any(|(_, request)| matches!(request, Method::BasicGet(_)))
     }
 
@@ -83,11 +84,9 @@ impl Requests {
 /// it impossible to resume the channel on another leader.
 pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
     let nowait = match request {
-        Method::ConfirmIdentify(_) => return Err(LINK_EXTENSION),
-        Method::BasicConsume(m)
-            if Fields::of(m.arguments).any(|(name, _)| name == forwarding::ARGUMENT.as_bytes()) =>
-        {
-            return Err(LINK_EXTENSION);
+        Method::ConfirmIdentify(_) => return Err(USES_MESSAGE_IDENTIFIERS),
+        Method::BasicConsume(m) if has_forwarding_argument(m.arguments) => {
+            return Err(USES_MESSAGE_IDENTIFIERS);
         }
         Method::BasicConsume(m) if m.nowait && m.consumer_tag.is_empty() => {
             return Err(UNKNOWN_GENERATED_NAME);
@@ -132,7 +131,7 @@ pub(super) fn is_reply_to(request: &Method<'_>, reply: &Method<'_>) -> bool {
 }
 
 /// Builds the reply to a request that has succeeded. Returns `None` if the reply has content that
-/// only the shard knew.
+/// only the leader knew.
 pub(super) fn success_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
     Some(match request {
         Method::ExchangeDeclare(_) => Method::ExchangeDeclareOk(ExchangeDeclareOk {}),
@@ -159,12 +158,11 @@ pub(super) fn success_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
     })
 }
 
-/// Whether it is safe to execute a request a second time. `is_last` says that no later request was
-/// executed. Declaring a server-named queue again generates another name, which is safe only if no
-/// later request can have used the first name.
-pub(super) fn is_idempotent(request: &Method<'_>, is_last: bool) -> bool {
+/// Whether it is safe to execute a request a second time. Declaring a server-named queue again
+/// generates another name, which is safe only if no later request can have used the first name.
+pub(super) fn is_idempotent(request: &Method<'_>, is_last_executed: bool) -> bool {
     match request {
-        Method::QueueDeclare(m) => is_last || !is_server_named(m.queue),
+        Method::QueueDeclare(m) => is_last_executed || !is_server_named(m.queue),
         Method::BasicGet(m) => !m.no_ack,
         Method::ExchangeDeclare(_)
         | Method::ExchangeBind(_)
@@ -175,11 +173,16 @@ pub(super) fn is_idempotent(request: &Method<'_>, is_last: bool) -> bool {
     }
 }
 
+/// Whether a consumer asks for message identifiers, which are an extension of Menzil.
+fn has_forwarding_argument(arguments: &[u8]) -> bool {
+    Fields::of(arguments).any(|(name, _)| name == forwarding::ARGUMENT.as_bytes())
+}
+
 fn is_server_named(queue: &[u8]) -> bool {
     strip_line_breaks(queue).is_empty()
 }
 
 pub(super) const INVALID_INPUT: &str = "the client sent an invalid frame";
-const LINK_EXTENSION: &str = "a channel uses message identifiers";
+const USES_MESSAGE_IDENTIFIERS: &str = "a channel uses message identifiers";
 const UNKNOWN_GENERATED_NAME: &str =
     "a channel uses a generated name that the client did not wait for";

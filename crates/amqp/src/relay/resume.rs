@@ -1,11 +1,16 @@
-//! Continues after the leader's crash: answers what was executed, and sends the rest again.
+//! Resumes a relayed connection after its leader has crashed.
 //!
-//! Input that is sent again gets numbers above all progress so far, and a `channel.open` gets a new
-//! opening. If the next leader crashes too, old progress therefore covers none of it.
+//! The *relay* forwards a client's connection to the *leader*, the node that runs its virtual host.
+//! It keeps copies of the client's publishes and requests, and the leader's *progress* record
+//! counts those that were executed. After a crash, the relay answers the executed input itself, and
+//! sends the rest to the next leader.
 //!
-//! The relay, which forwards the connection, *keeps* copies of the client's publishes and requests.
-//! A leader's *progress* counts those that its shard has executed. An *opening* is one use of a
-//! channel number, from open to close, and has a serial number of its own.
+//! An *opening* is one use of a channel number, from open to close. Its *generation* is a serial
+//! number within the connection.
+//!
+//! Input that is sent again gets higher publish numbers, request numbers and generations than any
+//! progress record has. If the next leader crashes too, an old record therefore cannot make that
+//! input look executed.
 
 use std::collections::VecDeque;
 
@@ -42,7 +47,7 @@ impl AmqpRelay {
         if let Some(reason) = self.unresumable_reason {
             return Err(reason);
         }
-        if !self.is_open {
+        if !self.is_handshake_complete {
             return Err("the connection was not open yet");
         }
 
@@ -50,7 +55,7 @@ impl AmqpRelay {
         self.output = OutputBuffer::default();
         self.input.reset_for_new_leader();
         let mut state = ClientState {
-            channels_opened: self.openings,
+            channels_opened: self.channels_opened,
             channels: Vec::new(),
         };
         let mut remaining = Vec::new();
@@ -66,7 +71,7 @@ impl AmqpRelay {
                 channel.consumers.retain(is_safe_without_client);
             }
         }
-        self.assign_new_openings(&mut remaining);
+        self.assign_new_generations(&mut remaining);
 
         // Input that was waiting for the old leader is replaced by the kept copies.
         out.to_leader.clear();
@@ -77,28 +82,29 @@ impl AmqpRelay {
         Ok(state)
     }
 
-    /// Numbers the openings whose `channel.open` is sent again, in the client's order.
-    fn assign_new_openings(&mut self, channels: &mut [Channel]) {
+    /// Gives new generations to the openings whose `channel.open` is sent again, in the client's
+    /// order.
+    fn assign_new_generations(&mut self, channels: &mut [Channel]) {
         let mut unopened: Vec<_> = channels
             .iter_mut()
             .filter(|channel| channel.open_position.is_some())
             .collect();
         unopened.sort_unstable_by_key(|channel| channel.open_position);
         for channel in unopened {
-            self.openings += 1;
-            channel.generation = self.openings;
+            self.channels_opened += 1;
+            channel.generation = self.channels_opened;
         }
     }
 
     /// Writes the kept input of all channels, in the order in which the client sent it.
     fn write_kept_input(&self, channels: &[Channel], out: &mut Vec<u8>) {
         let mut inputs: Vec<_> = self
-            .secrets
+            .secret_updates
             .iter()
-            .map(|(order, frame)| (*order, Input::Frames(frame.as_bytes())))
+            .map(|(position, frame)| (*position, Input::Frames(frame.as_bytes())))
             .chain(channels.iter().flat_map(Channel::kept_input))
             .collect();
-        inputs.sort_by_key(|(order, _)| *order);
+        inputs.sort_by_key(|(position, _)| *position);
         for (_, input) in inputs {
             match input {
                 Input::Frames(frames) => out.extend_from_slice(frames),
@@ -115,7 +121,7 @@ impl AmqpRelay {
     }
 }
 
-/// Resumes one channel number. Openings that the shard has closed are finished, and the next
+/// Resumes one channel number. Openings that the old leader has closed are finished, and the next
 /// opening is resumed. Any later openings were not executed, so all their input is sent again.
 /// Returns the state to restore, or `None` if the channel is closed. An error closes the
 /// connection.
@@ -137,21 +143,18 @@ fn resume_openings(
             channel.finish_executed_close(out)?;
             continue;
         } else if let Err(reason) = channel.resume(out) {
-            let text = format!("the leader of the virtual host changed, and {reason}");
-            Violation::new(Code::PreconditionFailed, text).write_channel_close(channel.number, out);
-            channel.close(CloseInitiator::Relay);
-            channel.take_over_close(out);
+            channel.close_unresumable(reason, out);
         }
         if channel.has_ended() {
             continue;
         }
-        // The relay answers `channel.flow` and `access.request` only for the resumed opening, and
-        // keeps no copy of them, so a later opening would never get those replies.
-        let has_own_replies =
-            |later: &Channel| later.pending_flows + later.pending_access_requests > 0;
+
         let is_open = channel.closed_by.is_none();
-        if (!is_open && !openings.is_empty()) || openings.iter().any(has_own_replies) {
-            return Err(REOPENED);
+        let is_reopened_while_closing = !is_open && !openings.is_empty();
+        // The relay keeps no copy of `channel.flow` or `access.request` to send again, so a later
+        // opening would never get those replies.
+        if is_reopened_while_closing || openings.iter().any(Channel::awaits_flow_or_access_reply) {
+            return Err(REOPENED_TOO_EARLY);
         }
         let state = is_open.then(|| channel.state());
         openings.push_front(channel);
@@ -161,6 +164,18 @@ fn resume_openings(
 }
 
 impl Channel {
+    fn awaits_flow_or_access_reply(&self) -> bool {
+        self.pending_flows > 0 || self.pending_access_requests > 0
+    }
+
+    /// Sends the client a `channel.close` that says why the channel cannot be resumed.
+    fn close_unresumable(&mut self, reason: &str, out: &mut Vec<u8>) {
+        let text = format!("the leader of the virtual host changed, and {reason}");
+        Violation::new(Code::PreconditionFailed, text).write_channel_close(self.number, out);
+        self.close(CloseInitiator::Relay);
+        self.take_over_close(out);
+    }
+
     /// Completes a closing handshake that the next leader knows nothing of.
     fn take_over_close(&mut self, out: &mut Vec<u8>) {
         self.closed_by = Some(CloseInitiator::Relay);
@@ -169,15 +184,15 @@ impl Channel {
         }
     }
 
-    /// Answers the requests and the close of an opening whose number the shard has opened again.
-    /// The shard has then executed everything up to the close, but may no longer have this
-    /// opening's progress.
+    /// Answers the requests and the close of an opening whose number the old leader has opened
+    /// again. The old leader has then executed everything up to the close, but may no longer have
+    /// this opening's progress.
     fn finish_executed_close(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
-        self.answer_executed(out).map_err(|_| REOPENED)?;
+        self.answer_executed(out).map_err(|_| REOPENED_TOO_EARLY)?;
         let lacks_confirms = self.outcomes.confirm_offset.is_some()
             && self.publishes.executed < self.publishes.received;
         if lacks_confirms || self.requests.iter().any(|(pending, _)| pending.has_reply) {
-            return Err(REOPENED);
+            return Err(REOPENED_TOO_EARLY);
         }
         self.write_close_ok(out);
         Ok(())
@@ -195,21 +210,26 @@ impl Channel {
         }
 
         self.deliveries.mark_all_stale();
+        // The incomplete requests are sent again, so their numbers continue after the executed
+        // ones.
         self.requests.completed = self.requests.executed;
-        if let Some(open) = &mut self.transaction {
+        if let Some(transaction) = &mut self.transaction {
             // The executed publishes of the open transaction are sent again under new numbers.
-            let repeated = self.publishes.executed.saturating_sub(open.start);
-            open.start += repeated;
-            self.publishes.received += repeated;
+            let resent_count = self
+                .publishes
+                .executed
+                .saturating_sub(transaction.preceding_publishes);
+            transaction.preceding_publishes += resent_count;
+            self.publishes.received += resent_count;
             for pending in self.requests.log.items_mut() {
-                pending.preceding_publishes += repeated;
+                pending.preceding_publishes += resent_count;
             }
         }
         Ok(())
     }
 
-    /// Writes the replies, returns and confirms that the client lacks, up to the first request whose
-    /// reply is unknown.
+    /// Writes the replies, returns and confirms that the client lacks, up to the first request
+    /// whose reply is unknown.
     fn answer_executed(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
         let number = self.number;
         if self.open_position.take().is_some() {
@@ -217,42 +237,54 @@ impl Channel {
             write_method(number, &Method::ChannelOpenOk(open_ok), out);
         }
 
-        // The client's confirms and replies prove that the earlier publishes were executed.
-        let proven = self
+        self.infer_executed_publishes();
+        // The returns of a transaction precede its commit-ok.
+        self.outcomes.write_returns(out)?;
+        self.write_success_replies(out);
+        self.write_flow_and_access_replies(out);
+        if self.settings.is_confirming {
+            self.outcomes
+                .write_confirms(number, self.publishes.executed, out)?;
+        }
+        Ok(())
+    }
+
+    /// Advances the count of executed publishes. The client's confirms and replies prove that the
+    /// earlier publishes were executed.
+    fn infer_executed_publishes(&mut self) {
+        let last_proven = self
             .outcomes
             .last_confirmed()
             .max(self.publishes_before_reply);
-        if proven > self.publishes.executed {
-            self.publishes.executed = proven.min(self.publishes.received);
-            self.outcomes.mark_unknown_through(proven);
+        if last_proven > self.publishes.executed {
+            self.publishes.executed = last_proven.min(self.publishes.received);
+            self.outcomes.mark_unknown_through(last_proven);
         }
+    }
 
-        // The returns of a transaction precede its commit-ok.
-        self.outcomes.write_returns(out)?;
+    /// Answers the executed requests, up to the first whose reply only the old leader knew.
+    fn write_success_replies(&mut self, out: &mut Vec<u8>) {
         self.complete_executed_requests();
         while self.requests.executed_count() > 0 {
             let first = self.requests.iter().next();
             let Some(reply) = first.and_then(|(_, request)| success_reply(&request)) else {
                 break;
             };
-            write_method(number, &reply, out);
-            self.complete_first_request(None);
+            write_method(self.number, &reply, out);
+            self.complete_first_request();
             self.complete_executed_requests();
         }
+    }
 
+    fn write_flow_and_access_replies(&mut self, out: &mut Vec<u8>) {
         for _ in 0..std::mem::take(&mut self.pending_flows) {
             let flow_ok = ChannelFlowOk { active: true };
-            write_method(number, &Method::ChannelFlowOk(flow_ok), out);
+            write_method(self.number, &Method::ChannelFlowOk(flow_ok), out);
         }
         for _ in 0..std::mem::take(&mut self.pending_access_requests) {
             let request_ok = AccessRequestOk { ticket: 1 };
-            write_method(number, &Method::AccessRequestOk(request_ok), out);
+            write_method(self.number, &Method::AccessRequestOk(request_ok), out);
         }
-        if self.settings.is_confirming {
-            self.outcomes
-                .write_confirms(number, self.publishes.executed, out)?;
-        }
-        Ok(())
     }
 
     /// Checks that sending the kept input again has the effect that the client expects.
@@ -264,19 +296,20 @@ impl Channel {
             .take(count)
             .enumerate()
             .all(|(index, (_, request))| is_idempotent(&request, index + 1 == count));
-        if !can_repeat || (self.close_position.is_some() && self.requests.may_have_skipped_a_get())
-        {
+        let is_count_unreliable =
+            self.close_position.is_some() && self.requests.may_have_skipped_a_get();
+        if !can_repeat || is_count_unreliable {
             return Err("the reply to an executed request was lost");
         }
-        if let Some(open) = &self.transaction {
-            if open.last_settlement.is_some() || self.deliveries.unsettled > 0 {
+        if let Some(transaction) = &self.transaction {
+            if transaction.last_settlement.is_some() || self.deliveries.unsettled > 0 {
                 return Err("the deliveries of this transactional channel were requeued");
             }
-            if self.publishes.last_dropped() > open.start {
+            if self.publishes.last_dropped() > transaction.preceding_publishes {
                 return Err("the open transaction was rolled back");
             }
         }
-        if self.publishes.has_unbuffered_message() {
+        if self.publishes.has_discarded_message() {
             return Err("a message was too large to be sent again");
         }
         Ok(())
@@ -286,7 +319,7 @@ impl Channel {
     fn state(&self) -> ChannelState {
         let settings = &self.settings;
         let publishes = self.publishes.executed;
-        let offset = if settings.is_confirming {
+        let confirm_offset = if settings.is_confirming {
             self.outcomes.confirm_offset
         } else {
             None
@@ -307,7 +340,8 @@ impl Channel {
                 outcomes_dropped_through: 0,
             },
             last_tag: self.deliveries.last_tag,
-            last_confirm: offset.map(|offset| publishes.saturating_sub(offset)),
+            last_confirm: confirm_offset
+                .map(|confirm_offset| publishes.saturating_sub(confirm_offset)),
             is_transactional: settings.is_transactional,
             has_pending_work: false,
             resent_publishes: self.publishes.log.count(),
@@ -325,7 +359,7 @@ impl Channel {
             .publishes
             .log
             .iter()
-            .map(|(order, frames)| (*order, frames));
+            .map(|(position, frames)| (*position, frames));
         let requests = self
             .requests
             .log
@@ -333,18 +367,19 @@ impl Channel {
             .map(|(pending, frame)| (pending.input_position, frame));
         // An incomplete message is sorted last, because the client's next input continues it.
         let incomplete = (u64::MAX, self.publishes.log.incomplete_frames());
+        let open = self
+            .open_position
+            .map(|position| (position, Input::Open(self.number)));
+        let close = self
+            .close_position
+            .map(|position| (position, Input::Close(self.number)));
+
         publishes
             .chain(requests)
             .chain([incomplete])
-            .map(|(order, frames)| (order, Input::Frames(frames)))
-            .chain(
-                self.open_position
-                    .map(|order| (order, Input::Open(self.number))),
-            )
-            .chain(
-                self.close_position
-                    .map(|order| (order, Input::Close(self.number))),
-            )
+            .map(|(position, frames)| (position, Input::Frames(frames)))
+            .chain(open)
+            .chain(close)
     }
 }
 
@@ -354,7 +389,8 @@ fn is_safe_without_client(consumer: &ConsumerState) -> bool {
     !consumer.no_ack || consumer.queue.as_bytes() == DIRECT_REPLY_TO
 }
 
-const REOPENED: &str = "a channel was opened again before its earlier requests were answered";
+const REOPENED_TOO_EARLY: &str =
+    "a channel was opened again before its earlier requests were answered";
 
 const CHANNEL_CLOSE: Method<'static> = Method::ChannelClose(ChannelClose {
     reply_code: 200,

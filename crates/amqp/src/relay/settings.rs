@@ -37,7 +37,7 @@ impl ChannelSettings {
             ..Self::default()
         };
         for consumer in &state.consumers {
-            settings.add(consumer.clone());
+            settings.add_consumer(consumer.clone());
         }
         settings
     }
@@ -54,7 +54,7 @@ impl ChannelSettings {
             }
             Method::BasicQos(qos) => self.set_prefetch(*qos),
             Method::BasicConsume(consume) => {
-                self.consume(consume, name.unwrap_or(consume.consumer_tag));
+                self.apply_consume(consume, name.unwrap_or(consume.consumer_tag));
             }
             Method::BasicCancel(cancel) => self.cancel(cancel.consumer_tag),
             Method::BasicCancelOk(cancel) => self.cancel(cancel.consumer_tag),
@@ -64,43 +64,42 @@ impl ChannelSettings {
         }
     }
 
-    /// Applies `basic.qos`, in which 0 means no limit. As in the shard, a higher prefetch count
+    /// Applies `basic.qos`, in which 0 means no limit. As on the leader, a higher prefetch count
     /// also applies to running consumers.
     fn set_prefetch(&mut self, qos: BasicQos) {
         let prefetch = u64::from(qos.prefetch_count);
-        let is_above = |other: u64| other != 0 && (prefetch == 0 || prefetch > other);
         if qos.global {
             self.channel_prefetch = prefetch;
             return;
         }
 
-        let is_raised = is_above(self.consumer_prefetch);
+        let is_raised = is_higher_limit(prefetch, self.consumer_prefetch);
         self.consumer_prefetch = prefetch;
         if is_raised {
             for (_, consumer) in self.consumers.values_mut() {
-                if is_above(consumer.prefetch) {
+                if is_higher_limit(prefetch, consumer.prefetch) {
                     consumer.prefetch = prefetch;
                 }
             }
         }
     }
 
-    fn consume(&mut self, consume: &BasicConsume<'_>, tag: &[u8]) {
-        let queue = match consume.queue {
+    fn apply_consume(&mut self, request: &BasicConsume<'_>, tag: &[u8]) {
+        let queue = match request.queue {
             [] => self.last_queue.clone().unwrap_or_else(Name::empty),
             name => Name::truncated_from(name),
         };
-        self.add(ConsumerState {
+        self.add_consumer(ConsumerState {
             tag: Name::truncated_from(tag),
             queue,
-            no_ack: consume.no_ack,
-            exclusive: consume.exclusive,
+            no_ack: request.no_ack,
+            exclusive: request.exclusive,
             prefetch: self.consumer_prefetch,
-            arguments: Table::copy_from(consume.arguments).unwrap_or_default(),
+            arguments: Table::copy_from(request.arguments).unwrap_or_default(),
         });
     }
 
-    fn add(&mut self, consumer: ConsumerState) {
+    fn add_consumer(&mut self, consumer: ConsumerState) {
         self.consumers
             .insert(consumer.tag.clone(), (self.consumers_added, consumer));
         self.consumers_added += 1;
@@ -118,10 +117,19 @@ impl ChannelSettings {
     /// The consumers, oldest first.
     pub(super) fn consumers(&self) -> Vec<ConsumerState> {
         let mut consumers: Vec<_> = self.consumers.values().collect();
-        consumers.sort_unstable_by_key(|(added, _)| *added);
+        consumers.sort_unstable_by_key(|(serial, _)| *serial);
         consumers
             .into_iter()
             .map(|(_, consumer)| consumer.clone())
             .collect()
+    }
+}
+
+/// Compares two prefetch counts, where 0 means no limit.
+fn is_higher_limit(new: u64, old: u64) -> bool {
+    match (new, old) {
+        (_, 0) => false,
+        (0, _) => true,
+        _ => new > old,
     }
 }
