@@ -7,10 +7,11 @@
 //!
 //! The settings come first, then the messages, each client with its references to them, the
 //! subscriptions, and the references to retained messages. The file has no checksum and no end
-//! marker, so a changed payload or a cut between two chunks cannot be detected.
+//! marker, so a changed payload or a truncation between two chunks cannot be detected.
 //!
-//! Invariant: the result borrows from the file, and its own size is linear in the file's, apart
-//! from [`COPIES_MAX`] entries.
+//! The result borrows from the file, and its size is linear in the file's size. The exception is
+//! that unfinished QoS 2 publishes are routed to their subscribers, which adds up to
+//! [`ROUTED_ENTRIES_MAX`] queue entries.
 
 mod chunk;
 
@@ -27,7 +28,7 @@ use self::chunk::{Chunk, MessageId};
 const MAGIC: &[u8] = b"\0\xB5\0mosquitto db";
 
 /// The most queue entries that incoming QoS 2 messages may add.
-const COPIES_MAX: usize = 10_000_000;
+const ROUTED_ENTRIES_MAX: usize = 10_000_000;
 
 /// The content of a file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -159,8 +160,8 @@ impl<'a> Database<'a> {
     /// Routes a QoS 2 message that awaits PUBREL to the matching sessions, and returns the number
     /// of queue entries added. `position` is the message's position in `messages`.
     ///
-    /// This is needed because mosquitto forwards such a message at PUBREL, and Menzil at PUBLISH.
-    fn forward(&mut self, position: usize, retain: bool) -> usize {
+    /// This is needed because mosquitto routes such a message at PUBREL, and Menzil at PUBLISH.
+    fn route_unreleased(&mut self, position: usize, retain: bool) -> usize {
         let Some(message) = self
             .messages
             .get(position)
@@ -173,17 +174,18 @@ impl<'a> Database<'a> {
         } else if retain {
             self.retained.insert(message.topic, position);
         }
+
         let mut count = 0;
         for session in self.sessions.values_mut() {
             let is_publisher = session.client.id == message.publisher.id;
             // A session gets one copy, with the highest QoS of its matching subscriptions.
-            let best = session
+            let subscription = session
                 .subscriptions
                 .iter()
                 .filter(|subscription| !(is_publisher && subscription.options.no_local()))
                 .filter(|subscription| matches(subscription.filter, message.topic))
                 .max_by_key(|subscription| subscription.options.qos());
-            if let Some(Subscription { options, .. }) = best
+            if let Some(Subscription { options, .. }) = subscription
                 && options.qos() > 0
             {
                 count += 1;
@@ -208,7 +210,9 @@ fn read_header(reader: &mut Reader<'_>) -> Result<u32, Error> {
         return Err(Error::NotADatabase);
     }
     // The checksum after the magic bytes is always 0.
-    let format = reader.bytes(MAGIC.len() + 4).and_then(|_| reader.u32());
+    let format = reader
+        .bytes(MAGIC.len() + size_of::<u32>())
+        .and_then(|_| reader.u32());
     match format.map_err(|_| Error::Truncated(0))? {
         format @ 3..=6 => Ok(format),
         format => Err(Error::Format(format)),
@@ -242,11 +246,13 @@ impl<'a> Builder<'a> {
     fn add(&mut self, chunk: Chunk<'a>) -> Result<(), chunk::ChunkError> {
         // The settings must be the first chunk, and must occur only once.
         let is_settings = matches!(chunk, Chunk::Settings { .. });
-        chunk::require(is_settings != self.has_settings, "is out of order")?;
+        let is_first = !self.has_settings;
+        chunk::require(is_settings == is_first, "is out of order")?;
+
         match chunk {
-            Chunk::Settings { is_final } => {
+            Chunk::Settings { is_clean_shutdown } => {
                 self.has_settings = true;
-                self.database.is_clean_shutdown = is_final;
+                self.database.is_clean_shutdown = is_clean_shutdown;
             }
             Chunk::Message(id, message) => {
                 let position = MessagePosition {
@@ -268,7 +274,7 @@ impl<'a> Builder<'a> {
                 }
             }
             Chunk::Retained(id) => {
-                if let Some(position) = self.refer_to(id)?
+                if let Some(position) = self.resolve_reference(id)?
                     && let Some(message) = self.database.messages.get(position)
                 {
                     self.database.retained.insert(message.topic, position);
@@ -280,24 +286,36 @@ impl<'a> Builder<'a> {
                 entry,
                 is_incoming,
             } => {
-                let Some(message) = self.refer_to(id)? else {
-                    return Ok(());
-                };
-                let session = self
-                    .database
-                    .sessions
-                    .get_mut(client_id)
-                    .ok_or(chunk::ChunkError("refers to a missing client"))?;
-                if is_incoming {
-                    session.awaiting_pubrel.push(entry.packet_id);
-                    self.incoming.push(IncomingPublish {
-                        message,
-                        retain: entry.retain,
-                    });
-                } else {
-                    session.queue.push(Entry { message, ..entry });
-                }
+                self.add_entry(client_id, id, entry, is_incoming)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Adds a message to a session, either as a publish from its client or as a delivery to it.
+    fn add_entry(
+        &mut self,
+        client_id: &[u8],
+        id: MessageId,
+        entry: Entry,
+        is_incoming: bool,
+    ) -> Result<(), chunk::ChunkError> {
+        let Some(message) = self.resolve_reference(id)? else {
+            return Ok(());
+        };
+        let session = self
+            .database
+            .sessions
+            .get_mut(client_id)
+            .ok_or(chunk::ChunkError("refers to a missing client"))?;
+        if is_incoming {
+            session.awaiting_pubrel.push(entry.packet_id);
+            self.incoming.push(IncomingPublish {
+                message,
+                retain: entry.retain,
+            });
+        } else {
+            session.queue.push(Entry { message, ..entry });
         }
         Ok(())
     }
@@ -306,7 +324,7 @@ impl<'a> Builder<'a> {
     ///
     /// Returns `None` for a missing message before format 6, because older versions of mosquitto
     /// wrote references to `$SYS` messages without the messages.
-    fn refer_to(&mut self, id: MessageId) -> Result<Option<usize>, chunk::ChunkError> {
+    fn resolve_reference(&mut self, id: MessageId) -> Result<Option<usize>, chunk::ChunkError> {
         let Some(message) = self.positions.get_mut(&id) else {
             self.database.orphan_count += 1;
             chunk::require(self.database.format < 6, "refers to a missing message")?;
@@ -326,10 +344,11 @@ impl<'a> Builder<'a> {
         for session in database.sessions.values_mut() {
             mark_earlier_entries_sent(&mut session.queue);
         }
-        let mut copies = 0;
+
+        let mut routed_entries = 0;
         for publish in self.incoming {
-            copies += database.forward(publish.message, publish.retain);
-            if copies > COPIES_MAX {
+            routed_entries += database.route_unreleased(publish.message, publish.retain);
+            if routed_entries > ROUTED_ENTRIES_MAX {
                 return Err(Error::TooManyCopies);
             }
         }
@@ -354,7 +373,7 @@ fn mark_earlier_entries_sent(queue: &mut [Entry]) {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const COPY: &str = "stop mosquitto, and copy the file again in binary mode";
+        const ADVICE: &str = "stop mosquitto, and copy the file again in binary mode";
         match self {
             Self::NotADatabase => f.write_str(
                 "this is not a persistence file of mosquitto: name the file that persistence_file \
@@ -371,16 +390,16 @@ impl fmt::Display for Error {
             ),
             Self::Truncated(offset) => write!(
                 f,
-                "the file is truncated in the part that starts at byte {offset}: {COPY}"
+                "the file is truncated in the part that starts at byte {offset}: {ADVICE}"
             ),
             Self::Damaged(offset, reason) => write!(
                 f,
-                "the file is damaged: the part at byte {offset} {reason}; {COPY}"
+                "the file is damaged: the part at byte {offset} {reason}; {ADVICE}"
             ),
             Self::TooManyCopies => write!(
                 f,
-                "unfinished QoS 2 publishes have more than {COPIES_MAX} recipients: let their \
-                 publishers reconnect to mosquitto first"
+                "unfinished QoS 2 publishes have more than {ROUTED_ENTRIES_MAX} recipients: \
+                 let their publishers reconnect to mosquitto first"
             ),
         }
     }

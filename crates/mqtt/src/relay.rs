@@ -3,9 +3,9 @@
 //! *leader*, the node that runs the virtual host. The leader reports its *progress*: how many of
 //! the client's publishes and requests it has executed.
 //!
-//! Input is passed on at once, except while the connection waits for a leader. It is then only
-//! buffered, so no leader has seen it, and acknowledgements that arrive during an election still
-//! settle their messages afterwards.
+//! Input is forwarded at once, unless the connection is waiting for a leader. During that wait,
+//! input is buffered without being tracked. An acknowledgement that arrives during an election
+//! therefore reaches the next leader, and settles its message there.
 
 mod deliveries;
 mod input;
@@ -38,16 +38,14 @@ pub struct MqttRelay {
     /// Whether the client sends a refused publish again, as clients before MQTT 5.0 do.
     repeats_refused: bool,
     is_authenticating: bool,
-    /// Why the connection cannot be resumed. Input is then only passed on.
+    /// Why the connection cannot be resumed. Input is then only forwarded.
     unresumable_reason: Option<&'static str>,
     /// The client's input that is not tracked yet: an incomplete packet and, while the connection
     /// waits for a leader, everything after it.
-    unread: Vec<u8>,
-    /// The number of bytes of `unread` that the leader has been sent.
+    untracked_input: Vec<u8>,
+    /// The number of bytes of `untracked_input` that the leader has been sent.
     forwarded_bytes: usize,
-    /// The number of bytes of `unread` that were searched for PINGREQ. This is `Some` only while
-    /// the connection waits for a leader.
-    searched_bytes: Option<usize>,
+    leader_wait: Option<LeaderWait>,
     /// The leader's incomplete packet.
     partial_output: Vec<u8>,
     input: InputBuffer,
@@ -55,7 +53,7 @@ pub struct MqttRelay {
     /// The PINGREQ packets that the leader has yet to answer.
     pings_at_leader: u64,
     /// How many of the leader's next PINGRESP packets the relay has already sent.
-    pings_answered: u64,
+    pings_answered_by_relay: u64,
     /// The time at which to free the buffers that are not in use.
     shrink_at_ms: Option<u64>,
 }
@@ -70,6 +68,20 @@ enum Phase {
     Disconnected,
 }
 
+/// A period in which the connection has no leader.
+#[derive(Debug, Default)]
+struct LeaderWait {
+    /// The number of bytes of `untracked_input` that were searched for PINGREQ.
+    searched_bytes: usize,
+}
+
+/// Whether the relay forwards a packet to the client.
+#[derive(PartialEq, Eq)]
+enum Disposition {
+    Forward,
+    Discard,
+}
+
 impl MqttRelay {
     /// Creates the relay of a client whose first input is CONNECT.
     pub fn new(config: Arc<MqttConfig>) -> Self {
@@ -82,27 +94,29 @@ impl MqttRelay {
             repeats_refused: false,
             is_authenticating: false,
             unresumable_reason: None,
-            unread: Vec::new(),
+            untracked_input: Vec::new(),
             forwarded_bytes: 0,
-            searched_bytes: None,
+            leader_wait: None,
             partial_output: Vec::new(),
             input: InputBuffer::default(),
             deliveries: Deliveries::default(),
             pings_at_leader: 0,
-            pings_answered: 0,
+            pings_answered_by_relay: 0,
             shrink_at_ms: None,
         }
     }
 
-    /// Creates the relay of a client whose own node was the leader until now. `in_flight` is from
-    /// the shard at the time of its export, and the client gets all output up to then.
+    /// Creates the relay of a client whose own node was the leader until now. `in_flight` is the
+    /// client's state when the virtual host was handed over. The client gets all output up to that
+    /// time.
     pub fn after_move(
         config: Arc<MqttConfig>,
         parameters: &Parameters,
         state: &SuspendedState,
         mut in_flight: ClientInFlight,
     ) -> Self {
-        // The client never received the withheld deliveries, so it will not acknowledge them.
+        // A withheld delivery was too large for the client or forbidden to it. The client never
+        // received it, and so will not acknowledge it.
         let is_withheld = |packet_id| {
             state
                 .withheld
@@ -124,22 +138,27 @@ impl MqttRelay {
         }
     }
 
-    /// Sends `unread` and then `bytes` to the leader, and tracks the complete packets among them.
-    fn forward(&mut self, bytes: &[u8], out: &mut RelayOutput) {
-        let mut unread = std::mem::take(&mut self.unread);
-        let unsent = unread.get(self.forwarded_bytes..).unwrap_or_default();
+    /// Sends `untracked_input` and then `bytes` to the leader, and tracks the complete packets
+    /// among them.
+    fn forward_input(&mut self, bytes: &[u8], out: &mut RelayOutput) {
+        let mut untracked_input = std::mem::take(&mut self.untracked_input);
+        let unsent = untracked_input
+            .get(self.forwarded_bytes..)
+            .unwrap_or_default();
         out.to_leader.extend_from_slice(unsent);
         out.to_leader.extend_from_slice(bytes);
-        if self.unresumable_reason.is_none() {
-            for_each_packet(&mut unread, bytes, |packet| self.on_client_packet(&packet));
-            if !self.is_valid_packet_start(&unread) {
+        if self.is_resumable() {
+            for_each_packet(&mut untracked_input, bytes, |packet| {
+                self.on_client_packet(&packet);
+            });
+            if !self.is_valid_packet_start(&untracked_input) {
                 self.mark_unresumable(INVALID_PACKET);
             }
         }
-        if self.unresumable_reason.is_none() {
-            self.unread = unread;
+        if self.is_resumable() {
+            self.untracked_input = untracked_input;
         }
-        self.forwarded_bytes = self.unread.len();
+        self.forwarded_bytes = self.untracked_input.len();
     }
 
     /// Whether the length of an incomplete packet is well-formed and within the limit so far.
@@ -156,7 +175,7 @@ impl MqttRelay {
     }
 
     fn on_client_packet(&mut self, packet: &RawPacket<'_>) {
-        if self.unresumable_reason.is_some() {
+        if !self.is_resumable() {
             // An earlier packet of this input made the connection unresumable. That reason is kept.
             return self.mark_unresumable(INVALID_PACKET);
         }
@@ -190,7 +209,8 @@ impl MqttRelay {
     }
 
     fn on_connect(&mut self, packet: &RawPacket<'_>) {
-        let Ok(Decoded::Packet(connect, _)) = decode_connect(packet.bytes, &rules(Peer::Client))
+        let Ok(Decoded::Packet(connect, _)) =
+            decode_connect(packet.bytes, &permissive_rules(Peer::Client))
         else {
             return self.mark_unresumable(INVALID_PACKET);
         };
@@ -203,65 +223,88 @@ impl MqttRelay {
         self.repeats_refused = connect.repeats_refused();
     }
 
-    /// Tracks a packet from the leader. Returns whether to pass it on to the client.
-    fn on_leader_packet(&mut self, packet: &RawPacket<'_>) -> bool {
-        let input = &mut self.input;
+    /// Tracks a packet from the leader.
+    fn on_leader_packet(&mut self, packet: &RawPacket<'_>) -> Disposition {
         let packet_id = packet.packet_id();
         let Some(kind) = PacketType::of(packet.first_byte) else {
-            return true;
+            return Disposition::Forward;
         };
         match kind {
             PacketType::ConnAck => self.on_conn_ack(packet),
             PacketType::Disconnect => self.phase = Phase::Disconnected,
             PacketType::PingResp => {
                 self.pings_at_leader = self.pings_at_leader.saturating_sub(1);
-                if self.pings_answered > 0 {
-                    self.pings_answered -= 1;
-                    return false;
+                if self.pings_answered_by_relay > 0 {
+                    self.pings_answered_by_relay -= 1;
+                    return Disposition::Discard;
                 }
             }
-            _ if self.unresumable_reason.is_some() => {}
+            _ if !self.is_resumable() => {}
             PacketType::Publish => {
                 if let Some(head) = packet.publish_head() {
                     self.deliveries.on_publish(&head);
                 }
             }
             PacketType::PubRel => self.deliveries.on_pubrel(packet_id),
-            // PUBACK answers QoS 1, and PUBREC answers QoS 2. A refusal matters only for QoS 2,
-            // where it means that no PUBREL will follow.
-            PacketType::PubAck => input.on_publish_answered(packet_id, 1, false),
-            PacketType::PubRec => input.on_publish_answered(packet_id, 2, packet.is_refusal()),
-            PacketType::PubComp => input.on_request_answered(PacketType::PubRel, packet_id),
-            PacketType::SubAck => input.on_request_answered(PacketType::Subscribe, packet_id),
-            PacketType::UnsubAck => input.on_request_answered(PacketType::Unsubscribe, packet_id),
+            PacketType::PubAck => self.input.on_puback(packet_id),
+            PacketType::PubRec => self.input.on_pubrec(packet_id, packet.is_refusal()),
+            PacketType::PubComp => self
+                .input
+                .on_request_answered(PacketType::PubRel, packet_id),
+            PacketType::SubAck => self
+                .input
+                .on_request_answered(PacketType::Subscribe, packet_id),
+            PacketType::UnsubAck => self
+                .input
+                .on_request_answered(PacketType::Unsubscribe, packet_id),
             PacketType::Auth => self.is_authenticating = packet.body.first() != Some(&SUCCESS),
             PacketType::Connect
             | PacketType::Subscribe
             | PacketType::Unsubscribe
             | PacketType::PingReq => {}
         }
-        true
+        Disposition::Forward
     }
 
     fn on_conn_ack(&mut self, packet: &RawPacket<'_>) {
-        let is_accepted = packet.body.get(1) == Some(&SUCCESS);
+        let flags = packet.body.first();
+        let code = packet.body.get(1);
+        let is_accepted = code == Some(&SUCCESS);
         self.phase = if is_accepted {
             Phase::Open
         } else {
             Phase::Refused
         };
         self.is_authenticating = false;
-        let is_new_session = packet.body.first() == Some(&0);
-        // MQTT 3.1 has no Session Present flag.
+
+        let is_new_session = flags == Some(&0);
+        // A new session has no PUBREL to resend. MQTT 3.1 has no Session Present flag to show that.
         if is_new_session && self.version != Version::V3_1 {
             self.deliveries.has_resent_pubrels = true;
         }
         if let Ok(Decoded::Packet(Packet::ConnAck(ack), _)) =
-            decode(packet.bytes, self.version, &rules(Peer::Server))
+            decode(packet.bytes, self.version, &permissive_rules(Peer::Server))
             && let Some(seconds) = ack.properties.number(PropertyId::ServerKeepAlive)
         {
             self.keep_alive_s = seconds.try_into().unwrap_or(u16::MAX);
         }
+    }
+
+    fn is_resumable(&self) -> bool {
+        self.unresumable_reason.is_none()
+    }
+
+    fn start_waiting(&mut self, out: &mut RelayOutput) {
+        if self.is_resumable() {
+            self.leader_wait.get_or_insert_default();
+            self.answer_pings(out);
+        }
+    }
+
+    /// Ends the wait for a leader, and forwards the input that was buffered during it.
+    fn stop_waiting(&mut self, out: &mut RelayOutput) {
+        self.leader_wait = None;
+        self.forward_input(&[], out);
     }
 
     /// Answers every outstanding PINGREQ while the connection waits for a leader, so that the
@@ -271,28 +314,30 @@ impl MqttRelay {
         if self.phase != Phase::Open {
             return;
         }
-        let Some(searched) = &mut self.searched_bytes else {
+        let Some(wait) = &mut self.leader_wait else {
             return;
         };
-        let mut count = self.pings_at_leader.saturating_sub(self.pings_answered);
+        let mut count = self
+            .pings_at_leader
+            .saturating_sub(self.pings_answered_by_relay);
         while let Some(packet) = self
-            .unread
-            .get(*searched..)
+            .untracked_input
+            .get(wait.searched_bytes..)
             .and_then(RawPacket::parse_first)
         {
-            *searched += packet.bytes.len();
+            wait.searched_bytes += packet.bytes.len();
             if PacketType::of(packet.first_byte) == Some(PacketType::PingReq) {
                 count += 1;
             }
         }
-        self.pings_answered += count;
+        self.pings_answered_by_relay += count;
         for _ in 0..count {
             out.to_client.extend([PacketType::PingResp.first_byte(), 0]);
         }
     }
 
     /// Marks the connection as not resumable, and drops the state that was kept for resuming it.
-    /// The caller remains responsible for forwarding `unread`.
+    /// The caller remains responsible for forwarding `untracked_input`.
     #[cold]
     fn mark_unresumable(&mut self, reason: &'static str) {
         self.unresumable_reason.get_or_insert(reason);
@@ -303,40 +348,44 @@ impl MqttRelay {
 
 impl Relay for MqttRelay {
     fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
-        self.shrink_at_ms.get_or_insert(now_ms + SHRINK_MS);
-        if self.searched_bytes.is_some() {
-            self.unread.extend_from_slice(bytes);
+        self.shrink_at_ms.get_or_insert(now_ms + SHRINK_INTERVAL_MS);
+        if self.leader_wait.is_some() {
+            self.untracked_input.extend_from_slice(bytes);
             self.answer_pings(out);
         } else {
-            self.forward(bytes, out);
+            self.forward_input(bytes, out);
         }
     }
 
     fn on_leader_output(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
-        self.shrink_at_ms.get_or_insert(now_ms + SHRINK_MS);
+        self.shrink_at_ms.get_or_insert(now_ms + SHRINK_INTERVAL_MS);
         out.to_client.reserve(bytes.len());
         let mut partial = std::mem::take(&mut self.partial_output);
         for_each_packet(&mut partial, bytes, |packet| {
-            if self.on_leader_packet(&packet) {
+            if self.on_leader_packet(&packet) == Disposition::Forward {
                 out.to_client.extend_from_slice(packet.bytes);
             }
         });
         self.partial_output = partial;
         // Only a client that acknowledges messages before it has them can exceed the limit.
-        if self.deliveries.len() > usize::from(self.config.in_flight_max) + HELD_EXCESS_MAX {
+        if self.deliveries.len() > usize::from(self.config.in_flight_max) + IN_FLIGHT_EXCESS_MAX {
             self.mark_unresumable("the client has too many messages in flight");
         }
     }
 
     fn on_progress(&mut self, progress: &Progress) {
-        if self.unresumable_reason.is_some() {
+        if !self.is_resumable() {
             return;
         }
         // MQTT has no channels, so its progress is reported as that of a single channel.
         let Some(progress) = progress.channels.first() else {
             return;
         };
-        if !self.input.on_progress(progress, self.version, &self.config) {
+        if self
+            .input
+            .on_progress(progress, self.version, &self.config)
+            .is_err()
+        {
             self.mark_unresumable("the leader has counted more publishes than the client has sent");
         } else if self.input.unanswered_count() > UNANSWERED_MAX {
             self.mark_unresumable("the client has too many publishes in flight");
@@ -344,19 +393,16 @@ impl Relay for MqttRelay {
     }
 
     fn set_waiting(&mut self, _now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
-        if !is_waiting {
-            self.searched_bytes = None;
-            // There is no new input; this forwards what was buffered during the wait.
-            self.forward(&[], out);
-        } else if self.unresumable_reason.is_none() {
-            self.searched_bytes.get_or_insert(0);
-            self.answer_pings(out);
+        if is_waiting {
+            self.start_waiting(out);
+        } else {
+            self.stop_waiting(out);
         }
     }
 
     fn resume(
         &mut self,
-        now_ms: u64,
+        _now_ms: u64,
         progress: &Progress,
         out: &mut RelayOutput,
     ) -> Result<Vec<u8>, String> {
@@ -370,8 +416,8 @@ impl Relay for MqttRelay {
         }
 
         // Answer the pings that the old leader has left unanswered, and forget that leader.
-        self.set_waiting(now_ms, true, out);
-        self.pings_answered -= self.pings_at_leader;
+        self.start_waiting(out);
+        self.pings_answered_by_relay -= self.pings_at_leader;
         self.pings_at_leader = 0;
         self.partial_output = Vec::new();
         self.forwarded_bytes = 0;
@@ -384,7 +430,7 @@ impl Relay for MqttRelay {
             .resume(&mut state.in_flight, &mut out.to_leader);
         self.input
             .resume(self.version, &self.config, &mut state, out)?;
-        self.set_waiting(now_ms, false, out);
+        self.stop_waiting(out);
         Ok(state.encode())
     }
 
@@ -399,12 +445,13 @@ impl Relay for MqttRelay {
     fn wants_input(&self) -> bool {
         // Keep reading if only one incomplete packet is buffered, because a valid packet may be
         // larger than the limit.
-        let is_one_partial_packet = self.input.bytes() == 0 && self.searched_bytes.is_none();
-        self.input.bytes() + self.unread.len() < KEPT_BYTES_MAX || is_one_partial_packet
+        let is_one_partial_packet = self.input.memory_bytes() == 0 && self.leader_wait.is_none();
+        self.input.memory_bytes() + self.untracked_input.len() < KEPT_BYTES_MAX
+            || is_one_partial_packet
     }
 
     fn buffered_bytes(&self) -> usize {
-        self.input.bytes() + self.unread.len() + self.partial_output.len()
+        self.input.memory_bytes() + self.untracked_input.len() + self.partial_output.len()
     }
 
     fn deadline_ms(&self) -> Option<u64> {
@@ -416,14 +463,16 @@ impl Relay for MqttRelay {
             return;
         }
         self.shrink_at_ms = None;
-        for buffer in [&mut self.unread, &mut self.partial_output] {
+        for buffer in [&mut self.untracked_input, &mut self.partial_output] {
             if buffer.is_empty() {
                 *buffer = Vec::new();
             }
         }
         self.deliveries.shrink();
-        if !self.input.shrink() {
-            self.shrink_at_ms = Some(now_ms + SHRINK_MS);
+        if self.input.memory_bytes() == 0 {
+            self.input.free_buffers();
+        } else {
+            self.shrink_at_ms = Some(now_ms + SHRINK_INTERVAL_MS);
         }
     }
 
@@ -436,8 +485,9 @@ impl Relay for MqttRelay {
     }
 }
 
-/// Calls `each` for the whole packets of `partial` and `bytes`, and leaves the rest in `partial`.
-fn for_each_packet(partial: &mut Vec<u8>, bytes: &[u8], mut each: impl FnMut(RawPacket<'_>)) {
+/// Calls `on_packet` for the whole packets of `partial` and `bytes`, and leaves the rest in
+/// `partial`.
+fn for_each_packet(partial: &mut Vec<u8>, bytes: &[u8], mut on_packet: impl FnMut(RawPacket<'_>)) {
     let is_buffered = !partial.is_empty();
     if is_buffered {
         partial.extend_from_slice(bytes);
@@ -447,20 +497,20 @@ fn for_each_packet(partial: &mut Vec<u8>, bytes: &[u8], mut each: impl FnMut(Raw
     } else {
         bytes
     };
-    let mut used = 0;
-    while let Some(packet) = input.get(used..).and_then(RawPacket::parse_first) {
-        used += packet.bytes.len();
-        each(packet);
+    let mut consumed = 0;
+    while let Some(packet) = input.get(consumed..).and_then(RawPacket::parse_first) {
+        consumed += packet.bytes.len();
+        on_packet(packet);
     }
     if is_buffered {
-        partial.drain(..used);
+        partial.drain(..consumed);
     } else {
-        partial.extend_from_slice(bytes.get(used..).unwrap_or_default());
+        partial.extend_from_slice(bytes.get(consumed..).unwrap_or_default());
     }
 }
 
 /// Returns decoding rules that accept every packet that the leader accepts.
-fn rules(peer: Peer) -> Rules {
+fn permissive_rules(peer: Peer) -> Rules {
     Rules {
         peer,
         topic_levels_max: u16::MAX,
@@ -476,9 +526,9 @@ const INVALID_PACKET: &str = "the client has sent an invalid packet";
 const KEPT_BYTES_MAX: usize = 4 << 20;
 /// How far the deliveries in flight may exceed this node's `mqtt_in_flight_max`, because the
 /// leader's setting may be higher.
-const HELD_EXCESS_MAX: usize = 4096;
+const IN_FLIGHT_EXCESS_MAX: usize = 4096;
 /// The limit on executed publishes without an answer. It exceeds the number of packet identifiers,
 /// and the number of publishes that the leader answers before it stops reading.
 const UNANSWERED_MAX: usize = 1 << 20;
 /// How often buffers that are not in use are freed.
-const SHRINK_MS: u64 = 1000;
+const SHRINK_INTERVAL_MS: u64 = 1000;

@@ -1,5 +1,6 @@
 //! The protocol session of one connection, without IO. [`Inbound`] turns bytes into requests to the
-//! core, and [`Outbound`] turns the core's effects into bytes. The driver connects them as follows:
+//! core, and [`Outbound`] turns the core's effects into bytes. The *driver*, the task that owns the
+//! socket, connects them as follows:
 //!
 //! 1. Read from the socket and pass the bytes to [`Inbound::receive`].
 //! 2. Perform the actions that reach the [`Sink`], in order. Execute publishes and requests in the
@@ -8,7 +9,7 @@
 //!    and call [`Inbound::receive`] again, with an empty slice if necessary.
 //! 3. Execute the requests from [`Outbound::take_requests`], call [`Outbound::flush`], and write
 //!    the bytes from [`Outbound::hand_over`].
-//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::release_committed`] and
+//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::committed`] and
 //!    repeat step 3.
 //! 5. Call [`Inbound::timeout`] at [`Inbound::deadline`].
 //! 6. On [`menzil_core::SessionOutput::Ended`], call [`Inbound::session_ended`] before the next

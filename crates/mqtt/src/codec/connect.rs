@@ -10,7 +10,7 @@ use menzil_model::wire::Reader;
 use super::decode::{
     Decoded, Rules, header_bytes_needed, read_field, read_properties, read_u8, read_u16, violation,
 };
-use super::header::{FixedHeader, PacketType, fixed_header};
+use super::header::{FLAGS_MASK, FixedHeader, PacketType, fixed_header};
 use super::packet::Version;
 use super::property::{Place, Properties, Property};
 use super::publish::Qos;
@@ -91,26 +91,28 @@ pub fn decode_connect<'a>(
     input: &'a [u8],
     rules: &Rules,
 ) -> Result<Decoded<Connect<'a>>, Violation> {
-    let first = input.first().copied();
-    if first.is_some_and(|first| PacketType::of(first) != Some(PacketType::Connect)) {
-        return Err(violation(Rule::NotConnect, first, None));
+    let first_byte = input.first().copied();
+    let violation_without_version = |rule| violation(rule, first_byte, None);
+    if first_byte.is_some_and(|first_byte| PacketType::of(first_byte) != Some(PacketType::Connect))
+    {
+        return Err(violation_without_version(Rule::NotConnect));
     }
     let header = match fixed_header(input) {
         Ok(Some(header)) => header,
         Ok(None) => return Ok(Decoded::Incomplete(header_bytes_needed(input))),
-        Err(rule) => return Err(violation(rule, first, None)),
+        Err(rule) => return Err(violation_without_version(rule)),
     };
     if header.packet_bytes() > rules.packet_bytes_max as usize {
-        return Err(violation(Rule::PacketTooLarge, first, None));
+        return Err(violation_without_version(Rule::PacketTooLarge));
     }
     let Some(body) = input.get(header.header_bytes..header.packet_bytes()) else {
         return Ok(Decoded::Incomplete(header.packet_bytes()));
     };
+
     let mut reader = Reader::new(body);
-    let (version, is_bridge) =
-        read_version(&mut reader).map_err(|rule| violation(rule, first, None))?;
+    let (version, is_bridge) = read_version(&mut reader).map_err(violation_without_version)?;
     let connect = read_connect(&mut reader, version, is_bridge, &header, rules)
-        .map_err(|rule| violation(rule, first, Some(version)))?;
+        .map_err(|rule| violation(rule, first_byte, Some(version)))?;
     Ok(Decoded::Packet(connect, header.packet_bytes()))
 }
 
@@ -138,12 +140,13 @@ fn read_connect<'a>(
     rules: &Rules,
 ) -> Result<Connect<'a>, Rule> {
     // The four flag bits of the fixed header must be 0, except in MQTT 3.1, which ignores them.
-    if version != Version::V3_1 && header.first & 0x0F != 0 {
+    if version != Version::V3_1 && header.first & FLAGS_MASK != 0 {
         return Err(Rule::ReservedFlags);
     }
     if version.is_5() && !header.is_minimal {
         return Err(Rule::LengthNotMinimal);
     }
+
     let flags = read_u8(reader)?;
     check_flags(flags, version)?;
     let keep_alive_s = read_u16(reader)?;
@@ -163,6 +166,7 @@ fn read_connect<'a>(
     if !reader.is_empty() {
         return Err(Rule::TrailingBytes);
     }
+
     Ok(Connect {
         version,
         is_bridge,
@@ -179,7 +183,8 @@ fn read_connect<'a>(
 /// Whether a credential follows. For compatibility with older clients, MQTT 3.1 allows the flag to
 /// be set although the field is missing (3.1 §3.1).
 fn has_credential(flag: u8, reader: &Reader<'_>, version: Version) -> bool {
-    flag != 0 && !(version == Version::V3_1 && reader.is_empty())
+    let is_omitted = version == Version::V3_1 && reader.is_empty();
+    flag != 0 && !is_omitted
 }
 
 /// Checks the connect flags (§3.1.2.3). MQTT 3.1 does not restrict the reserved bit, or the will
@@ -197,7 +202,8 @@ fn check_flags(flags: u8, version: Version) -> Result<(), Rule> {
     if has_will && will_qos(flags).is_none() {
         return Err(Rule::WillQos);
     }
-    if !version.is_5() && flags & PASSWORD != 0 && flags & USER_NAME == 0 {
+    let has_only_password = flags & PASSWORD != 0 && flags & USER_NAME == 0;
+    if has_only_password && !version.is_5() {
         return Err(Rule::PasswordAlone);
     }
     Ok(())

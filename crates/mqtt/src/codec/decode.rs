@@ -4,7 +4,9 @@
 
 use menzil_model::wire::Reader;
 
-use super::header::{FixedHeader, PacketType, fixed_header, read_integer};
+use super::header::{
+    FLAGS_MASK, FixedHeader, HEADER_BYTES_MIN, PacketType, TYPE_SHIFT, fixed_header, read_integer,
+};
 use super::packet::{Ack, Auth, ConnAck, Disconnect, Packet, PacketId, SubAck, Version};
 use super::property::{Place, Properties, check};
 use super::publish::{PublishFlags, read_publish};
@@ -52,7 +54,7 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// Returns the property context of a PUBLISH from this peer.
+    /// Returns the [`Place`] that determines which properties a PUBLISH from this peer may have.
     #[inline]
     pub(super) fn publish_property_context(&self) -> Place {
         match self.peer {
@@ -72,8 +74,8 @@ pub enum Decoded<T> {
     Incomplete(usize),
 }
 
-/// Bytes of the shortest fixed header.
-const HEADER_BYTES_MIN: usize = 2;
+/// The only flag that CONNACK defines.
+const SESSION_PRESENT: u8 = 1;
 /// The highest return code of CONNACK before 5.0 (MQTT 3.1.1 §3.2.2.3).
 const RETURN_CODE_MAX: u8 = 5;
 
@@ -89,28 +91,31 @@ pub fn decode<'a>(
     version: Version,
     rules: &Rules,
 ) -> Result<Decoded<Packet<'a>>, Violation> {
-    let refuse = |rule| violation(rule, input.first().copied(), Some(version));
-    let first = input.first().copied().unwrap_or(0);
-    if first >> 4 != PacketType::Publish as u8 {
-        return decode_other(input, version, rules).map_err(refuse);
+    let to_violation = |rule| violation(rule, input.first().copied(), Some(version));
+    let first_byte = input.first().copied().unwrap_or(0);
+    if first_byte >> TYPE_SHIFT != PacketType::Publish as u8 {
+        return decode_non_publish(input, version, rules).map_err(to_violation);
     }
-    // PUBLISH is the most frequent packet, so it is decoded here rather than in `decode_other`.
-    // That lets the compiler build the result directly in the caller's memory.
-    let Some(header) = fixed_header(input).map_err(refuse)? else {
+
+    // PUBLISH is the most frequent packet, so it is decoded here rather than in
+    // `decode_non_publish`. That lets the compiler build the result directly in the caller's
+    // memory.
+    let Some(header) = fixed_header(input).map_err(to_violation)? else {
         return Ok(Decoded::Incomplete(header_bytes_needed(input)));
     };
-    let flags = PublishFlags::read(first, version).map_err(refuse)?;
-    check_length(&header, version, rules).map_err(refuse)?;
+    let flags = PublishFlags::read(first_byte, version).map_err(to_violation)?;
+    check_length(&header, version, rules).map_err(to_violation)?;
     let packet_bytes = header.packet_bytes();
     let Some(body) = input.get(header.header_bytes..packet_bytes) else {
         return Ok(Decoded::Incomplete(packet_bytes));
     };
-    let publish = read_publish(flags, &mut Reader::new(body), version, rules).map_err(refuse)?;
+    let publish =
+        read_publish(flags, &mut Reader::new(body), version, rules).map_err(to_violation)?;
     Ok(Decoded::Packet(Packet::Publish(publish), packet_bytes))
 }
 
 #[inline(never)]
-fn decode_other<'a>(
+fn decode_non_publish<'a>(
     input: &'a [u8],
     version: Version,
     rules: &Rules,
@@ -124,7 +129,7 @@ fn decode_other<'a>(
     let Some(body) = input.get(header.header_bytes..packet_bytes) else {
         return Ok(Decoded::Incomplete(packet_bytes));
     };
-    let packet = read_other(header.first, &mut Reader::new(body), version, rules)?;
+    let packet = read_body(header.first, &mut Reader::new(body), version, rules)?;
     Ok(Decoded::Packet(packet, packet_bytes))
 }
 
@@ -162,13 +167,14 @@ fn check_type_and_flags(header: &FixedHeader, version: Version, rules: &Rules) -
             return Err(Rule::AuthUnexpected);
         }
     }
-    let has_bad_flags = header.first & 0x0F != packet.flags() && version != Version::V3_1;
+    let has_bad_flags = header.first & FLAGS_MASK != packet.flags() && version != Version::V3_1;
     let is_valid_direction = match rules.peer {
         Peer::Client => is_sent_by_client(packet),
         Peer::Server => is_sent_by_server(packet, version),
     };
     let is_subscription_ack = matches!(packet, PacketType::SubAck | PacketType::UnsubAck);
     let is_ping = matches!(packet, PacketType::PingReq | PacketType::PingResp);
+
     if is_ping && header.remaining_bytes > 0 {
         Err(Rule::PingLength)
     } else if packet == PacketType::Connect && is_valid_direction {
@@ -224,18 +230,18 @@ fn is_sent_by_server(packet: PacketType, version: Version) -> bool {
 }
 
 /// Reads the body of a packet whose fixed header has been validated.
-fn read_other<'a>(
-    first: u8,
+fn read_body<'a>(
+    first_byte: u8,
     reader: &mut Reader<'a>,
     version: Version,
     rules: &Rules,
 ) -> Result<Packet<'a>, Rule> {
-    let kind = PacketType::of(first).ok_or(Rule::ReservedType)?;
+    let kind = PacketType::of(first_byte).ok_or(Rule::ReservedType)?;
     let packet = match kind {
         PacketType::Connect => return Err(Rule::SecondConnect),
         PacketType::ConnAck => Packet::ConnAck(read_conn_ack(reader, version, rules)?),
         PacketType::Publish => {
-            let flags = PublishFlags::read(first, version)?;
+            let flags = PublishFlags::read(first_byte, version)?;
             Packet::Publish(read_publish(flags, reader, version, rules)?)
         }
         PacketType::PubAck => Packet::PubAck(read_ack(kind, reader, version, rules)?),
@@ -266,8 +272,7 @@ fn read_conn_ack<'a>(
 ) -> Result<ConnAck<'a>, Rule> {
     let flags = read_u8(reader)?;
     let code = read_u8(reader)?;
-    // Only bit 0, Session Present, is defined.
-    if flags > 1 {
+    if flags & !SESSION_PRESENT != 0 {
         return Err(Rule::ConnAckFlags);
     }
     if version.is_5() {
@@ -276,7 +281,7 @@ fn read_conn_ack<'a>(
         return Err(Rule::ReturnCode(code));
     }
     Ok(ConnAck {
-        is_session_present: flags == 1,
+        is_session_present: flags == SESSION_PRESENT,
         code,
         properties: read_properties(reader, Place::ConnAck, version, rules)?,
     })
@@ -321,6 +326,7 @@ fn read_sub_ack<'a>(
     if has_codes && codes.is_empty() {
         return Err(Rule::Truncated);
     }
+
     // Before MQTT 5.0, a code is either the granted QoS or 0x80 for a failure.
     for &code in codes {
         if version.is_5() {
@@ -423,10 +429,10 @@ pub(super) fn read_bytes<'a>(reader: &mut Reader<'a>, count: usize) -> Result<&'
 }
 
 #[cold]
-pub(super) fn violation(rule: Rule, first: Option<u8>, version: Option<Version>) -> Violation {
+pub(super) fn violation(rule: Rule, first_byte: Option<u8>, version: Option<Version>) -> Violation {
     Violation {
         rule,
-        packet: first.and_then(PacketType::of),
+        packet: first_byte.and_then(PacketType::of),
         version,
     }
 }

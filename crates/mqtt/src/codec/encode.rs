@@ -5,10 +5,12 @@ use menzil_model::wire::Writer;
 use super::connect::{
     BRIDGE, CLEAN_START, Connect, PASSWORD, USER_NAME, WILL, WILL_QOS_SHIFT, WILL_RETAIN,
 };
-use super::header::{PacketType, REMAINING_BYTES_MAX};
+use super::header::{
+    CONTINUATION_BIT, HEADER_BYTES_MAX, HEADER_BYTES_MIN, PacketType, REMAINING_BYTES_MAX,
+};
 use super::packet::{Ack, Auth, ConnAck, Disconnect, Packet, PacketId, SubAck, Version};
 use super::property::{Properties, PropertyId, PropertyList};
-use super::publish::{Publish, first_byte};
+use super::publish::{PACKET_ID_BYTES, Publish, TOPIC_LENGTH_BYTES, first_byte};
 use super::reason::ReasonCode;
 use super::subscribe::{Subscribe, Subscription, Unsubscribe};
 use super::topic::TopicFilter;
@@ -63,18 +65,21 @@ impl Packet<'_> {
             return Ok(packet_bytes);
         }
         out.truncate(start);
-        let Some(properties) = self.properties().filter(Properties::has_diagnostics) else {
+        let Some(properties) = self
+            .reducible_properties()
+            .filter(Properties::has_diagnostics)
+        else {
             return Err(Oversize { packet_bytes });
         };
-        let kept = properties.without_diagnostics();
+        let required = properties.without_diagnostics();
         // The packet now has no diagnostic properties, so this recurses only once.
-        self.with_properties(kept.as_properties())
+        self.with_properties(required.as_properties())
             .encode_within(version, packet_bytes_max, out)
     }
 
     /// Returns the properties if this packet type may omit its *diagnostic* properties, which are
     /// the reason string and the user properties.
-    fn properties(&self) -> Option<Properties<'_>> {
+    fn reducible_properties(&self) -> Option<Properties<'_>> {
         match self {
             Self::ConnAck(inner) => Some(inner.properties),
             Self::PubAck(inner)
@@ -121,16 +126,16 @@ impl Properties<'_> {
     }
 
     fn without_diagnostics(&self) -> PropertyList {
-        let mut kept = PropertyList::default();
+        let mut required = PropertyList::default();
         for property in self {
             if !matches!(
                 property.id(),
                 PropertyId::ReasonString | PropertyId::UserProperty
             ) {
-                kept.push(property);
+                required.push(property);
             }
         }
-        kept
+        required
     }
 }
 
@@ -159,14 +164,23 @@ impl Connect<'_> {
     }
 
     fn flags(&self) -> u8 {
-        let bit = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
-        let will = self.will.as_ref().map_or(0, |will| {
-            WILL | bit(will.retain, WILL_RETAIN) | will.qos.number() << WILL_QOS_SHIFT
-        });
-        bit(self.clean_start, CLEAN_START)
-            | will
-            | bit(self.user_name.is_some(), USER_NAME)
-            | bit(self.password.is_some(), PASSWORD)
+        let mut flags = 0;
+        if self.clean_start {
+            flags |= CLEAN_START;
+        }
+        if let Some(will) = &self.will {
+            flags |= WILL | (will.qos.number() << WILL_QOS_SHIFT);
+            if will.retain {
+                flags |= WILL_RETAIN;
+            }
+        }
+        if self.user_name.is_some() {
+            flags |= USER_NAME;
+        }
+        if self.password.is_some() {
+            flags |= PASSWORD;
+        }
+        flags
     }
 }
 
@@ -215,6 +229,7 @@ pub(super) struct PublishParts<'a> {
     pub(super) version: Version,
     pub(super) topic: &'a [u8],
     pub(super) packet_id: Option<PacketId>,
+    /// The encoded properties, in slices that are concatenated.
     pub(super) properties: &'a [&'a [u8]],
     pub(super) payload_bytes: usize,
 }
@@ -223,7 +238,7 @@ pub(super) struct PublishParts<'a> {
 /// the packet identifier.
 pub(super) fn put_publish_head(
     out: &mut Vec<u8>,
-    first: u8,
+    type_and_flags: u8,
     parts: PublishParts<'_>,
 ) -> Result<usize, Oversize> {
     let properties_bytes: usize = if parts.version.is_5() {
@@ -231,10 +246,9 @@ pub(super) fn put_publish_head(
     } else {
         0
     };
-    // The topic's length prefix and the packet identifier take two bytes each.
-    let mut body_bytes = 2 + parts.topic.len() + parts.payload_bytes;
+    let mut body_bytes = TOPIC_LENGTH_BYTES + parts.topic.len() + parts.payload_bytes;
     if parts.packet_id.is_some() {
-        body_bytes += 2;
+        body_bytes += PACKET_ID_BYTES;
     }
     if parts.version.is_5() {
         body_bytes += integer_bytes(properties_bytes) + properties_bytes;
@@ -244,12 +258,12 @@ pub(super) fn put_publish_head(
             packet_bytes: body_bytes,
         });
     }
-    // The fixed header is one byte plus at most four for the remaining length.
-    out.reserve(1 + 4 + body_bytes);
-    out.put_u8(first);
+
+    out.reserve(HEADER_BYTES_MAX + body_bytes);
+    out.put_u8(type_and_flags);
     out.put_varint(body_bytes as u64);
     put_field(out, parts.topic);
-    let id_at = out.len();
+    let packet_id_offset = out.len();
     if let Some(packet_id) = parts.packet_id {
         out.put_u16(packet_id.number());
     }
@@ -259,7 +273,7 @@ pub(super) fn put_publish_head(
             out.put(part);
         }
     }
-    Ok(id_at)
+    Ok(packet_id_offset)
 }
 
 impl Ack<'_> {
@@ -416,25 +430,27 @@ impl Auth<'_> {
 /// Appends a packet without a body, and returns its size.
 fn put_empty(packet: PacketType, out: &mut Vec<u8>) -> usize {
     out.put(&[packet.first_byte(), 0]);
-    2
+    HEADER_BYTES_MIN
 }
 
 /// Appends a packet whose body `write` produces. One byte is reserved for the remaining length; the
 /// body is moved if the length needs more.
 fn put_packet(
     out: &mut Vec<u8>,
-    first: u8,
+    type_and_flags: u8,
     write: impl FnOnce(&mut Vec<u8>),
 ) -> Result<usize, Oversize> {
     let start = out.len();
-    out.put(&[first, 0]);
+    out.put(&[type_and_flags, 0]);
     let body_start = out.len();
     write(out);
     let body_bytes = out.len() - body_start;
+
+    let length_offset = body_start - 1;
     match u8::try_from(body_bytes) {
-        Ok(short) if short < 0x80 => {
-            if let Some(target) = out.get_mut(body_start - 1) {
-                *target = short;
+        Ok(length_byte) if length_byte < CONTINUATION_BIT => {
+            if let Some(target) = out.get_mut(length_offset) {
+                *target = length_byte;
             }
         }
         _ if body_bytes > REMAINING_BYTES_MAX as usize => {
@@ -446,7 +462,7 @@ fn put_packet(
         _ => {
             let mut length = Vec::new();
             length.put_varint(body_bytes as u64);
-            out.splice(body_start - 1..body_start, length);
+            out.splice(length_offset..body_start, length);
         }
     }
     Ok(out.len() - start)

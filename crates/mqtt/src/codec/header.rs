@@ -7,6 +7,15 @@ use super::violation::Rule;
 /// The maximum remaining length (§1.5.5): four bytes of seven bits each.
 pub const REMAINING_BYTES_MAX: u32 = 268_435_455;
 
+/// The bit that is set in all but the last byte of a variable byte integer (§1.5.5).
+pub(super) const CONTINUATION_BIT: u8 = 0x80;
+const INTEGER_BYTES_MAX: usize = 4;
+pub(super) const HEADER_BYTES_MIN: usize = 2;
+pub(super) const HEADER_BYTES_MAX: usize = 1 + INTEGER_BYTES_MAX;
+/// The packet type is in the high four bits of the first byte, and the flags are in the low four.
+pub(super) const TYPE_SHIFT: u8 = 4;
+pub(super) const FLAGS_MASK: u8 = 0x0F;
+
 /// Packet types (§2.1.2). 0 is reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -47,7 +56,7 @@ impl PacketType {
     /// Reads the packet type from the high four bits of the first byte.
     #[inline]
     pub fn of(first: u8) -> Option<Self> {
-        Some(match first >> 4 {
+        Some(match first >> TYPE_SHIFT {
             1 => Self::Connect,
             2 => Self::ConnAck,
             3 => Self::Publish,
@@ -90,7 +99,7 @@ impl PacketType {
     /// Returns the first byte of a packet of this type. Does not apply to PUBLISH.
     #[inline]
     pub fn first_byte(self) -> u8 {
-        (self as u8) << 4 | self.flags()
+        (self as u8) << TYPE_SHIFT | self.flags()
     }
 
     /// Returns the packet type's name in the standard, such as `CONNECT`.
@@ -146,20 +155,20 @@ pub fn fixed_header(input: &[u8]) -> Result<Option<FixedHeader>, Rule> {
         return Ok(None);
     };
     match rest.first() {
-        Some(&length) if length < 0x80 => Ok(Some(FixedHeader {
+        Some(&length) if length < CONTINUATION_BIT => Ok(Some(FixedHeader {
             first,
             remaining_bytes: u32::from(length),
-            header_bytes: 2,
+            header_bytes: HEADER_BYTES_MIN,
             is_minimal: true,
         })),
-        Some(_) => long_header(first, rest),
+        Some(_) => decode_long_header(first, rest),
         None => Ok(None),
     }
 }
 
 /// Decodes a fixed header whose remaining length takes more than one byte.
 #[inline]
-fn long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
+fn decode_long_header(first: u8, rest: &[u8]) -> Result<Option<FixedHeader>, Rule> {
     let (remaining_bytes, length_bytes, is_minimal) = match decode_integer(rest) {
         Ok((value, length)) => (value, length, true),
         Err(IntegerError::NotMinimal(value, length)) => (value, length, false),
@@ -189,16 +198,16 @@ pub(super) enum IntegerError {
 #[inline]
 pub(super) fn decode_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
     match bytes.first() {
-        Some(&byte) if byte < 0x80 => Ok((u32::from(byte), 1)),
-        _ => long_integer(bytes),
+        Some(&byte) if byte < CONTINUATION_BIT => Ok((u32::from(byte), 1)),
+        _ => decode_long_integer(bytes),
     }
 }
 
-fn long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
+fn decode_long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
     let mut value = 0;
-    for (index, &byte) in bytes.iter().take(4).enumerate() {
-        value |= u32::from(byte & 0x7F) << (7 * index);
-        if byte & 0x80 == 0 {
+    for (index, &byte) in bytes.iter().take(INTEGER_BYTES_MAX).enumerate() {
+        value |= u32::from(byte & !CONTINUATION_BIT) << (7 * index);
+        if byte & CONTINUATION_BIT == 0 {
             // A final byte of 0 adds nothing to the value, so a shorter encoding exists.
             return match byte {
                 0 if index > 0 => Err(IntegerError::NotMinimal(value, index + 1)),
@@ -207,7 +216,7 @@ fn long_integer(bytes: &[u8]) -> Result<(u32, usize), IntegerError> {
         }
     }
     match bytes.len() {
-        0..4 => Err(IntegerError::Truncated),
+        0..INTEGER_BYTES_MAX => Err(IntegerError::Truncated),
         _ => Err(IntegerError::TooLong),
     }
 }

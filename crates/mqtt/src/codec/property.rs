@@ -165,11 +165,11 @@ impl<'a> Iterator for PropertiesIter<'a> {
             ValueType::Short => Property::Short(id, rest.u16().ok()?),
             ValueType::Long => Property::Long(id, rest.u32().ok()?),
             ValueType::Variable => Property::Variable(id, read_integer(rest).ok()?),
-            ValueType::Text => Property::Text(id, field(rest)?),
-            ValueType::Binary => Property::Binary(id, field(rest)?),
+            ValueType::Text => Property::Text(id, read_field(rest)?),
+            ValueType::Binary => Property::Binary(id, read_field(rest)?),
             ValueType::Pair => Property::User {
-                name: field(rest)?,
-                value: field(rest)?,
+                name: read_field(rest)?,
+                value: read_field(rest)?,
             },
         })
     }
@@ -177,7 +177,7 @@ impl<'a> Iterator for PropertiesIter<'a> {
 
 /// Reads a length-prefixed string or binary field (§1.5.4, §1.5.6).
 #[inline]
-fn field<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+fn read_field<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let length = reader.u16().ok()?;
     reader.bytes(usize::from(length)).ok()
 }

@@ -10,7 +10,9 @@ use super::decode::{
     Decoded, Rules, check_length, header_bytes_needed, read_field, read_packet_id, read_properties,
     violation,
 };
-use super::header::{FixedHeader, IntegerError, PacketType, decode_integer, fixed_header};
+use super::header::{
+    FixedHeader, IntegerError, PacketType, TYPE_SHIFT, decode_integer, fixed_header,
+};
 use super::packet::{PacketId, Version};
 use super::property::{Properties, PropertyId};
 use super::topic::TopicName;
@@ -80,11 +82,17 @@ pub struct PublishStart<'a> {
 pub(crate) const DUP: u8 = 0b1000;
 pub(crate) const RETAIN: u8 = 0b0001;
 
+const QOS_SHIFT: u8 = 1;
+const QOS_MASK: u8 = 0b11 << QOS_SHIFT;
+
+pub(super) const TOPIC_LENGTH_BYTES: usize = 2;
+pub(super) const PACKET_ID_BYTES: usize = 2;
+
 /// First byte of a PUBLISH.
 #[inline]
 pub(super) fn first_byte(dup: bool, qos: Qos, retain: bool) -> u8 {
     let dup = if dup { DUP } else { 0 };
-    (PacketType::Publish as u8) << 4 | dup | qos.number() << 1 | u8::from(retain)
+    (PacketType::Publish as u8) << TYPE_SHIFT | dup | qos.number() << QOS_SHIFT | u8::from(retain)
 }
 
 /// The flags in the first byte of a PUBLISH.
@@ -99,7 +107,7 @@ impl PublishFlags {
     /// Reads and validates the flags. MQTT 3.1 allows DUP with QoS 0.
     #[inline]
     pub(super) fn read(first: u8, version: Version) -> Result<Self, Rule> {
-        let qos = Qos::new(first >> 1 & 0b11).ok_or(Rule::PublishQos)?;
+        let qos = Qos::new((first & QOS_MASK) >> QOS_SHIFT).ok_or(Rule::PublishQos)?;
         let dup = first & DUP != 0;
         if dup && qos == Qos::AtMostOnce && version != Version::V3_1 {
             return Err(Rule::DupOfQos0);
@@ -168,51 +176,61 @@ fn read_start<'a>(
     }
     let flags = PublishFlags::read(header.first, version)?;
     check_length(&header, version, rules)?;
+
     let packet = input.get(..header.packet_bytes()).unwrap_or(input);
     let body = packet.get(header.header_bytes..).unwrap_or_default();
-    let head_bytes = match variable_header_bytes(body, &header, flags.qos, version) {
+    let payload_offset = match variable_header_bytes(body, &header, flags.qos, version) {
         Ok(bytes) => header.header_bytes + bytes,
         // A field extends past the end of the complete packet; `read_publish` rejects that.
         Err(_) if packet.len() == header.packet_bytes() => packet.len(),
-        Err(needed) => {
+        Err(BytesNeeded(needed)) => {
             let needed = header.header_bytes + needed;
             return Ok(Decoded::Incomplete(needed.min(header.packet_bytes())));
         }
     };
+
     let mut reader = Reader::new(body);
     let publish = read_publish(flags, &mut reader, version, rules)?;
-    let payload_bytes = header.packet_bytes() - head_bytes;
+    let payload_bytes = header.packet_bytes() - payload_offset;
     let start = PublishStart {
         publish,
         payload_bytes,
     };
-    Ok(Decoded::Packet(start, head_bytes))
+    Ok(Decoded::Packet(start, payload_offset))
 }
 
-/// Returns the size of the variable header: the topic name, packet identifier and properties. If
-/// `body` is too short, returns `Err` with the length that it must have for the next attempt.
+/// The length that an incomplete body must reach before decoding is tried again.
+struct BytesNeeded(usize);
+
+/// Returns the size of the variable header: the topic name, packet identifier and properties.
 fn variable_header_bytes(
     body: &[u8],
     header: &FixedHeader,
     qos: Qos,
     version: Version,
-) -> Result<usize, usize> {
-    let remaining = header.remaining_bytes as usize;
-    // The topic's length prefix and the packet identifier take two bytes each.
-    let topic_bytes = body.first_chunk::<2>().ok_or(2_usize)?;
-    let mut end = 2 + usize::from(u16::from_be_bytes(*topic_bytes));
+) -> Result<usize, BytesNeeded> {
+    let topic_length = body.first_chunk().ok_or(BytesNeeded(TOPIC_LENGTH_BYTES))?;
+    let mut end = TOPIC_LENGTH_BYTES + usize::from(u16::from_be_bytes(*topic_length));
     if qos != Qos::AtMostOnce {
-        end += 2;
+        end += PACKET_ID_BYTES;
     }
+
+    // An invalid property length is ignored here, because `read_publish` then rejects the packet.
     if version.is_5() {
-        match decode_integer(body.get(end..).ok_or(end + 1)?) {
-            Ok((bytes, length)) if end + length + bytes as usize <= remaining => {
-                end += length + bytes as usize;
-            }
-            Err(IntegerError::Truncated) => return Err(body.len() + 1),
-            // `read_publish` rejects the invalid property length.
-            Ok(_) | Err(IntegerError::TooLong | IntegerError::NotMinimal(..)) => return Ok(end),
+        let rest = body.get(end..).ok_or(BytesNeeded(end + 1))?;
+        let properties_end = match decode_integer(rest) {
+            Ok((properties_bytes, prefix_bytes)) => end + prefix_bytes + properties_bytes as usize,
+            Err(IntegerError::Truncated) => return Err(BytesNeeded(body.len() + 1)),
+            Err(IntegerError::TooLong | IntegerError::NotMinimal(..)) => return Ok(end),
+        };
+        if properties_end > header.remaining_bytes as usize {
+            return Ok(end);
         }
+        end = properties_end;
     }
-    if end > body.len() { Err(end) } else { Ok(end) }
+
+    if end > body.len() {
+        return Err(BytesNeeded(end));
+    }
+    Ok(end)
 }

@@ -6,6 +6,7 @@
 //! ```
 
 use super::encode::{Oversize, PublishParts, put_publish_head};
+use super::header::PacketType;
 use super::packet::{PacketId, Version};
 use super::publish::{Qos, first_byte};
 use super::topic::TopicName;
@@ -16,7 +17,7 @@ use super::topic::TopicName;
 pub struct PublishTemplate {
     bytes: Vec<u8>,
     /// The offset of the packet identifier, if there is one.
-    id_at: Option<usize>,
+    packet_id_offset: Option<usize>,
     /// The length of a payload that the caller sends separately, or 0 if it is in `bytes`.
     external_payload_bytes: usize,
 }
@@ -70,7 +71,7 @@ impl PublishTemplate {
         payload: Payload<'_>,
     ) -> Result<(), Oversize> {
         self.bytes.clear();
-        self.id_at = None;
+        self.packet_id_offset = None;
         let (inline_payload, external_bytes) = match payload {
             Payload::Inside(bytes) => (bytes, 0),
             Payload::Apart(count) => (&[][..], count),
@@ -82,9 +83,9 @@ impl PublishTemplate {
         } else {
             None
         };
-        let id_at = put_publish_head(
+        let packet_id_offset = put_publish_head(
             &mut self.bytes,
-            first_byte(false, Qos::AtMostOnce, false),
+            PacketType::Publish.first_byte(),
             PublishParts {
                 version,
                 topic: topic.as_bytes(),
@@ -93,7 +94,7 @@ impl PublishTemplate {
                 payload_bytes: inline_payload.len() + external_bytes,
             },
         )?;
-        self.id_at = has_packet_id.then_some(id_at);
+        self.packet_id_offset = has_packet_id.then_some(packet_id_offset);
         self.bytes.extend_from_slice(inline_payload);
         Ok(())
     }
@@ -107,13 +108,16 @@ impl PublishTemplate {
     /// Whether deliveries of this template need a packet identifier.
     #[inline]
     pub fn has_packet_id(&self) -> bool {
-        self.id_at.is_some()
+        self.packet_id_offset.is_some()
     }
 
     /// Appends the packet for one receiver.
     #[inline]
     pub fn write(&self, delivery: Delivery, out: &mut Vec<u8>) {
-        debug_assert_eq!(delivery.packet_id.is_some(), self.id_at.is_some());
+        debug_assert_eq!(
+            delivery.packet_id.is_some(),
+            self.packet_id_offset.is_some()
+        );
         debug_assert_eq!(
             delivery.packet_id.is_some(),
             delivery.qos != Qos::AtMostOnce
@@ -123,9 +127,9 @@ impl PublishTemplate {
         if let Some(first) = out.get_mut(start) {
             *first = first_byte(delivery.dup, delivery.qos, delivery.retain);
         }
-        if let Some(id_at) = self.id_at
+        if let Some(offset) = self.packet_id_offset
             && let Some(packet_id) = delivery.packet_id
-            && let Some(rest) = out.get_mut(start + id_at..)
+            && let Some(rest) = out.get_mut(start + offset..)
             && let Some(target) = rest.first_chunk_mut()
         {
             *target = packet_id.number().to_be_bytes();

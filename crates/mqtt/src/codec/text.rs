@@ -20,7 +20,7 @@ pub enum TextPolicy {
 #[inline]
 pub(super) fn is_plain_ascii(bytes: &[u8]) -> bool {
     let Some(last) = bytes.last_chunk::<8>() else {
-        return special_byte_flags(short_word(bytes)) & HIGH_BITS == 0;
+        return special_byte_flags(pack_short_input(bytes)) & HIGH_BITS == 0;
     };
     // The last eight bytes cover whatever the loop leaves over. The overlap does no harm.
     let mut special = special_byte_flags(u64::from_le_bytes(*last));
@@ -35,7 +35,7 @@ pub(super) fn is_plain_ascii(bytes: &[u8]) -> bool {
 /// Packs fewer than eight bytes into a word. The rest of the word repeats input bytes or holds the
 /// letter `a`, so it cannot change the result of the check.
 #[inline]
-fn short_word(bytes: &[u8]) -> u64 {
+fn pack_short_input(bytes: &[u8]) -> u64 {
     if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
         return u64::from(u32::from_le_bytes(*first)) << 32 | u64::from(u32::from_le_bytes(*last));
     }
@@ -43,17 +43,19 @@ fn short_word(bytes: &[u8]) -> u64 {
     FILLER << 24 | byte_at(0) << 16 | byte_at(1) << 8 | byte_at(2)
 }
 
-/// Returns a word with a high bit set if any byte is below 0x20 (the subtraction borrows), above
-/// 0x7E (the addition reaches 0x80, or the bit was already set), or is `#` (0x23) or `+` (0x2B),
-/// which differ in one bit.
+/// Tests the eight bytes of `word` at once. The result has one of the [`HIGH_BITS`] set if any byte
+/// is *special*, which means that it is a wildcard or is not printable ASCII.
 #[inline]
 fn special_byte_flags(word: u64) -> u64 {
-    // `#` and `+` differ only in bit 3. Clearing that bit and comparing with `#` turns both into a
-    // zero byte, which gets its high bit when 1 is subtracted below.
-    let zero_for_wildcards = (word & (0xF7 * ONES)) ^ (0x23 * ONES);
-    word | word.wrapping_sub(0x20 * ONES)
-        | word.wrapping_add(ONES)
-        | zero_for_wildcards.wrapping_sub(ONES)
+    let non_ascii = word;
+    // Subtracting 0x20 from a lower byte wraps around, which sets its high bit.
+    let control = word.wrapping_sub(0x20 * ONES);
+    // Adding 1 turns DEL (0x7F) into 0x80.
+    let delete = word.wrapping_add(ONES);
+    // The mask 0xF7 turns `+` (0x2B) into `#` (0x23). The XOR turns `#` into 0, which wraps around
+    // when 1 is subtracted.
+    let wildcard = ((word & (0xF7 * ONES)) ^ (0x23 * ONES)).wrapping_sub(ONES);
+    non_ascii | control | delete | wildcard
 }
 
 /// The maximum string length, which a two-byte length prefix allows (§1.5.4).

@@ -80,7 +80,7 @@ impl<'a> TopicFilter<'a> {
         }
         let filter = Self {
             whole,
-            prefix_bytes: shared_prefix(whole)?,
+            prefix_bytes: shared_prefix_bytes(whole)?,
         };
         if has_too_many_levels(filter.levels(), levels_max) {
             return Err(Rule::FilterLevels);
@@ -95,11 +95,12 @@ impl<'a> TopicFilter<'a> {
         self.whole
     }
 
-    /// Returns the share name of a shared subscription, or `None` if the filter is not shared.
+    /// Returns `GROUP`, the share name of a shared subscription, or `None` if the filter is not
+    /// shared.
     #[inline]
     pub fn group(&self) -> Option<&'a [u8]> {
-        self.whole
-            .get(SHARED_PREFIX.len()..self.prefix_bytes.checked_sub(1)?)
+        let separator_offset = self.prefix_bytes.checked_sub(1)?;
+        self.whole.get(SHARED_PREFIX.len()..separator_offset)
     }
 
     /// Returns the filter without any `$share/GROUP/` prefix, for matching topic names.
@@ -115,7 +116,7 @@ impl<'a> TopicFilter<'a> {
 }
 
 /// Returns the length of the `$share/GROUP/` prefix, or 0 if the filter is not shared.
-fn shared_prefix(whole: &[u8]) -> Result<usize, Rule> {
+fn shared_prefix_bytes(whole: &[u8]) -> Result<usize, Rule> {
     let Some(rest) = whole.strip_prefix(SHARED_PREFIX) else {
         return Ok(0);
     };

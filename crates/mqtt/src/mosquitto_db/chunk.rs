@@ -1,11 +1,10 @@
-//! The chunks of mosquitto's persistence file.
+//! Parses the chunks of mosquitto's persistence file.
 //!
-//! Up to format 4, each string follows its length. From format 5, a chunk is a C structure with all
-//! lengths, then the strings. The structure's padding depends on the processor. Message numbers and
-//! times have the processor's byte order; other numbers are big-endian.
+//! Formats 3 and 4 are *unstructured*: each string follows its length. Formats 5 and 6 are
+//! *structured*: a chunk starts with a C structure that holds all lengths, and ends with the
+//! strings. The structure's padding depends on the processor.
 //!
-//! Each function below is named after the chunk or field that it reads. Those with the prefix
-//! `old_` read formats 3 and 4.
+//! Message numbers and times have the processor's byte order. Other numbers are big-endian.
 
 use menzil_core::Options;
 use menzil_core::mqtt_import::DeliveryStage;
@@ -19,7 +18,7 @@ pub(super) type MessageId = u64;
 pub(super) enum Chunk<'a> {
     Settings {
         /// Whether mosquitto wrote the file while it was shutting down.
-        is_final: bool,
+        is_clean_shutdown: bool,
     },
     Message(MessageId, Message<'a>),
     /// A reference from a client's session to a queued or in-flight message.
@@ -42,8 +41,7 @@ pub(super) struct ChunkError(pub(super) &'static str);
 
 const WRONG_LENGTH: &str = "has the wrong length for its content";
 
-/// The first format with C structures.
-const STRUCTURED: u32 = 5;
+const FIRST_STRUCTURED_FORMAT: u32 = 5;
 
 // The chunk types.
 const SETTINGS: u32 = 1;
@@ -58,19 +56,20 @@ pub(super) fn read_next<'a>(
     reader: &mut Reader<'a>,
     format: u32,
 ) -> Result<(u32, &'a [u8]), Truncated> {
-    let kind = if format < STRUCTURED {
+    let kind = if format < FIRST_STRUCTURED_FORMAT {
         reader.u16()?.into()
     } else {
         reader.u32()?
     };
-    if format != 4 || kind != MESSAGE {
+    let has_wrong_length = format == 4 && kind == MESSAGE;
+    if !has_wrong_length {
         return Ok((kind, reader.long_string()?));
     }
     // In format 4, the stated length of a message counts the publisher's identifier twice, so the
     // message is parsed to find its end.
     let _stated_length = reader.u32()?;
     let mut probe = Reader::new(reader.rest());
-    if let Err(ChunkError(WRONG_LENGTH)) = old_message(&mut probe, format) {
+    if let Err(ChunkError(WRONG_LENGTH)) = read_unstructured_message(&mut probe, format) {
         return Err(Truncated);
     }
     let length = reader.rest().len() - probe.rest().len();
@@ -80,18 +79,18 @@ pub(super) fn read_next<'a>(
 impl<'a> Chunk<'a> {
     pub(super) fn parse(kind: u32, content: &'a [u8], format: u32) -> Result<Self, ChunkError> {
         let reader = &mut Reader::new(content);
-        let is_structured = format >= STRUCTURED;
+        let is_structured = format >= FIRST_STRUCTURED_FORMAT;
         let chunk = match kind {
-            SETTINGS => settings(reader, is_structured)?,
-            MESSAGE if is_structured => message(reader)?,
-            MESSAGE => old_message(reader, format)?,
-            ENTRY if is_structured => entry(reader)?,
-            ENTRY => old_entry(reader)?,
+            SETTINGS => read_settings(reader, is_structured)?,
+            MESSAGE if is_structured => read_message(reader)?,
+            MESSAGE => read_unstructured_message(reader, format)?,
+            ENTRY if is_structured => read_entry(reader)?,
+            ENTRY => read_unstructured_entry(reader)?,
             RETAINED => Self::Retained(reader.u64()?),
-            SUBSCRIPTION if is_structured => subscription(reader)?,
-            SUBSCRIPTION => old_subscription(reader)?,
-            SESSION if is_structured => session(reader, format)?,
-            SESSION => old_session(reader)?,
+            SUBSCRIPTION if is_structured => read_subscription(reader)?,
+            SUBSCRIPTION => read_unstructured_subscription(reader)?,
+            SESSION if is_structured => read_session(reader, format)?,
+            SESSION => read_unstructured_session(reader)?,
             _ => return Err(ChunkError("has an unknown type")),
         };
         require(reader.is_empty(), WRONG_LENGTH)?;
@@ -99,12 +98,15 @@ impl<'a> Chunk<'a> {
     }
 }
 
-fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a>, ChunkError> {
-    // The last message number is not needed. It comes first from format 5, and last before that.
+fn read_settings<'a>(
+    reader: &mut Reader<'a>,
+    is_structured: bool,
+) -> Result<Chunk<'a>, ChunkError> {
+    // The last message number comes first from format 5, and last before that.
     if is_structured {
-        reader.u64()?;
+        let _last_message_id = reader.u64()?;
     }
-    let is_final = reader.u8()? != 0;
+    let is_clean_shutdown = reader.u8()? != 0;
     let id_bytes = reader.u8()?;
     require(
         id_bytes == 8,
@@ -112,26 +114,29 @@ fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a
     )?;
     if is_structured {
         // Skip the padding. This chunk has no strings after it.
-        after_padding(reader, [])?;
+        read_trailing_strings(reader, [])?;
     } else {
-        reader.u64()?;
+        let _last_message_id = reader.u64()?;
     }
-    Ok(Chunk::Settings { is_final })
+    Ok(Chunk::Settings { is_clean_shutdown })
 }
 
-fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, ChunkError> {
+fn read_unstructured_message<'a>(
+    reader: &mut Reader<'a>,
+    format: u32,
+) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u64()?;
     let mut publisher = Client {
-        id: string(reader)?,
+        id: read_string(reader)?,
         ..Client::default()
     };
     if format == 4 {
-        publisher.user = string(reader)?;
+        publisher.user = read_string(reader)?;
         publisher.port = reader.u16()?;
     }
     let _packet_ids = reader.u32()?;
-    let topic = string(reader)?;
-    let qos = qos(reader.u8()?)?;
+    let topic = read_string(reader)?;
+    let qos = check_qos(reader.u8()?)?;
     let _retain = reader.u8()?;
     let message = Message {
         topic,
@@ -143,16 +148,16 @@ fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Ch
     Ok(Chunk::Message(id, message))
 }
 
-fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
+fn read_message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u64()?;
-    let expires_at = time(reader)?;
+    let expires_at = read_time(reader)?;
     let payload_bytes = reader.u32()?;
     let _packet_id = reader.u16()?;
     let id_bytes = reader.u16()?;
     let user_bytes = reader.u16()?;
     let topic_bytes = reader.u16()?;
     let port = reader.u16()?;
-    let qos = qos(reader.u8()?)?;
+    let qos = check_qos(reader.u8()?)?;
     let _retain = reader.u8()?;
     let publisher = Client {
         id: reader.bytes(id_bytes.into())?,
@@ -164,7 +169,7 @@ fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let message = Message {
         topic,
         payload,
-        properties: properties(reader)?,
+        properties: read_properties(reader)?,
         qos,
         expires_at,
         publisher,
@@ -185,8 +190,8 @@ struct EntryFields {
 /// The retain flag and the duplicate flag have four bits each.
 const FLAG_MASK: u8 = 0x0F;
 
-fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
-    let client_id = string(reader)?;
+fn read_unstructured_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
+    let client_id = read_string(reader)?;
     let id = reader.u64()?;
     let packet_id = reader.u16()?;
     let [qos, retain, direction, state] = reader.u32()?.to_be_bytes();
@@ -199,10 +204,10 @@ fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
         retain: retain & FLAG_MASK != 0,
         is_duplicate: duplicate & FLAG_MASK != 0,
     };
-    entry_chunk(client_id, id, &fields)
+    build_entry_chunk(client_id, id, &fields)
 }
 
-fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
+fn read_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u64()?;
     let packet_id = reader.u16()?;
     let id_bytes = reader.u16()?;
@@ -210,7 +215,7 @@ fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let client_id = reader.bytes(id_bytes.into())?;
     // Skip the properties. They hold subscription identifiers, which Menzil takes from the
     // subscriptions instead.
-    properties(reader)?;
+    read_properties(reader)?;
     let fields = EntryFields {
         packet_id,
         qos,
@@ -219,10 +224,10 @@ fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
         retain: flags >> 4 != 0,
         is_duplicate: flags & FLAG_MASK != 0,
     };
-    entry_chunk(client_id, id, &fields)
+    build_entry_chunk(client_id, id, &fields)
 }
 
-fn entry_chunk<'a>(
+fn build_entry_chunk<'a>(
     client_id: &'a [u8],
     id: MessageId,
     fields: &EntryFields,
@@ -244,7 +249,7 @@ fn entry_chunk<'a>(
     };
     let entry = Entry {
         message: 0,
-        qos: qos(fields.qos)?,
+        qos: check_qos(fields.qos)?,
         retain: fields.retain,
         packet_id: fields.packet_id,
         stage,
@@ -257,24 +262,24 @@ fn entry_chunk<'a>(
     })
 }
 
-fn old_subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
-    let client_id = string(reader)?;
+fn read_unstructured_subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
+    let client_id = read_string(reader)?;
     let subscription = Subscription {
-        filter: string(reader)?,
-        options: Options(0).with_qos(qos(reader.u8()?)?),
+        filter: read_string(reader)?,
+        options: Options(0).with_qos(check_qos(reader.u8()?)?),
         id: 0,
     };
     Ok(Chunk::Subscription(client_id, subscription))
 }
 
-fn subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
+fn read_subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     let id = reader.u32()?;
     let lengths = [reader.u16()?, reader.u16()?];
-    let level = reader.u8()?;
+    let qos = reader.u8()?;
     let options = reader.u8()?;
-    let [client_id, filter] = after_padding(reader, lengths)?;
-    // Keep only No Local and Retain As Published, which are the options of a bridge.
-    let options = Options(options & Options::BRIDGE.0).with_qos(qos(level)?);
+    let [client_id, filter] = read_trailing_strings(reader, lengths)?;
+    // Keep only No Local and Retain As Published. `Options::BRIDGE` has exactly those bits.
+    let options = Options(options & Options::BRIDGE.0).with_qos(check_qos(qos)?);
     let subscription = Subscription {
         filter,
         options,
@@ -283,8 +288,8 @@ fn subscription<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     Ok(Chunk::Subscription(client_id, subscription))
 }
 
-fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
-    let id = string(reader)?;
+fn read_unstructured_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
+    let id = read_string(reader)?;
     let _last_packet_id = reader.u16()?;
     // The time of the disconnection is not used. Its size depends on the platform.
     let disconnected_at = reader.bytes(reader.rest().len())?;
@@ -299,17 +304,17 @@ fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, ChunkError> {
     }))
 }
 
-fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, ChunkError> {
-    let expires_at = time(reader)?;
+fn read_session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, ChunkError> {
+    let expires_at = read_time(reader)?;
     let expiry = reader.u32()?;
     let _last_packet_id = reader.u16()?;
     let id_bytes = reader.u16()?;
     let (port, user_bytes) = match format {
         // Format 5 stores neither the listener's port nor the user name.
-        STRUCTURED => (0, 0),
+        FIRST_STRUCTURED_FORMAT => (0, 0),
         _ => (reader.u16()?, reader.u16()?),
     };
-    let [id, user] = after_padding(reader, [id_bytes, user_bytes])?;
+    let [id, user] = read_trailing_strings(reader, [id_bytes, user_bytes])?;
     Ok(Chunk::Session(Session {
         client: Client { id, user, port },
         expiry,
@@ -319,24 +324,25 @@ fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, ChunkE
 }
 
 /// Skips the padding of a structure, and reads the strings that end the chunk.
-fn after_padding<'a, const N: usize>(
+fn read_trailing_strings<'a, const N: usize>(
     reader: &mut Reader<'a>,
     lengths: [u16; N],
 ) -> Result<[&'a [u8]; N], ChunkError> {
     let total: usize = lengths.into_iter().map(usize::from).sum();
     let padding = reader.rest().len().checked_sub(total).ok_or(Truncated)?;
+    // The fields have an even total size, and a structure is aligned to at most 8 bytes.
     require(padding < 8 && padding.is_multiple_of(2), WRONG_LENGTH)?;
     reader.bytes(padding)?;
     Ok(lengths.map(|length| reader.bytes(length.into()).unwrap_or_default()))
 }
 
-fn string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+fn read_string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     let length = reader.u16()?;
     reader.bytes(length.into())
 }
 
 /// Reads the properties that may end a chunk.
-fn properties<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+fn read_properties<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
     if reader.is_empty() {
         return Ok(&[]);
     }
@@ -345,16 +351,16 @@ fn properties<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
 }
 
 /// Reads a time in either byte order. Returns `None` for 0.
-fn time(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
+fn read_time(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
     let stored = reader.u64()?;
     // In the wrong byte order, any time before the year 2106 is a larger number.
     let seconds = stored.min(stored.swap_bytes());
     Ok((seconds > 0).then_some(seconds))
 }
 
-fn qos(level: u8) -> Result<u8, ChunkError> {
-    require(level <= 2, "has a QoS above 2")?;
-    Ok(level)
+fn check_qos(qos: u8) -> Result<u8, ChunkError> {
+    require(qos <= 2, "has a QoS above 2")?;
+    Ok(qos)
 }
 
 pub(super) fn require(condition: bool, reason: &'static str) -> Result<(), ChunkError> {

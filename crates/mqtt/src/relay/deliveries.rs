@@ -12,7 +12,7 @@ use crate::codec::PacketType;
 #[derive(Debug, Default)]
 pub(super) struct Deliveries {
     /// The packet identifier of each delivery and the packet that it awaits, oldest first.
-    held: VecDeque<(u16, Awaited)>,
+    pending: VecDeque<(u16, AwaitedPacket)>,
     /// Whether the client has already been sent every PUBREL that its earlier connections left in
     /// flight. See [`ClientInFlight::has_resent_all_pubrels`].
     pub(super) has_resent_pubrels: bool,
@@ -20,7 +20,7 @@ pub(super) struct Deliveries {
 
 /// The next packet of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Awaited {
+enum AwaitedPacket {
     /// The client's PUBACK.
     Ack,
     /// The client's PUBREC.
@@ -33,98 +33,98 @@ enum Awaited {
 
 impl Deliveries {
     pub(super) fn from_in_flight(in_flight: &ClientInFlight) -> Self {
-        let held = in_flight.deliveries.iter().map(|delivery| {
+        let pending = in_flight.deliveries.iter().map(|delivery| {
             let awaited = if delivery.qos == 1 {
-                Awaited::Ack
+                AwaitedPacket::Ack
             } else if delivery.is_released {
-                Awaited::Comp
+                AwaitedPacket::Comp
             } else {
-                Awaited::Rec
+                AwaitedPacket::Rec
             };
             (delivery.packet_id, awaited)
         });
         Self {
-            held: held.collect(),
+            pending: pending.collect(),
             has_resent_pubrels: in_flight.has_resent_all_pubrels,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.held.len()
+        self.pending.len()
     }
 
     pub(super) fn on_publish(&mut self, head: &PublishHead<'_>) {
         let awaited = match head.qos {
             0 => return,
-            1 => Awaited::Ack,
-            _ => Awaited::Rec,
+            1 => AwaitedPacket::Ack,
+            _ => AwaitedPacket::Rec,
         };
         // The leader resends the packets of earlier connections before any new message, so a
         // PUBLISH without DUP shows that all of them have been sent.
         if !head.is_duplicate {
             self.has_resent_pubrels = true;
         }
-        self.held.push_back((head.packet_id, awaited));
+        self.pending.push_back((head.packet_id, awaited));
     }
 
     pub(super) fn on_pubrec(&mut self, packet_id: u16, is_refusal: bool) {
         if is_refusal {
-            self.remove(packet_id, &[Awaited::Rec]);
-        } else if let Some(awaited @ Awaited::Rec) = self.find(packet_id) {
-            *awaited = Awaited::Rel;
+            self.remove(packet_id, &[AwaitedPacket::Rec]);
+        } else if let Some(awaited @ AwaitedPacket::Rec) = self.find(packet_id) {
+            *awaited = AwaitedPacket::Rel;
         }
     }
 
     pub(super) fn on_pubrel(&mut self, packet_id: u16) {
         match self.find(packet_id) {
-            Some(awaited) => *awaited = Awaited::Comp,
+            Some(awaited) => *awaited = AwaitedPacket::Comp,
             // The PUBLISH of this delivery was sent on an earlier connection.
-            None => self.held.push_back((packet_id, Awaited::Comp)),
+            None => self.pending.push_back((packet_id, AwaitedPacket::Comp)),
         }
     }
 
     pub(super) fn on_puback(&mut self, packet_id: u16) {
-        self.remove(packet_id, &[Awaited::Ack]);
+        self.remove(packet_id, &[AwaitedPacket::Ack]);
     }
 
     pub(super) fn on_pubcomp(&mut self, packet_id: u16) {
-        self.remove(packet_id, &[Awaited::Rel, Awaited::Comp]);
+        self.remove(packet_id, &[AwaitedPacket::Rel, AwaitedPacket::Comp]);
     }
 
-    fn find(&mut self, packet_id: u16) -> Option<&mut Awaited> {
-        let (_, awaited) = self.held.iter_mut().find(|(id, _)| *id == packet_id)?;
+    fn find(&mut self, packet_id: u16) -> Option<&mut AwaitedPacket> {
+        let (_, awaited) = self.pending.iter_mut().find(|(id, _)| *id == packet_id)?;
         Some(awaited)
     }
 
-    /// Removes a delivery if it awaits one of the `valid` packets.
-    fn remove(&mut self, packet_id: u16, valid: &[Awaited]) {
+    /// Removes a delivery if it awaits one of the `expected` packets.
+    fn remove(&mut self, packet_id: u16, expected: &[AwaitedPacket]) {
         let position = self
-            .held
+            .pending
             .iter()
-            .position(|(id, awaited)| *id == packet_id && valid.contains(awaited));
+            .position(|(id, awaited)| *id == packet_id && expected.contains(awaited));
         if let Some(position) = position {
-            self.held.remove(position);
+            self.pending.remove(position);
         }
     }
 
     /// Describes the deliveries for a new leader, and repeats each PUBREC that awaits its PUBREL.
     pub(super) fn resume(&self, in_flight: &mut ClientInFlight, to_leader: &mut Vec<u8>) {
         in_flight.has_resent_all_pubrels = self.has_resent_pubrels;
-        for (packet_id, awaited) in self.held.iter().copied() {
+        for (packet_id, awaited) in self.pending.iter().copied() {
             in_flight.deliveries.push(ClientDelivery {
                 packet_id,
-                qos: if awaited == Awaited::Ack { 1 } else { 2 },
-                is_released: awaited == Awaited::Comp,
+                qos: if awaited == AwaitedPacket::Ack { 1 } else { 2 },
+                is_released: awaited == AwaitedPacket::Comp,
             });
-            if awaited == Awaited::Rel {
+            if awaited == AwaitedPacket::Rel {
                 let [high, low] = packet_id.to_be_bytes();
-                // The 2 is the packet's remaining length.
-                to_leader.extend([PacketType::PubRec.first_byte(), 2, high, low]);
+                let remaining_length = 2;
+                to_leader.extend([PacketType::PubRec.first_byte(), remaining_length, high, low]);
             }
         }
     }
 
     pub(super) fn shrink(&mut self) {
-        self.held.shrink_to_fit();
+        self.pending.shrink_to_fit();
     }
 }

@@ -15,13 +15,12 @@ use menzil_core::ClientInFlight;
 use menzil_core::resume::{ChannelProgress, RelayOutput};
 
 use super::packet::{PublishHead, RawPacket};
-use crate::codec::{Ack, PacketId, PacketType, Properties, ReasonCode, Version};
+use crate::codec::{Ack, PacketId, PacketType, Properties, Qos, ReasonCode, Version};
 use crate::session::{Denied, MqttConfig, SuspendedState};
 
 #[derive(Debug, Default)]
 pub(super) struct InputBuffer {
-    /// The number of publishes that were executed.
-    executed: u64,
+    publishes_executed: u64,
     /// The publishes that are not known to be executed, oldest first.
     publishes: VecDeque<KeptPublish>,
     /// The packets of `publishes`, one after another.
@@ -31,7 +30,7 @@ pub(super) struct InputBuffer {
     /// The topic aliases that the executed publishes have set.
     aliases: BTreeMap<u16, Box<[u8]>>,
     /// The packet identifiers of the QoS 2 publishes that are between PUBREC and PUBCOMP.
-    received: BTreeSet<u16>,
+    incoming_qos2_ids: BTreeSet<u16>,
     requests: VecDeque<KeptRequest>,
     request_bytes: usize,
     /// The number of SUBSCRIBE and UNSUBSCRIBE packets that were answered.
@@ -43,7 +42,7 @@ pub(super) struct InputBuffer {
 #[derive(Debug)]
 struct KeptPublish {
     /// The length of the packet in `publish_bytes`.
-    bytes: usize,
+    length: usize,
     packet_id: u16,
     qos: u8,
     /// The topic alias that the publish sets, with its topic name.
@@ -64,25 +63,27 @@ struct Answer {
 struct KeptRequest {
     kind: PacketType,
     packet_id: u16,
-    /// The number of publishes that preceded the request.
-    position: u64,
+    preceding_publishes: u64,
     bytes: Box<[u8]>,
 }
+
+/// The error for a progress report that covers a publish which the client has not sent.
+pub(super) struct UnknownPublish;
 
 impl InputBuffer {
     /// Creates the state for a client whose own node was the leader until a planned leader change.
     pub(super) fn after_move(aliases: &[(u16, Box<[u8]>)], in_flight: &ClientInFlight) -> Self {
         Self {
-            executed: in_flight.publishes,
+            publishes_executed: in_flight.publishes,
             aliases: aliases.iter().cloned().collect(),
-            received: in_flight.incoming_qos2_ids.iter().copied().collect(),
+            incoming_qos2_ids: in_flight.incoming_qos2_ids.iter().copied().collect(),
             requests_answered: in_flight.requests,
             ..Self::default()
         }
     }
 
     /// Returns the memory used by the kept publishes and requests.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.publish_bytes.len()
             + self.publishes.len() * size_of::<KeptPublish>()
             + self.request_bytes
@@ -103,7 +104,7 @@ impl InputBuffer {
         };
         self.publish_bytes.extend(bytes);
         self.publishes.push_back(KeptPublish {
-            bytes: bytes.len(),
+            length: bytes.len(),
             packet_id: head.packet_id,
             qos: head.qos,
             new_alias: new_alias.map(Box::new),
@@ -115,7 +116,7 @@ impl InputBuffer {
         self.requests.push_back(KeptRequest {
             kind,
             packet_id: packet.packet_id(),
-            position: self.executed + self.publishes.len() as u64,
+            preceding_publishes: self.publishes_executed + self.publishes.len() as u64,
             bytes: packet.bytes.into(),
         });
     }
@@ -131,14 +132,26 @@ impl InputBuffer {
         };
         self.request_bytes -= request.bytes.len();
         if kind == PacketType::PubRel {
-            self.received.remove(&packet_id);
+            self.incoming_qos2_ids.remove(&packet_id);
         } else {
             self.requests_answered += 1;
         }
     }
 
+    pub(super) fn on_puback(&mut self, packet_id: u16) {
+        self.on_publish_answered(packet_id, Qos::AtLeastOnce.number());
+    }
+
+    pub(super) fn on_pubrec(&mut self, packet_id: u16, is_refusal: bool) {
+        self.on_publish_answered(packet_id, Qos::ExactlyOnce.number());
+        // No PUBREL follows a refusal.
+        if !is_refusal {
+            self.incoming_qos2_ids.insert(packet_id);
+        }
+    }
+
     /// Handles PUBACK or PUBREC. Answers are in order, so no earlier publish will get one.
-    pub(super) fn on_publish_answered(&mut self, packet_id: u16, qos: u8, is_refusal: bool) {
+    fn on_publish_answered(&mut self, packet_id: u16, qos: u8) {
         if let Some(index) = self
             .unanswered
             .iter()
@@ -154,20 +167,17 @@ impl InputBuffer {
             // earlier ones were executed.
             self.unanswered.clear();
             for _ in 0..=index {
-                self.release_publish();
+                self.pop_executed_publish();
             }
-        }
-        if qos == 2 && !is_refusal {
-            self.received.insert(packet_id);
         }
     }
 
     /// Frees the oldest publish, which was executed. Returns its packet identifier and QoS.
     #[inline]
-    fn release_publish(&mut self) -> Option<(u16, u8)> {
+    fn pop_executed_publish(&mut self) -> Option<(u16, u8)> {
         let publish = self.publishes.pop_front()?;
-        self.publish_bytes.drain(..publish.bytes);
-        self.executed += 1;
+        self.publish_bytes.drain(..publish.length);
+        self.publishes_executed += 1;
         if let Some(mapping) = publish.new_alias {
             let (alias, topic) = *mapping;
             self.aliases.insert(alias, topic);
@@ -176,27 +186,27 @@ impl InputBuffer {
     }
 
     /// Frees the publishes that the leader has executed, and records the answers that are due.
-    /// Returns false if the progress covers a publish that the client has not sent.
     pub(super) fn on_progress(
         &mut self,
         progress: &ChannelProgress,
         version: Version,
         config: &MqttConfig,
-    ) -> bool {
+    ) -> Result<(), UnknownPublish> {
         self.requests_executed = self.requests_executed.max(progress.requests);
-        while self.executed < progress.publishes {
-            let Some((packet_id, qos)) = self.release_publish() else {
-                return false;
+        while self.publishes_executed < progress.publishes {
+            let Some((packet_id, qos)) = self.pop_executed_publish() else {
+                return Err(UnknownPublish);
             };
             if qos == 0 {
                 continue;
             }
-            let reason = reason_of(progress, self.executed);
+            let reason = publish_reason(progress, self.publishes_executed);
             let closes_connection = reason == Some(ReasonCode::QuotaExceeded)
                 && config.refused_before_5 == Denied::Close;
             // Before MQTT 5.0, a refused publish gets no answer. A refusal that must close the
             // connection is still kept, so that `resume` fails on it.
-            if version.is_5() || closes_connection || !reason.is_some_and(ReasonCode::is_error) {
+            let gets_answer = version.is_5() || !reason.is_some_and(ReasonCode::is_error);
+            if gets_answer || closes_connection {
                 self.unanswered.push_back(Answer {
                     packet_id,
                     qos,
@@ -204,7 +214,7 @@ impl InputBuffer {
                 });
             }
         }
-        true
+        Ok(())
     }
 
     /// Prepares to continue on a new leader: answers the executed publishes, resends the other
@@ -219,16 +229,16 @@ impl InputBuffer {
         while let Some(answer) = self.unanswered.pop_front() {
             let reason = answer.encode(version, config, &mut out.to_client)?;
             if answer.qos == 2 && !reason.is_error() {
-                self.received.insert(answer.packet_id);
+                self.incoming_qos2_ids.insert(answer.packet_id);
             }
         }
         self.resend(&mut out.to_leader);
 
         state.aliases = self.aliases.clone().into_iter().collect();
-        state.open_publishes = self.received.len() as u64;
+        state.open_publishes = self.incoming_qos2_ids.len() as u64;
         let in_flight = &mut state.in_flight;
-        in_flight.incoming_qos2_ids = self.received.iter().copied().collect();
-        in_flight.publishes = self.executed;
+        in_flight.incoming_qos2_ids = self.incoming_qos2_ids.iter().copied().collect();
+        in_flight.publishes = self.publishes_executed;
         in_flight.resent_publishes = self.publishes.len() as u64;
         in_flight.requests = self.requests_answered;
         in_flight.repeated_requests = self.requests_executed.saturating_sub(in_flight.requests);
@@ -239,11 +249,13 @@ impl InputBuffer {
     fn resend(&mut self, to_leader: &mut Vec<u8>) {
         let mut bytes: &[u8] = self.publish_bytes.make_contiguous();
         let mut requests = self.requests.iter().peekable();
-        for (position, publish) in (self.executed..).zip(&self.publishes) {
-            while let Some(request) = requests.next_if(|request| request.position <= position) {
+        for (preceding_publishes, publish) in (self.publishes_executed..).zip(&self.publishes) {
+            while let Some(request) =
+                requests.next_if(|request| request.preceding_publishes <= preceding_publishes)
+            {
                 to_leader.extend_from_slice(&request.bytes);
             }
-            let (packet, rest) = bytes.split_at_checked(publish.bytes).unwrap_or_default();
+            let (packet, rest) = bytes.split_at_checked(publish.length).unwrap_or_default();
             to_leader.extend_from_slice(packet);
             bytes = rest;
         }
@@ -252,16 +264,12 @@ impl InputBuffer {
         }
     }
 
-    /// Frees the buffers if nothing is kept. Returns whether it did.
-    pub(super) fn shrink(&mut self) -> bool {
-        let is_empty = self.bytes() == 0;
-        if is_empty {
-            self.publishes = VecDeque::new();
-            self.publish_bytes = VecDeque::new();
-            self.requests = VecDeque::new();
-            self.unanswered.shrink_to_fit();
-        }
-        is_empty
+    /// Frees the buffers, which must hold no publish or request.
+    pub(super) fn free_buffers(&mut self) {
+        self.publishes = VecDeque::new();
+        self.publish_bytes = VecDeque::new();
+        self.requests = VecDeque::new();
+        self.unanswered.shrink_to_fit();
     }
 }
 
@@ -273,9 +281,9 @@ impl Answer {
         config: &MqttConfig,
         out: &mut Vec<u8>,
     ) -> Result<ReasonCode, &'static str> {
-        let unknown = "the result of a publish is no longer known";
-        let packet_id = PacketId::new(self.packet_id).ok_or(unknown)?;
-        let mut reason = self.reason.ok_or(unknown)?;
+        let unknown_result = "the result of a publish is no longer known";
+        let packet_id = PacketId::new(self.packet_id).ok_or(unknown_result)?;
+        let mut reason = self.reason.ok_or(unknown_result)?;
         if reason.is_error() && !version.is_5() {
             return Err("a publish was refused: a queue, a collection or the disk is full");
         }
@@ -283,7 +291,9 @@ impl Answer {
             1 => PacketType::PubAck,
             _ => PacketType::PubRec,
         };
-        if kind == PacketType::PubRec && !reason.is_error() && !config.optional_codes {
+        // "No matching subscribers" in PUBREC is an optional code, which the settings can disable.
+        let is_successful_pubrec = kind == PacketType::PubRec && !reason.is_error();
+        if is_successful_pubrec && !config.optional_codes {
             reason = ReasonCode::Success;
         }
         let ack = Ack {
@@ -291,15 +301,15 @@ impl Answer {
             reason,
             properties: Properties::EMPTY,
         };
-        ack.encode(kind, version, out).map_err(|_| unknown)?;
+        ack.encode(kind, version, out).map_err(|_| unknown_result)?;
         Ok(reason)
     }
 }
 
 /// Returns the reason code of the publish with that number. The progress report lists only outcomes
-/// other than success, and has dropped those up to number `forgotten`; for these the result is
-/// `None`.
-fn reason_of(progress: &ChannelProgress, number: u64) -> Option<ReasonCode> {
+/// other than success. Returns `None` if the leader has already dropped the outcome from its
+/// report.
+fn publish_reason(progress: &ChannelProgress, number: u64) -> Option<ReasonCode> {
     let index = progress
         .outcomes
         .partition_point(|outcome| outcome.last < number);

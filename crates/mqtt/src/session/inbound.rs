@@ -57,7 +57,7 @@ pub struct Inbound {
     /// Buffered input: an incomplete packet, or bytes received while processing is paused.
     buffered: Vec<u8>,
     /// The buffer length that is needed before decoding can continue.
-    needed: usize,
+    bytes_needed: usize,
     /// The protocol version; [`Version::V3_1_1`] until CONNECT is decoded.
     version: Version,
     /// The subscription options used before 5.0, where SUBSCRIBE carries only the QoS.
@@ -74,9 +74,9 @@ pub struct Inbound {
     authentication: Option<Box<Authentication>>,
     aliases: TopicAliases,
     /// A PUBLISH whose payload is partially received.
-    assembly: Option<Box<PartialPublish>>,
+    partial_publish: Option<Box<PartialPublish>>,
     /// A reusable buffer for the properties that are forwarded to subscribers.
-    scratch: Vec<u8>,
+    forwarded_properties: Vec<u8>,
     /// The number of QoS 1 and 2 messages received.
     publish_count: u64,
     /// The last value of [`Sink::answered`]: the number of those messages that are complete.
@@ -88,6 +88,7 @@ pub struct Inbound {
     is_read_paused: bool,
     /// Whether input waits for permissions that must be fetched from a remote server.
     precheck: precheck::Precheck,
+    /// Whether a resource alarm blocks publishes.
     alarm: AlarmState,
     throttle: Option<Box<Throttle>>,
     /// The deadline for completing authentication, after which the socket is closed.
@@ -117,7 +118,7 @@ enum Phase {
 impl Inbound {
     /// Creates the inbound half for a socket accepted at `now_ms`.
     pub fn new(config: Arc<MqttConfig>, connection: ConnectionId, now_ms: u64) -> Self {
-        let rules = rules_for(&config, config.connect_bytes_max);
+        let rules = decoding_rules(&config, config.connect_bytes_max);
         Self {
             connect_deadline_ms: Some(now_ms + config.connect_ms),
             throttle: Throttle::from_config(&config),
@@ -125,7 +126,7 @@ impl Inbound {
             connection,
             phase: Phase::Connect,
             buffered: Vec::new(),
-            needed: 0,
+            bytes_needed: 0,
             version: Version::V3_1_1,
             rules,
             client_id: Bytes::new(),
@@ -136,8 +137,8 @@ impl Inbound {
             pending_connect: None,
             authentication: None,
             aliases: TopicAliases::default(),
-            assembly: None,
-            scratch: Vec::new(),
+            partial_publish: None,
+            forwarded_properties: Vec::new(),
             publish_count: 0,
             answered: 0,
             keep_alive_timeout_ms: 0,
@@ -169,27 +170,12 @@ impl Inbound {
         }
         self.traffic.bytes += bytes.len() as u64;
 
-        let mut rest = bytes;
         let mut buffered = std::mem::take(&mut self.buffered);
-        while !buffered.is_empty() {
-            let used = self.consume(&buffered, entropy, out);
-            buffered.drain(..used);
-            if buffered.is_empty() || !self.wants_bytes() {
-                break;
-            }
-            // The buffer starts with an incomplete packet: complete it and retry.
-            let missing = self.needed.saturating_sub(buffered.len());
-            let (taken, left) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
-            if taken.is_empty() {
-                break;
-            }
-            buffered.extend_from_slice(taken);
-            rest = left;
-        }
+        let mut rest = self.consume_buffered(&mut buffered, bytes, entropy, out);
         // Decode the remaining bytes in place, so that complete packets are not copied.
         if buffered.is_empty() && !rest.is_empty() {
-            let used = self.consume(rest, entropy, out);
-            rest = rest.get(used..).unwrap_or_default();
+            let consumed = self.consume(rest, entropy, out);
+            rest = rest.get(consumed..).unwrap_or_default();
         }
 
         if self.phase == Phase::Ended {
@@ -202,9 +188,37 @@ impl Inbound {
         }
         self.buffered = buffered;
         if self.is_waiting_for_authentication() && self.buffered.len() > PAUSED_INPUT_BYTES_MAX {
-            // The client has sent too much during authentication. Close without a final packet.
+            // The client has sent too much without waiting for the result of its authentication.
             self.close_socket(CloseReason::Ahead, None, out);
         }
+    }
+
+    /// Processes the buffered input, and completes its last packet from `rest`. Returns the unused
+    /// part of `rest`.
+    #[inline]
+    fn consume_buffered<'a>(
+        &mut self,
+        buffered: &mut Vec<u8>,
+        mut rest: &'a [u8],
+        entropy: &mut dyn FnMut() -> u128,
+        out: &mut dyn Sink,
+    ) -> &'a [u8] {
+        while !buffered.is_empty() {
+            let consumed = self.consume(buffered, entropy, out);
+            buffered.drain(..consumed);
+            if buffered.is_empty() || !self.wants_bytes() {
+                break;
+            }
+            // The buffer starts with an incomplete packet: complete it and retry.
+            let missing = self.bytes_needed.saturating_sub(buffered.len());
+            let (piece, remaining) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
+            if piece.is_empty() {
+                break;
+            }
+            buffered.extend_from_slice(piece);
+            rest = remaining;
+        }
+        rest
     }
 
     /// Processes complete packets and payload chunks from the input. Returns the bytes consumed.
@@ -214,12 +228,13 @@ impl Inbound {
         entropy: &mut dyn FnMut() -> u128,
         out: &mut dyn Sink,
     ) -> usize {
-        let mut used = 0;
-        while let Some(rest) = input.get(used..).filter(|rest| !rest.is_empty()) {
+        let mut consumed = 0;
+        while let Some(rest) = input.get(consumed..).filter(|rest| !rest.is_empty()) {
             let mut is_publish = false;
             if let Some(throttle) = &mut self.throttle {
-                let next = rest.first().copied().and_then(PacketType::of);
-                is_publish = self.assembly.is_none() && next == Some(PacketType::Publish);
+                let packet_type = rest.first().copied().and_then(PacketType::of);
+                is_publish =
+                    self.partial_publish.is_none() && packet_type == Some(PacketType::Publish);
                 if throttle.must_wait(self.now_ms, is_publish) {
                     break;
                 }
@@ -230,11 +245,12 @@ impl Inbound {
             {
                 break;
             }
+
             let result = match self.phase {
                 Phase::Authenticating | Phase::Reauthenticating => break,
                 Phase::Ended => return input.len(),
                 Phase::Connect => self.handle_first_packet(rest, entropy, out),
-                Phase::Challenged | Phase::Running if self.assembly.is_some() => {
+                Phase::Challenged | Phase::Running if self.partial_publish.is_some() => {
                     self.append_payload(rest, out)
                 }
                 Phase::Running if self.alarm != AlarmState::Clear => {
@@ -249,15 +265,16 @@ impl Inbound {
                     rest.len()
                 }
             };
+
             if length == 0 {
                 break;
             }
             if let Some(throttle) = &mut self.throttle {
                 throttle.charge(self.now_ms, is_publish, length);
             }
-            used += length;
+            consumed += length;
         }
-        used
+        consumed
     }
 
     /// Closes the socket after [`menzil_core::SessionOutput::Ended`]. The outbound half has already
@@ -318,9 +335,10 @@ impl Inbound {
         if self.buffered.is_empty() {
             // An idle connection keeps no buffer.
             self.buffered = Vec::new();
-            self.scratch = Vec::new();
+            self.forwarded_properties = Vec::new();
         }
-        let is_past = |until: Option<u64>| until.is_some_and(|until| now_ms >= until);
+        let is_past =
+            |deadline_ms: Option<u64>| deadline_ms.is_some_and(|deadline_ms| now_ms >= deadline_ms);
         if is_past(self.connect_deadline_ms) {
             self.close_socket(CloseReason::ConnectTimeout, None, out);
         } else if is_past(self.keep_alive_deadline_ms()) {
@@ -377,11 +395,11 @@ impl Inbound {
 
     /// Returns the memory used by a partially received packet.
     pub fn assembling_bytes(&self) -> u64 {
-        let assembly = self
-            .assembly
+        let partial_publish = self
+            .partial_publish
             .as_ref()
-            .map_or(0, |assembly| assembly.memory_bytes());
-        self.buffered.len() as u64 + assembly
+            .map_or(0, |partial_publish| partial_publish.memory_bytes());
+        self.buffered.len() as u64 + partial_publish
     }
 
     /// Checks internal invariants, for tests and the simulation.
@@ -390,7 +408,7 @@ impl Inbound {
     /// If a buffer or flag is inconsistent with the connection's state.
     pub fn check_invariants(&self) {
         if self.phase == Phase::Ended {
-            assert!(self.buffered.is_empty() && self.assembly.is_none());
+            assert!(self.buffered.is_empty() && self.partial_publish.is_none());
             assert!(
                 !self.is_registered,
                 "the core was not notified of the close"
@@ -411,7 +429,7 @@ impl Inbound {
 }
 
 /// Returns the rules for decoding the packets of a client without an authentication method.
-fn rules_for(config: &MqttConfig, packet_bytes_max: u32) -> Rules {
+fn decoding_rules(config: &MqttConfig, packet_bytes_max: u32) -> Rules {
     Rules {
         peer: Peer::Client,
         packet_bytes_max,
@@ -421,5 +439,5 @@ fn rules_for(config: &MqttConfig, packet_bytes_max: u32) -> Rules {
     }
 }
 
-/// The limit on input buffered while authenticating; more than clients send before CONNACK.
+/// The limit on input buffered while authenticating. It is more than clients send before CONNACK.
 const PAUSED_INPUT_BYTES_MAX: usize = 256 << 10;

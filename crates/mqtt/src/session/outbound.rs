@@ -9,13 +9,15 @@
 //! holds deliveries and PUBREL (MQTT-4.6.0-4).
 //!
 //! The *driver* is the task that owns the socket. *Effects* come from the *core*, which holds the
-//! sessions and messages, and `after` is the journal index that an effect depends on. A *copy* is
-//! one subscriber's delivery of a message. It uses flow-control *credit*, which must be returned to
-//! the core even if the delivery is dropped.
+//! sessions and messages. An effect's `after` is the journal index that must be committed first.
+//!
+//! Each delivery, which the core calls a *copy*, uses flow-control *credit*. The credit must be
+//! returned to the core even if the delivery is dropped.
 
 mod aliases;
 mod close;
 mod compact;
+mod delivery;
 mod reasons;
 mod response;
 mod resume;
@@ -26,8 +28,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, CopyContent, Effect, Outbox, OwnedTopicDelivery, SendBuffer, SessionOutput,
-    SessionRequest, TopicDelivery, TopicRights, Verdict,
+    Effect, Outbox, OwnedTopicDelivery, SendBuffer, SessionOutput, SessionRequest, TopicDelivery,
+    TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
 use menzil_model::wire::Writer;
@@ -51,9 +53,11 @@ pub struct Outbound {
     outbox: Outbox,
     version: Version,
     packet_bytes_max: u32,
+    /// How a refused publish is handled before MQTT 5.0, which has no negative acknowledgement.
     refused_before_5: Denied,
     /// Whether negative acknowledgements include a reason string.
     sends_reason_strings: bool,
+    /// Whether to send the reason codes of [`crate::MqttConfig::optional_codes`].
     optional_codes: bool,
     phase: Phase,
     /// The highest journal index that is known to be committed.
@@ -61,7 +65,7 @@ pub struct Outbound {
     /// Pending responses, each with the journal index that it waits for.
     responses: VecDeque<(u64, Response)>,
     /// The highest journal index that a response has waited for.
-    responses_after: u64,
+    responses_commit_index: u64,
     /// Pending deliveries, each with the journal index that it waits for.
     deliveries: VecDeque<(u64, PendingDelivery)>,
     /// The cached header of the last delivery.
@@ -78,6 +82,7 @@ pub struct Outbound {
     /// The number of the client's publishes that have been completed.
     answered: u64,
     traffic: Traffic,
+    /// The counts of reason codes other than success.
     reasons: Reasons,
     last_sent_ms: u64,
     failure: Option<Fault>,
@@ -109,15 +114,15 @@ enum Phase {
 /// A delivery, or an entry that is ordered with the deliveries.
 #[derive(Debug)]
 enum PendingDelivery {
-    Copy(OwnedTopicDelivery),
+    Publish(OwnedTopicDelivery),
     /// A PUBREL. If `is_known` is false, it has the reason code "Packet Identifier not found".
-    Release {
+    PubRel {
         packet_id: u16,
         is_known: bool,
     },
     /// Holds later deliveries until a SUBACK is sent. MQTT 5.0 §3.8.4 lets them overtake it, but
     /// simple clients expect SUBACK as the next packet.
-    Subscribed,
+    SubAckBarrier,
 }
 
 impl Outbound {
@@ -133,7 +138,7 @@ impl Outbound {
             phase: Phase::Connecting,
             committed: 0,
             responses: VecDeque::new(),
-            responses_after: 0,
+            responses_commit_index: 0,
             deliveries: VecDeque::new(),
             template: None,
             aliases: None,
@@ -152,7 +157,7 @@ impl Outbound {
     /// Handles an effect addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         match effect {
-            Effect::Session { to, after, output } => self.output(to, after, output),
+            Effect::Session { to, after, output } => self.handle_session_output(to, after, output),
             // A closed connection needs no packet, and the other effects are not used for MQTT.
             Effect::Channel { .. }
             | Effect::Connection { .. }
@@ -161,12 +166,12 @@ impl Outbound {
         }
     }
 
-    fn output(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {
+    fn handle_session_output(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {
         match output {
             SessionOutput::Opened { session_present } => {
-                self.response(after, Response::ConnAck { session_present });
+                self.send_response(after, Response::ConnAck { session_present });
             }
-            SessionOutput::Copy(copy) => self.deliver_copy(&copy.borrowed(to, after)),
+            SessionOutput::Copy(delivery) => self.deliver_copy(&delivery.borrowed(to, after)),
             SessionOutput::Published {
                 packet_id,
                 qos,
@@ -178,7 +183,7 @@ impl Outbound {
                     Verdict::NoMatch => ReasonCode::NoMatchingSubscribers,
                     Verdict::Full => ReasonCode::QuotaExceeded,
                 };
-                self.published(after, packet_id, qos, reason);
+                self.send_publish_ack(after, packet_id, qos, reason);
             }
             SessionOutput::Release {
                 packet_id,
@@ -192,13 +197,13 @@ impl Outbound {
                     packet_id,
                     is_known: is_known || !self.optional_codes,
                 };
-                self.response(after, response);
+                self.send_response(after, response);
             }
             SessionOutput::Subscribed { packet_id, codes } => {
-                self.response(after, Response::SubAck { packet_id, codes });
+                self.send_response(after, Response::SubAck { packet_id, codes });
                 if !self.responses.is_empty() {
                     self.deliveries
-                        .push_back((self.responses_after, PendingDelivery::Subscribed));
+                        .push_back((self.responses_commit_index, PendingDelivery::SubAckBarrier));
                 }
             }
             SessionOutput::Unsubscribed {
@@ -206,7 +211,7 @@ impl Outbound {
                 were_there,
             } => {
                 let codes = self.unsub_ack_codes(were_there);
-                self.response(after, Response::UnsubAck { packet_id, codes });
+                self.send_response(after, Response::UnsubAck { packet_id, codes });
             }
             SessionOutput::Ended(reason) => self.on_session_ended(reason),
         }
@@ -236,14 +241,17 @@ impl Outbound {
 
     /// Encodes a delivery immediately if it may be sent now; otherwise buffers it.
     #[inline]
-    pub fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
-        if copy.after <= self.committed && self.deliveries.is_empty() && self.is_open() {
-            self.write_delivery(copy);
+    pub fn deliver_copy(&mut self, delivery: &TopicDelivery<'_>) {
+        let is_ready = delivery.after <= self.committed && self.deliveries.is_empty();
+        if is_ready && self.is_open() {
+            self.write_delivery(delivery);
         } else if self.is_closed_or_failed() {
-            self.credit += copy.credit_bytes();
+            self.credit += delivery.credit_bytes();
         } else {
-            self.deliveries
-                .push_back((copy.after, PendingDelivery::Copy(copy.to_owned())));
+            self.deliveries.push_back((
+                delivery.after,
+                PendingDelivery::Publish(delivery.to_owned()),
+            ));
         }
     }
 
@@ -251,7 +259,7 @@ impl Outbound {
         if self.is_closed_or_failed() {
             return;
         }
-        let pending = PendingDelivery::Release {
+        let pending = PendingDelivery::PubRel {
             packet_id,
             is_known,
         };
@@ -261,8 +269,8 @@ impl Outbound {
 
     /// Sends PUBACK or PUBREC once journal index `after` is committed.
     #[inline]
-    fn published(&mut self, after: u64, packet_id: u16, qos: u8, reason: ReasonCode) {
-        self.response(
+    fn send_publish_ack(&mut self, after: u64, packet_id: u16, qos: u8, reason: ReasonCode) {
+        self.send_response(
             after,
             Response::PublishAck {
                 packet_id,
@@ -273,14 +281,15 @@ impl Outbound {
     }
 
     #[inline]
-    fn response(&mut self, after: u64, response: Response) {
+    fn send_response(&mut self, after: u64, response: Response) {
         if self.is_closed_or_failed() {
             return;
         }
-        if after <= self.committed && self.responses.is_empty() && self.is_open() {
+        let is_ready = after <= self.committed && self.responses.is_empty();
+        if is_ready && self.is_open() {
             self.write_response(&response);
         } else {
-            self.responses_after = self.responses_after.max(after);
+            self.responses_commit_index = self.responses_commit_index.max(after);
             self.responses.push_back((after, response));
             self.write_ready_responses();
         }
@@ -292,40 +301,44 @@ impl Outbound {
             return;
         }
         match outgoing {
-            Outgoing::Accepted(accepted) => {
-                self.version = accepted.version;
-                self.packet_bytes_max = accepted.packet_bytes_max;
-                self.refused_before_5 = accepted.refused_before_5;
-                self.sends_reason_strings = accepted.explains;
-                self.optional_codes = accepted.optional_codes;
-                self.aliases = (accepted.topic_alias_max > 0)
-                    .then(|| Box::new(Aliases::new(accepted.topic_alias_max)));
-                if !accepted.mount_point.is_empty() {
-                    self.extras.get_or_insert_default().mount_point = accepted.mount_point.clone();
-                }
-                self.phase = Phase::Accepted(accepted);
-            }
-            // A refusal depends on no journal record, so it waits for index 0.
+            Outgoing::Accepted(accepted) => self.accept(accepted),
             Outgoing::Refused {
                 packet_id,
                 qos,
                 reason,
-            } => self.published(0, packet_id, qos, reason),
+            } => self.send_publish_ack(NO_COMMIT_NEEDED, packet_id, qos, reason),
             Outgoing::Rights(rights) => self.rights = rights,
             Outgoing::UnsubscribeDenied(positions) => {
                 self.extras.get_or_insert_default().unsubscribe_denied = positions;
             }
-            Outgoing::PingResp => self.packet(&[PacketType::PingResp.first_byte(), 0]),
-            Outgoing::Packet(packet) => self.packet(&packet),
+            Outgoing::PingResp => {
+                self.send_priority_packet(&[PacketType::PingResp.first_byte(), 0]);
+            }
+            Outgoing::Packet(packet) => self.send_priority_packet(&packet),
             Outgoing::Last(packet) => self.close(packet),
         }
     }
 
+    /// Applies the settings of an accepted connection.
+    fn accept(&mut self, accepted: Box<Accepted>) {
+        self.version = accepted.version;
+        self.packet_bytes_max = accepted.packet_bytes_max;
+        self.refused_before_5 = accepted.refused_before_5;
+        self.sends_reason_strings = accepted.explains;
+        self.optional_codes = accepted.optional_codes;
+        self.aliases = (accepted.topic_alias_max > 0)
+            .then(|| Box::new(Aliases::new(accepted.topic_alias_max)));
+        if !accepted.mount_point.is_empty() {
+            self.extras.get_or_insert_default().mount_point = accepted.mount_point.clone();
+        }
+        self.phase = Phase::Accepted(accepted);
+    }
+
     /// Sends a packet ahead of all pending output except CONNACK.
-    fn packet(&mut self, packet: &[u8]) {
+    fn send_priority_packet(&mut self, packet: &[u8]) {
         if let Phase::Accepted(_) = self.phase {
             self.responses
-                .push_back((0, Response::Packet(packet.to_vec())));
+                .push_back((NO_COMMIT_NEEDED, Response::Packet(packet.to_vec())));
         } else {
             self.traffic.packets += 1;
             self.outbox.write(|out| out.put(packet));
@@ -479,7 +492,8 @@ impl Outbound {
         while let Some((after, response)) = self.responses.front() {
             let is_conn_ack = matches!(self.phase, Phase::Accepted(_))
                 && matches!(response, Response::ConnAck { .. });
-            if *after > self.committed || !(self.is_open() || is_conn_ack) {
+            let may_send = self.is_open() || is_conn_ack;
+            if *after > self.committed || !may_send {
                 return;
             }
             if let Some((_, response)) = self.responses.pop_front() {
@@ -495,13 +509,12 @@ impl Outbound {
                 return;
             }
             match self.deliveries.pop_front() {
-                Some((after, PendingDelivery::Copy(copy))) => {
-                    // The connection ID is only a placeholder; it is not used for encoding.
-                    self.write_delivery(&copy.borrowed(ConnectionId(0), after));
+                Some((after, PendingDelivery::Publish(delivery))) => {
+                    self.write_delivery(&delivery.borrowed(UNUSED_CONNECTION_ID, after));
                 }
                 Some((
                     _,
-                    PendingDelivery::Release {
+                    PendingDelivery::PubRel {
                         packet_id,
                         is_known,
                     },
@@ -509,69 +522,9 @@ impl Outbound {
                     packet_id,
                     is_known,
                 }),
-                Some((_, PendingDelivery::Subscribed)) | None => {}
+                Some((_, PendingDelivery::SubAckBarrier)) | None => {}
             }
         }
-    }
-
-    #[inline]
-    fn write_delivery(&mut self, copy: &TopicDelivery<'_>) {
-        if let Some(rights) = &self.rights
-            && !rights.may_read(copy.notes().topic)
-        {
-            self.withhold(copy);
-            return;
-        }
-        let mut mount_point_bytes = 0;
-        if let Some(extras) = &self.extras {
-            // The client sees only topics below its mount point, and sees them without that prefix.
-            let visible = copy.notes().topic.strip_prefix(extras.mount_point.as_ref());
-            if visible.is_none_or(<[u8]>::is_empty) {
-                self.withhold(copy);
-                return;
-            }
-            mount_point_bytes = extras.mount_point.len();
-        }
-
-        let payload = Payload::of(copy);
-        let payload_bytes = payload.bytes();
-        let template = self.template.get_or_insert_default();
-        template.prepare(
-            copy,
-            mount_point_bytes,
-            self.version,
-            self.aliases.as_deref_mut(),
-        );
-        let packet_bytes = template.packet_bytes(payload_bytes);
-        if packet_bytes > self.packet_bytes_max.min(PACKET_BYTES_MAX) as usize {
-            template.undo_new_alias(self.aliases.as_deref_mut());
-            self.traffic.oversized += 1;
-            self.withhold(copy);
-            return;
-        }
-
-        self.traffic.count_publish(payload_bytes);
-        let start = self.outbox.end();
-        self.outbox.write(|out| {
-            out.reserve(packet_bytes.min(COPIED_BYTES_MAX));
-            template.write(copy, payload_bytes, out);
-            if let Payload::Inline(bytes) = payload {
-                out.put(bytes);
-            }
-        });
-        if let Payload::Shared(content) = payload {
-            append_shared_payload(&mut self.outbox, content);
-        }
-        // Record the credit that belongs to the bytes of this delivery.
-        self.outbox.mark(start, copy.credit_bytes());
-    }
-
-    /// Drops a delivery and acknowledges it on the client's behalf.
-    #[cold]
-    fn withhold(&mut self, copy: &TopicDelivery<'_>) {
-        self.credit += copy.credit_bytes();
-        self.requests
-            .extend(acknowledgement_of_withheld(copy.packet_id, copy.qos));
     }
 
     #[inline]
@@ -589,9 +542,9 @@ impl Outbound {
         }
         self.traffic.packets += 1;
 
-        let mut is_sent = true;
+        let mut fits = true;
         self.outbox.write(|out| {
-            is_sent = match (response, &self.phase) {
+            fits = match (response, &self.phase) {
                 (Response::ConnAck { session_present }, Phase::Accepted(accepted)) => {
                     response::encode_conn_ack(*session_present, accepted, out)
                 }
@@ -603,7 +556,7 @@ impl Outbound {
                 ),
             };
         });
-        if !is_sent {
+        if !fits {
             let text = "a response exceeds the client's Maximum Packet Size [MQTT-3.1.2-24]";
             self.fail(Fault::new(ReasonCode::PacketTooLarge, text));
         } else if let Response::ConnAck { .. } = response {
@@ -639,83 +592,16 @@ impl Outbound {
 
     fn drop_deliveries(&mut self) {
         for (after, pending) in std::mem::take(&mut self.deliveries) {
-            if let PendingDelivery::Copy(copy) = pending {
-                self.credit += copy.borrowed(ConnectionId(0), after).credit_bytes();
+            if let PendingDelivery::Publish(delivery) = pending {
+                self.credit += delivery
+                    .borrowed(UNUSED_CONNECTION_ID, after)
+                    .credit_bytes();
             }
         }
     }
 }
 
-/// Returns the request that settles a delivery which is not sent. For QoS 2 this is a failed
-/// PUBREC, which ends the exchange without PUBREL.
-fn acknowledgement_of_withheld(packet_id: u16, qos: u8) -> Option<SessionRequest> {
-    match qos {
-        0 => None,
-        1 => Some(SessionRequest::Acknowledge { packet_id }),
-        _ => Some(SessionRequest::Received {
-            packet_id,
-            is_refused: true,
-        }),
-    }
-}
-
-/// How a delivery's payload is written.
-#[derive(Clone, Copy)]
-enum Payload<'a> {
-    /// The payload is contiguous, and is copied into the output buffer.
-    Inline(&'a [u8]),
-    /// The payload is large or chunked, and is shared instead of copied.
-    Shared(CopyContent<'a>),
-}
-
-impl<'a> Payload<'a> {
-    #[inline]
-    fn of(copy: &TopicDelivery<'a>) -> Self {
-        match copy.content {
-            CopyContent::Stored(message)
-                if message.chunks().is_empty()
-                    && message.inline_body().len() <= COPIED_BYTES_MAX =>
-            {
-                Self::Inline(message.inline_body())
-            }
-            CopyContent::Passing { publish, .. } => match publish.payload {
-                Body::Whole(body) => Self::Inline(body),
-                Body::Parts(_) => Self::Shared(copy.content),
-            },
-            CopyContent::Stored(_) => Self::Shared(copy.content),
-        }
-    }
-
-    #[inline]
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Inline(bytes) => bytes.len(),
-            Self::Shared(CopyContent::Stored(message)) => {
-                usize::try_from(message.body_bytes()).unwrap_or(usize::MAX)
-            }
-            Self::Shared(CopyContent::Passing { publish, .. }) => match publish.payload {
-                Body::Whole(body) => body.len(),
-                Body::Parts(parts) => parts.iter().map(Bytes::len).sum(),
-            },
-        }
-    }
-}
-
-fn append_shared_payload(outbox: &mut Outbox, content: CopyContent<'_>) {
-    match content {
-        CopyContent::Stored(message) => {
-            for part in message.body_parts() {
-                outbox.share(part);
-            }
-        }
-        CopyContent::Passing { publish, .. } => match publish.payload {
-            Body::Whole(body) => outbox.write(|out| out.put(body)),
-            Body::Parts(parts) => parts.iter().for_each(|part| outbox.share(part.clone())),
-        },
-    }
-}
-
-/// Stored payloads above this size are shared instead of copied.
-const COPIED_BYTES_MAX: usize = 4096;
-/// The largest possible packet: the maximum remaining length plus the fixed header.
-const PACKET_BYTES_MAX: u32 = crate::codec::REMAINING_BYTES_MAX + 5;
+/// The journal index of output that depends on no record.
+const NO_COMMIT_NEEDED: u64 = 0;
+/// Borrowing a buffered delivery requires a connection ID, which this module never reads.
+const UNUSED_CONNECTION_ID: ConnectionId = ConnectionId(0);

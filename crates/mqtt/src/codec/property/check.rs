@@ -3,7 +3,7 @@
 use menzil_model::wire::Reader;
 
 use super::id::{Place, PropertyId, ValueType};
-use super::{Properties, field};
+use super::{Properties, read_field};
 use crate::codec::header::read_integer;
 use crate::codec::text::{TextPolicy, check_text};
 use crate::codec::violation::Rule;
@@ -24,19 +24,23 @@ pub(in crate::codec) fn check(
     let mut error = None;
     while !rest.is_empty() {
         let id = read_id(&mut rest)?;
-        let value_error = check_value(id, &mut rest, policy)?;
+        let is_valid = read_and_validate_value(id, &mut rest, policy)?;
         let property_error = if !id.is_allowed(place) {
             Some(Rule::PropertyMisplaced(id))
         } else if seen & id.bit() != 0 && !id.may_repeat(place) {
             Some(Rule::PropertyTwice(id))
+        } else if is_valid {
+            None
         } else {
-            value_error
+            Some(Rule::PropertyValue(id))
         };
         error = error.or(property_error);
         seen |= id.bit();
     }
-    let needs_method = seen & PropertyId::AuthenticationData.bit() != 0;
-    if needs_method && seen & PropertyId::AuthenticationMethod.bit() == 0 {
+
+    let has_auth_data = seen & PropertyId::AuthenticationData.bit() != 0;
+    let has_auth_method = seen & PropertyId::AuthenticationMethod.bit() != 0;
+    if has_auth_data && !has_auth_method {
         error = error.or(Some(Rule::AuthWithoutMethod));
     }
     match error {
@@ -50,13 +54,13 @@ fn read_id(rest: &mut Reader<'_>) -> Result<PropertyId, Rule> {
     PropertyId::new(number).ok_or(Rule::PropertyUnknown(number))
 }
 
-/// Reads and checks one property value. Returns `Ok(None)` if it is valid, `Ok(Some(rule))` if it
-/// is well-formed but not allowed, and `Err` if it cannot be parsed.
-fn check_value(
+/// Reads one property value, and returns whether the property may have that value. Fails if the
+/// value cannot be parsed.
+fn read_and_validate_value(
     id: PropertyId,
     rest: &mut Reader<'_>,
     policy: TextPolicy,
-) -> Result<Option<Rule>, Rule> {
+) -> Result<bool, Rule> {
     let is_valid = match id.kind() {
         ValueType::Flag => rest.u8().map_err(|_| Rule::Truncated)? <= 1,
         ValueType::Short => is_in_range(id, u32::from(rest.u16().map_err(|_| Rule::Truncated)?)),
@@ -64,7 +68,7 @@ fn check_value(
         ValueType::Variable => is_in_range(id, read_integer(rest)?),
         ValueType::Text => is_valid_text(id, read_text(rest, policy)?),
         ValueType::Binary => {
-            field(rest).ok_or(Rule::Truncated)?;
+            read_field(rest).ok_or(Rule::Truncated)?;
             true
         }
         ValueType::Pair => {
@@ -73,7 +77,7 @@ fn check_value(
             true
         }
     };
-    Ok((!is_valid).then_some(Rule::PropertyValue(id)))
+    Ok(is_valid)
 }
 
 fn is_in_range(id: PropertyId, value: u32) -> bool {
@@ -87,7 +91,7 @@ fn is_valid_text(id: PropertyId, text: &[u8]) -> bool {
 }
 
 fn read_text<'a>(rest: &mut Reader<'a>, policy: TextPolicy) -> Result<&'a [u8], Rule> {
-    let text = field(rest).ok_or(Rule::Truncated)?;
+    let text = read_field(rest).ok_or(Rule::Truncated)?;
     check_text(text, policy)?;
     Ok(text)
 }

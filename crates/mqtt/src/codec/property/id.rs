@@ -35,7 +35,7 @@ const ACK: u16 = Place::Ack as u16;
 const SUBSCRIBE: u16 = Place::Subscribe as u16;
 const DISCONNECT: u16 = Place::Disconnect as u16;
 const AUTH: u16 = Place::Auth as u16;
-const EVERYWHERE: u16 = 0x3FF;
+const EVERYWHERE: u16 = u16::MAX;
 
 /// The data type of a property value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

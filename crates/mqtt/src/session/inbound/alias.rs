@@ -48,7 +48,7 @@ impl TopicAliases {
 
     /// Maps the alias to the topic.
     pub(super) fn set(&mut self, alias: u16, topic: &[u8], max: u16) -> Result<(), Fault> {
-        check(alias, max)?;
+        check_alias_range(alias, max)?;
         let index = usize::from(alias);
         if self.topics.len() <= index {
             self.topics.resize_with(index + 1, Box::default);
@@ -63,7 +63,7 @@ impl TopicAliases {
 
     /// Resolves an alias. An unknown alias is a protocol error (§3.3.2.3.4).
     fn topic(&self, alias: u16, max: u16) -> Result<&[u8], Fault> {
-        check(alias, max)?;
+        check_alias_range(alias, max)?;
         match self.topics.get(usize::from(alias)) {
             Some(topic) if !topic.is_empty() => Ok(topic),
             _ => Err(Fault::protocol("PUBLISH: unknown topic alias [§3.3.2.3.4]")),
@@ -71,7 +71,7 @@ impl TopicAliases {
     }
 }
 
-fn check(alias: u16, max: u16) -> Result<(), Fault> {
+fn check_alias_range(alias: u16, max: u16) -> Result<(), Fault> {
     if alias == 0 || alias > max {
         let text =
             format!("PUBLISH: topic alias {alias} exceeds the maximum of {max} [MQTT-3.3.2-9]");

@@ -11,11 +11,12 @@ pub(super) struct PartialPublish {
     /// The packet up to its payload, as it was received.
     head: Vec<u8>,
     /// The number of payload bytes that have not been received yet.
-    missing: usize,
+    missing_bytes: usize,
     /// The chunk that is being filled.
     chunk: Vec<u8>,
+    /// The size of a full chunk.
     chunk_bytes: usize,
-    received: usize,
+    received_bytes: usize,
 }
 
 impl PartialPublish {
@@ -29,10 +30,10 @@ impl PartialPublish {
         Self {
             publish,
             head: head.to_vec(),
-            missing: payload_bytes,
+            missing_bytes: payload_bytes,
             chunk: Vec::new(),
             chunk_bytes: chunk_bytes.max(1),
-            received: 0,
+            received_bytes: 0,
         }
     }
 
@@ -43,35 +44,37 @@ impl PartialPublish {
     /// Returns the memory used, including a fixed overhead.
     pub(super) fn memory_bytes(&self) -> u64 {
         let head = self.head.len() + self.publish.topic.len() + self.publish.properties.len();
-        (OVERHEAD_BYTES + head + self.received) as u64
+        (OVERHEAD_BYTES + head + self.received_bytes) as u64
     }
 
     /// Appends payload bytes from the start of the input. Returns the bytes consumed.
     pub(super) fn append(&mut self, input: &[u8]) -> usize {
-        let mut payload = input.get(..self.missing).unwrap_or(input);
-        let taken = payload.len();
-        self.received += taken;
+        let mut payload = input.get(..self.missing_bytes).unwrap_or(input);
+        let consumed = payload.len();
+        self.received_bytes += consumed;
         while !payload.is_empty() {
             // Every chunk has the full size, except that the last holds only the rest of the
             // payload.
-            let target_bytes = (self.chunk.len() + self.missing).min(self.chunk_bytes);
-            let room = target_bytes - self.chunk.len();
-            let (piece, rest) = payload.split_at_checked(room).unwrap_or((payload, &[]));
-            self.grow(piece.len(), target_bytes);
+            let target_bytes = (self.chunk.len() + self.missing_bytes).min(self.chunk_bytes);
+            let free_bytes = target_bytes - self.chunk.len();
+            let (piece, rest) = payload
+                .split_at_checked(free_bytes)
+                .unwrap_or((payload, &[]));
+            self.grow_chunk(piece.len(), target_bytes);
             self.chunk.extend_from_slice(piece);
-            self.missing -= piece.len();
+            self.missing_bytes -= piece.len();
             payload = rest;
             if self.chunk.len() == target_bytes {
                 let chunk = std::mem::take(&mut self.chunk);
                 self.publish.payload.push(Bytes::from(chunk));
             }
         }
-        taken
+        consumed
     }
 
     /// Grows the chunk in steps, so that an announced size alone allocates no memory.
-    fn grow(&mut self, more: usize, target_bytes: usize) {
-        let needed = self.chunk.len() + more;
+    fn grow_chunk(&mut self, additional_bytes: usize, target_bytes: usize) {
+        let needed = self.chunk.len() + additional_bytes;
         if needed > self.chunk.capacity() {
             let capacity = needed.saturating_mul(GROWTH_FACTOR).min(target_bytes);
             self.chunk.reserve_exact(capacity - self.chunk.len());
@@ -80,17 +83,17 @@ impl PartialPublish {
 
     /// Returns the number of payload bytes not received yet.
     pub(super) fn missing_bytes(&self) -> usize {
-        self.missing
+        self.missing_bytes
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.missing == 0
+        self.missing_bytes == 0
     }
 
     /// Returns the bytes of the packet that were received so far.
     pub(super) fn into_input(self) -> Vec<u8> {
         let mut input = self.head;
-        input.reserve(self.received);
+        input.reserve(self.received_bytes);
         for chunk in self.publish.payload {
             input.extend_from_slice(&chunk);
         }

@@ -45,11 +45,11 @@ impl Authentication {
     pub(super) fn complete(&mut self, properties: &mut PropertyList, data: Option<&[u8]>) {
         self.round = 0;
         self.is_challenged = false;
-        self.push(properties, data);
+        self.push_properties(properties, data);
     }
 
     /// Adds the Authentication Method property, and Authentication Data if there is any.
-    fn push(&self, properties: &mut PropertyList, data: Option<&[u8]>) {
+    fn push_properties(&self, properties: &mut PropertyList, data: Option<&[u8]>) {
         properties.push(Property::Text(
             PropertyId::AuthenticationMethod,
             &self.method,
@@ -72,20 +72,21 @@ impl Inbound {
             let text = "AUTH: the authentication method differs from CONNECT's [MQTT-4.12.0-5]";
             return Err(Fault::protocol(text));
         }
+
         let is_challenged = authentication.is_challenged;
         let is_expected = if auth.reason == ReasonCode::ContinueAuthentication {
             is_challenged
         } else {
             // Re-authentication cannot start while another exchange is in progress.
-            auth.reason == ReasonCode::Reauthenticate
-                && self.phase == Phase::Running
-                && !is_challenged
+            let can_start = self.phase == Phase::Running && !is_challenged;
+            auth.reason == ReasonCode::Reauthenticate && can_start
         };
         if !is_expected {
             return Err(Fault::protocol(
                 "AUTH: unexpected at this stage of authentication [§4.12]",
             ));
         }
+
         let data = auth.properties.bytes(PropertyId::AuthenticationData);
         self.request_authentication(data.unwrap_or_default(), out);
         Ok(())
@@ -96,7 +97,7 @@ impl Inbound {
         if let Some(authentication) = &mut self.authentication {
             authentication.is_challenged = true;
             let mut properties = PropertyList::default();
-            authentication.push(&mut properties, Some(data));
+            authentication.push_properties(&mut properties, Some(data));
             self.send_auth(ReasonCode::ContinueAuthentication, &properties, out);
         }
     }
@@ -127,9 +128,12 @@ impl Inbound {
             properties: properties.as_properties(),
         });
         let mut packet = Vec::new();
-        let max = self.peer_packet_bytes_max;
+        let packet_bytes_max = self.peer_packet_bytes_max;
         // A packet over the client's size limit is not sent, and the client times out.
-        if auth.encode_within(Version::V5, max, &mut packet).is_ok() {
+        if auth
+            .encode_within(Version::V5, packet_bytes_max, &mut packet)
+            .is_ok()
+        {
             out.action(Action::Send(Outgoing::Packet(packet)));
         }
     }

@@ -29,14 +29,14 @@ impl Inbound {
         let final_packet = match self.phase {
             Phase::Connect => None,
             Phase::Authenticating | Phase::Challenged => {
-                let in_conn_ack = if REDIRECT_REASONS.contains(&reason) {
+                let conn_ack_reason = if REDIRECT_REASONS.contains(&reason) {
                     reason
                 } else {
                     ReasonCode::ServerUnavailable
                 };
-                self.encode_conn_ack(in_conn_ack, None)
+                self.encode_conn_ack(conn_ack_reason, None)
             }
-            Phase::Running | Phase::Reauthenticating => self.disconnect(reason, None),
+            Phase::Running | Phase::Reauthenticating => self.encode_disconnect(reason, None),
             Phase::Ended => return,
         };
         self.close_socket(CloseReason::Stopped(reason), final_packet, out);
@@ -69,7 +69,7 @@ impl Inbound {
     /// `has_conn_ack` says whether the client has been accepted. If not, the packet is a CONNACK.
     pub fn unavailable(&self, has_conn_ack: bool, text: &str) -> Option<Vec<u8>> {
         if has_conn_ack {
-            self.disconnect(ReasonCode::ShuttingDown, Some(text))
+            self.encode_disconnect(ReasonCode::ShuttingDown, Some(text))
         } else {
             self.encode_conn_ack(ReasonCode::ServerUnavailable, Some(text))
         }
@@ -81,9 +81,8 @@ impl Inbound {
         if !self.version.is_5() {
             return None;
         }
-        // `ShuttingDown` is not sent. It only keeps `final_properties` from adding the configured
-        // server reference, because `server` is added instead.
-        let mut properties = self.final_properties(ReasonCode::ShuttingDown, Some(text));
+        let mut properties = PropertyList::default();
+        self.push_reason_string(&mut properties, Some(text));
         properties.push(Property::Text(
             PropertyId::ServerReference,
             server.as_bytes(),
@@ -111,7 +110,7 @@ impl Inbound {
     /// Closes the connection after a keep alive timeout, as if the network had failed
     /// (MQTT-3.1.2-22).
     pub(super) fn close_on_keep_alive_timeout(&mut self, out: &mut dyn Sink) {
-        let final_packet = self.disconnect(ReasonCode::KeepAliveTimeout, None);
+        let final_packet = self.encode_disconnect(ReasonCode::KeepAliveTimeout, None);
         self.close_socket(CloseReason::KeepAliveTimeout, final_packet, out);
     }
 
@@ -124,16 +123,20 @@ impl Inbound {
             _ if !fault.is_told => None,
             Phase::Connect => None,
             Phase::Authenticating | Phase::Challenged => self.encode_conn_ack(fault.reason, text),
-            Phase::Running | Phase::Reauthenticating => self.disconnect(fault.reason, text),
+            Phase::Running | Phase::Reauthenticating => self.encode_disconnect(fault.reason, text),
         };
         self.close_socket(CloseReason::Violated(fault), final_packet, out);
     }
 
-    /// Refuses a CONNECT.
+    /// Refuses a CONNECT with `text` as the reason string. An empty text is omitted.
     pub(super) fn refuse(&mut self, reason: ReasonCode, text: &str, out: &mut dyn Sink) {
         let reason_string = if text.is_empty() { None } else { Some(text) };
         let final_packet = self.encode_conn_ack(reason, reason_string);
         self.close_socket(CloseReason::Refused(reason), final_packet, out);
+    }
+
+    pub(super) fn refuse_without_text(&mut self, reason: ReasonCode, out: &mut dyn Sink) {
+        self.refuse(reason, "", out);
     }
 
     /// Closes the connection after an unauthorized publish, which cannot be reported before 5.0.
@@ -182,8 +185,8 @@ impl Inbound {
         self.phase = Phase::Ended;
         self.connect_deadline_ms = None;
         self.buffered = Vec::new();
-        self.scratch = Vec::new();
-        self.assembly = None;
+        self.forwarded_properties = Vec::new();
+        self.partial_publish = None;
         self.pending_connect = None;
         self.authentication = None;
     }
@@ -205,7 +208,7 @@ impl Inbound {
 
     /// Encodes a DISCONNECT with `text` as its reason string. Returns `None` before MQTT 5.0, where
     /// a server cannot send it, or if it exceeds the client's size limit.
-    fn disconnect(&self, reason: ReasonCode, text: Option<&str>) -> Option<Vec<u8>> {
+    fn encode_disconnect(&self, reason: ReasonCode, text: Option<&str>) -> Option<Vec<u8>> {
         if self.version != Version::V5 {
             return None;
         }
@@ -222,11 +225,7 @@ impl Inbound {
         if !self.version.is_5() {
             return properties;
         }
-        if self.config.reason_strings
-            && let Some(text) = text
-        {
-            properties.push(Property::Text(PropertyId::ReasonString, text.as_bytes()));
-        }
+        self.push_reason_string(&mut properties, text);
         if let Some(server) = &self.config.server_reference
             && REDIRECT_REASONS.contains(&reason)
         {
@@ -236,6 +235,14 @@ impl Inbound {
             ));
         }
         properties
+    }
+
+    fn push_reason_string(&self, properties: &mut PropertyList, text: Option<&str>) {
+        if self.config.reason_strings
+            && let Some(text) = text
+        {
+            properties.push(Property::Text(PropertyId::ReasonString, text.as_bytes()));
+        }
     }
 
     fn encode_final(&self, packet: &Packet<'_>) -> Option<Vec<u8>> {

@@ -10,7 +10,7 @@ use menzil_model::{ConnectionId, Name};
 use super::alias::TopicAliases;
 use super::precheck::Precheck;
 use super::resource_alarm::AlarmState;
-use super::{Inbound, Phase, rules_for};
+use super::{Inbound, Phase, decoding_rules};
 use crate::codec::Version;
 use crate::session::config::MqttConfig;
 use crate::session::keep_alive_timeout_ms;
@@ -22,11 +22,12 @@ pub struct CompactInbound(Form);
 
 #[derive(Debug)]
 enum Form {
-    Full(Box<Inbound>),
+    Expanded(Box<Inbound>),
     Idle(Idle),
 }
 
 /// A connected client with no partial packet, topic alias, authentication method or rate limit.
+/// Fields without a comment come from [`Inbound`].
 #[derive(Debug)]
 struct Idle {
     config: Arc<MqttConfig>,
@@ -34,7 +35,7 @@ struct Idle {
     client_id: Bytes,
     user: Name,
     /// The number of QoS 1 and 2 publishes received.
-    published: u64,
+    publish_count: u64,
     last_received_ms: u64,
     /// The number of those publishes that are not known to be complete. It can saturate only before
     /// MQTT 5.0, where the Receive Maximum is not enforced and the value is not used.
@@ -51,23 +52,23 @@ struct Idle {
 impl CompactInbound {
     /// Wraps an inbound half.
     pub fn new(inbound: Inbound) -> Self {
-        Self(Form::Full(Box::new(inbound)))
+        Self(Form::Expanded(Box::new(inbound)))
     }
 
     /// Returns the inbound half, rebuilding it if it is idle.
     #[inline]
     pub fn expand(&mut self) -> &mut Inbound {
         match self.0 {
-            Form::Full(ref mut inbound) => inbound,
+            Form::Expanded(ref mut inbound) => inbound,
             Form::Idle(_) => self.rebuild(),
         }
     }
 
     fn rebuild(&mut self) -> &mut Inbound {
         if let Form::Idle(idle) = &mut self.0 {
-            self.0 = Form::Full(Box::new(idle.take_inbound()));
+            self.0 = Form::Expanded(Box::new(idle.take_inbound()));
         }
-        // The form is now `Full`, so this call returns at once.
+        // The form is now `Expanded`, so this call returns at once.
         self.expand()
     }
 
@@ -76,7 +77,7 @@ impl CompactInbound {
     #[inline]
     pub fn as_expanded(&self) -> Option<&Inbound> {
         match &self.0 {
-            Form::Full(inbound) => Some(inbound),
+            Form::Expanded(inbound) => Some(inbound),
             Form::Idle(_) => None,
         }
     }
@@ -84,7 +85,7 @@ impl CompactInbound {
     /// Compacts the inbound half if it is idle. Call [`Inbound::take_traffic`] first, because a
     /// connection with uncollected traffic counters is not compacted.
     pub fn compact(&mut self) {
-        if let Form::Full(inbound) = &mut self.0
+        if let Form::Expanded(inbound) = &mut self.0
             && let Some(idle) = Idle::take_from(inbound)
         {
             self.0 = Form::Idle(idle);
@@ -94,7 +95,7 @@ impl CompactInbound {
     /// See [`Inbound::client_id`].
     pub fn client_id(&self) -> &Bytes {
         match &self.0 {
-            Form::Full(inbound) => inbound.client_id(),
+            Form::Expanded(inbound) => inbound.client_id(),
             Form::Idle(idle) => &idle.client_id,
         }
     }
@@ -102,7 +103,7 @@ impl CompactInbound {
     /// See [`Inbound::deadline`].
     pub fn deadline(&self) -> Option<u64> {
         match &self.0 {
-            Form::Full(inbound) => inbound.deadline(),
+            Form::Expanded(inbound) => inbound.deadline(),
             Form::Idle(idle) if idle.keep_alive_seconds == 0 => None,
             Form::Idle(idle) => {
                 Some(idle.last_received_ms + keep_alive_timeout_ms(idle.keep_alive_seconds))
@@ -145,19 +146,22 @@ impl CompactInbound {
 impl Idle {
     /// Takes the state of an idle connection. Returns `None`, and changes nothing, if it is busy.
     fn take_from(inbound: &mut Inbound) -> Option<Self> {
-        let is_idle = inbound.phase == Phase::Running
-            && inbound.buffered.is_empty()
+        let is_connected = inbound.phase == Phase::Running
             && inbound.is_registered
-            && !inbound.is_read_paused
+            && inbound.connect_deadline_ms.is_none();
+        let has_partial_input = !inbound.buffered.is_empty() || inbound.partial_publish.is_some();
+        if !is_connected || has_partial_input {
+            return None;
+        }
+
+        let is_reading = !inbound.is_read_paused
             && inbound.precheck != Precheck::Waiting
-            && matches!(inbound.alarm, AlarmState::Clear | AlarmState::Raised)
-            && inbound.assembly.is_none()
-            && inbound.authentication.is_none()
-            && inbound.throttle.is_none()
-            && inbound.connect_deadline_ms.is_none()
-            && inbound.aliases.len() == 0
-            && inbound.traffic == Traffic::default();
-        if !is_idle {
+            && matches!(inbound.alarm, AlarmState::Clear | AlarmState::Raised);
+        let has_other_state = inbound.authentication.is_some()
+            || inbound.throttle.is_some()
+            || inbound.aliases.len() > 0
+            || inbound.traffic != Traffic::default();
+        if !is_reading || has_other_state {
             return None;
         }
 
@@ -168,7 +172,7 @@ impl Idle {
             connection: inbound.connection,
             client_id: std::mem::take(&mut inbound.client_id),
             user: inbound.user.clone(),
-            published: inbound.publish_count,
+            publish_count: inbound.publish_count,
             last_received_ms: inbound.last_received_ms,
             unanswered: u32::try_from(unanswered).unwrap_or(u32::MAX),
             peer_packet_bytes_max: inbound.peer_packet_bytes_max,
@@ -187,10 +191,10 @@ impl Idle {
             connection: self.connection,
             phase: Phase::Running,
             buffered: Vec::new(),
-            needed: 0,
+            bytes_needed: 0,
             version: self.version,
             implied_options: self.implied_options,
-            rules: rules_for(&self.config, self.config.packet_bytes_max),
+            rules: decoding_rules(&self.config, self.config.packet_bytes_max),
             client_id: std::mem::take(&mut self.client_id),
             user: self.user.clone(),
             peer_packet_bytes_max: self.peer_packet_bytes_max,
@@ -198,10 +202,10 @@ impl Idle {
             pending_connect: None,
             authentication: None,
             aliases: TopicAliases::default(),
-            assembly: None,
-            scratch: Vec::new(),
-            publish_count: self.published,
-            answered: self.published - u64::from(self.unanswered),
+            partial_publish: None,
+            forwarded_properties: Vec::new(),
+            publish_count: self.publish_count,
+            answered: self.publish_count - u64::from(self.unanswered),
             keep_alive_timeout_ms: keep_alive_timeout_ms(self.keep_alive_seconds),
             now_ms: self.last_received_ms,
             last_received_ms: self.last_received_ms,

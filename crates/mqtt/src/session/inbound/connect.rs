@@ -51,18 +51,18 @@ impl Inbound {
             Ok(Decoded::Packet(connect, length)) => {
                 self.traffic.packets += 1;
                 self.traffic.connects += 1;
-                self.connect(&connect, entropy, out);
+                self.handle_connect(&connect, entropy, out);
                 Ok(length)
             }
             Ok(Decoded::Incomplete(needed)) => {
-                self.needed = needed;
+                self.bytes_needed = needed;
                 Ok(0)
             }
             Err(violation) => {
                 if let Rule::ProtocolLevel(_) = violation.rule {
                     // For an unknown version, reply in the oldest CONNACK format, which has no
                     // reason string.
-                    self.refuse(ReasonCode::UnsupportedVersion, "", out);
+                    self.refuse_without_text(ReasonCode::UnsupportedVersion, out);
                     return Ok(input.len());
                 }
                 Err(violation.into())
@@ -70,7 +70,7 @@ impl Inbound {
         }
     }
 
-    fn connect(
+    fn handle_connect(
         &mut self,
         connect: &Connect<'_>,
         entropy: &mut dyn FnMut() -> u128,
@@ -88,10 +88,10 @@ impl Inbound {
             .unwrap_or(u32::MAX);
 
         if !self.config.versions.contains(&connect.version) {
-            self.refuse(ReasonCode::UnsupportedVersion, "", out);
+            self.refuse_without_text(ReasonCode::UnsupportedVersion, out);
             return;
         }
-        let Some(client_id) = self.client_id_of(connect, entropy) else {
+        let Some(client_id) = self.choose_client_id(connect, entropy) else {
             let text = "CONNECT: a client identifier is needed [MQTT-3.1.3-8]";
             self.refuse(ReasonCode::ClientIdNotValid, text, out);
             return;
@@ -104,7 +104,7 @@ impl Inbound {
             return;
         }
 
-        self.pending_connect = Some(Box::new(self.pending_connect_of(connect)));
+        self.pending_connect = Some(Box::new(self.build_pending_connect(connect)));
         let method = connect.properties.bytes(PropertyId::AuthenticationMethod);
         self.rules.has_auth = method.is_some();
         let data = connect.properties.bytes(PropertyId::AuthenticationData);
@@ -136,7 +136,7 @@ impl Inbound {
 
     /// Returns the client's identifier or generates one. Returns `None` if the client had to supply
     /// one (§3.1.3.1; MQTT-3.1.3-7 of 3.1.1; 3.1 §3.1).
-    fn client_id_of(
+    fn choose_client_id(
         &self,
         connect: &Connect<'_>,
         entropy: &mut dyn FnMut() -> u128,
@@ -169,16 +169,16 @@ impl Inbound {
         Ok(())
     }
 
-    fn pending_connect_of(&self, connect: &Connect<'_>) -> PendingConnect {
+    fn build_pending_connect(&self, connect: &Connect<'_>) -> PendingConnect {
         let config = &self.config;
         let expiry = requested_expiry(connect).min(config.session_expiry_max_s);
-        let keep_alive_s = self.keep_alive_of(connect);
+        let keep_alive_s = self.effective_keep_alive(connect);
         let wants_reason_strings = connect
             .properties
             .number(PropertyId::RequestProblemInformation)
             != Some(0);
-        let receive_max = short_property(connect, PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
-        let topic_alias_max = short_property(connect, PropertyId::TopicAliasMaximum).unwrap_or(0);
+        let receive_max = u16_property(connect, PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
+        let topic_alias_max = u16_property(connect, PropertyId::TopicAliasMaximum).unwrap_or(0);
         PendingConnect {
             // `accept_client` fills in the user and the permissions after authentication.
             open_request: SessionOpen {
@@ -191,7 +191,7 @@ impl Inbound {
                 will: connect
                     .will
                     .as_ref()
-                    .map(|will| Box::new(self.will_of(will))),
+                    .map(|will| Box::new(self.build_will(will))),
                 exchange: config.exchange.clone(),
                 rights: None,
             },
@@ -238,6 +238,7 @@ impl Inbound {
             ));
         }
         self.push_limits(&mut properties);
+        self.push_unavailable_features(&mut properties);
         properties
     }
 
@@ -266,6 +267,10 @@ impl Inbound {
                 config.topic_alias_max,
             ));
         }
+    }
+
+    fn push_unavailable_features(&self, properties: &mut PropertyList) {
+        let config = &self.config;
         let features = [
             (PropertyId::RetainAvailable, config.retain_available),
             (
@@ -289,18 +294,18 @@ impl Inbound {
     }
 
     /// Returns the effective keep alive in seconds. The server can override it only in 5.0.
-    fn keep_alive_of(&self, connect: &Connect<'_>) -> u16 {
+    fn effective_keep_alive(&self, connect: &Connect<'_>) -> u16 {
         let requested = connect.keep_alive_s;
         let max = self.config.keep_alive_max_s;
-        let is_over = max > 0 && (requested == 0 || requested > max);
-        if is_over && connect.version.is_5() {
+        let exceeds_max = max > 0 && (requested == 0 || requested > max);
+        if exceeds_max && connect.version.is_5() {
             max
         } else {
             requested
         }
     }
 
-    fn will_of(&self, will: &Will<'_>) -> fact::Will {
+    fn build_will(&self, will: &Will<'_>) -> fact::Will {
         let mut properties = Vec::new();
         will.properties.write_forwarded(&mut properties);
         let topic = [&self.config.mount_point, will.topic.as_bytes()].concat();
@@ -337,7 +342,7 @@ impl Inbound {
                 self.send_challenge(&data, out);
             }
             (Phase::Authenticating, Admission::Refused { reason }) => {
-                self.refuse(reason, "", out);
+                self.refuse_without_text(reason, out);
             }
             (Phase::Reauthenticating, admission) => self.finish_reauthentication(admission, out),
             (Phase::Connect | Phase::Challenged | Phase::Running | Phase::Ended, _) => {}
@@ -383,54 +388,71 @@ impl Inbound {
         self.permissions_changed(out);
     }
 
-    fn accept_client(&mut self, user: Name, data: Option<&[u8]>, out: &mut dyn Sink) {
-        let Some(pending_connect) = self.pending_connect.take() else {
-            return;
+    /// Checks that the client may publish its will.
+    fn authorize_will(&self, request: &mut SessionOpen, out: &mut dyn Sink) -> Result<(), Fault> {
+        let Some(will) = &request.will else {
+            return Ok(());
         };
-        let PendingConnect {
-            open_request: mut open,
-            mut properties,
-            topic_alias_max,
-            sends_reason_strings: explains,
-            keep_alive_s,
-            ..
-        } = *pending_connect;
-        // Check that the client may publish its will. The will's topic is stored in the message's
-        // notes, which hold protocol-specific metadata.
-        if let Some(will) = &open.will
-            && let Some(notes) = menzil_core::TopicNotes::read(will.message.notes())
-            && !may_publish(self.config.dollar_topics, notes.topic, out)
-        {
-            if !mount::is_bridge_state_topic(&self.config, notes.topic) {
-                let text = "CONNECT: the client may not publish to the will's topic";
-                self.refuse(ReasonCode::NotAuthorized, text, out);
-                return;
-            }
-            // By default, a mosquitto bridge sets a will on its state topic, and mosquitto accepts
-            // the bridge without an ACL rule for that topic. Accept the client, but drop the will.
-            out.action(Action::Denied {
-                topic: Bytes::copy_from_slice(notes.topic),
-                qos: will.qos,
-            });
-            open.will = None;
+        // The topic is stored in the message's notes, which hold protocol-specific metadata.
+        let Some(notes) = menzil_core::TopicNotes::read(will.message.notes()) else {
+            return Ok(());
+        };
+        if may_publish(self.config.dollar_topics, notes.topic, out) {
+            return Ok(());
         }
-        if let Some(authentication) = &mut self.authentication {
-            authentication.complete(&mut properties, data);
+        if !mount::is_bridge_state_topic(&self.config, notes.topic) {
+            let text = "CONNECT: the client may not publish to the will's topic";
+            return Err(Fault::new(ReasonCode::NotAuthorized, text));
         }
 
+        // By default, a mosquitto bridge sets a will on its state topic, and mosquitto accepts the
+        // bridge without an ACL rule for that topic. Accept the client, but drop the will.
+        out.action(Action::Denied {
+            topic: Bytes::copy_from_slice(notes.topic),
+            qos: will.qos,
+        });
+        request.will = None;
+        Ok(())
+    }
+
+    /// Replaces the timeout and the size limit of the handshake with those of a connected client.
+    fn enter_running_phase(&mut self, keep_alive_s: u16) {
         self.phase = Phase::Running;
         self.connect_deadline_ms = None;
         self.keep_alive_timeout_ms = keep_alive_timeout_ms(keep_alive_s);
         self.last_received_ms = self.now_ms;
         self.rules.packet_bytes_max = self.config.packet_bytes_max;
-        self.has_expiry = open.expiry > 0;
+    }
+
+    fn accept_client(&mut self, user: Name, data: Option<&[u8]>, out: &mut dyn Sink) {
+        let Some(pending_connect) = self.pending_connect.take() else {
+            return;
+        };
+        let PendingConnect {
+            mut open_request,
+            mut properties,
+            topic_alias_max,
+            sends_reason_strings,
+            keep_alive_s,
+            ..
+        } = *pending_connect;
+        if let Err(fault) = self.authorize_will(&mut open_request, out) {
+            self.refuse(fault.reason, &fault.text, out);
+            return;
+        }
+        if let Some(authentication) = &mut self.authentication {
+            authentication.complete(&mut properties, data);
+        }
+
+        self.enter_running_phase(keep_alive_s);
+        self.has_expiry = open_request.expiry > 0;
         self.user = user.clone();
         self.is_registered = true;
 
-        open.user = user;
-        open.rights = out.rights();
-        if open.rights.is_some() {
-            out.action(Action::Send(Outgoing::Rights(open.rights.clone())));
+        open_request.user = user;
+        open_request.rights = out.rights();
+        if open_request.rights.is_some() {
+            out.action(Action::Send(Outgoing::Rights(open_request.rights.clone())));
         }
         out.action(Action::Send(Outgoing::Accepted(Box::new(Accepted {
             version: self.version,
@@ -438,11 +460,11 @@ impl Inbound {
             packet_bytes_max: self.peer_packet_bytes_max,
             topic_alias_max,
             refused_before_5: self.config.refused_before_5,
-            explains,
+            explains: sends_reason_strings,
             optional_codes: self.config.optional_codes,
             mount_point: self.config.mount_point.clone(),
         }))));
-        out.request(SessionRequest::Open(Box::new(open)));
+        out.request(SessionRequest::Open(Box::new(open_request)));
     }
 }
 
@@ -459,7 +481,7 @@ fn requested_expiry(connect: &Connect<'_>) -> u32 {
 }
 
 /// Returns the value of a two-byte integer property of CONNECT.
-fn short_property(connect: &Connect<'_>, id: PropertyId) -> Option<u16> {
+fn u16_property(connect: &Connect<'_>, id: PropertyId) -> Option<u16> {
     match connect.properties.find(id) {
         Some(Property::Short(_, value)) => Some(value),
         _ => None,

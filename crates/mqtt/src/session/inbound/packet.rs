@@ -28,11 +28,11 @@ impl Inbound {
             }
             Decoded::Packet(packet, length) => {
                 self.traffic.packets += 1;
-                self.other_packet(&packet, out)?;
+                self.handle_non_publish(&packet, out)?;
                 Ok(length)
             }
             Decoded::Incomplete(needed) => {
-                self.needed = needed;
+                self.bytes_needed = needed;
                 // A large PUBLISH is assembled in chunks instead of being buffered whole.
                 if needed > self.config.chunk_bytes && self.phase == Phase::Running {
                     return self.handle_publish_start(input);
@@ -42,7 +42,7 @@ impl Inbound {
         }
     }
 
-    fn other_packet(&mut self, packet: &Packet<'_>, out: &mut dyn Sink) -> Result<(), Fault> {
+    fn handle_non_publish(&mut self, packet: &Packet<'_>, out: &mut dyn Sink) -> Result<(), Fault> {
         if self.phase == Phase::Challenged
             && !matches!(packet, Packet::Auth(_) | Packet::Disconnect(_))
         {
@@ -60,8 +60,8 @@ impl Inbound {
             Packet::PubComp(ack) => out.request(SessionRequest::Complete {
                 packet_id: ack.packet_id.number(),
             }),
-            Packet::Subscribe(subscribe) => self.subscribe(subscribe, out),
-            Packet::Unsubscribe(unsubscribe) => self.unsubscribe(unsubscribe, out),
+            Packet::Subscribe(subscribe) => self.handle_subscribe(subscribe, out),
+            Packet::Unsubscribe(unsubscribe) => self.handle_unsubscribe(unsubscribe, out),
             Packet::PingReq => out.action(Action::Send(Outgoing::PingResp)),
             Packet::Disconnect(disconnect) => self.handle_disconnect(disconnect, out)?,
             Packet::Auth(auth) => self.handle_auth(auth, out)?,
@@ -76,17 +76,20 @@ impl Inbound {
         Ok(())
     }
 
-    fn subscribe(&self, subscribe: &Subscribe<'_>, out: &mut dyn Sink) {
+    fn handle_subscribe(&self, subscribe: &Subscribe<'_>, out: &mut dyn Sink) {
         let id = subscribe
             .properties
             .number(PropertyId::SubscriptionIdentifier);
         let mut filters = Vec::with_capacity(subscribe.subscriptions.count());
         for subscription in subscribe.subscriptions.iter() {
-            let mounted = mount::prefix_filter(&self.config, &subscription.filter);
-            let refused = match &mounted {
-                Some(mounted) => {
-                    self.subscription_refusal_code(&subscription, mounted, id.is_some(), out)
-                }
+            let prefixed_filter = mount::prefix_filter(&self.config, &subscription.filter);
+            let refused = match &prefixed_filter {
+                Some(prefixed_filter) => self.subscription_refusal_code(
+                    &subscription,
+                    prefixed_filter,
+                    id.is_some(),
+                    out,
+                ),
                 None => Some(ReasonCode::TopicFilterInvalid),
             };
             let qos = subscription.options.qos.min(self.config.qos_max);
@@ -100,7 +103,7 @@ impl Inbound {
                 self.implied_options
             };
             filters.push(Filter {
-                filter: mounted.unwrap_or_default(),
+                filter: prefixed_filter.unwrap_or_default(),
                 options: options.with_qos(qos.number()),
                 refused: refused.map(ReasonCode::number),
             });
@@ -116,8 +119,8 @@ impl Inbound {
     fn subscription_refusal_code(
         &self,
         subscription: &Subscription<'_>,
-        mounted: &[u8],
-        has_id: bool,
+        prefixed_filter: &[u8],
+        has_subscription_id: bool,
         out: &mut dyn Sink,
     ) -> Option<ReasonCode> {
         let config = &self.config;
@@ -128,10 +131,10 @@ impl Inbound {
         if filter.has_wildcard() && !config.wildcard_available {
             return Some(ReasonCode::WildcardsNotSupported);
         }
-        if has_id && !config.subscription_ids_available {
+        if has_subscription_id && !config.subscription_ids_available {
             return Some(ReasonCode::SubscriptionIdsNotSupported);
         }
-        match out.may_subscribe(mounted) {
+        match out.may_subscribe(prefixed_filter) {
             Permission::Granted => None,
             Permission::Denied(reason) => Some(reason),
         }
@@ -139,7 +142,7 @@ impl Inbound {
 
     /// Handles UNSUBSCRIBE. A denied filter is replaced by the empty filter, which no subscription
     /// has.
-    fn unsubscribe(&self, unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
+    fn handle_unsubscribe(&self, unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
         let mut filters: Vec<_> = unsubscribe
             .filters
             .iter()

@@ -49,8 +49,8 @@ impl Inbound {
     /// that normal processing reports the error.
     fn has_permissions_ready(&mut self, input: &[u8], out: &mut dyn Sink) -> bool {
         // The input continues the payload of a large PUBLISH, whose topic is already known.
-        if let Some(assembly) = &self.assembly {
-            return out.can_answer(Right::Write, assembly.topic());
+        if let Some(partial_publish) = &self.partial_publish {
+            return out.can_answer(Right::Write, partial_publish.topic());
         }
         match decode(input, self.version, &self.rules) {
             Ok(Decoded::Packet(Packet::Publish(publish), _)) => {

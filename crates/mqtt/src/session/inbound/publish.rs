@@ -29,19 +29,21 @@ impl Inbound {
     ) -> Result<(), Fault> {
         self.check_publish(publish, publish.payload.len())?;
         self.traffic.count_publish(publish.payload.len());
-        self.count_publish(publish.qos, out)?;
+        self.enforce_receive_maximum(publish.qos, out)?;
 
-        // Collect the properties that are forwarded to subscribers in a reused buffer.
-        self.scratch.clear();
-        publish.properties.write_forwarded(&mut self.scratch);
+        self.forwarded_properties.clear();
+        publish
+            .properties
+            .write_forwarded(&mut self.forwarded_properties);
         let topic = self.aliases.resolve(publish, self.config.topic_alias_max)?;
-        let mounted;
+        let prefixed_topic;
         let topic = if self.config.mount_point.is_empty() {
             topic
         } else {
-            mounted = mount::prefix_topic(&self.config, topic)?;
-            mounted.as_slice()
+            prefixed_topic = mount::prefix_topic(&self.config, topic)?;
+            prefixed_topic.as_slice()
         };
+
         let parts;
         let payload = if publish.payload.len() > self.config.chunk_bytes {
             parts = split_into_chunks(publish.payload, self.config.chunk_bytes);
@@ -54,8 +56,8 @@ impl Inbound {
             qos: publish.qos.number(),
             retain: publish.retain,
             topic,
-            properties: &self.scratch,
-            expiry: expiry_of(publish),
+            properties: &self.forwarded_properties,
+            expiry: message_expiry(publish),
             payload,
         };
 
@@ -63,9 +65,9 @@ impl Inbound {
             let packet_id = message.packet_id;
             let qos = message.qos;
             let topic = Bytes::copy_from_slice(topic);
-            self.deny(packet_id, qos, topic, out);
-        } else if self.config.checks_payload_format && !is_well_formed(&message) {
-            return refuse_format(message.packet_id, message.qos, out);
+            self.deny_publish(packet_id, qos, topic, out);
+        } else if self.config.checks_payload_format && !matches_payload_format(&message) {
+            return refuse_payload_format(message.packet_id, message.qos, out);
         } else {
             out.publish(&message);
         }
@@ -89,8 +91,8 @@ impl Inbound {
             return Err(Fault::new(ReasonCode::PacketTooLarge, text));
         }
         check_properties(&publish.properties)?;
-        let names_subscription = publish.properties.has(PropertyId::SubscriptionIdentifier);
-        if names_subscription && !config.lets_subscription_ids_pass {
+        let has_subscription_id = publish.properties.has(PropertyId::SubscriptionIdentifier);
+        if has_subscription_id && !config.lets_subscription_ids_pass {
             let text = "PUBLISH: a client must not send a subscription identifier [MQTT-3.3.4-6]";
             return Err(Fault::protocol(text));
         }
@@ -99,22 +101,27 @@ impl Inbound {
 
     /// Counts the publish, and enforces the server's Receive Maximum (MQTT-3.3.4-7).
     #[inline]
-    fn count_publish(&mut self, qos: Qos, out: &mut dyn Sink) -> Result<(), Fault> {
+    fn enforce_receive_maximum(&mut self, qos: Qos, out: &mut dyn Sink) -> Result<(), Fault> {
         if qos == Qos::AtMostOnce {
             return Ok(());
         }
         self.publish_count += 1;
-        let max = u64::from(self.config.receive_max);
-        if self.publish_count.saturating_sub(self.answered) <= max || !self.version.is_5() {
+        let receive_max = u64::from(self.config.receive_max);
+        if self.publishes_in_flight() <= receive_max || !self.version.is_5() {
             return Ok(());
         }
         // The cached number of completed publishes may be stale, so refresh it before failing.
         self.answered = out.answered();
-        if self.publish_count.saturating_sub(self.answered) <= max {
+        if self.publishes_in_flight() <= receive_max {
             return Ok(());
         }
         let text = "PUBLISH: messages in flight exceed the Receive Maximum [MQTT-3.3.4-7]";
         Err(Fault::new(ReasonCode::ReceiveMaximumExceeded, text))
+    }
+
+    #[inline]
+    fn publishes_in_flight(&self) -> u64 {
+        self.publish_count.saturating_sub(self.answered)
     }
 
     /// Starts assembling an incomplete PUBLISH with a large payload in chunks. Returns the length
@@ -125,7 +132,8 @@ impl Inbound {
             Decoded::Incomplete(needed) => {
                 // Try again as soon as the header can be complete, without waiting for the whole
                 // packet.
-                self.needed = needed.max(input.len() + 1).min(self.needed);
+                let retry_length = needed.max(input.len() + 1);
+                self.bytes_needed = self.bytes_needed.min(retry_length);
                 return Ok(0);
             }
         };
@@ -136,22 +144,24 @@ impl Inbound {
         let publish = &start.publish;
         self.check_publish(publish, start.payload_bytes)?;
         self.traffic.count_publish(start.payload_bytes);
-        self.scratch.clear();
-        publish.properties.write_forwarded(&mut self.scratch);
+        self.forwarded_properties.clear();
+        publish
+            .properties
+            .write_forwarded(&mut self.forwarded_properties);
         let topic = self.aliases.resolve(publish, self.config.topic_alias_max)?;
         let message = OwnedPublish {
             packet_id: publish.packet_id.map_or(0, PacketId::number),
             qos: publish.qos.number(),
             retain: publish.retain,
             topic: mount::prefix_topic(&self.config, topic)?.into(),
-            properties: Bytes::copy_from_slice(&self.scratch),
-            expiry: expiry_of(publish),
+            properties: Bytes::copy_from_slice(&self.forwarded_properties),
+            expiry: message_expiry(publish),
             payload: Vec::new(),
         };
         let head = input.get(..head_bytes).unwrap_or_default();
-        let assembly =
+        let partial_publish =
             PartialPublish::new(message, head, start.payload_bytes, self.config.chunk_bytes);
-        self.assembly = Some(Box::new(assembly));
+        self.partial_publish = Some(Box::new(partial_publish));
         Ok(head_bytes)
     }
 
@@ -161,16 +171,16 @@ impl Inbound {
         input: &[u8],
         out: &mut dyn Sink,
     ) -> Result<usize, Fault> {
-        let Some(assembly) = &mut self.assembly else {
+        let Some(partial_publish) = &mut self.partial_publish else {
             return Ok(0);
         };
-        let taken = assembly.append(input);
-        if assembly.is_complete()
-            && let Some(assembly) = self.assembly.take()
+        let consumed = partial_publish.append(input);
+        if partial_publish.is_complete()
+            && let Some(partial_publish) = self.partial_publish.take()
         {
-            self.publish_assembled(assembly.finish(), out)?;
+            self.publish_assembled(partial_publish.finish(), out)?;
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
     fn publish_assembled(
@@ -179,14 +189,14 @@ impl Inbound {
         out: &mut dyn Sink,
     ) -> Result<(), Fault> {
         let qos = Qos::new(publish.qos).unwrap_or(Qos::AtMostOnce);
-        self.count_publish(qos, out)?;
+        self.enforce_receive_maximum(qos, out)?;
         if !may_publish(self.config.dollar_topics, &publish.topic, out) {
-            self.deny(publish.packet_id, publish.qos, publish.topic, out);
+            self.deny_publish(publish.packet_id, publish.qos, publish.topic, out);
             return Ok(());
         }
         let message = publish.borrowed();
-        if self.config.checks_payload_format && !is_well_formed(&message) {
-            return refuse_format(publish.packet_id, publish.qos, out);
+        if self.config.checks_payload_format && !matches_payload_format(&message) {
+            return refuse_payload_format(publish.packet_id, publish.qos, out);
         }
         out.publish(&message);
         Ok(())
@@ -196,7 +206,7 @@ impl Inbound {
     /// versions cannot, so the settings decide whether to acknowledge the discarded message, to
     /// ignore it, or to close the connection.
     #[cold]
-    fn deny(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
+    fn deny_publish(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
         let is_bridge_state = qos < 2 && mount::is_bridge_state_topic(&self.config, &topic);
         out.action(Action::Denied { topic, qos });
         let reason = if self.version.is_5() {
@@ -222,7 +232,7 @@ impl Inbound {
 }
 
 #[inline]
-fn expiry_of(publish: &Publish<'_>) -> Option<u32> {
+fn message_expiry(publish: &Publish<'_>) -> Option<u32> {
     publish.properties.number(PropertyId::MessageExpiryInterval)
 }
 
@@ -235,7 +245,7 @@ pub(super) fn may_publish(dollar_topics: bool, topic: &[u8], out: &mut dyn Sink)
 }
 
 /// Whether the payload is what the payload format indicator says (§3.3.2.3.2).
-fn is_well_formed(publish: &TopicPublish<'_>) -> bool {
+fn matches_payload_format(publish: &TopicPublish<'_>) -> bool {
     let is_marked_utf8 = Properties::parse(
         publish.properties,
         Place::PublishFromServer,
@@ -253,7 +263,7 @@ fn is_well_formed(publish: &TopicPublish<'_>) -> bool {
 
 /// Refuses a payload that is marked as UTF-8 but is not (§3.3.2.3.2).
 #[cold]
-fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Fault> {
+fn refuse_payload_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Fault> {
     let reason = ReasonCode::PayloadFormatInvalid;
     // QoS 0 has no acknowledgement that could carry the error, so close the connection.
     if qos == 0 {

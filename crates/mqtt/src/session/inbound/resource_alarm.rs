@@ -53,7 +53,7 @@ impl Inbound {
     /// in a skipped publish.
     pub fn scan_for_disconnect(&mut self) {
         if !self.is_scanning_for_disconnect() {
-            let partial = self.assembly.take();
+            let partial = self.partial_publish.take();
             self.alarm = AlarmState::ScanningForDisconnect(
                 partial.map_or(0, |partial| partial.missing_bytes()),
             );
@@ -118,10 +118,12 @@ impl Inbound {
         }
         match decode(input, self.version, &self.rules) {
             Ok(Decoded::Packet(Packet::Publish(publish), _)) => {
-                !(publish.retain && publish.payload.is_empty())
+                let clears_retained = publish.retain && publish.payload.is_empty();
+                !clears_retained
             }
             Ok(Decoded::Incomplete(needed)) => {
-                first & RETAIN == 0 || needed > self.config.chunk_bytes
+                let may_clear_retained = first & RETAIN != 0 && needed <= self.config.chunk_bytes;
+                !may_clear_retained
             }
             _ => false,
         }

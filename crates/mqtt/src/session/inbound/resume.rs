@@ -81,8 +81,8 @@ impl Inbound {
                 .unwrap_or_default(),
             ..SuspendedState::default()
         };
-        let mut input = match self.assembly.take() {
-            Some(assembly) => assembly.into_input(),
+        let mut input = match self.partial_publish.take() {
+            Some(partial_publish) => partial_publish.into_input(),
             None => Vec::new(),
         };
         input.append(&mut self.buffered);
@@ -92,7 +92,8 @@ impl Inbound {
         Some((state, input))
     }
 
-    /// Rebuilds the inbound half of a connected client. `config` is from [`Parameters::resumed_config`].
+    /// Rebuilds the inbound half of a connected client. `config` is from
+    /// [`Parameters::resumed_config`].
     #[doc(hidden)]
     pub fn restore(
         config: Arc<MqttConfig>,

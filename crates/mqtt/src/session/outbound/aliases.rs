@@ -6,7 +6,7 @@ pub(super) struct Aliases {
     /// The lower of the client's and the server's alias limit; never 0.
     pub(super) max: u16,
     /// Each topic with its alias, ordered from the least to the most recently used.
-    used: Vec<(Box<[u8]>, u16)>,
+    mappings: Vec<(Box<[u8]>, u16)>,
 }
 
 /// The result of looking up a topic's alias.
@@ -22,7 +22,7 @@ impl Aliases {
     pub(super) fn new(max: u16) -> Self {
         Self {
             max,
-            used: Vec::new(),
+            mappings: Vec::new(),
         }
     }
 
@@ -31,30 +31,33 @@ impl Aliases {
         if topic.len() <= ALIAS_BYTES || topic.len() > TOPIC_BYTES_MAX {
             return None;
         }
-        let found = self.used.iter().position(|(known, _)| **known == *topic);
+        let found = self
+            .mappings
+            .iter()
+            .position(|(mapped_topic, _)| **mapped_topic == *topic);
         if let Some(index) = found {
-            let (known, number) = self.used.remove(index);
-            self.used.push((known, number));
+            let (mapped_topic, number) = self.mappings.remove(index);
+            self.mappings.push((mapped_topic, number));
             return Some(Alias::Known(number));
         }
-        let number = if self.used.len() < usize::from(self.max) {
-            u16::try_from(self.used.len() + 1).ok()?
+        let number = if self.mappings.len() < usize::from(self.max) {
+            u16::try_from(self.mappings.len() + 1).ok()?
         } else {
-            let (_, evicted) = self.used.remove(0);
+            let (_, evicted) = self.mappings.remove(0);
             evicted
         };
-        self.used.push((topic.into(), number));
+        self.mappings.push((topic.into(), number));
         Some(Alias::New(number))
     }
 
     /// Removes the newest mapping, for `topic`, because its packet was not sent. Losing the alias's
     /// previous mapping is harmless.
     pub(super) fn remove_newest(&mut self, topic: &[u8]) {
-        if let Some((known, _)) = self.used.last_mut()
-            && **known == *topic
+        if let Some((mapped_topic, _)) = self.mappings.last_mut()
+            && **mapped_topic == *topic
         {
             // The alias number stays allocated, and the empty name matches no topic.
-            *known = Box::default();
+            *mapped_topic = Box::default();
         }
     }
 }

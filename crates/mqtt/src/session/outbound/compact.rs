@@ -1,6 +1,6 @@
 //! Reduces the memory of idle connections. An [`Outbound`], the half of a connection that encodes
-//! output, is replaced by a small struct while it has nothing to send. A connection with *sparse*
-//! (infrequent) writes is compacted at once, and any other only after a pause.
+//! output, is replaced by a small struct while it has nothing to send. A connection with few recent
+//! writes is compacted at once, and any other only after a pause.
 
 use std::sync::Arc;
 
@@ -20,25 +20,25 @@ pub struct CompactOutbound(Form);
 #[derive(Debug)]
 enum Form {
     /// The outbound half, and the number of writes since the last pause of [`PAUSE_MS`].
-    Full(Box<Outbound>, u8),
+    Expanded(Box<Outbound>, u8),
     Idle(Idle),
 }
 
-/// The state of an open connection without output. Except for `optional` and `writes`, the fields
-/// are those of [`Outbound`].
+/// The state of an open connection without output. Except for `uncommon` and `recent_writes`, the
+/// fields are those of [`Outbound`].
 #[derive(Debug)]
 struct Idle {
     committed: u64,
     answered: u64,
     last_sent_ms: u64,
-    optional: Option<Box<UncommonState>>,
+    uncommon: Option<Box<UncommonState>>,
     packet_bytes_max: u32,
     version: Version,
     refused_before_5: Denied,
     sends_reason_strings: bool,
     optional_codes: bool,
     /// The number of socket writes since the last pause of [`PAUSE_MS`].
-    writes: u8,
+    recent_writes: u8,
 }
 
 /// The state that only some idle connections have.
@@ -52,14 +52,14 @@ struct UncommonState {
 impl CompactOutbound {
     /// Wraps an outbound half.
     pub fn new(outbound: Outbound) -> Self {
-        Self(Form::Full(Box::new(outbound), 0))
+        Self(Form::Expanded(Box::new(outbound), 0))
     }
 
     /// Returns the outbound half, rebuilding it if it is idle.
     #[inline]
     pub fn expand(&mut self) -> &mut Outbound {
         match self.0 {
-            Form::Full(ref mut outbound, _) => outbound,
+            Form::Expanded(ref mut outbound, _) => outbound,
             Form::Idle(_) => self.rebuild(),
         }
     }
@@ -67,9 +67,9 @@ impl CompactOutbound {
     #[cold]
     fn rebuild(&mut self) -> &mut Outbound {
         if let Form::Idle(idle) = &mut self.0 {
-            self.0 = Form::Full(Box::new(idle.take_outbound()), idle.writes);
+            self.0 = Form::Expanded(Box::new(idle.take_outbound()), idle.recent_writes);
         }
-        // The form is now `Full`, so this call returns at once.
+        // The form is now `Expanded`, so this call returns at once.
         self.expand()
     }
 
@@ -77,7 +77,7 @@ impl CompactOutbound {
     #[inline]
     pub fn as_expanded(&self) -> Option<&Outbound> {
         match &self.0 {
-            Form::Full(outbound, _) => Some(outbound),
+            Form::Expanded(outbound, _) => Some(outbound),
             Form::Idle(_) => None,
         }
     }
@@ -86,7 +86,7 @@ impl CompactOutbound {
     #[inline]
     pub fn as_expanded_mut(&mut self) -> Option<&mut Outbound> {
         match &mut self.0 {
-            Form::Full(outbound, _) => Some(outbound),
+            Form::Expanded(outbound, _) => Some(outbound),
             Form::Idle(_) => None,
         }
     }
@@ -95,9 +95,9 @@ impl CompactOutbound {
     /// be rebuilt. Returns whether it is now compacted. Collect its counters and flow-control
     /// credit first, because it is not compacted while it has any.
     pub fn compact_if_low_traffic(&mut self) -> bool {
-        if let Form::Full(outbound, writes) = &mut self.0
-            && *writes <= SPARSE_WRITES_MAX
-            && let Some(idle) = Idle::take_from(outbound, *writes)
+        if let Form::Expanded(outbound, recent_writes) = &mut self.0
+            && *recent_writes <= LOW_TRAFFIC_WRITES_MAX
+            && let Some(idle) = Idle::take_from(outbound, *recent_writes)
         {
             self.0 = Form::Idle(idle);
         }
@@ -106,10 +106,10 @@ impl CompactOutbound {
 
     /// Frees the unused memory of a connection that has stopped writing. Call this periodically.
     pub fn compact_if_idle(&mut self, now_ms: u64) {
-        if let Form::Full(outbound, writes) = &mut self.0
+        if let Form::Expanded(outbound, recent_writes) = &mut self.0
             && now_ms >= outbound.last_sent_ms + PAUSE_MS
         {
-            *writes = 0;
+            *recent_writes = 0;
             outbound.shrink_buffers();
             self.compact_if_low_traffic();
         }
@@ -121,10 +121,10 @@ impl CompactOutbound {
         self.expand().handle(effect);
     }
 
-    /// See [`Outbound::release_committed`].
+    /// See [`Outbound::committed`].
     pub fn committed(&mut self, index: u64) {
         match &mut self.0 {
-            Form::Full(outbound, _) => outbound.committed(index),
+            Form::Expanded(outbound, _) => outbound.committed(index),
             Form::Idle(idle) => idle.committed = idle.committed.max(index),
         }
     }
@@ -139,15 +139,15 @@ impl CompactOutbound {
 
     /// See [`Outbound::has_sent`].
     pub fn record_write(&mut self, now_ms: u64) {
-        let (last_sent_ms, writes) = match &mut self.0 {
-            Form::Full(outbound, writes) => (&mut outbound.last_sent_ms, writes),
-            Form::Idle(idle) => (&mut idle.last_sent_ms, &mut idle.writes),
+        let (last_sent_ms, recent_writes) = match &mut self.0 {
+            Form::Expanded(outbound, recent_writes) => (&mut outbound.last_sent_ms, recent_writes),
+            Form::Idle(idle) => (&mut idle.last_sent_ms, &mut idle.recent_writes),
         };
         let is_after_pause = now_ms >= *last_sent_ms + PAUSE_MS;
-        *writes = if is_after_pause {
+        *recent_writes = if is_after_pause {
             1
         } else {
-            writes.saturating_add(1)
+            recent_writes.saturating_add(1)
         };
         *last_sent_ms = now_ms;
     }
@@ -184,26 +184,29 @@ impl CompactOutbound {
 
 impl Idle {
     /// Takes the state of an idle connection. Returns `None`, and changes nothing, if it is busy.
-    fn take_from(outbound: &mut Outbound, writes: u8) -> Option<Self> {
-        let is_idle = outbound.is_open()
-            && outbound.pending_bytes() == 0
+    fn take_from(outbound: &mut Outbound, recent_writes: u8) -> Option<Self> {
+        let is_output_sent = outbound.pending_bytes() == 0
             && outbound.responses.is_empty()
-            && outbound.deliveries.is_empty()
-            && outbound.requests.is_empty()
-            && outbound.credit == 0
-            && outbound.traffic == Traffic::default()
-            && outbound.reasons.counts().is_empty();
-        if !is_idle {
+            && outbound.deliveries.is_empty();
+        if !outbound.is_open() || !is_output_sent {
             return None;
         }
 
-        let has_optional =
+        let is_all_collected = outbound.requests.is_empty()
+            && outbound.credit == 0
+            && outbound.traffic == Traffic::default()
+            && outbound.reasons.counts().is_empty();
+        if !is_all_collected {
+            return None;
+        }
+
+        let has_uncommon_state =
             outbound.aliases.is_some() || outbound.rights.is_some() || outbound.extras.is_some();
         Some(Self {
             committed: outbound.committed,
             answered: outbound.answered,
             last_sent_ms: outbound.last_sent_ms,
-            optional: has_optional.then(|| {
+            uncommon: has_uncommon_state.then(|| {
                 Box::new(UncommonState {
                     aliases: outbound.aliases.take(),
                     rights: outbound.rights.take(),
@@ -215,12 +218,12 @@ impl Idle {
             refused_before_5: outbound.refused_before_5,
             sends_reason_strings: outbound.sends_reason_strings,
             optional_codes: outbound.optional_codes,
-            writes,
+            recent_writes,
         })
     }
 
     fn take_outbound(&mut self) -> Outbound {
-        let optional = self.optional.take().map(|boxed| *boxed).unwrap_or_default();
+        let uncommon = self.uncommon.take().map(|boxed| *boxed).unwrap_or_default();
         Outbound {
             version: self.version,
             packet_bytes_max: self.packet_bytes_max,
@@ -229,9 +232,9 @@ impl Idle {
             optional_codes: self.optional_codes,
             phase: Phase::Open,
             committed: self.committed,
-            aliases: optional.aliases,
-            rights: optional.rights,
-            extras: optional.extras,
+            aliases: uncommon.aliases,
+            rights: uncommon.rights,
+            extras: uncommon.extras,
             answered: self.answered,
             ..Outbound::new(self.last_sent_ms)
         }
@@ -242,4 +245,4 @@ impl Idle {
 const PAUSE_MS: u64 = 500;
 /// A connection with more writes than this is compacted only after a pause. The limit is enough for
 /// a client to connect, subscribe and exchange a few messages.
-const SPARSE_WRITES_MAX: u8 = 8;
+const LOW_TRAFFIC_WRITES_MAX: u8 = 8;

@@ -30,7 +30,7 @@ impl Reasons {
 
     #[inline]
     pub(super) fn count_response(&mut self, response: &Response) {
-        let unknown = ReasonCode::PacketIdNotFound.number();
+        let not_found = ReasonCode::PacketIdNotFound.number();
         match response {
             Response::PublishAck {
                 reason: ReasonCode::Success,
@@ -41,19 +41,19 @@ impl Reasons {
             | Response::ConnAck { .. }
             | Response::Packet(_) => {}
             Response::PublishAck { qos: 2, reason, .. } => {
-                self.count(PacketType::PubRec, &[reason.number()]);
+                self.count_codes(PacketType::PubRec, &[reason.number()]);
             }
             Response::PublishAck { reason, .. } => {
-                self.count(PacketType::PubAck, &[reason.number()]);
+                self.count_codes(PacketType::PubAck, &[reason.number()]);
             }
-            Response::PubRel { .. } => self.count(PacketType::PubRel, &[unknown]),
-            Response::PubComp { .. } => self.count(PacketType::PubComp, &[unknown]),
-            Response::SubAck { codes, .. } => self.count(PacketType::SubAck, codes),
-            Response::UnsubAck { codes, .. } => self.count(PacketType::UnsubAck, codes),
+            Response::PubRel { .. } => self.count_codes(PacketType::PubRel, &[not_found]),
+            Response::PubComp { .. } => self.count_codes(PacketType::PubComp, &[not_found]),
+            Response::SubAck { codes, .. } => self.count_codes(PacketType::SubAck, codes),
+            Response::UnsubAck { codes, .. } => self.count_codes(PacketType::UnsubAck, codes),
         }
     }
 
-    fn count(&mut self, packet: PacketType, codes: &[u8]) {
+    fn count_codes(&mut self, packet: PacketType, codes: &[u8]) {
         for code in codes {
             // The codes 0 to 2 mean success: in SUBACK, they are the granted QoS.
             if *code > ReasonCode::GrantedQos2.number() {

@@ -102,35 +102,57 @@ impl Response {
             // CONNACK needs the connection's settings, so `encode_conn_ack` encodes it instead.
             Self::ConnAck { .. } => return false,
         };
-        // Packet identifier 0 cannot be acknowledged, so there is nothing to send.
-        let Some(packet_id) = PacketId::new(packet_id) else {
-            return true;
-        };
-        if reason == ReasonCode::Success && packet_bytes_max >= ACK_BYTES {
-            // A successful acknowledgement omits the reason code, so its remaining length is 2.
-            let [high, low] = packet_id.number().to_be_bytes();
-            out.put(&[kind.first_byte(), 2, high, low]);
-            return true;
-        }
-        let text = if sends_reason_strings {
-            reason_string(reason)
-        } else {
-            None
-        };
-        encode_ack_with_reason(
+        encode_ack(
             kind,
             packet_id,
             reason,
-            text,
             version,
             packet_bytes_max,
+            sends_reason_strings,
             out,
         )
     }
 }
 
+/// Appends PUBACK, PUBREC, PUBREL or PUBCOMP. Returns false if it exceeds the client's size limit.
+#[inline]
+fn encode_ack(
+    kind: PacketType,
+    packet_id: u16,
+    reason: ReasonCode,
+    version: Version,
+    packet_bytes_max: u32,
+    sends_reason_strings: bool,
+    out: &mut Vec<u8>,
+) -> bool {
+    // Packet identifier 0 cannot be acknowledged, so there is nothing to send.
+    let Some(packet_id) = PacketId::new(packet_id) else {
+        return true;
+    };
+    if reason == ReasonCode::Success && packet_bytes_max >= SHORT_ACK_BYTES {
+        // A successful acknowledgement omits the reason code, so its remaining length is 2.
+        let [high, low] = packet_id.number().to_be_bytes();
+        out.put(&[kind.first_byte(), 2, high, low]);
+        return true;
+    }
+    let text = if sends_reason_strings {
+        reason_string(reason)
+    } else {
+        None
+    };
+    encode_ack_with_reason(
+        kind,
+        packet_id,
+        reason,
+        text,
+        version,
+        packet_bytes_max,
+        out,
+    )
+}
+
 /// The size of an acknowledgement without a reason code.
-const ACK_BYTES: u32 = 4;
+const SHORT_ACK_BYTES: u32 = 4;
 
 /// Returns the reason code of PUBREL or PUBCOMP, given whether the packet identifier is known.
 #[inline]
@@ -189,8 +211,8 @@ fn encode_subscription_ack(
     let codes = if version.is_5() {
         codes
     } else {
-        // All failure codes are at least 0x80, so this maps each of them to `FAILURE`.
-        return_codes = codes.iter().map(|&code| code.min(FAILURE)).collect();
+        // All failure codes are at least 0x80, so this maps each of them to `SUBACK_FAILURE`.
+        return_codes = codes.iter().map(|&code| code.min(SUBACK_FAILURE)).collect();
         &return_codes
     };
     let ack = SubAck {
@@ -199,17 +221,17 @@ fn encode_subscription_ack(
         codes,
     };
     let start = out.len();
-    let is_sent = ack
+    let fits = ack
         .encode(packet, version, out)
         .is_ok_and(|bytes| bytes <= packet_bytes_max as usize);
-    if !is_sent {
+    if !fits {
         out.truncate(start);
     }
-    is_sent
+    fits
 }
 
 /// The only code of failure before 5.0 (MQTT 3.1.1 §3.9.3).
-const FAILURE: u8 = 0x80;
+const SUBACK_FAILURE: u8 = 0x80;
 
 /// Appends a successful CONNACK. Returns false if it exceeds the client's size limit.
 pub(super) fn encode_conn_ack(

@@ -7,7 +7,8 @@
 
 use menzil_core::SessionRequest;
 
-use super::{Outbound, Phase, acknowledgement_of_withheld};
+use super::delivery::acknowledgement_of_withheld;
+use super::{Outbound, Phase};
 use crate::codec::PropertyList;
 use crate::session::action::{Accepted, Outgoing};
 use crate::session::config::MqttConfig;
@@ -54,7 +55,7 @@ impl Outbound {
             reason,
         } = outgoing
         {
-            self.published(after, packet_id, qos, reason);
+            self.send_publish_ack(after, packet_id, qos, reason);
         } else {
             self.send(outgoing);
         }
@@ -71,7 +72,8 @@ impl Outbound {
     /// Takes the withheld deliveries that are not acknowledged yet. Returns `None` if the
     /// connection is not open, or has output that is not encoded yet.
     pub(in crate::session) fn suspend(&mut self) -> Option<Vec<WithheldDelivery>> {
-        if !self.is_open() || !self.responses.is_empty() || !self.deliveries.is_empty() {
+        let has_pending_output = !self.responses.is_empty() || !self.deliveries.is_empty();
+        if !self.is_open() || has_pending_output {
             return None;
         }
         let mut withheld = Vec::new();
