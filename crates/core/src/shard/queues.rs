@@ -98,12 +98,12 @@ pub(crate) struct Queues {
 
 impl Queues {
     pub(crate) fn new(settings: &ShardSettings) -> Self {
-        let content = MessageMemory::new(settings.content_bytes_max);
+        let content_memory = MessageMemory::new(settings.content_bytes_max);
         let page_budget =
             IndexMemoryBudget::new(settings.scratch.clone(), settings.index_bytes_max);
         Self {
             by_id: QueueTable::new(settings.index_page_entries, Arc::clone(&page_budget)),
-            content_memory: content,
+            content_memory,
             pending_releases: JournalReferencesToRelease::default(),
             page_budget,
             message_pool: MessagePool::default(),

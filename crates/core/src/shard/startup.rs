@@ -82,11 +82,13 @@ impl Shard {
         for (name, kind, internal) in PREDECLARED {
             self.declare_exchange_if_missing(cx, name, kind, internal);
         }
+
+        let internal = true;
         if self.settings.event_virtual_host.as_ref() == Some(virtual_host) {
-            self.declare_exchange_if_missing(cx, EVENT_EXCHANGE, ExchangeKind::Topic, true);
+            self.declare_exchange_if_missing(cx, EVENT_EXCHANGE, ExchangeKind::Topic, internal);
         }
         if self.settings.rules.log_virtual_host.as_ref() == Some(virtual_host) {
-            self.declare_exchange_if_missing(cx, LOG_EXCHANGE, ExchangeKind::Topic, true);
+            self.declare_exchange_if_missing(cx, LOG_EXCHANGE, ExchangeKind::Topic, internal);
         }
     }
 
@@ -120,12 +122,14 @@ impl Shard {
         // A crash would lose the deliveries in transit to `no-ack` consumers, so they count as
         // transient messages. Consumers exist at this point only if the previous leader has handed
         // them over.
-        self.queues.has_transient_messages |= !self.clients.reply_consumers.is_empty()
+        let has_no_ack_consumer = !self.clients.reply_consumers.is_empty()
             || self
                 .clients
                 .consumers
                 .values()
                 .any(|consumer| consumer.no_ack);
+        self.queues.has_transient_messages |= has_no_ack_consumer;
+
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {

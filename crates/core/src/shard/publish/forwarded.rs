@@ -51,7 +51,7 @@ pub(crate) struct ForwardedIds {
     /// The recent identifiers of each link, by the link's id.
     windows: Map<u64, RecentForwardedIds>,
     /// The number of identifiers in all windows.
-    total: usize,
+    id_count: usize,
     /// A logical clock that advances with each addition, for least-recently-used eviction.
     clock: u64,
 }
@@ -62,12 +62,12 @@ struct RecentForwardedIds {
     /// The identifiers of one link's forwarded messages, oldest first. Shared with checkpoints.
     ids: Arc<VecDeque<u64>>,
     /// The number of identifiers to remember.
-    keep: u32,
+    capacity: u32,
     /// The identifiers of messages that were stored when the link resent them. The first attempt
     /// may still arrive, on a connection that the link has abandoned.
     resent: Set<u64>,
     /// The index of the last journal record that stored one of these message identifiers.
-    index: u64,
+    last_journal_index: u64,
     /// The value of the logical clock at the last addition.
     used_at: u64,
 }
@@ -83,7 +83,7 @@ pub(crate) struct ForwardedIdsSnapshot {
 #[derive(Debug)]
 struct WindowSnapshot {
     link: u64,
-    keep: u32,
+    capacity: u32,
     used_at: u64,
     ids: Arc<VecDeque<u64>>,
 }
@@ -99,9 +99,9 @@ impl ForwardedMessageId {
 }
 
 impl RestartEpoch {
-    fn to_journal_record(self) -> Fact {
-        // Both numbers must be even, because an identifier with `TRANSIENT_BIT` is left out of
-        // checkpoints.
+    fn to_fact(self) -> Fact {
+        // Checkpoints leave out identifiers with `TRANSIENT_BIT`, which is the lowest bit. The
+        // shift clears it in the index, and a seed never has it.
         Fact::Forwarded {
             link: EPOCHS_LINK,
             keep: 2 * EPOCHS_MAX,
@@ -122,7 +122,7 @@ impl ForwardedIds {
         let mut newest_first = window.ids.iter().rev();
         let is_known = window.resent.contains(&id.number)
             || (id.is_resent && newest_first.any(|other| other & !TRANSIENT_BIT == id.number));
-        is_known.then_some(window.index)
+        is_known.then_some(window.last_journal_index)
     }
 
     /// Remembers the identifier of an accepted forwarded message whose confirm waits for the
@@ -140,21 +140,21 @@ impl ForwardedIds {
         }
     }
 
-    /// Adds identifiers to a link's window, which keeps the latest `keep` of them. `index` is the
-    /// journal index that the confirm of a resend must wait for.
-    pub(crate) fn add_message_ids(&mut self, index: u64, link: u64, keep: u32, added: &[u64]) {
+    /// Adds identifiers to a link's window, which keeps the latest `capacity` of them. `index` is
+    /// the journal index that the confirm of a resend must wait for.
+    pub(crate) fn add_message_ids(&mut self, index: u64, link: u64, capacity: u32, added: &[u64]) {
         if link == EPOCHS_LINK {
             return self.add_restart_epochs(added);
         }
         self.clock += 1;
         let window = self.windows.entry(link).or_default();
-        window.keep = keep;
+        window.capacity = capacity;
         window.used_at = self.clock;
-        window.index = window.index.max(index);
+        window.last_journal_index = window.last_journal_index.max(index);
         let ids = Arc::make_mut(&mut window.ids);
-        self.total -= ids.len();
+        self.id_count -= ids.len();
         for id in added {
-            while ids.len() >= keep as usize
+            while ids.len() >= capacity as usize
                 && let Some(oldest) = ids.pop_front()
             {
                 if !window.resent.is_empty() {
@@ -164,8 +164,14 @@ impl ForwardedIds {
             ids.push_back(*id);
         }
 
-        self.total += ids.len();
-        while self.total > TOTAL_IDS_MAX || self.windows.len() > LINKS_MAX {
+        self.id_count += ids.len();
+        self.evict_windows_over_limits();
+    }
+
+    /// Removes the least recently used windows until the shard is within both limits.
+    #[inline]
+    fn evict_windows_over_limits(&mut self) {
+        while self.id_count > TOTAL_IDS_MAX || self.windows.len() > LINKS_MAX {
             let least_recent = self
                 .windows
                 .iter()
@@ -174,15 +180,15 @@ impl ForwardedIds {
             let Some(window) = least_recent.and_then(|link| self.windows.remove(&link)) else {
                 break;
             };
-            self.total -= window.ids.len();
+            self.id_count -= window.ids.len();
         }
     }
 
     fn add_restart_epochs(&mut self, numbers: &[u64]) {
         let (pairs, _) = numbers.as_chunks();
-        for &[after, seed] in pairs {
+        for &[shifted_index, seed] in pairs {
             self.epochs.push(RestartEpoch {
-                starts_after_index: after >> 1,
+                starts_after_index: shifted_index >> 1,
                 seed,
             });
         }
@@ -198,7 +204,7 @@ impl ForwardedIds {
             windows: windows
                 .map(|(&link, window)| WindowSnapshot {
                     link,
-                    keep: window.keep,
+                    capacity: window.capacity,
                     used_at: window.used_at,
                     ids: Arc::clone(&window.ids),
                 })
@@ -207,7 +213,7 @@ impl ForwardedIds {
     }
 
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        (ID_BYTES * self.total + FACT_BYTES * (self.windows.len() + self.epochs.len())) as u64
+        (ID_BYTES * self.id_count + FACT_BYTES * (self.windows.len() + self.epochs.len())) as u64
     }
 }
 
@@ -217,19 +223,21 @@ impl ForwardedIdsSnapshot {
             sink(&Fact::Identity(identity));
         }
         for epoch in self.epochs {
-            sink(&epoch.to_journal_record());
+            sink(&epoch.to_fact());
         }
         // Writing the least recently used link first preserves the eviction order across a restart.
         self.windows.sort_unstable_by_key(|window| window.used_at);
-        for WindowSnapshot {
-            link, keep, ids, ..
-        } in self.windows
-        {
-            let stored = ids.iter().copied().filter(|id| id & TRANSIENT_BIT == 0);
-            for ids in stored.collect::<Vec<_>>().chunks(IDS_PER_FACT) {
+        for window in self.windows {
+            let durable_ids: Vec<_> = window
+                .ids
+                .iter()
+                .copied()
+                .filter(|id| id & TRANSIENT_BIT == 0)
+                .collect();
+            for ids in durable_ids.chunks(IDS_PER_FACT) {
                 sink(&Fact::Forwarded {
-                    link,
-                    keep,
+                    link: window.link,
+                    keep: window.capacity,
                     ids: ids.into(),
                 });
             }
@@ -243,17 +251,13 @@ impl Shard {
     /// obtain a current journal index.
     pub(crate) fn begin_message_id_epoch(&mut self, cx: &mut Context<'_>) {
         if let Some(identity) = self.forwarded.identity {
-            let after = self.journal_and_apply(cx, Fact::Identity(identity), true);
-            let seed = hash_with_seed(after, &cx.now.to_be_bytes()) & !TRANSIENT_BIT;
-            self.journal_and_apply(
-                cx,
-                RestartEpoch {
-                    starts_after_index: after,
-                    seed,
-                }
-                .to_journal_record(),
-                true,
-            );
+            let durable = true;
+            let index = self.journal_and_apply(cx, Fact::Identity(identity), durable);
+            let epoch = RestartEpoch {
+                starts_after_index: index,
+                seed: hash_with_seed(index, &cx.now.to_be_bytes()) & !TRANSIENT_BIT,
+            };
+            self.journal_and_apply(cx, epoch.to_fact(), durable);
         }
     }
 
@@ -351,7 +355,7 @@ mod tests {
         });
         assert_eq!(known, [false, true, true, true]);
         assert_eq!(
-            (forwarded.total, forwarded.windows[&1].resent.len()),
+            (forwarded.id_count, forwarded.windows[&1].resent.len()),
             (3, 3)
         );
     }
@@ -367,7 +371,7 @@ mod tests {
         assert_eq!(known, [Some(7), None, Some(7), Some(7)]);
         forwarded.add_message_ids(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
         assert_eq!(
-            (forwarded.total, forwarded.windows.len()),
+            (forwarded.id_count, forwarded.windows.len()),
             (TOTAL_IDS_MAX, 2)
         );
     }

@@ -9,7 +9,7 @@ use menzil_model::{Fact, Message, QueueId};
 use super::admission::{PendingEntries, PendingEntry};
 use crate::delivery::{ConsumerRef, sequences_to_ranges};
 use crate::publish_rules as rules;
-use crate::queue::Overflow;
+use crate::queue::{Overflow, Queue};
 use crate::shard::declare::policy::DROPS_PER_CALL_MAX;
 use crate::shard::{Clients, Queues};
 
@@ -82,34 +82,17 @@ impl Queues {
         let mut sorted = added.to_vec();
         sorted.sort_unstable_by_key(|entry| entry.sequence);
         // Entries that consumers take immediately do not count against the limit.
-        let taken = usize::try_from(self.immediate_consumer_capacity(clients, id))
+        let deliverable_count = usize::try_from(self.immediate_consumer_capacity(clients, id))
             .unwrap_or(usize::MAX)
             .min(added.len());
-        let queued = sorted.get(taken..).unwrap_or_default();
+        let queued = sorted.get(deliverable_count..).unwrap_or_default();
         let mut count = queue.index.ready_count() + queued.len() as u64;
         let mut bytes =
             queue.ready_size_for_limit() + queued.iter().map(|entry| entry.size).sum::<u64>();
 
-        // Merge the ready entries and the new ones in delivery order.
-        let mut old_entries = queue
-            .index
-            .ready_items()
-            .filter(|item| !queue.index.is_exempt_from_expiry(item))
-            .map(|item| PendingEntry {
-                sequence: item.sequence,
-                size: queue.entry_size_for_limit(&item),
-                durable: item.durable,
-            })
-            .peekable();
-        let mut new_entries = queued.iter().copied().peekable();
-        let in_order = std::iter::from_fn(|| match (old_entries.peek(), new_entries.peek()) {
-            (Some(old), Some(new)) if new.sequence < old.sequence => new_entries.next(),
-            (Some(_), _) => old_entries.next(),
-            (None, _) => new_entries.next(),
-        });
         let mut dropped = Vec::new();
         let mut durable = false;
-        for entry in in_order {
+        for entry in merge_in_delivery_order(queue, queued) {
             if !queue.settings.exceeds_length_limit(count, bytes) || dropped.len() >= drops_max {
                 break;
             }
@@ -154,4 +137,27 @@ impl Queues {
             .filter_map(capacity_of)
             .fold(0, u64::saturating_add)
     }
+}
+
+/// Merges the queue's ready entries that can be dropped with `added`, which is sorted by sequence.
+fn merge_in_delivery_order(
+    queue: &Queue,
+    added: &[PendingEntry],
+) -> impl Iterator<Item = PendingEntry> {
+    let mut old_entries = queue
+        .index
+        .ready_items()
+        .filter(|item| !queue.index.is_exempt_from_expiry(item))
+        .map(|item| PendingEntry {
+            sequence: item.sequence,
+            size: queue.entry_size_for_limit(&item),
+            durable: item.durable,
+        })
+        .peekable();
+    let mut new_entries = added.iter().copied().peekable();
+    std::iter::from_fn(move || match (old_entries.peek(), new_entries.peek()) {
+        (Some(old), Some(new)) if new.sequence < old.sequence => new_entries.next(),
+        (Some(_), _) => old_entries.next(),
+        (None, _) => new_entries.next(),
+    })
 }

@@ -100,34 +100,38 @@ impl Shard {
         route: &mut Route,
     ) -> bool {
         let matched = route.compare(self.topology.generation(), publish);
-        matched.is_complete() || self.adapt_route(key, publish, route, matched).is_some()
+        matched.is_complete() || self.try_adapt_route(key, publish, route, matched)
     }
 
     /// Adapts the channel's last route to a plain message that has other properties, or whose
-    /// exchange and routing key are in the route cache. Returns `Some(())` on success. Returns
-    /// `None`, with the route unchanged, if [`Shard::find_route`] must compute it or may refuse the
-    /// publish.
+    /// exchange and routing key are in the route cache. Returns false, with the route unchanged, if
+    /// [`Shard::find_route`] must compute it or may refuse the publish.
     #[inline(never)]
-    fn adapt_route(
+    fn try_adapt_route(
         &mut self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
         route: &mut Route,
         matched: RouteMatch,
-    ) -> Option<()> {
+    ) -> bool {
         let generation = self.topology.generation();
-        // `None` means that the route's target queues are still correct.
-        let cached = if matched.has_same_key && route.depends_on_key_only {
+        let has_same_targets = matched.has_same_key && route.depends_on_key_only;
+        let cached = if has_same_targets {
             None
         } else {
             let address = (publish.exchange, publish.routing_key);
-            Some(self.route_cache.find(generation, address)?)
+            let Some(cached) = self.route_cache.find(generation, address) else {
+                return false;
+            };
+            Some(cached)
         };
         if !matched.has_same_properties {
-            let values = self.clients.read_plain_properties(key, publish)?;
-            route.replace_properties(values, publish);
+            let Some(properties) = self.clients.read_plain_properties(key, publish) else {
+                return false;
+            };
+            route.replace_properties(properties, publish);
         } else if !route.has_no_routing_header {
-            return None;
+            return false;
         }
 
         if let Some(cached) = cached {
@@ -135,7 +139,7 @@ impl Shard {
         }
         self.next_route += 1;
         route.number = self.next_route;
-        Some(())
+        true
     }
 
     /// Validates a publish and fills in its route, from the route cache or the topology.
@@ -145,18 +149,8 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &mut Route,
     ) -> Result<(), Refusal> {
-        let Some((definition, slot)) = self.topology.exchange_with_slot(publish.exchange) else {
-            let name = Name::truncated_from(publish.exchange);
-            return Err(Refusal::NotFound(Object::Exchange(name)));
-        };
-        if definition.internal {
-            return Err(Refusal::InternalExchange(Name::truncated_from(
-                publish.exchange,
-            )));
-        }
-        route.exchange = slot;
-        route.atomic = has_atomic_routing(&definition.arguments);
-        let exchange = definition.id;
+        let exchange = self.resolve_route_exchange(publish, route)?;
+
         let mut is_plain = true;
         let (_, property_list) = Properties::split(publish.properties);
         let properties = Properties::parse_with_header_names(property_list, |name| {
@@ -194,7 +188,6 @@ impl Shard {
             return Ok(());
         }
 
-        let mut targets = std::mem::take(&mut self.targets);
         let request = RouteRequest {
             exchange,
             keys: &keys,
@@ -202,20 +195,69 @@ impl Shard {
             publisher: key.connection,
             mandatory: publish.mandatory,
         };
-        let dependency = self.measure_routing(exchange, &mut targets, |router, targets| {
-            router.find_target_queues(&request, route, targets)
+        let dependency = self.fill_route_from_topology(&request, route);
+        let summary = self.queues.summarize_target_queues(route);
+        route.set_target_summary(summary);
+        self.cache_route_if_possible(publish, route, dependency, summary);
+        Ok(())
+    }
+
+    /// Looks up the exchange of a publish, checks that clients may publish to it, and records it in
+    /// the route.
+    #[inline]
+    fn resolve_route_exchange(
+        &self,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+    ) -> Result<ExchangeId, Refusal> {
+        let Some((definition, slot)) = self.topology.exchange_with_slot(publish.exchange) else {
+            let name = Name::truncated_from(publish.exchange);
+            return Err(Refusal::NotFound(Object::Exchange(name)));
+        };
+        if definition.internal {
+            return Err(Refusal::InternalExchange(Name::truncated_from(
+                publish.exchange,
+            )));
+        }
+        route.exchange = slot;
+        route.atomic = has_atomic_routing(&definition.arguments);
+        Ok(definition.id)
+    }
+
+    /// Adds the target queues and MQTT subscribers to the route. Returns what the result depends
+    /// on.
+    #[inline]
+    fn fill_route_from_topology(
+        &mut self,
+        request: &RouteRequest<'_, '_>,
+        route: &mut Route,
+    ) -> RouteDependency {
+        let mut targets = std::mem::take(&mut self.targets);
+        let dependency = self.measure_routing(request.exchange, &mut targets, |router, targets| {
+            router.find_target_queues(request, route, targets)
         });
-        self.add_mqtt_recipients_to_route(&targets, &keys, &properties, route);
-        route.has_viewers = self.router().has_matching_viewer(&targets, &keys);
-        route.depends_on_key_only = is_plain
+        self.add_mqtt_recipients_to_route(&targets, request.keys, request.properties, route);
+        route.has_viewers = self.router().has_matching_viewer(&targets, request.keys);
+        route.depends_on_key_only = route.has_no_routing_header
             && !route.has_viewers
             && dependency == RouteDependency::Keys
             && !targets.used_headers()
             && route.notes.is_empty()
             && route.reply_addresses.is_empty();
         self.targets = targets;
-        let summary = self.queues.summarize_target_queues(route);
-        route.set_target_summary(summary);
+        dependency
+    }
+
+    /// Adds a route to the route cache if it leads to one queue and depends only on the routing
+    /// key.
+    #[inline]
+    fn cache_route_if_possible(
+        &mut self,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+        dependency: RouteDependency,
+        summary: TargetSummary,
+    ) {
         // `Chance` means that an identical publish may be routed differently.
         if dependency == RouteDependency::Chance {
             route.mark_uncacheable();
@@ -230,9 +272,10 @@ impl Shard {
                 summary,
                 atomic: route.atomic,
             };
+            let generation = self.topology.generation();
+            let address = (publish.exchange, publish.routing_key);
             self.route_cache.insert(generation, address, cached);
         }
-        Ok(())
     }
 
     /// Calls `route` with the router and the shard's reusable buffer for targets.
@@ -261,13 +304,12 @@ impl Router<'_> {
             keys,
             properties,
             publisher,
-            mandatory,
+            ..
         } = *request;
         if !route.has_no_routing_header {
             route.delay = message_delay_ms(properties).unwrap_or_default();
         }
 
-        let topology = self.topology;
         let _routed = self.route_for_publisher(
             Some(publisher),
             exchange,
@@ -288,6 +330,27 @@ impl Router<'_> {
             return dependency;
         }
 
+        self.add_delay_queues(request, route, targets);
+        // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
+        RouteDependency::Chance
+    }
+
+    /// Adds the queues in which a delayed message waits to the route, unless the message must be
+    /// returned to its publisher.
+    fn add_delay_queues(
+        &self,
+        request: &RouteRequest<'_, '_>,
+        route: &mut Route,
+        targets: &mut Targets,
+    ) {
+        let RouteRequest {
+            exchange,
+            keys,
+            properties,
+            mandatory,
+            ..
+        } = *request;
+        let topology = self.topology;
         let delays: SmallVec<[QueueId; 2]> = targets.delays().into();
         // For a mandatory publish, check now whether the message would be routable without the
         // delay.
@@ -302,14 +365,12 @@ impl Router<'_> {
             let _routed = topology.route_delayed(exchange, keys, properties, targets);
             if is_unroutable {
                 // The delay queues are left out of the route, so the message is returned.
-                return RouteDependency::Chance;
+                return;
             }
         }
         route
             .targets
             .extend(delays.iter().map(|queue| (*queue, SlotIndex::default())));
-        // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
-        RouteDependency::Chance
     }
 }
 

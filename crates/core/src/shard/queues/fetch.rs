@@ -30,6 +30,9 @@ const READ_MESSAGES_MIN: usize = 32;
 /// A queue does not page out its own messages while they take no more than this many bytes.
 const PAGE_OUT_BYTES_MIN: u64 = 64 << 10;
 
+/// An id that no queue has.
+const NO_QUEUE: QueueId = QueueId(0);
+
 impl Shard {
     /// Stores the messages of a completed disk read in their entries.
     ///
@@ -56,14 +59,14 @@ impl Shard {
 
         queue.index.record_disk_read_completed();
         // Delayed messages that a full queue refused may have waited for this read.
-        if let Some(overdue) = queue.wait_lists.as_deref_mut() {
-            overdue.record_disk_read_completed();
+        if let Some(wait_lists) = queue.wait_lists.as_deref_mut() {
+            wait_lists.record_disk_read_completed();
         }
         let mut damaged = Vec::new();
         for (sequence, message) in messages {
-            let is_lost = message.is_none();
+            let is_damaged = message.is_none();
             let was_awaited = queue.index.store_fetched_message(sequence, message);
-            if was_awaited && is_lost {
+            if was_awaited && is_damaged {
                 damaged.push(sequence);
             }
         }
@@ -107,8 +110,7 @@ impl Shard {
     /// limit.
     pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
         if self.queues.content_memory.set_bytes_max(bytes_max) {
-            // No queue has this id, so messages may be evicted from every queue.
-            self.queues.evict_messages(QueueId(0));
+            self.queues.evict_messages(NO_QUEUE);
         }
     }
 }
@@ -152,9 +154,10 @@ impl Queues {
         };
         let bytes = self.content_memory.disk_read_batch_bytes();
         // The memory is divided among the queues that currently hold messages in it.
-        let readers = self.content_memory.eviction_list_len().max(1) as u64;
-        let share = bytes.max(self.content_memory.queue_memory_limit(true) / readers);
-        let messages = usize::try_from(share / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
+        let queue_count = self.content_memory.eviction_list_len().max(1) as u64;
+        let bytes_per_queue = bytes.max(self.content_memory.queue_memory_limit(true) / queue_count);
+        let messages =
+            usize::try_from(bytes_per_queue / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
         let is_read_ahead = queue.index.needs_read_ahead() && !queue.consumers.has_no_consumers();
         let messages_max = if is_read_ahead {
             READ_AHEAD_MESSAGES_MAX
@@ -206,10 +209,10 @@ impl Queues {
         }
     }
 
-    /// Evicts the messages of other queues, idle queues first. If that is not enough, pages out the
-    /// messages of the queue `id`.
+    /// Evicts the messages of other queues than `active_queue`, idle queues first. If that is not
+    /// enough, pages out the messages of `active_queue`.
     #[cold]
-    fn evict_messages(&mut self, id: QueueId) {
+    fn evict_messages(&mut self, active_queue: QueueId) {
         // Two passes are allowed, because the first skips the recently used queues.
         let mut attempts = 2 * self.content_memory.eviction_list_len();
         while self.content_memory.is_over_limit() && attempts > 0 {
@@ -222,16 +225,17 @@ impl Queues {
                 continue;
             };
 
-            if next == id {
-                self.content_memory.postpone_eviction(id);
+            if next == active_queue {
+                self.content_memory.postpone_eviction(active_queue);
             } else if !self
                 .content_memory
                 .skip_if_recently_used(next, &mut queue.memory)
             {
                 queue.index.evict_all_messages();
                 if queue.memory.has_pageable_messages(&queue.index) {
-                    // This queue is idle, so not even its next message is kept in memory (`false`).
-                    self.content_memory.page_out_messages(next, queue, false);
+                    let keeps_next_message = false;
+                    self.content_memory
+                        .page_out_messages(next, queue, keeps_next_message);
                 }
                 let bytes = queue.memory.measure_bytes(&queue.index);
                 self.content_memory
@@ -239,12 +243,17 @@ impl Queues {
             }
         }
 
-        let is_large = |queue: &Queue| {
+        let is_worth_paging_out = |queue: &Queue| {
             queue.memory.has_pageable_messages(&queue.index)
                 && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
         };
-        if self.content_memory.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
-            self.page_out_messages(id);
+        if self.content_memory.is_over_limit()
+            && self
+                .by_id
+                .get(&active_queue)
+                .is_some_and(is_worth_paging_out)
+        {
+            self.page_out_messages(active_queue);
         }
     }
 

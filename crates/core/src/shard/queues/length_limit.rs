@@ -159,20 +159,23 @@ impl Queues {
     /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
     pub(crate) fn suspend_if_over_limit(&mut self, id: QueueId, slot: SlotIndex) {
         let queue = self.by_id.get_by_slot(slot, id);
-        // With 0 added messages and bytes, this asks whether the queue is over its limit now.
-        if queue.is_some_and(|queue| {
-            queue.drops_head_on_overflow() && queue.would_exceed_length_limit(0, 0)
-        }) {
+        if queue.is_some_and(Queue::has_excess_to_drop) {
             self.over_limit.suspend_deliveries(id);
         }
     }
 }
 
 impl Queue {
+    /// Whether this is a `drop-head` queue that is over its limit even if nothing is added.
+    #[inline]
+    fn has_excess_to_drop(&self) -> bool {
+        self.drops_head_on_overflow() && self.would_exceed_length_limit(0, 0)
+    }
+
     /// Whether the queue is over its limit and can be trimmed. Trimming is impossible while the
     /// queue has its maximum of pending dead letters and a full target queue refuses them.
     fn needs_trim_to_length_limit(&self) -> bool {
-        if !self.drops_head_on_overflow() || !self.would_exceed_length_limit(0, 0) {
+        if !self.has_excess_to_drop() {
             return false;
         }
         let is_blocked = self.has_dead_letter_exchange()

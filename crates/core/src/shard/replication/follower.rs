@@ -1,8 +1,8 @@
 //! Follower mode: a shard that applies the committed facts of a leader and decides nothing.
 //!
 //! A *fact* is the content of a journal record. The journal keeps a record for as long as queue
-//! entries or retained messages refer to it. [`Shard::for_each_reference`] lists those references as *runs*,
-//! each of which is a first index and a number of consecutive records.
+//! entries or retained messages refer to it. [`Shard::for_each_reference`] lists those references
+//! as *runs*, each of which is a first index and a number of consecutive records.
 //!
 //! A follower stores every journal record with a reference count of zero, and derives the counts by
 //! applying the facts. Invariant: after [`Shard::finish_following`] has returned false, the counts
@@ -18,7 +18,8 @@ use crate::shard::{Queues, Shard};
 
 impl Shard {
     /// Makes a recovered shard a replication follower. Call it once, after the last
-    /// [`Shard::apply`] and after [`Shard::for_each_reference`]. [`Shard::start`] promotes it to leader.
+    /// [`Shard::apply`] and after [`Shard::for_each_reference`]. [`Shard::start`] promotes it to
+    /// leader.
     pub fn start_following(&mut self) {
         self.queues.pending_releases.enable_reference_release();
     }
@@ -53,16 +54,17 @@ impl Shard {
                 entries.for_each_reference(&mut |first, count| log.retain_run(first, count));
             }
         } else if let Fact::Retained {
-            kept: Some(kept), ..
+            kept: Some(retained),
+            ..
         } = &fact
         {
-            // An index of 0 means that the message is in the same record as this fact.
-            let index = if kept.origin.index == 0 {
+            let is_in_same_record = retained.origin.index == 0;
+            let index = if is_in_same_record {
                 origin.index
             } else {
-                kept.origin.index
+                retained.origin.index
             };
-            add_journal_references(log, index, kept.extent.chunks, 1);
+            add_journal_references(log, index, retained.extent.chunks, 1);
         } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
             // These facts record requeued messages and pending dead letters.
             self.queues.compact_queue_on_follower(*queue);

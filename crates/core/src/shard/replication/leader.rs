@@ -112,7 +112,7 @@ impl Queues {
     /// existing record: the message is paged out, or the entry is transient, so that followers may
     /// have freed its record.
     pub(crate) fn must_copy_message_to_journal(&self, item: &QueueItem) -> bool {
-        item.is_paged_out() || self.is_replicated && item.is_on_disk() && !item.durable
+        item.is_paged_out() || (self.is_replicated && item.is_on_disk() && !item.durable)
     }
 
     /// Returns the body chunks that a new journal record may refer to when the entry's message

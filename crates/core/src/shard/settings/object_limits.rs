@@ -29,7 +29,7 @@ pub struct ObjectLimit {
     /// The number of objects in this node's shards.
     local_count: AtomicU64,
     /// The number of objects in the virtual hosts that other nodes lead.
-    elsewhere: AtomicU64,
+    remote_count: AtomicU64,
 }
 
 impl ObjectLimit {
@@ -38,7 +38,7 @@ impl ObjectLimit {
         Self {
             limit,
             local_count: AtomicU64::new(0),
-            elsewhere: AtomicU64::new(0),
+            remote_count: AtomicU64::new(0),
         }
     }
 
@@ -49,15 +49,15 @@ impl ObjectLimit {
 
     /// Sets the number of objects in the virtual hosts that other nodes lead.
     pub fn set_remote_count(&self, count: u64) {
-        self.elsewhere.store(count, Ordering::Relaxed);
+        self.remote_count.store(count, Ordering::Relaxed);
     }
 
     /// Returns how many more objects the limit allows.
     fn remaining(&self) -> u64 {
-        let elsewhere = self.elsewhere.load(Ordering::Relaxed);
+        let remote_count = self.remote_count.load(Ordering::Relaxed);
         self.limit
             .saturating_sub(self.local_count())
-            .saturating_sub(elsewhere)
+            .saturating_sub(remote_count)
     }
 
     /// Checks that the limit allows `object`, in addition to `planned` objects that the same
@@ -70,13 +70,13 @@ impl ObjectLimit {
         Err(Refusal::ClusterLimit { object, limit })
     }
 
-    /// Changes one shard's contribution to the count from `counted` to `count`.
-    fn replace(&self, counted: &mut u64, count: usize) {
-        let before = std::mem::replace(counted, count as u64);
-        if before != *counted {
+    /// Changes one shard's contribution to the count.
+    fn set_contribution(&self, contribution: &mut u64, count: usize) {
+        let previous = std::mem::replace(contribution, count as u64);
+        if previous != *contribution {
             // The difference wraps around if the count fell, so that adding it subtracts.
             self.local_count
-                .fetch_add(counted.wrapping_sub(before), Ordering::Relaxed);
+                .fetch_add(contribution.wrapping_sub(previous), Ordering::Relaxed);
         }
     }
 }
@@ -91,10 +91,12 @@ pub(crate) struct ShardObjectCounts {
 
 impl ShardObjectCounts {
     fn set(&mut self, queues: usize, exchanges: usize) {
-        self.limits.queues.replace(&mut self.queues, queues);
+        self.limits
+            .queues
+            .set_contribution(&mut self.queues, queues);
         self.limits
             .exchanges
-            .replace(&mut self.exchanges, exchanges);
+            .set_contribution(&mut self.exchanges, exchanges);
     }
 }
 

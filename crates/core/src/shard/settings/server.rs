@@ -144,8 +144,8 @@ impl ShardRules {
             return;
         }
 
-        let others = declare.arguments.without(QUEUE_TYPE.as_bytes());
-        let mut content = others.as_bytes().to_vec();
+        let other_arguments = declare.arguments.without(QUEUE_TYPE.as_bytes());
+        let mut content = other_arguments.as_bytes().to_vec();
         content.put_short_string(QUEUE_TYPE.as_bytes());
         write_value(&mut content, Value::LongString(b"quorum"));
         if let Ok(arguments) = Table::copy_from(&content) {
@@ -185,8 +185,8 @@ impl ShardSettings {
         properties: &[u8],
         client_id: Option<&[u8]>,
     ) -> Option<Vec<u8>> {
-        let stamps = self.rules.publish_interceptors.as_ref()?;
-        Some(stamps.add(self.to_wall_clock(now), properties, client_id))
+        let interceptors = self.rules.publish_interceptors.as_ref()?;
+        Some(interceptors.add_stamps(self.to_wall_clock(now), properties, client_id))
     }
 }
 
@@ -194,7 +194,7 @@ impl PublishInterceptors {
     /// Returns the encoded properties `stored` with the stamps added. `client_id` is `None` unless
     /// an MQTT client published the message.
     #[cold]
-    fn add(&self, wall_clock_ms: u64, stored: &[u8], client_id: Option<&[u8]>) -> Vec<u8> {
+    fn add_stamps(&self, wall_clock_ms: u64, stored: &[u8], client_id: Option<&[u8]>) -> Vec<u8> {
         let mut properties = Properties::of_stored(stored);
         let mut added = Vec::new();
         let time = Value::I64(wall_clock_ms.cast_signed());
@@ -208,12 +208,12 @@ impl PublishInterceptors {
                 client_id.map(Value::LongString),
             ),
         ];
-        for (stamp, name, value) in candidates {
+        for (mode, name, value) in candidates {
             let is_present = properties
                 .header_fields()
                 .any(|(existing, _)| existing == name);
             if let Some(value) = value
-                && stamp.applies(is_present)
+                && mode.applies(is_present)
             {
                 added.push((name, value));
             }

@@ -1,5 +1,6 @@
-//! The bindings that have a transient exchange or queue at either end. The *ends* of a binding are
-//! its source exchange and its destination, and both are represented as a [`Destination`].
+//! The bindings that have a transient exchange or queue at either endpoint. The *endpoints* of a
+//! binding are its source exchange and its destination, and both are represented as a
+//! [`Destination`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ pub(super) struct TransientBindings {
     by_number: BTreeMap<u64, Binding>,
     numbers: Map<Binding, u64>,
     /// The numbers of the bindings from and to each exchange or queue.
-    by_end: BTreeSet<(Destination, u64)>,
+    by_endpoint: BTreeSet<(Destination, u64)>,
     last_number: u64,
     arguments_bytes: usize,
 }
@@ -28,8 +29,8 @@ impl TransientBindings {
         }
         self.last_number += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len();
-        self.by_end
-            .extend(ends_of(&binding).map(|end| (end, self.last_number)));
+        self.by_endpoint
+            .extend(endpoints_of(&binding).map(|endpoint| (endpoint, self.last_number)));
         self.numbers.insert(binding.clone(), self.last_number);
         self.by_number.insert(self.last_number, binding);
     }
@@ -41,10 +42,10 @@ impl TransientBindings {
     }
 
     /// Removes the bindings from and to an exchange or queue.
-    pub(super) fn remove_by_endpoint(&mut self, end: Destination) {
+    pub(super) fn remove_by_endpoint(&mut self, endpoint: Destination) {
         let numbers: Vec<_> = self
-            .by_end
-            .range((end, 0)..=(end, u64::MAX))
+            .by_endpoint
+            .range((endpoint, 0)..=(endpoint, u64::MAX))
             .map(|(_, number)| *number)
             .collect();
         for number in numbers {
@@ -56,8 +57,8 @@ impl TransientBindings {
         if let Some(binding) = self.by_number.remove(&number) {
             self.numbers.remove(&binding);
             self.arguments_bytes -= binding.arguments.as_bytes().len();
-            for end in ends_of(&binding) {
-                self.by_end.remove(&(end, number));
+            for endpoint in endpoints_of(&binding) {
+                self.by_endpoint.remove(&(endpoint, number));
             }
         }
     }
@@ -77,6 +78,6 @@ impl TransientBindings {
     }
 }
 
-fn ends_of(binding: &Binding) -> [Destination; 2] {
+fn endpoints_of(binding: &Binding) -> [Destination; 2] {
     [Destination::Exchange(binding.source), binding.destination]
 }

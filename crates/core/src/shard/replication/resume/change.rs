@@ -20,16 +20,16 @@ const VERSION: u8 = 1;
 // The `kind` byte of each change.
 const STARTED: u8 = 1;
 const STOPPED: u8 = 2;
-const SPLIT: u8 = 3;
+const BATCH_SPLIT: u8 = 3;
 const TRANSIENT_MESSAGES: u8 = 4;
-const OPENED: u8 = 5;
-const CLOSED: u8 = 6;
+const CLIENT_OPENED: u8 = 5;
+const CLIENT_CLOSED: u8 = 6;
 const PROGRESS: u8 = 7;
-const EXTRAS: u8 = 8;
-const OWNED: u8 = 9;
-const SESSION: u8 = 10;
-const CONSUMED: u8 = 11;
-const TRANSIENT: u8 = 12;
+const CHANNEL_EXTRAS: u8 = 8;
+const QUEUE_OWNER: u8 = 9;
+const SESSION_ATTACHED: u8 = 10;
+const QUEUE_HAD_CONSUMER: u8 = 11;
+const TRANSIENT_FACT: u8 = 12;
 
 /// A change of the resumption table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,34 +84,34 @@ impl ResumeChange {
         match self {
             Self::Started => out.put_u8(STARTED),
             Self::Stopped => out.put_u8(STOPPED),
-            Self::BatchSplit(flag) => out.put(&[SPLIT, u8::from(*flag)]),
+            Self::BatchSplit(flag) => out.put(&[BATCH_SPLIT, u8::from(*flag)]),
             Self::TransientMessages(flag) => out.put(&[TRANSIENT_MESSAGES, u8::from(*flag)]),
-            Self::ClientOpened(client) => put_header(OPENED, client),
-            Self::ClientClosed(client) => put_header(CLOSED, client),
+            Self::ClientOpened(client) => put_header(CLIENT_OPENED, client),
+            Self::ClientClosed(client) => put_header(CLIENT_CLOSED, client),
             Self::Progress(client, progress) => {
                 put_header(PROGRESS, client);
                 progress.encode(out);
             }
             Self::ChannelExtras(client, extras) => {
-                put_header(EXTRAS, client);
+                put_header(CHANNEL_EXTRAS, client);
                 out.put_u16(extras.channel);
-                put_numbers([extras.opening, extras.announces_ids.into()], out);
+                put_numbers([extras.open_ordinal, extras.announces_ids.into()], out);
                 out.put_short_string(extras.reply_address.as_ref().map_or(b"", Name::as_bytes));
             }
             Self::QueueOwner(client, queue) => {
-                put_header(OWNED, client);
+                put_header(QUEUE_OWNER, client);
                 out.put_varint(queue.0);
             }
             Self::SessionAttached(client, session) => {
-                put_header(SESSION, client);
+                put_header(SESSION_ATTACHED, client);
                 out.put_varint(session.0);
             }
             Self::QueueHadConsumer(queue) => {
-                out.put_u8(CONSUMED);
+                out.put_u8(QUEUE_HAD_CONSUMER);
                 out.put_varint(queue.0);
             }
             Self::TransientFact(fact) => {
-                out.put_u8(TRANSIENT);
+                out.put_u8(TRANSIENT_FACT);
                 fact.encode(out);
             }
         }
@@ -124,16 +124,16 @@ impl ResumeChange {
         Some(match reader.u8().ok()? {
             STARTED => Self::Started,
             STOPPED => Self::Stopped,
-            SPLIT => Self::BatchSplit(reader.u8().ok()? != 0),
+            BATCH_SPLIT => Self::BatchSplit(reader.u8().ok()? != 0),
             TRANSIENT_MESSAGES => Self::TransientMessages(reader.u8().ok()? != 0),
-            OPENED => Self::ClientOpened(read_client(reader)?),
-            CLOSED => Self::ClientClosed(read_client(reader)?),
+            CLIENT_OPENED => Self::ClientOpened(read_client(reader)?),
+            CLIENT_CLOSED => Self::ClientClosed(read_client(reader)?),
             PROGRESS => Self::Progress(read_client(reader)?, Progress::decode(reader)?),
-            EXTRAS => Self::ChannelExtras(read_client(reader)?, read_extras(reader)?),
-            OWNED => Self::QueueOwner(read_client(reader)?, read_queue(reader)?),
-            SESSION => Self::SessionAttached(read_client(reader)?, read_queue(reader)?),
-            CONSUMED => Self::QueueHadConsumer(read_queue(reader)?),
-            TRANSIENT => Self::TransientFact(Fact::decode(reader.rest(), Content::Keep).ok()?),
+            CHANNEL_EXTRAS => Self::ChannelExtras(read_client(reader)?, read_extras(reader)?),
+            QUEUE_OWNER => Self::QueueOwner(read_client(reader)?, read_queue(reader)?),
+            SESSION_ATTACHED => Self::SessionAttached(read_client(reader)?, read_queue(reader)?),
+            QUEUE_HAD_CONSUMER => Self::QueueHadConsumer(read_queue(reader)?),
+            TRANSIENT_FACT => Self::TransientFact(Fact::decode(reader.rest(), Content::Keep).ok()?),
             _ => return None,
         })
     }
@@ -188,10 +188,10 @@ fn read_client(reader: &mut Reader<'_>) -> Option<ClientId> {
 
 fn read_extras(reader: &mut Reader<'_>) -> Option<ChannelExtras> {
     let channel = reader.u16().ok()?;
-    let [opening, announces_ids] = read_numbers(reader)?;
+    let [open_ordinal, announces_ids] = read_numbers(reader)?;
     Some(ChannelExtras {
         channel,
-        opening,
+        open_ordinal,
         announces_ids: announces_ids != 0,
         reply_address: Some(read_name(reader)?).filter(|name| !name.is_empty()),
     })

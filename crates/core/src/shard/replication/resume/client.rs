@@ -2,14 +2,15 @@
 //!
 //! A connection is *resumable* if it can continue on the next leader. Its *record* in the
 //! replicated resumption table holds its exclusive queues, its MQTT session and its *progress*,
-//! which counts the executed input of each channel. An *opening* is the serial number of a channel
-//! among all that the connection has opened. *Extras* are channel state that only the broker knows.
+//! which counts the executed input of each channel. An *open ordinal* is the serial number of a
+//! channel among all that the connection has opened. *Extras* are channel state that only the
+//! broker knows.
 
 use menzil_model::fact::Subscription;
 use menzil_model::{ChannelId, ConnectionId, Name, QueueId, Table};
 
 use super::change::ResumeChange;
-use super::progress::{ChannelCounts, TrackedClient};
+use super::progress::{ChannelCounts, MQTT_CHANNEL, TrackedClient};
 use super::record::{ChannelExtras, CleanSession, ClientRecord};
 use crate::api::resume::{
     ChannelProgress, ChannelState, ClientId, ClientState, ConsumerState, Progress,
@@ -31,10 +32,10 @@ impl Shard {
         client: ClientId,
         log: &mut dyn Log,
     ) -> Option<u64> {
-        if let Some(known) = self.tracked(connection) {
+        if let Some(known) = self.tracked_client(connection) {
             return (known.id == client).then_some(known.last_progress_index);
         }
-        if !self.resumption.is_wanted {
+        if !self.resumption.is_enabled {
             return None;
         }
 
@@ -54,7 +55,7 @@ impl Shard {
         let mut changes = Vec::new();
         self.build_client_record(connection)?
             .emit_changes(client, &mut |change| changes.push(change));
-        let mut index = self.resumption.report_after;
+        let mut index = self.resumption.report_after_index;
         for change in changes {
             index = index.max(self.resumption.record_change(log, change));
         }
@@ -75,12 +76,12 @@ impl Shard {
             // An MQTT connection is counted as channel 0, starting with no publishes.
             tracked.set_counts(ChannelCounts::new(ChannelProgress::default(), 0));
         }
-        for (opening, channel) in (1..).zip(&open.channels) {
+        for (open_ordinal, channel) in (1..).zip(&open.channels) {
             let state = self.find_open_channel(connection, channel.number());
             let publishes = state.map_or(0, |state| state.publishes.published);
             let progress = ChannelProgress {
                 channel: channel.number(),
-                open_ordinal: opening,
+                open_ordinal,
                 publishes,
                 ..ChannelProgress::default()
             };
@@ -92,15 +93,15 @@ impl Shard {
     /// The client that a resumable connection belongs to.
     #[doc(hidden)]
     pub fn resumable_client_id(&self, connection: ConnectionId) -> Option<ClientId> {
-        Some(self.tracked(connection)?.id)
+        Some(self.tracked_client(connection)?.id)
     }
 
     /// The open channels of a resumable connection. An MQTT connection has only channel 0.
     #[doc(hidden)]
     pub fn describe_client(&self, connection: ConnectionId) -> Option<ClientState> {
-        let tracked = self.tracked(connection)?;
+        let tracked = self.tracked_client(connection)?;
         let channels = tracked.channels.iter().filter_map(|counts| {
-            if counts.progress.channel == 0 {
+            if counts.progress.channel == MQTT_CHANNEL {
                 return Some(ChannelState {
                     progress: counts.progress.clone(),
                     ..ChannelState::default()
@@ -135,6 +136,13 @@ impl Shard {
             }
         }
 
+        state.consumers = self.describe_consumers(channel);
+        state
+    }
+
+    /// Lists the channel's consumers in the order of their ids, followed by its direct reply-to
+    /// consumer.
+    fn describe_consumers(&self, channel: &Channel) -> Vec<ConsumerState> {
         let mut ids: Vec<_> = channel.consumers.values().collect();
         ids.sort_unstable();
         let consumers = ids.into_iter().filter_map(|id| {
@@ -149,16 +157,15 @@ impl Shard {
                 arguments: consumer.arguments.clone(),
             })
         });
-        let reply_consumer = channel.reply_consumer.iter().map(|replies| ConsumerState {
-            tag: replies.consumer_tag.clone(),
+        let reply_consumer = channel.reply_consumer.iter().map(|consumer| ConsumerState {
+            tag: consumer.consumer_tag.clone(),
             queue: Name::truncated_from(DIRECT_REPLY_TO),
             no_ack: true,
             exclusive: false,
             prefetch: 0,
             arguments: Table::empty(),
         });
-        state.consumers = consumers.chain(reply_consumer).collect();
-        state
+        consumers.chain(reply_consumer).collect()
     }
 
     /// Builds the record of a resumable connection from the leader's state.
@@ -166,7 +173,7 @@ impl Shard {
         let open = self.clients.connections.get(&connection)?;
         let mut record = ClientRecord::default();
         let mut channels = Vec::new();
-        for counts in &self.tracked(connection)?.channels {
+        for counts in &self.tracked_client(connection)?.channels {
             let channel = self.find_open_channel(connection, counts.progress.channel);
             channels.push(counts.progress_at(channel.map(|channel| channel.publishes.published)));
             if let Some(channel) = channel {
@@ -181,12 +188,12 @@ impl Shard {
         record.session = open.session.map(|session| session.id);
         record.clean_session = record
             .session
-            .and_then(|id| self.clean_session(id).map(Box::new));
+            .and_then(|id| self.copy_clean_session(id).map(Box::new));
         Some(record)
     }
 
     /// Copies an MQTT session for its client's record. Returns `None` if it is durable.
-    fn clean_session(&self, id: QueueId) -> Option<CleanSession> {
+    fn copy_clean_session(&self, id: QueueId) -> Option<CleanSession> {
         let queue = self.queues.by_id.get(&id)?;
         let session = queue.role.session()?;
         if queue.is_durable() {
@@ -216,7 +223,7 @@ impl Shard {
         key: ChannelKey,
         new_address: Option<Name>,
     ) {
-        let Some(tracked) = self.tracked(key.connection) else {
+        let Some(tracked) = self.tracked_client(key.connection) else {
             return;
         };
         let Some(open) = self.clients.channels.get(&key) else {
@@ -247,7 +254,7 @@ impl Shard {
         }
     }
 
-    fn tracked(&self, connection: ConnectionId) -> Option<&TrackedClient> {
+    fn tracked_client(&self, connection: ConnectionId) -> Option<&TrackedClient> {
         self.clients
             .progress_tracker
             .as_ref()?
@@ -271,11 +278,11 @@ impl Shard {
 fn extras_of(channel: &Channel, counts: &ChannelCounts) -> ChannelExtras {
     ChannelExtras {
         channel: counts.progress.channel,
-        opening: counts.progress.open_ordinal,
+        open_ordinal: counts.progress.open_ordinal,
         announces_ids: channel.publish_ids.is_some(),
         reply_address: channel
             .reply_consumer
             .as_ref()
-            .map(|replies| replies.name.clone()),
+            .map(|consumer| consumer.name.clone()),
     }
 }

@@ -1,13 +1,13 @@
 //! Resumption: the state that lets clients continue on a shard's next leader (ADR 0037).
 //!
 //! The replicated [`ResumeTable`] has a record of each resumable client, and the transient objects
-//! without their messages. The leader writes each [`ResumeChange`] of the table in the same batch of
-//! commands as its cause. A client's *progress* counts its executed input, and its *entry node* is
-//! the node that has its socket.
+//! without their messages. The leader writes each [`ResumeChange`] of the table in the same batch
+//! of commands as its cause. A client's *progress* counts its executed input, and its *entry node*
+//! is the node that has its socket.
 //!
 //! # States of the table
 //!
-//! - **Absent**: the log has no table. It becomes active when a resumable leader writes one.
+//! - **Not started**: the log has no table. It becomes active when a resumable leader writes one.
 //! - **Active**: each change is recorded. The table is stopped if a change does not fit on the
 //!   disk, if a new leader cannot use it, or if resumption is turned off.
 //! - **Stopped**: the table was dropped. A resumable leader writes a new one when the disk has room
@@ -15,8 +15,8 @@
 //!
 //! # States of a client
 //!
-//! - **Registered**: the client is connected, and the [`ProgressTracker`] counts its input. Its record is
-//!   removed when its connection closes.
+//! - **Registered**: the client is connected, and the [`ProgressTracker`] counts its input. Its
+//!   record is removed when its connection closes.
 //! - **Pending**: a new leader has found the client's record, and keeps its exclusive queues and
 //!   its session. The client either resumes, which registers it again, or is abandoned.
 //!
@@ -63,12 +63,12 @@ pub(crate) use table::TableSnapshot;
 pub(crate) struct ResumeState {
     table: ResumeTable,
     /// Whether resumption is turned on; see [`Shard::set_resumable`].
-    is_wanted: bool,
+    is_enabled: bool,
     /// Whether a new leader may use the previous leader's table; see
     /// [`Shard::keep_transient_state`].
-    keeps_table: bool,
+    may_use_previous_table: bool,
     /// Whether the shard has started as the leader.
-    is_started: bool,
+    is_leader: bool,
     /// Whether transient messages may have been lost with the previous leader.
     may_have_lost_messages: bool,
     /// The records of an earlier leader's clients that have neither resumed nor been abandoned.
@@ -77,9 +77,9 @@ pub(crate) struct ResumeState {
     pending_sessions: Map<QueueId, ClientId>,
     /// The restored auto-delete queues that had a consumer under an earlier leader. Once no client
     /// is pending, those that still have no consumer are deleted.
-    unclaimed: BTreeSet<QueueId>,
+    unclaimed_queues: BTreeSet<QueueId>,
     /// The index of the last change that all reports of progress wait for.
-    report_after: u64,
+    report_after_index: u64,
     /// The journal index at which the last removal of a client's record takes effect.
     closed_index: u64,
     /// Schedules the next attempt to write a table that did not fit on the disk.
@@ -138,7 +138,7 @@ impl ResumeState {
     fn record_transient_messages(&mut self, log: &mut dyn Log) {
         if !self.table.has_transient_messages {
             let index = self.record_change(log, ResumeChange::TransientMessages(true));
-            self.report_after = self.report_after.max(index);
+            self.report_after_index = self.report_after_index.max(index);
         }
     }
 
@@ -166,7 +166,7 @@ impl ResumeState {
     fn record_closing(&mut self, log: &mut dyn Log, client: ClientId) {
         let index = self.record_change(log, ResumeChange::ClientClosed(client));
         // If the table is stopped, the fact that stopped it has removed the record.
-        self.closed_index = index.max(self.report_after);
+        self.closed_index = index.max(self.report_after_index);
     }
 
     fn write_change(&mut self, log: &mut dyn Log, change: ResumeChange, fact: &Fact) -> u64 {
@@ -186,7 +186,7 @@ impl ResumeState {
         }
         let (fact, _) = ResumeChange::Stopped.to_fact();
         let index = self.write_change(log, ResumeChange::Stopped, &fact);
-        self.report_after = index;
+        self.report_after_index = index;
         index
     }
 }
@@ -196,7 +196,7 @@ impl Shard {
     /// before [`Shard::start`]. A later call takes effect in the next [`Shard::finish`].
     #[doc(hidden)]
     pub fn set_resumable(&mut self, is_resumable: bool) {
-        self.resumption.is_wanted = is_resumable;
+        self.resumption.is_enabled = is_resumable;
         if is_resumable {
             self.clients.progress_tracker.get_or_insert_default();
         }
@@ -211,7 +211,7 @@ impl Shard {
     /// Ends a batch of commands: writes the progress of clients, and starts or stops the table.
     #[inline(never)]
     pub(crate) fn finish_resumable_batch(&mut self, log: &mut dyn Log) {
-        if !self.resumption.is_started {
+        if !self.resumption.is_leader {
             return;
         }
         // This is read first, so that it shows only what the batch's commands have written.
@@ -220,7 +220,7 @@ impl Shard {
             self.resumption.record_transient_messages(log);
         }
         self.record_progress(log, has_appended);
-        if self.resumption.is_wanted {
+        if self.resumption.is_enabled {
             self.start_table_if_possible(log);
         } else {
             self.resumption.stop_table(log);

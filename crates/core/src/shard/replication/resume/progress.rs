@@ -1,7 +1,10 @@
-//! Counts the input that a leader has executed for each resumable client. Such a client can
-//! continue on the next leader. The counts are its *progress*, which is written to the log as a
-//! *fact* and sent as a *report* to its *entry node*, the node that has its socket. An *outcome* is
-//! a result other than plain success, such as a nack, for a range of consecutive publishes.
+//! Counts the input that a leader has executed for each client that can continue on the next
+//! leader.
+//!
+//! The counts are the client's *progress*. They are written to the log as a fact. They are also
+//! sent as a *report* to the client's *entry node*, which is the node that has its socket. An
+//! *outcome* is a result other than plain success, such as a nack, for a range of consecutive
+//! publishes.
 //!
 //! Publishes are not counted one by one, because each channel already has a counter. Instead, the
 //! tracker notes which channels a batch of commands uses, and reads their counters when it ends.
@@ -15,6 +18,9 @@ use crate::api::{ChannelKey, Log};
 use crate::delivery::ChannelMode;
 use crate::shard::clients::method_ids::{ACK, IDENTIFY, MethodId, NACK, PUBLISH, REJECT};
 use crate::shard::{Clients, Shard};
+
+/// The channel number under which an MQTT connection is counted.
+pub(super) const MQTT_CHANNEL: u16 = 0;
 
 /// The progress of a leader's resumable clients.
 #[derive(Debug, Default)]
@@ -46,9 +52,9 @@ pub(super) struct ChannelCounts {
     pub(super) progress: ChannelProgress,
     /// The offset that converts the open channel's own publish counter into `progress.publishes`.
     /// They differ because the counter restarts on each leader. The arithmetic wraps around.
-    base: u64,
+    publish_offset: u64,
     /// `progress.publishes` at the last report.
-    reported: u64,
+    reported_publishes: u64,
     /// Whether the next leader must know of a change, even if the batch writes nothing else.
     needs_fact: bool,
 }
@@ -68,8 +74,8 @@ impl ChannelCounts {
     /// Continues from `progress`, for a channel whose own counter is at `published`.
     pub(super) fn new(progress: ChannelProgress, published: u64) -> Self {
         Self {
-            base: progress.publishes.wrapping_sub(published),
-            reported: progress.publishes,
+            publish_offset: progress.publishes.wrapping_sub(published),
+            reported_publishes: progress.publishes,
             needs_fact: false,
             progress,
         }
@@ -78,7 +84,7 @@ impl ChannelCounts {
     /// Returns the progress of a channel whose own publish counter is `published`. With `None`,
     /// which stands for a closed channel or an MQTT connection, the stored count is used.
     pub(super) fn progress_at(&self, published: Option<u64>) -> ChannelProgress {
-        let counted = published.map(|published| self.base.wrapping_add(published));
+        let counted = published.map(|published| self.publish_offset.wrapping_add(published));
         ChannelProgress {
             publishes: counted.unwrap_or(self.progress.publishes),
             ..self.progress.clone()
@@ -115,10 +121,10 @@ impl ChannelCounts {
 }
 
 impl TrackedClient {
-    pub(super) fn new(id: ClientId, openings: u64) -> Self {
+    pub(super) fn new(id: ClientId, channel_open_count: u64) -> Self {
         Self {
             id,
-            channel_open_count: openings,
+            channel_open_count,
             channels: Vec::new(),
             last_progress_index: 0,
         }
@@ -168,8 +174,8 @@ impl ProgressTracker {
                 self.resent_publishes.remove(&key);
                 false
             }
-            Some(left) => {
-                *left -= 1;
+            Some(remaining) => {
+                *remaining -= 1;
                 true
             }
         }
@@ -178,11 +184,11 @@ impl ProgressTracker {
 
 impl Clients {
     /// Updates and returns the counts of an open channel of a resumable client.
-    fn current_counts(&mut self, key: ChannelKey) -> Option<&mut ChannelCounts> {
+    fn refresh_counts(&mut self, key: ChannelKey) -> Option<&mut ChannelCounts> {
         let tracker = self.progress_tracker.as_mut()?;
         let published = self.channels.get(&key)?.publishes.published;
         let counts = tracker.counts_mut(key.connection, key.channel.number())?;
-        counts.progress.publishes = counts.base.wrapping_add(published);
+        counts.progress.publishes = counts.publish_offset.wrapping_add(published);
         Some(counts)
     }
 
@@ -207,8 +213,7 @@ impl Clients {
 
     /// Takes the final counts of a channel that is about to be removed.
     pub(crate) fn count_channel_closing(&mut self, key: ChannelKey) {
-        // The call copies the channel's publish counter into the counts.
-        self.current_counts(key);
+        self.refresh_counts(key);
         if let Some(tracker) = &mut self.progress_tracker {
             tracker.resent_publishes.remove(&key);
         }
@@ -216,21 +221,21 @@ impl Clients {
 
     /// Removes the channel's last publish from its count, because that publish closes the channel.
     pub(crate) fn undo_publish_count(&mut self, key: ChannelKey) {
-        if let Some(counts) = self.current_counts(key) {
-            counts.base = counts.base.wrapping_sub(1);
+        if let Some(counts) = self.refresh_counts(key) {
+            counts.publish_offset = counts.publish_offset.wrapping_sub(1);
         }
     }
 
     /// Notes that the channel's last publish gets a nack.
     pub(crate) fn count_nack(&mut self, key: ChannelKey) {
-        if let Some(counts) = self.current_counts(key) {
+        if let Some(counts) = self.refresh_counts(key) {
             counts.set_outcome(Outcome::NACKED);
         }
     }
 
     /// Counts a `basic.return`. Outside a transaction, it returns the channel's last publish.
     pub(crate) fn count_return(&mut self, key: ChannelKey, returns_last_publish: bool) {
-        if let Some(counts) = self.current_counts(key) {
+        if let Some(counts) = self.refresh_counts(key) {
             counts.progress.returned += 1;
             counts.needs_fact = true;
             if returns_last_publish {
@@ -244,25 +249,25 @@ impl Clients {
         let Some(tracker) = &mut self.progress_tracker else {
             return false;
         };
-        let left = tracker.resent_publishes.get(&key).copied();
-        if left == Some(0) {
+        let remaining = tracker.resent_publishes.get(&key).copied();
+        if remaining == Some(0) {
             tracker.resent_publishes.remove(&key);
         }
-        left.is_some()
+        remaining.is_some()
     }
 
-    /// Counts a PUBLISH of an MQTT client. With `is_answered`, the batch writes the progress even
+    /// Counts a PUBLISH of an MQTT client. With `needs_fact`, the batch writes the progress even
     /// if it writes nothing else. `code` is the reason code, unless it is plain success.
     #[inline]
     pub(crate) fn count_session_publish(
         &mut self,
         connection: ConnectionId,
-        is_answered: bool,
+        needs_fact: bool,
         code: Option<u8>,
     ) {
         if let Some(counts) = self.session_counts(connection) {
             counts.progress.publishes += 1;
-            counts.needs_fact |= is_answered;
+            counts.needs_fact |= needs_fact;
             if let Some(code) = code {
                 counts.set_outcome(code);
             }
@@ -280,11 +285,13 @@ impl Clients {
 
     #[inline]
     fn session_counts(&mut self, connection: ConnectionId) -> Option<&mut ChannelCounts> {
-        self.progress_tracker.as_mut()?.counts_mut(connection, 0)
+        self.progress_tracker
+            .as_mut()?
+            .counts_mut(connection, MQTT_CHANNEL)
     }
 
     /// Takes the progress of `used_channels`, which all belong to one connection.
-    fn take_changes(&mut self, used_channels: &[(ConnectionId, u16)]) -> BatchProgress {
+    fn take_batch_progress(&mut self, used_channels: &[(ConnectionId, u16)]) -> BatchProgress {
         let mut batch = BatchProgress::default();
         for &(connection, number) in used_channels {
             let tracker = self.progress_tracker.as_mut();
@@ -299,27 +306,28 @@ impl Clients {
                 })
             });
             if let Some(open) = open {
-                counts.progress.publishes = counts.base.wrapping_add(open.publishes.published);
+                counts.progress.publishes =
+                    counts.publish_offset.wrapping_add(open.publishes.published);
             }
-            let reported = counts.reported;
-            if reported == counts.progress.publishes && !counts.needs_fact {
+            let reported_publishes = counts.reported_publishes;
+            if reported_publishes == counts.progress.publishes && !counts.needs_fact {
                 continue;
             }
 
             // Publishes need no fact of their own if their client expects no answer.
-            let is_plain = match open {
+            let expects_no_answer = match open {
                 Some(open) => matches!(open.mode, ChannelMode::Plain),
-                None => number == 0,
+                None => number == MQTT_CHANNEL,
             };
-            batch.needs_fact |= counts.needs_fact || !is_plain;
+            batch.needs_fact |= counts.needs_fact || !expects_no_answer;
             counts.needs_fact = false;
-            counts.reported = counts.progress.publishes;
+            counts.reported_publishes = counts.progress.publishes;
 
             let outcomes = counts
                 .progress
                 .outcomes
                 .iter()
-                .filter(|outcome| outcome.last > reported)
+                .filter(|outcome| outcome.last > reported_publishes)
                 .copied()
                 .collect();
             batch.change.channels.push(ChannelProgress {
@@ -337,16 +345,15 @@ impl Shard {
     /// request to finish. Publishes and acknowledgements do not count as requests.
     #[inline(never)]
     pub(crate) fn count_request(&mut self, log: &mut dyn Log, key: ChannelKey, method: MethodId) {
-        if matches!(method, PUBLISH | ACK | REJECT | NACK)
-            || self
-                .clients
-                .channels
-                .get(&key)
-                .is_none_or(|open| open.blocked_requests.is_some())
-        {
+        if matches!(method, PUBLISH | ACK | REJECT | NACK) {
             return;
         }
-        if let Some(counts) = self.clients.current_counts(key) {
+        let channel = self.clients.channels.get(&key);
+        let is_closed_or_waiting = channel.is_none_or(|open| open.blocked_requests.is_some());
+        if is_closed_or_waiting {
+            return;
+        }
+        if let Some(counts) = self.clients.refresh_counts(key) {
             counts.progress.requests += 1;
             counts.needs_fact = true;
             if method == IDENTIFY {
@@ -371,7 +378,7 @@ impl Shard {
             let Some(&(connection, _)) = channels.first() else {
                 continue;
             };
-            let batch = self.clients.take_changes(channels);
+            let batch = self.clients.take_batch_progress(channels);
             if batch.report.channels.is_empty() {
                 continue;
             }
@@ -389,7 +396,9 @@ impl Shard {
                 && let Some(client) = tracker.clients.get_mut(&connection)
             {
                 client.last_progress_index = client.last_progress_index.max(index);
-                let after = client.last_progress_index.max(self.resumption.report_after);
+                let after = client
+                    .last_progress_index
+                    .max(self.resumption.report_after_index);
                 tracker.reports.push((connection, after, batch.report));
             }
         }

@@ -20,6 +20,9 @@ use crate::shard::Shard;
 /// The owner of a pending client's exclusive queues. No connection has this id.
 const PENDING_OWNER: ConnectionId = ConnectionId(0);
 
+/// The journal index of a fact that is applied without being written.
+const UNWRITTEN_INDEX: u64 = 0;
+
 /// The most auto-delete queues that one call of [`Shard::delete_unclaimed_queues`] examines.
 const UNCLAIMED_PER_CALL: usize = 64;
 
@@ -34,7 +37,7 @@ impl ResumeState {
     /// Whether [`Shard::delete_unclaimed_queues`] has work to do.
     #[inline]
     pub(crate) fn has_unclaimed_queues(&self) -> bool {
-        !self.unclaimed.is_empty() && self.pending.is_empty()
+        !self.unclaimed_queues.is_empty() && self.pending.is_empty()
     }
 
     /// Returns the pending client that owns an MQTT session.
@@ -43,7 +46,7 @@ impl ResumeState {
     }
 
     fn add_pending_client(&mut self, client: ClientId, record: Arc<ClientRecord>) {
-        debug_assert!(self.is_started, "only a leader has pending clients");
+        debug_assert!(self.is_leader, "only a leader has pending clients");
         if let Some(session) = record.session {
             self.pending_sessions.insert(session, client);
         }
@@ -65,19 +68,23 @@ impl ResumeState {
 
     /// Notes that the shard now leads, and whether transient messages may have been lost.
     fn start_leading(&mut self, is_new_shard: bool) {
-        self.is_started = true;
+        self.is_leader = true;
         self.may_have_lost_messages = match self.table.state {
             TableState::Active => self.table.has_transient_messages || self.table.is_batch_split,
             TableState::Stopped => true,
             // The first start of a cluster finds no table, and follows no leader.
-            TableState::NotStarted => self.keeps_table && !is_new_shard,
+            TableState::NotStarted => self.may_use_previous_table && !is_new_shard,
         };
     }
 
     /// Whether clients can resume from the previous leader's table. They cannot if the log ends in
-    /// the middle of a batch of commands (`is_batch_split`), because the records may then be out of date.
+    /// the middle of a batch of commands (`is_batch_split`), because the records may then be out of
+    /// date.
     fn can_keep_table(&self) -> bool {
-        self.is_active() && !self.table.is_batch_split && self.is_wanted && self.keeps_table
+        self.is_active()
+            && !self.table.is_batch_split
+            && self.is_enabled
+            && self.may_use_previous_table
     }
 }
 
@@ -87,14 +94,14 @@ impl Shard {
     /// may have been restarted or restored, which transient objects must not survive.
     #[doc(hidden)]
     pub fn keep_transient_state(&mut self) {
-        self.resumption.keeps_table = true;
+        self.resumption.may_use_previous_table = true;
     }
 
     /// Creates the transient objects of the table and makes its clients pending. If the table
-    /// cannot be used, drops the table instead. `is_new` says whether the shard has just been
+    /// cannot be used, drops the table instead. `is_new_shard` says whether the shard has just been
     /// created.
-    pub(crate) fn restore_transient_state(&mut self, cx: &mut Context<'_>, is_new: bool) {
-        self.resumption.start_leading(is_new);
+    pub(crate) fn restore_transient_state(&mut self, cx: &mut Context<'_>, is_new_shard: bool) {
+        self.resumption.start_leading(is_new_shard);
         if !self.resumption.can_keep_table() || self.has_name_conflict() {
             self.resumption.stop_table(cx.log);
             return;
@@ -102,8 +109,7 @@ impl Shard {
         self.resumption
             .record_change(cx.log, ResumeChange::TransientMessages(false));
         for fact in self.resumption.table.topology_facts().collect::<Vec<_>>() {
-            // The journal index 0 marks a fact that is applied without being written.
-            self.apply(0, fact);
+            self.apply(UNWRITTEN_INDEX, fact);
         }
 
         for (client, record) in self.resumption.table.records.clone() {
@@ -115,7 +121,7 @@ impl Shard {
             if queue.definition.exclusive && queue.owner.is_none() {
                 ownerless.push(*id);
             } else if queue.has_had_consumer {
-                self.resumption.unclaimed.insert(*id);
+                self.resumption.unclaimed_queues.insert(*id);
             }
         }
         for id in ownerless {
@@ -127,10 +133,11 @@ impl Shard {
     fn has_name_conflict(&self) -> bool {
         let table = &self.resumption.table;
         let topology = &self.topology;
-        table
+        let has_exchange_conflict = table
             .exchanges
             .values()
-            .any(|exchange| topology.exchange(exchange.name.as_bytes()).is_some())
+            .any(|exchange| topology.exchange(exchange.name.as_bytes()).is_some());
+        has_exchange_conflict
             || table
                 .queues
                 .values()
@@ -148,7 +155,7 @@ impl Shard {
             && let Some(session) = &record.clean_session
         {
             for fact in session.facts(id) {
-                self.apply(0, fact);
+                self.apply(UNWRITTEN_INDEX, fact);
             }
         }
     }
@@ -211,7 +218,7 @@ impl Shard {
             return;
         }
         for _ in 0..UNCLAIMED_PER_CALL {
-            let Some(id) = self.resumption.unclaimed.pop_first() else {
+            let Some(id) = self.resumption.unclaimed_queues.pop_first() else {
                 return;
             };
             if let Some(queue) = self.queues.by_id.get(&id)

@@ -35,7 +35,7 @@ impl Shard {
     /// continue is cancelled, or its channel is closed if the client lacks `cancel_notify`.
     ///
     /// # Errors
-    /// The reason, if nothing was changed because the client is not pending or `state` is invalid.
+    /// Fails without changing anything if the client is not pending or its state is invalid.
     #[doc(hidden)]
     pub fn resume_client(
         &mut self,
@@ -59,7 +59,7 @@ impl Shard {
             .map(Arc::clone)
             .filter(|record| record.session.is_none())
             .ok_or("the new leader has no record of the connection")?;
-        if !is_valid(state) || self.clients.connections.contains_key(&connection) {
+        if !is_valid_client_state(state) || self.clients.connections.contains_key(&connection) {
             return Err("the connection's state is invalid");
         }
 
@@ -192,13 +192,13 @@ impl Shard {
         }
 
         let address = extras.and_then(|extras| extras.reply_address.as_ref());
-        let is_per_consumer = self.settings.rules.is_feature_disabled("global_qos");
+        let is_global_qos_disabled = self.settings.rules.is_feature_disabled("global_qos");
         for mut consumer in state.consumers.iter().cloned() {
-            if is_per_consumer && consumer.prefetch == 0 {
+            if is_global_qos_disabled && consumer.prefetch == 0 {
                 consumer.prefetch = state.prefetch_channel;
             }
             let restored = self
-                .check_consumer_position(&consumer)
+                .check_consumer_can_resume(&consumer)
                 .and_then(|()| self.restore_consumer(cx, key, &consumer, address));
             match restored {
                 Ok(()) => {}
@@ -216,23 +216,21 @@ impl Shard {
     /// Refuses a consumer that depends on what it was sent before the crash. That applies to stream
     /// consumers, shovels, federation links and some consumers with the `NACK_ON_CLOSE` argument.
     /// The refusal names the argument concerned.
-    fn check_consumer_position(&self, consumer: &ConsumerState) -> Result<(), Refusal> {
+    fn check_consumer_can_resume(&self, consumer: &ConsumerState) -> Result<(), Refusal> {
         let queue = self
             .queue_id(consumer.queue.as_bytes())
             .and_then(|id| self.queues.by_id.get(&id));
-        let argument = if queue.is_some_and(|queue| queue.role.is_stream()) {
-            "x-stream-offset"
-        } else if consumer
+        let is_forwarding = consumer
             .arguments
             .find(forwarding::ARGUMENT.as_bytes())
-            .is_some()
-        {
+            .is_some();
+        let queue_outlives_consumers = queue
+            .is_some_and(|queue| !queue.definition.auto_delete && queue.settings.expires.is_none());
+        let argument = if queue.is_some_and(|queue| queue.role.is_stream()) {
+            "x-stream-offset"
+        } else if is_forwarding {
             forwarding::ARGUMENT
-        } else if has_nack_on_close(&consumer.arguments)
-            && queue.is_some_and(|queue| {
-                !queue.definition.auto_delete && queue.settings.expires.is_none()
-            })
-        {
+        } else if has_nack_on_close(&consumer.arguments) && queue_outlives_consumers {
             // Only a cancellation tells this consumer that its acknowledgements may be lost. It is
             // not cancelled if its queue could then be auto-deleted or expire.
             NACK_ON_CLOSE
@@ -308,7 +306,7 @@ fn channels_of(
 }
 
 /// Checks what another node has sent: distinct channels, and counts that leave room to grow.
-fn is_valid(state: &ClientState) -> bool {
+fn is_valid_client_state(state: &ClientState) -> bool {
     let numbers: Set<_> = state
         .channels
         .iter()

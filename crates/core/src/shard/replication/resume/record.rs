@@ -2,7 +2,7 @@
 //! connection.
 //!
 //! A channel's *progress* counts its executed input. An *outcome* is a result other than plain
-//! success, such as a nack, for a range of publishes. An *opening* distinguishes successive
+//! success, such as a nack, for a range of publishes. An *open ordinal* distinguishes successive
 //! channels with the same number.
 
 use std::collections::BTreeSet;
@@ -33,7 +33,6 @@ pub(super) struct ClientRecord {
     pub(super) progress: Progress,
     /// The channel state that only the broker knows, sorted by channel number.
     extras: Vec<ChannelExtras>,
-    /// The exclusive queues.
     pub(super) exclusive_queues: BTreeSet<QueueId>,
     pub(super) session: Option<QueueId>,
     /// The content of the session, if it ends with its connection.
@@ -49,9 +48,8 @@ pub(super) struct ClientRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ChannelExtras {
     pub(super) channel: u16,
-    /// The opening to which this state belongs. It does not apply to a later channel with the same
-    /// number.
-    pub(super) opening: u64,
+    /// Identifies the channel among those that have had the same number.
+    pub(super) open_ordinal: u64,
     /// The channel has used `confirm.identify`, whose identifiers are not replicated.
     pub(super) announces_ids: bool,
     /// The address of its last direct reply-to consumer.
@@ -84,11 +82,11 @@ impl ClientRecord {
                 .first()
                 .map_or(u64::MAX, |outcome| outcome.first);
             let mut outcomes = std::mem::take(&mut old.outcomes);
-            // `forgotten` is the last publish whose outcome was dropped because of the limit.
             outcomes.retain(|outcome| {
-                new.outcomes_dropped_through < outcome.last
-                    && outcome.last <= new.publishes
-                    && outcome.first < first_new
+                let is_dropped = outcome.last <= new.outcomes_dropped_through;
+                let is_counted = outcome.last <= new.publishes;
+                let precedes_new_outcomes = outcome.first < first_new;
+                !is_dropped && is_counted && precedes_new_outcomes
             });
             outcomes.append(&mut new.outcomes);
             new.outcomes = outcomes;
@@ -111,7 +109,7 @@ impl ClientRecord {
             .binary_search_by_key(&channel.channel, |other| other.channel);
         self.extras
             .get(position.ok()?)
-            .filter(|extras| extras.opening == channel.open_ordinal)
+            .filter(|extras| extras.open_ordinal == channel.open_ordinal)
     }
 
     /// Applies a change of the record's session, for which [`affects_clean_session`] holds.

@@ -24,8 +24,8 @@ const ATTEMPTS_PER_MEASUREMENT: u32 = 256;
 pub(super) struct TableStartRetry {
     batches_left: u32,
     /// The size that did not fit, or 0 if it must be measured.
-    bytes: u64,
-    /// How many more attempts use `bytes`.
+    required_bytes: u64,
+    /// How many more attempts use `required_bytes`.
     attempts_left: u32,
 }
 
@@ -37,14 +37,14 @@ impl TableStartRetry {
             self.batches_left -= 1;
             return false;
         }
-        if self.bytes == 0 || log.may_grow(self.bytes) {
+        if self.required_bytes == 0 || log.may_grow(self.required_bytes) {
             return true;
         }
 
         self.batches_left = RETRY_BATCHES;
         self.attempts_left = self.attempts_left.saturating_sub(1);
         if self.attempts_left == 0 {
-            self.bytes = 0;
+            self.required_bytes = 0;
         }
         false
     }
@@ -54,7 +54,7 @@ impl ResumeState {
     fn can_start_table(&self) -> bool {
         // A new table would lack the clients of the previous leader that have yet to resume,
         // although their queues and sessions exist.
-        !self.is_active() && self.is_started && self.pending.is_empty()
+        !self.is_active() && self.is_leader && self.pending.is_empty()
     }
 
     /// Writes all changes of a new table. If they do not fit on the disk, it writes none of them
@@ -65,11 +65,11 @@ impl ResumeState {
         let facts: Vec<(Fact, u64)> = changes.iter().map(ResumeChange::to_fact).collect();
         let bytes: u64 = facts.iter().map(|(_, bytes)| 2 * bytes).sum();
         // `begin_attempt` has already reserved this much space.
-        let reserved = self.retry.bytes;
+        let reserved = self.retry.required_bytes;
         if bytes > reserved && !log.may_grow(bytes - reserved) {
             self.retry = TableStartRetry {
                 batches_left: RETRY_BATCHES,
-                bytes,
+                required_bytes: bytes,
                 attempts_left: ATTEMPTS_PER_MEASUREMENT,
             };
             return;
@@ -77,7 +77,7 @@ impl ResumeState {
 
         self.retry = TableStartRetry::default();
         for (change, (fact, _)) in changes.into_iter().zip(facts) {
-            self.report_after = self.write_change(log, change, &fact);
+            self.report_after_index = self.write_change(log, change, &fact);
         }
         debug_assert!(self.is_active());
     }
@@ -124,8 +124,6 @@ impl Shard {
                 definition.clone(),
             )));
             if definition.auto_delete && !queue.consumers.has_no_consumers() {
-                // This change records that the queue has had a consumer, so that it can be
-                // auto-deleted.
                 changes.push(ResumeChange::QueueHadConsumer(definition.id));
             }
         }

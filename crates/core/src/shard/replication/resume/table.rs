@@ -272,16 +272,15 @@ impl ResumeTable {
 
     /// Asserts that the running totals are exact.
     pub(super) fn check_invariants(&self) {
-        let objects = self
-            .exchanges
+        let exchange_arguments = self.exchanges.values().map(|exchange| &exchange.arguments);
+        let queue_arguments = self
+            .queues
             .values()
-            .map(|exchange| &exchange.arguments)
-            .chain(
-                self.queues
-                    .values()
-                    .map(|queue| &queue.definition.arguments),
-            )
-            .chain(self.bindings.iter().map(|binding| &binding.arguments))
+            .map(|queue| &queue.definition.arguments);
+        let binding_arguments = self.bindings.iter().map(|binding| &binding.arguments);
+        let objects = exchange_arguments
+            .chain(queue_arguments)
+            .chain(binding_arguments)
             .map(|arguments| (OBJECT_BYTES + arguments.as_bytes().len()) as u64);
         let records = self
             .records
