@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::{Origin, QueueDefinition, RetainedRecord, SessionChange};
+use menzil_model::fact::{Origin, QueueDefinition, RetainedRecord, SessionChange, SessionState};
 use menzil_model::{Name, QueueId, Sequence, Table};
 
-use super::open::{session_expires_at, will_due_at};
+use super::expiry::{session_expires_at, will_due_at};
 use super::{SessionLimit, SessionSettings, Sessions};
 use crate::mqtt::{
     Options, RetainedDeliveryCursor, Session, Subscriber, SubscriptionSettings, split_shared_filter,
@@ -42,18 +42,7 @@ impl Shard {
                     self.apply_queue_deleted(id);
                 }
             }
-            SessionChange::State(state) => {
-                if let Some(session) = self.queues.session_by_id(id) {
-                    let due = [session_expires_at(&state), will_due_at(&state)];
-                    session.due_at = due.into_iter().flatten().min();
-                    let has_new_exchange = session.state.exchange != state.exchange;
-                    session.had_will |= state.will.is_some();
-                    session.state = state;
-                    if has_new_exchange {
-                        self.topology.invalidate_routes();
-                    }
-                }
-            }
+            SessionChange::State(state) => self.apply_session_state(id, state),
             SessionChange::Subscribed(subscription) => {
                 let subscribed = SubscriptionSettings {
                     options: Options(subscription.options),
@@ -67,16 +56,7 @@ impl Shard {
                     subscribed,
                 );
             }
-            SessionChange::Unsubscribed { filter } => {
-                let Some(session) = self.queues.session_by_id(id) else {
-                    return;
-                };
-                let was_subscribed = session.unsubscribe(&filter);
-                if was_subscribed {
-                    self.sessions
-                        .remove_subscription(&mut self.topology, id, &filter);
-                }
-            }
+            SessionChange::Unsubscribed { filter } => self.apply_unsubscribe(id, &filter),
             SessionChange::PacketReceived { packet_id } => {
                 if let Some(session) = self.queues.session_by_id(id) {
                     // The map holds the journal index of the received QoS 2 message, where 0 means
@@ -135,6 +115,30 @@ impl Shard {
         }
     }
 
+    fn apply_session_state(&mut self, id: QueueId, state: SessionState) {
+        if let Some(session) = self.queues.session_by_id(id) {
+            let deadlines = [session_expires_at(&state), will_due_at(&state)];
+            session.due_at = deadlines.into_iter().flatten().min();
+            let has_new_exchange = session.state.exchange != state.exchange;
+            session.had_will |= state.will.is_some();
+            session.state = state;
+            if has_new_exchange {
+                self.topology.invalidate_routes();
+            }
+        }
+    }
+
+    fn apply_unsubscribe(&mut self, id: QueueId, filter: &Bytes) {
+        let Some(session) = self.queues.session_by_id(id) else {
+            return;
+        };
+        let was_subscribed = session.unsubscribe(filter);
+        if was_subscribed {
+            self.sessions
+                .remove_subscription(&mut self.topology, id, filter);
+        }
+    }
+
     /// Creates a session, or changes its owner if it exists.
     fn apply_session_opened(&mut self, id: QueueId, client_id: Bytes, user: Name, durable: bool) {
         if let Some(queue) = self.queues.by_id.get_mut(&id) {
@@ -185,34 +189,34 @@ impl SessionSettings {
 }
 
 impl Sessions {
-    /// Sets the retained message of a topic, or deletes it if `kept` is `None`.
+    /// Sets the retained message of a topic, or deletes it if `retained` is `None`.
     pub(crate) fn apply_retained_message(
         &mut self,
         queues: &mut Queues,
         origin: Origin,
         topic: &Bytes,
-        mut kept: Option<RetainedRecord>,
+        mut retained: Option<RetainedRecord>,
     ) {
         // An index of 0 means that the message is in the same record as this fact.
-        if let Some(kept) = &mut kept
-            && kept.origin.index == 0
+        if let Some(retained) = &mut retained
+            && retained.origin.index == 0
         {
-            kept.origin.index = origin.index;
+            retained.origin.index = origin.index;
         }
 
-        let previous = match kept {
-            Some(kept) => {
-                if let Some(expires_at) = kept.expires_at {
+        let previous = match retained {
+            Some(retained) => {
+                if let Some(expires_at) = retained.expires_at {
                     self.retained_expiry.insert((expires_at, topic.clone()));
                 }
-                self.retained_bytes += kept.extent.total_bytes;
-                self.retained.set(topic, kept)
+                self.retained_bytes += retained.extent.total_bytes;
+                self.retained.set(topic, retained)
             }
             None => self.retained.remove_topic(topic),
         };
         if let Some(previous) = previous {
             self.retained_bytes -= previous.extent.total_bytes;
-            let new_expiry = kept.and_then(|kept| kept.expires_at);
+            let new_expiry = retained.and_then(|retained| retained.expires_at);
             if let Some(expires_at) = previous.expires_at
                 && new_expiry != Some(expires_at)
             {
@@ -263,9 +267,7 @@ impl Sessions {
             return;
         };
 
-        // The next sequence, taken without flags, time or pending entries, is above every entry
-        // that is in the queue now.
-        let end = queue.sequence_for_new_message(0, 0, 0);
+        let end = queue.sequence_after_last_entry();
         let Some(session) = queue.role.session_mut() else {
             return;
         };
@@ -307,12 +309,12 @@ impl Queues {
 }
 
 /// Represents a retained message as a queue entry that references the message's journal record.
-pub(super) fn item_for_retained_message(kept: &RetainedRecord) -> QueueItem {
+pub(super) fn item_for_retained_message(retained: &RetainedRecord) -> QueueItem {
     QueueItem {
         sequence: Sequence(0),
-        origin: kept.origin,
-        extent: kept.extent,
-        expires_at: kept.expires_at,
+        origin: retained.origin,
+        extent: retained.extent,
+        expires_at: retained.expires_at,
         durable: true,
         stays_unpacked: false,
         redelivered: false,

@@ -1,9 +1,10 @@
 //! Assigns the messages of a shared subscription (a group) to its members.
 //!
 //! A member is assigned what its client can accept now, plus a few entries whose messages are being
-//! read. A slow member therefore holds back nothing that others could receive. An entry's
-//! *sequence* is its position in a queue, and the *head* is the first entry that is ready for
-//! delivery.
+//! read from disk. A slow member therefore holds back nothing that others could receive.
+//!
+//! An *entry* is a message's place in a queue, and its *sequence* is its position. The *head* is
+//! the first entry that is ready for delivery.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +39,9 @@ const ASSIGN_BATCH_MAX: usize = 256;
 /// The most members whose queue lengths are compared to choose the least loaded one for a message.
 /// Members are taken in round-robin order.
 const MEMBERS_COMPARED_MAX: usize = 32;
+
+/// A memory limit under which a message that is already loaded always stays in memory.
+const NO_MEMORY_LIMIT: u64 = u64::MAX;
 
 /// An entry of a shared subscription that is being assigned to a member's session.
 #[derive(Debug)]
@@ -155,12 +159,9 @@ impl Shard {
         queue.memory.mark_recently_used();
         let group_sequence = item.sequence;
         let content = content.or_else(|| queue.index.unacked_message(group_sequence).cloned());
-        let published = DeliveryFlags::from_sequence(group_sequence);
         let flags = DeliveryFlags {
-            qos: published.qos.min(member.options.qos()),
-            retain: published.retain && member.options.retain_as_published(),
             was_sent_on_arrival: assignments.is_none(),
-            shared: true,
+            ..delivery_flags_for_member(group_sequence, member)
         };
         // Assignments that are not applied yet will take the member's next sequences.
         let pending = assignments
@@ -182,11 +183,8 @@ impl Shard {
             group_sequence,
             content,
         };
-        if let Some(assignments) = assignments
-            && item.durable
-            && member.durable
-            && flags.qos > 0
-        {
+        let is_journaled = item.durable && member.durable && flags.qos > 0;
+        if is_journaled && let Some(assignments) = assignments {
             assignments.entry(session).or_default().push(assignment);
         } else {
             self.assign_without_journaling(
@@ -213,42 +211,17 @@ impl Shard {
         assignment: MemberAssignment,
     ) {
         let group_sequence = assignment.group_sequence;
-        let queue = self.queues.by_id.get(&group);
-        // The watermark is the sequence below which entries count as delivered after a crash.
-        let watermark =
-            queue.and_then(|queue| queue.watermarks.next_watermark_to_journal(group_sequence));
         // Only QoS 1 can be redelivered: with QoS 0 or 2, the entry leaves the shared
         // subscription's queue before it is sent.
         let may_be_redelivered =
             is_durable && DeliveryFlags::from_sequence(assignment.entry.sequence).qos == 1;
-        // The delivery must wait for the commit of the next two journal indexes. An index of 0
-        // means that there is nothing to wait for.
-        let source_index = match queue {
-            Some(queue) if self.queues.is_replicated => {
-                queue.commit_wait.commit_index_for_transient()
-            }
-            Some(_) | None => 0,
-        };
-        let watermark_index = match watermark {
-            Some(below) if may_be_redelivered => {
-                let fact = Fact::Delivering {
-                    queue: group,
-                    below,
-                };
-                let write_to_journal = true;
-                self.journal_and_apply(cx, fact, write_to_journal)
-            }
-            Some(_) | None => 0,
-        };
+        let commit_index =
+            self.prepare_unjournaled_delivery(cx, group, group_sequence, may_be_redelivered);
 
         // The member's entry is a second reference to the stored message.
-        let mut item = QueueItem::from_stored_entry(assignment.entry, false);
-        for_each_journal_record_of(&item, &mut |first, count| cx.log.retain_run(first, count));
-        if let Some(pager) = self.queues.page_budget.message_pager()
-            && item.is_paged_out()
-        {
-            pager.retain(item.origin);
-        }
+        let durable = false;
+        let mut item = QueueItem::from_stored_entry(assignment.entry, durable);
+        self.queues.retain_stored_message(cx, &item);
 
         let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, session) else {
             return;
@@ -266,12 +239,13 @@ impl Shard {
         }
         queue
             .commit_wait
-            .wait_for_queue_move_commit(false, watermark_index.max(source_index));
+            .wait_for_queue_move_commit(durable, commit_index);
         queue.record_arrival(self.queues.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
-        // `u64::MAX` lifts the memory limit, so a message that is loaded stays in memory.
-        queue.index.insert(item, assignment.content, u64::MAX);
+        queue
+            .index
+            .insert(item, assignment.content, NO_MEMORY_LIMIT);
         let source = SharedMessageAssignment {
             group,
             group_sequence,
@@ -282,6 +256,40 @@ impl Shard {
             session.record_enqueued_message(item.sequence);
         }
         self.queues.schedule_queue_at_slot(session, slot);
+    }
+
+    /// Marks a group's entry as delivered if it may be redelivered after a crash. Returns the
+    /// journal index whose commit the delivery waits for, or 0 if it does not wait.
+    #[inline]
+    fn prepare_unjournaled_delivery(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: QueueId,
+        group_sequence: Sequence,
+        may_be_redelivered: bool,
+    ) -> u64 {
+        let queue = self.queues.by_id.get(&group);
+        // The watermark is the sequence below which entries count as delivered after a crash.
+        let watermark =
+            queue.and_then(|queue| queue.watermarks.next_watermark_to_journal(group_sequence));
+        let source_index = match queue {
+            Some(queue) if self.queues.is_replicated => {
+                queue.commit_wait.commit_index_for_transient()
+            }
+            Some(_) | None => 0,
+        };
+        let watermark_index = match watermark {
+            Some(below) if may_be_redelivered => {
+                let fact = Fact::Delivering {
+                    queue: group,
+                    below,
+                };
+                let write_to_journal = true;
+                self.journal_and_apply(cx, fact, write_to_journal)
+            }
+            Some(_) | None => 0,
+        };
+        watermark_index.max(source_index)
     }
 
     /// Journals, as one record, which member got each durable message of a shared subscription.
@@ -368,15 +376,15 @@ impl Sessions {
     ) -> Option<ChosenMember> {
         let group = self.groups.get(filter)?;
         let pending = |id: &QueueId| assignments.get(id).map_or(&[][..], Vec::as_slice);
-        let has_room = |(_, (id, member)): &(usize, (QueueId, GroupMember))| {
+        let can_accept = |(_, (id, member)): &(usize, (QueueId, GroupMember))| {
             queues.member_can_accept_message(clients, *id, member.slot, head, pending(id))
         };
         let mut rotation = group.connected_members().enumerate();
         let found = match settings.shared_strategy {
-            SharedStrategy::RoundRobin => rotation.find(has_room),
-            SharedStrategy::Sticky => rotation.next().filter(has_room),
+            SharedStrategy::RoundRobin => rotation.find(can_accept),
+            SharedStrategy::Sticky => rotation.next().filter(can_accept),
             SharedStrategy::LeastInFlight => {
-                let compared = rotation.filter(has_room).take(MEMBERS_COMPARED_MAX);
+                let compared = rotation.filter(can_accept).take(MEMBERS_COMPARED_MAX);
                 compared.min_by_key(|(_, (id, member))| {
                     let queue = queues.by_id.get_by_slot(member.slot, *id);
                     queue.map_or(0, |queue| queue.index.len()) + pending(id).len() as u64
@@ -418,6 +426,7 @@ impl Sessions {
             .shared_subscription_filters()
             .filter_map(assignable)
             .collect();
+        // `false` sorts first, so the groups after the one that was served last are at the front.
         groups.sort_unstable_by_key(|group| (group.id <= member.last_shared_queue, group.id));
         for group in groups {
             queues.schedule_queue_at_slot(group.id, group.slot);
@@ -426,6 +435,17 @@ impl Sessions {
 }
 
 impl Queues {
+    /// Adds a reference to an entry's message, in the journal or in temporary disk space.
+    #[inline]
+    fn retain_stored_message(&self, cx: &mut Context<'_>, item: &QueueItem) {
+        for_each_journal_record_of(item, &mut |first, count| cx.log.retain_run(first, count));
+        if let Some(pager) = self.page_budget.message_pager()
+            && item.is_paged_out()
+        {
+            pager.retain(item.origin);
+        }
+    }
+
     /// Whether a session's client can accept one more message now or soon.
     fn member_can_accept_message(
         &self,
@@ -452,8 +472,9 @@ impl Queues {
             .iter()
             .map(|assignment| assignment.entry.extent.total_bytes)
             .sum();
-        let fits = session.in_flight.total_bytes() + queue.ready_size_for_limit() + bytes
-            < u64::from(client.bytes_max);
+        let is_below_byte_limit =
+            session.in_flight.total_bytes() + queue.ready_size_for_limit() + bytes
+                < u64::from(client.bytes_max);
         let pending_credit = i64::try_from(bytes).unwrap_or(i64::MAX);
         let waiting = queue.index.ready_count() + pending.len() as u64;
         let in_flight = session.in_flight.len() as u64;
@@ -461,9 +482,11 @@ impl Queues {
         // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
         let bypasses_receive_max =
             DeliveryFlags::from_sequence(head.sequence).qos == 0 && waiting == 0;
-        connection.is_some_and(|connection| connection.delivery_credit() > pending_credit)
-            && waiting < ASSIGNED_READY_MAX
-            && (bypasses_receive_max || fits && in_flight + waiting < u64::from(client.receive_max))
+        let has_credit =
+            connection.is_some_and(|connection| connection.delivery_credit() > pending_credit);
+        let fits_in_flight =
+            is_below_byte_limit && in_flight + waiting < u64::from(client.receive_max);
+        has_credit && waiting < ASSIGNED_READY_MAX && (bypasses_receive_max || fits_in_flight)
     }
 
     /// Returns the journal fact that marks a shared subscription's only assigned message as
@@ -537,7 +560,8 @@ impl AdmissionChecker<'_> {
             ..DeliveryFlags::default()
         };
         let sequence = queue.sequence_for_new_message(flags.to_bits(), now, pending_totals.count);
-        if published.qos == 0 || is_qos0_group && !is_stored {
+        let counts_as_qos0 = published.qos == 0 || (is_qos0_group && !is_stored);
+        if counts_as_qos0 {
             self.sessions
                 .qos0
                 .add(queue, sequence, publish.message.total_bytes());
@@ -549,5 +573,17 @@ impl AdmissionChecker<'_> {
             expires_at: queue.expires_at(now, publish.ttl),
             durable: rules::is_session_entry_durable(is_stored, published.qos, true),
         })
+    }
+}
+
+/// Returns the QoS and flags with which a member receives an entry of its group.
+#[inline]
+fn delivery_flags_for_member(group_sequence: Sequence, member: GroupMember) -> DeliveryFlags {
+    let published = DeliveryFlags::from_sequence(group_sequence);
+    DeliveryFlags {
+        qos: published.qos.min(member.options.qos()),
+        retain: published.retain && member.options.retain_as_published(),
+        was_sent_on_arrival: false,
+        shared: true,
     }
 }

@@ -90,8 +90,16 @@ impl Shard {
         let _routed = self.measure_routing(exchange, &mut targets, |router, targets| {
             let session = router.queues.by_id.get(&publisher);
             let client = session.and_then(|queue| queue.role.session()?.connection);
-            let from = client.map(|client| client.connection);
-            router.route_for_publisher(from, exchange, &keys, &properties, false, targets)
+            let connection = client.map(|client| client.connection);
+            let is_delayed = false;
+            router.route_for_publisher(
+                connection,
+                exchange,
+                &keys,
+                &properties,
+                is_delayed,
+                targets,
+            )
         });
         // The stores are the internal queues in which exchanges keep delayed or retained messages.
         let queues = targets
@@ -121,10 +129,12 @@ impl Shard {
             .mqtt_recipients(targets, keys, properties, &mut scratch);
         self.sessions.scratch = scratch;
         self.budget.spend(recipients.pattern_steps);
-        for backlog in recipients.ingest_queues {
-            if !route.target_queues().any(|queue| queue == backlog) {
+        for ingest_queue in recipients.ingest_queues {
+            if !route.target_queues().any(|queue| queue == ingest_queue) {
                 // Insert at the front: the queues of retained and delayed messages must stay last.
-                route.targets.insert(0, (backlog, SlotIndex::default()));
+                route
+                    .targets
+                    .insert(0, (ingest_queue, SlotIndex::default()));
             }
         }
         route.shared_queues = recipients.groups;
@@ -151,18 +161,13 @@ impl Router<'_> {
             return recipients;
         }
 
-        let passed_through = |name: &[u8]| {
-            let exchange = self.topology.exchange(name);
-            exchange
-                .is_some_and(|exchange| targets.passed_through_exchange(self.topology, exchange.id))
-        };
         let settings = &self.settings.sessions;
-        let other_exchanges = &settings.other_exchanges;
-        let has_passed_default = passed_through(settings.exchange.as_bytes());
+        let has_passed_default = self.passed_through(targets, settings.exchange.as_bytes());
         let is_bridged = has_passed_default
-            || other_exchanges
+            || settings
+                .other_exchanges
                 .iter()
-                .any(|other| passed_through(other.as_bytes()));
+                .any(|other| self.passed_through(targets, other.as_bytes()));
         if !is_bridged {
             recipients.should_retain = false;
             return recipients;
@@ -181,27 +186,9 @@ impl Router<'_> {
                 continue;
             };
             let count_before = route.sessions.len() + recipients.groups.len();
-            self.sessions
-                .tree
-                .for_each_subscriber(&topic, scratch, |found| match found {
-                    TopicMatch::Session(subscriber) => route.sessions.push(SessionTarget {
-                        session: subscriber.session,
-                        slot: subscriber.slot,
-                        options: subscriber.options,
-                    }),
-                    TopicMatch::SharedSubscription(queue, slot) => {
-                        recipients.groups.push((queue, slot))
-                    }
-                });
-            if !other_exchanges.is_empty() {
-                // A session receives only the messages that passed through its own exchange.
-                let is_reached =
-                    |session| passed_through(settings.exchange_name_for(self.queues, session));
-                route.sessions.retain(|target| is_reached(target.session));
-                recipients.groups.retain(|(queue, _)| {
-                    self.sessions
-                        .any_group_member_matches(self.queues, *queue, is_reached)
-                });
+            self.add_topic_subscribers(&topic, scratch, &mut route, &mut recipients);
+            if !settings.other_exchanges.is_empty() {
+                self.remove_subscribers_of_other_exchanges(targets, &mut route, &mut recipients);
             }
             let has_ingest_queue = has_passed_default
                 && self.ingest.find_ingest_queues_by_topic(
@@ -216,15 +203,75 @@ impl Router<'_> {
             }
         }
 
+        self.finish_recipients(&mut recipients, route, message_topic.as_deref(), properties);
+        recipients
+    }
+
+    /// Whether the message that was routed to `targets` passed through the named exchange.
+    fn passed_through(&self, targets: &Targets, name: &[u8]) -> bool {
+        let exchange = self.topology.exchange(name);
+        exchange.is_some_and(|exchange| targets.passed_through_exchange(self.topology, exchange.id))
+    }
+
+    /// Adds the matching sessions to `route`, and the matching shared subscriptions to
+    /// `recipients`.
+    fn add_topic_subscribers(
+        &self,
+        topic: &[u8],
+        scratch: &mut TrieScratch,
+        route: &mut TopicRoute,
+        recipients: &mut Subscribers,
+    ) {
+        self.sessions
+            .tree
+            .for_each_subscriber(topic, scratch, |found| match found {
+                TopicMatch::Session(subscriber) => route.sessions.push(SessionTarget {
+                    session: subscriber.session,
+                    slot: subscriber.slot,
+                    options: subscriber.options,
+                }),
+                TopicMatch::SharedSubscription(queue, slot) => {
+                    recipients.groups.push((queue, slot));
+                }
+            });
+    }
+
+    /// Removes the subscribers whose exchange the message did not pass through.
+    fn remove_subscribers_of_other_exchanges(
+        &self,
+        targets: &Targets,
+        route: &mut TopicRoute,
+        recipients: &mut Subscribers,
+    ) {
+        let settings = &self.settings.sessions;
+        let is_reached = |session| {
+            self.passed_through(targets, settings.exchange_name_for(self.queues, session))
+        };
+        route.sessions.retain(|target| is_reached(target.session));
+        recipients.groups.retain(|(queue, _)| {
+            self.sessions
+                .any_group_member_matches(self.queues, *queue, is_reached)
+        });
+    }
+
+    /// Moves the sessions of `route` to `recipients`, removes duplicate and forbidden recipients,
+    /// and encodes the message's MQTT metadata.
+    fn finish_recipients(
+        &self,
+        recipients: &mut Subscribers,
+        mut route: TopicRoute,
+        message_topic: Option<&[u8]>,
+        properties: &Properties<'_>,
+    ) {
         route.merge_duplicate_sessions();
-        if let Some(topic) = &message_topic {
+        if let Some(topic) = message_topic {
             self.sessions.remove_forbidden_recipients(
                 self.queues,
                 topic,
                 &mut route.sessions,
                 &mut recipients.groups,
             );
-            if self.sessions.has_patterns {
+            if self.sessions.has_redis_patterns {
                 // A routing key is so short that matching it against one session's Redis glob
                 // patterns cannot exceed the shard's CPU budget.
                 recipients.pattern_steps = self.queues.apply_glob_filters(topic, &mut route);
@@ -234,17 +281,23 @@ impl Router<'_> {
         recipients.sessions = route.sessions;
         recipients.groups.sort_unstable_by_key(|(queue, _)| *queue);
         recipients.groups.dedup_by_key(|(queue, _)| *queue);
-        match message_topic {
-            None => recipients.should_retain = false,
-            Some(topic) => TopicNotes {
-                qos: u8::from(properties.is_persistent()),
-                topic: &topic,
-                others: &[],
-                properties: &from_amqp(properties, translation, settings.exchange.as_bytes()),
-            }
-            .write(&mut recipients.notes),
-        }
-        recipients
+
+        let Some(topic) = message_topic else {
+            recipients.should_retain = false;
+            return;
+        };
+        let settings = &self.settings.sessions;
+        let notes = TopicNotes {
+            qos: u8::from(properties.is_persistent()),
+            topic,
+            others: &[],
+            properties: &from_amqp(
+                properties,
+                settings.translation,
+                settings.exchange.as_bytes(),
+            ),
+        };
+        notes.write(&mut recipients.notes);
     }
 }
 

@@ -3,26 +3,29 @@
 //! A message in the queue is an *entry*, and its *sequence* is its position, whose low bits hold
 //! the QoS and the delivery flags. A connection's *credit* is the number of bytes that may still be
 //! added to its send buffer. Each output names a journal index, `after`, and is held until that
-//! index is committed. The index 0 means that the output does not wait.
+//! index is committed.
 
 use std::sync::Arc;
 
 use menzil_model::fact::{RemovalReason, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::Sessions;
 use super::qos0::is_droppable_qos0;
+use super::{NO_WAIT, Sessions};
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES};
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicDelivery,
-    TopicNotes,
+    CopyContent, DeliveryFlags, Session, SessionConnection, SessionOutput, SubscriptionIds,
+    TopicDelivery, TopicNotes,
 };
 use crate::queue::{MessageLoadState, Queue, QueueItem, SettleContext};
 use crate::shard::clients::{Clients, Connection};
 use crate::shard::monitoring::Monitoring;
 use crate::shard::queues::{QueueRef, Queues};
 use crate::shard::{DiscardReason, Shard};
+
+/// The most entries that one journal record marks as being delivered.
+const DELIVERING_ENTRIES_MAX: usize = 256;
 
 /// Why the first entry (the head) of a session's queue cannot be delivered right away.
 pub(super) enum SessionStopReason {
@@ -37,9 +40,10 @@ pub(super) enum SessionStopReason {
     /// The first entry, which has this sequence, would get a packet identifier that is still in
     /// use. That identifier must be skipped.
     PacketIdInUse(Sequence),
-    /// The next messages must be read from disk. With `waits`, the first entry's message is among
-    /// them, so delivery waits for the read.
-    NeedsDiskRead { waits: bool },
+    /// The first entry's message must be read from disk before delivery can continue.
+    NeedsDiskRead,
+    /// A disk read of later messages must be started. Delivery does not wait for it.
+    NeedsReadAhead,
 }
 
 /// An entry that is about to be sent to a session's client.
@@ -50,7 +54,7 @@ struct SessionDelivery<'a> {
     /// The journal index whose commit the delivery waits for.
     after: u64,
     /// The subscription identifier, if the entry comes from a shared subscription that has one.
-    share_id: Option<u32>,
+    shared_subscription_id: Option<u32>,
 }
 
 impl Shard {
@@ -58,11 +62,8 @@ impl Shard {
     /// next message is not in memory.
     pub(crate) fn dispatch_session(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         let session_ref = QueueRef { id, slot };
-        let Some(client) = self
-            .queues
-            .session(session_ref)
-            .and_then(|session| session.connection)
-        else {
+        let session = self.queues.session(session_ref);
+        let Some(client) = session.and_then(|session| session.connection) else {
             return;
         };
 
@@ -75,14 +76,7 @@ impl Shard {
             {
                 Some(SessionStopReason::NothingToDeliver) => {
                     self.enqueue_more_retained_messages(cx, session_ref);
-                    self.sessions.schedule_shared_subscriptions(
-                        &mut self.queues,
-                        &self.clients,
-                        &self.settings.sessions,
-                        cx.now,
-                        session_ref,
-                    );
-                    return;
+                    break;
                 }
                 Some(SessionStopReason::Expired) => {
                     if !self.expire_due_entries(cx, id) {
@@ -107,22 +101,22 @@ impl Shard {
                 Some(SessionStopReason::PacketIdInUse(head)) => {
                     self.skip_packet_ids_in_use(cx, session_ref, head);
                 }
-                Some(SessionStopReason::NeedsDiskRead { waits }) => {
+                Some(SessionStopReason::NeedsReadAhead) => self.queues.fetch_next_messages(cx, id),
+                Some(SessionStopReason::NeedsDiskRead) => {
                     self.queues.fetch_next_messages(cx, id);
-                    if waits {
-                        self.sessions.schedule_shared_subscriptions(
-                            &mut self.queues,
-                            &self.clients,
-                            &self.settings.sessions,
-                            cx.now,
-                            session_ref,
-                        );
-                        return;
-                    }
+                    break;
                 }
                 None => self.deliver_entry(cx, &client, session_ref, None),
             }
         }
+
+        self.sessions.schedule_shared_subscriptions(
+            &mut self.queues,
+            &self.clients,
+            &self.settings.sessions,
+            cx.now,
+            session_ref,
+        );
     }
 
     #[cold]
@@ -143,26 +137,26 @@ impl Shard {
         self.journal_and_apply(cx, fact, self.queues.is_session_durable(session_ref));
     }
 
-    /// Delivers the first entry of a session's queue or, if `ahead` is set, that entry out of
+    /// Delivers the first entry of a session's queue or, if `early_entry` is set, that entry out of
     /// order. The message must be in memory.
     pub(super) fn deliver_entry(
         &mut self,
         cx: &mut Context<'_>,
         client: &SessionConnection,
         session_ref: QueueRef,
-        ahead: Option<Sequence>,
+        early_entry: Option<Sequence>,
     ) {
-        let Some(sequence) = ahead.or_else(|| self.queues.head_sequence(session_ref)) else {
+        let Some(sequence) = early_entry.or_else(|| self.queues.head_sequence(session_ref)) else {
             return;
         };
         if self.monitoring.has_recorder() {
             self.record_session_delivery(client.connection, session_ref.id, sequence);
         }
 
-        let mut share_id = None;
+        let mut shared_subscription_id = None;
         let mut removal_index = 0;
         if DeliveryFlags::from_sequence(sequence).shared {
-            share_id = self.queues.shared_subscription_id(session_ref, sequence);
+            shared_subscription_id = self.queues.shared_subscription_id(session_ref, sequence);
             removal_index = self.remove_from_shared_queue(cx, session_ref, sequence);
         }
 
@@ -172,11 +166,7 @@ impl Shard {
         let session = queue.role.session();
         let is_released =
             session.is_some_and(|session| session.awaiting_pubcomp.contains(&sequence));
-        let taken = match ahead {
-            None => queue.index.take_head(),
-            Some(_) => queue.index.take_for_delivery(sequence),
-        };
-        let Some((item, content)) = taken else {
+        let Some((item, content)) = take_entry(queue, early_entry) else {
             return;
         };
 
@@ -187,61 +177,83 @@ impl Shard {
             self.queues.counters.manners.no_ack += 1;
         }
 
-        // Find the journal index whose commit the delivery waits for.
-        let mut after = if flags.qos > 0 && !flags.was_sent_on_arrival && item.durable {
-            queue.record_delivery(&item)
-        } else {
-            queue.commit_wait.commit_index_for_delivery(&item)
+        let mut delivery = SessionDelivery {
+            item: &item,
+            packet_id: 0,
+            after: removal_index,
+            shared_subscription_id,
         };
-        after = after.max(removal_index);
-
-        // A durable QoS 2 delivery waits for the commit of its message: if a crash lost the record,
-        // another message would get the same packet identifier and the client would treat it as a
-        // duplicate.
-        if flags.qos == 2 && item.durable {
-            after = after.max(item.origin.index);
-        }
-
-        let mut packet_id = 0;
-        if let Some(session) = queue.role.session_mut()
-            && flags.qos > 0
-        {
-            let in_flight = &mut session.in_flight;
-            packet_id = in_flight.record_sent(item.sequence, item.extent.total_bytes, is_released);
-            after = after.max(in_flight.journal_index_to_await());
-        }
+        delivery.record_in_queue(queue, is_released);
 
         if is_released {
-            // The client has already sent PUBREC for this entry, so only the PUBREL is repeated.
-            let output = SessionOutput::Release {
-                packet_id,
-                is_known: true,
-            };
-            cx.send_to_mqtt_client(client.connection, 0, output);
+            resend_pubrel(cx, client.connection, delivery.packet_id);
         } else {
-            let unacked = || queue.index.unacked_message(item.sequence);
-            if let Some(message) = content.as_ref().or_else(unacked) {
-                let delivery = SessionDelivery {
-                    item: &item,
-                    packet_id,
-                    after,
-                    share_id,
-                };
-                let bytes = send_publish(cx, queue, client.connection, delivery, message);
-                if let Some(connection) = self
-                    .clients
-                    .connections
-                    .get_by_slot_mut(client.slot, client.connection)
-                {
-                    connection.spend_flow_credit(bytes);
-                }
-            }
+            self.clients
+                .send_entry(cx, client, queue, delivery, content.as_ref());
         }
 
         self.queues.message_pool.recycle(content);
         if flags.qos == 0 {
             self.sessions
                 .settle_without_ack(&mut self.queues, session_ref, &item);
+        }
+    }
+}
+
+impl SessionDelivery<'_> {
+    /// Records the delivery in the session's queue. Sets its packet identifier, and raises `after`
+    /// to cover the journal records that it depends on.
+    #[inline]
+    fn record_in_queue(&mut self, queue: &mut Queue, is_released: bool) {
+        let item = self.item;
+        let flags = DeliveryFlags::from_sequence(item.sequence);
+        let commit_index = if uses_delivery_record(item, flags) {
+            queue.record_delivery(item)
+        } else {
+            queue.commit_wait.commit_index_for_delivery(item)
+        };
+        self.after = self.after.max(commit_index);
+
+        // A durable QoS 2 delivery waits for the commit of its message: if a crash lost the record,
+        // another message would get the same packet identifier and the client would treat it as a
+        // duplicate.
+        if flags.qos == 2 && item.durable {
+            self.after = self.after.max(item.origin.index);
+        }
+
+        if let Some(session) = queue.role.session_mut()
+            && flags.qos > 0
+        {
+            let in_flight = &mut session.in_flight;
+            self.packet_id =
+                in_flight.record_sent(item.sequence, item.extent.total_bytes, is_released);
+            self.after = self.after.max(in_flight.journal_index_to_await());
+        }
+    }
+}
+
+impl Clients {
+    /// Sends an entry's message, and spends the connection's credit. If `content` is `None`, the
+    /// message is taken from the queue's unacknowledged entries.
+    #[inline]
+    fn send_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: &SessionConnection,
+        queue: &Queue,
+        delivery: SessionDelivery<'_>,
+        content: Option<&Arc<Message>>,
+    ) {
+        let unacked = || queue.index.unacked_message(delivery.item.sequence);
+        let Some(message) = content.or_else(unacked) else {
+            return;
+        };
+        let bytes = send_publish(cx, queue, client.connection, delivery, message);
+        if let Some(connection) = self
+            .connections
+            .get_by_slot_mut(client.slot, client.connection)
+        {
+            connection.spend_flow_credit(bytes);
         }
     }
 }
@@ -276,62 +288,40 @@ impl Queues {
 
         let flags = DeliveryFlags::from_sequence(head.sequence);
         if flags.qos > 0 && !session.can_send_entry(client, head.sequence) {
-            // A message that the client may have seen on an earlier connection keeps its packet
-            // identifier. Such a message is recognized by being exempt from expiry.
-            let waits = session.is_in_flight_limit_reached(client)
-                || queue.is_durable() && queue.index.is_exempt_from_expiry(head)
-                || session.in_flight.has_message_after(head.sequence);
-            return Some(if waits {
-                SessionStopReason::NothingToDeliver
-            } else {
-                SessionStopReason::PacketIdInUse(head.sequence)
-            });
+            return Some(in_flight_stop_reason(queue, session, client, head));
         }
 
         if session.awaiting_pubcomp.contains(&head.sequence) {
             // Only a PUBREL is sent, so the message is not needed.
             return None;
         }
-        if queue
-            .index
-            .expiry_of(head)
-            .is_some_and(|expires_at| expires_at < now)
-        {
+        let expiry = queue.index.expiry_of(head);
+        if expiry.is_some_and(|expires_at| expires_at < now) {
             return Some(SessionStopReason::Expired);
         }
 
         match load_state {
             MessageLoadState::InMemory if queue.index.needs_read_ahead() => {
-                Some(SessionStopReason::NeedsDiskRead { waits: false })
+                Some(SessionStopReason::NeedsReadAhead)
             }
             MessageLoadState::InMemory
                 if head.sequence < session.revoked_below && is_head_unauthorized(queue) =>
             {
-                // A forbidden message is discarded only to let permitted ones pass. Without the
-                // permissions on its queue or exchange, a session has no permitted filter.
-                let discards =
-                    !session.defers_discards && session.subscriptions.has_permitted_filter();
-                Some(if discards {
-                    SessionStopReason::Revoked
-                } else {
-                    SessionStopReason::NothingToDeliver
-                })
+                Some(unauthorized_stop_reason(session))
             }
             MessageLoadState::InMemory => {
-                let needs_mark = head.durable
-                    && flags.qos > 0
-                    && !flags.was_sent_on_arrival
+                let needs_record = uses_delivery_record(head, flags)
                     && queue
                         .watermarks
                         .next_watermark_to_journal(head.sequence)
                         .is_some();
-                if !needs_mark {
+                if !needs_record {
                     return None;
                 }
                 let end = end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
                 Some(SessionStopReason::NeedsDeliveryRecord(end))
             }
-            MessageLoadState::OnDisk => Some(SessionStopReason::NeedsDiskRead { waits: true }),
+            MessageLoadState::OnDisk => Some(SessionStopReason::NeedsDiskRead),
             MessageLoadState::Loading => Some(SessionStopReason::NothingToDeliver),
         }
     }
@@ -370,17 +360,54 @@ impl Sessions {
         let Some(queue) = queues.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
-        let mut settled = SettleContext {
+        let mut settle_context = SettleContext {
             releases: &mut queues.pending_releases,
             pool: &mut queues.message_pool,
             settle_batch: &mut queues.settle_batch,
         };
-        if queue.auto_acknowledge(sequence, &mut settled) {
+        if queue.auto_acknowledge(sequence, &mut settle_context) {
             queues.counters.acknowledged += 1;
         }
         if DeliveryFlags::from_sequence(sequence).shared {
             queues.settle_shared_entry(session_ref.id, sequence, RemovalReason::Acknowledged);
         }
+    }
+}
+
+/// Whether a journal record must mark the entry as delivered before it is sent.
+#[inline]
+fn uses_delivery_record(item: &QueueItem, flags: DeliveryFlags) -> bool {
+    item.durable && flags.qos > 0 && !flags.was_sent_on_arrival
+}
+
+/// Decides whether an entry that cannot be put in flight waits or gets another packet identifier.
+#[inline]
+fn in_flight_stop_reason(
+    queue: &Queue,
+    session: &Session,
+    client: &SessionConnection,
+    head: &QueueItem,
+) -> SessionStopReason {
+    // A message that the client may have seen on an earlier connection keeps its packet
+    // identifier. Such a message is recognized by being exempt from expiry.
+    let must_wait = session.is_in_flight_limit_reached(client)
+        || (queue.is_durable() && queue.index.is_exempt_from_expiry(head))
+        || session.in_flight.has_message_after(head.sequence);
+    if must_wait {
+        SessionStopReason::NothingToDeliver
+    } else {
+        SessionStopReason::PacketIdInUse(head.sequence)
+    }
+}
+
+/// Decides whether a message that the client may no longer read is discarded or stops delivery.
+fn unauthorized_stop_reason(session: &Session) -> SessionStopReason {
+    // A forbidden message is discarded only to let permitted ones pass. Without the
+    // permissions on its queue or exchange, a session has no permitted filter.
+    if !session.defers_discards && session.subscriptions.has_permitted_filter() {
+        SessionStopReason::Revoked
+    } else {
+        SessionStopReason::NothingToDeliver
     }
 }
 
@@ -401,6 +428,27 @@ fn is_head_unauthorized(queue: &Queue) -> bool {
     }
 }
 
+/// Takes `early_entry` for delivery, or the first entry of the queue if that is `None`.
+#[inline]
+fn take_entry(
+    queue: &mut Queue,
+    early_entry: Option<Sequence>,
+) -> Option<(QueueItem, Option<Arc<Message>>)> {
+    match early_entry {
+        None => queue.index.take_head(),
+        Some(sequence) => queue.index.take_for_delivery(sequence),
+    }
+}
+
+/// Repeats the PUBREL of an entry for which the client has already sent PUBREC.
+fn resend_pubrel(cx: &mut Context<'_>, to: ConnectionId, packet_id: u16) {
+    let output = SessionOutput::Release {
+        packet_id,
+        is_known: true,
+    };
+    cx.send_to_mqtt_client(to, NO_WAIT, output);
+}
+
 /// Sends an entry's message. Returns the connection credit that it uses, in bytes.
 fn send_publish(
     cx: &mut Context<'_>,
@@ -413,11 +461,11 @@ fn send_publish(
         item,
         packet_id,
         after,
-        share_id,
+        shared_subscription_id,
     } = delivery;
     let flags = DeliveryFlags::from_sequence(item.sequence);
     let ids = match queue.role.session() {
-        Some(_) if flags.shared => share_id.into_iter().collect(),
+        Some(_) if flags.shared => shared_subscription_id.into_iter().collect(),
         Some(session) if session.subscriptions.has_subscription_ids() || flags.retain => {
             let notes = TopicNotes::read(message.notes()).unwrap_or_default();
             session.subscription_ids_for(item.sequence, notes.topic)
@@ -472,10 +520,13 @@ fn end_of_deliverable_sequences(
         let is_full = free_in_flight == 0 || in_flight_bytes >= u64::from(client.bytes_max);
         let is_id_in_use =
             || session.is_some_and(|session| session.in_flight.is_packet_id_in_use(item.sequence));
-        if credit <= 0 || needs_acknowledgement && (is_full || is_replicated && is_id_in_use()) {
+        if credit <= 0 {
             break;
         }
         if needs_acknowledgement {
+            if is_full || (is_replicated && is_id_in_use()) {
+                break;
+            }
             free_in_flight -= 1;
             in_flight_bytes += item.extent.total_bytes;
         }
@@ -489,6 +540,3 @@ fn end_of_deliverable_sequences(
     }
     last.map_or(Sequence(0), |last| Sequence(last.0 + 1))
 }
-
-/// The most entries that one journal record marks as being delivered.
-const DELIVERING_ENTRIES_MAX: usize = 256;

@@ -26,6 +26,9 @@ use crate::shard::Shard;
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
 
+/// The packet identifier that is passed for a QoS 0 delivery, which has none.
+pub(super) const NO_PACKET_ID: u16 = 0;
+
 /// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FastPathAction {
@@ -86,11 +89,7 @@ impl Shard {
             Body::Whole(_) | Body::Parts(_) => return false,
         };
 
-        let reaches_only_sessions = route.queues.is_empty() && route.shared_queues.is_empty();
-        // A retained message, and the packet identifier of a stored QoS 2 message, need journal
-        // facts that only the general path writes.
-        let needs_other_facts = publish.retain || publish.qos == 2 && route.has_durable_recipient;
-        if !reaches_only_sessions || needs_other_facts {
+        if needs_general_path(publish, route) {
             return false;
         }
 
@@ -126,6 +125,27 @@ impl Shard {
             queues.has_transient_messages = actions.iter().any(FastPathAction::is_transient_entry);
         }
 
+        self.run_fast_path_actions(cx, publish, route, &mut incoming, &actions);
+        self.sessions.fast_path_actions = actions;
+        true
+    }
+
+    /// Delivers, enqueues or drops the message for each session of the route.
+    #[inline]
+    fn run_fast_path_actions(
+        &mut self,
+        cx: &mut Context<'_>,
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+        incoming: &mut FastPathPublish<'_>,
+        actions: &[FastPathAction],
+    ) {
+        let Self {
+            sessions,
+            queues,
+            clients,
+            ..
+        } = self;
         let direct = DirectPublish {
             publish,
             route,
@@ -135,25 +155,29 @@ impl Shard {
                 queues.is_replicated,
             ),
         };
-        for (target, action) in route.sessions.iter().zip(&actions) {
+        for (target, action) in route.sessions.iter().zip(actions) {
             match action {
                 FastPathAction::Deliver(client) => {
-                    // A QoS 0 delivery has no packet identifier, so 0 is passed.
-                    queues.deliver_publish_directly(clients, cx, &direct, target, client, 0);
+                    queues.deliver_publish_directly(
+                        clients,
+                        cx,
+                        &direct,
+                        target,
+                        client,
+                        NO_PACKET_ID,
+                    );
                 }
                 FastPathAction::DeliverUnacked(client, entry) => {
-                    let packet_id = queues.add_unacked_to_session(&mut incoming, target, entry);
+                    let packet_id = queues.add_unacked_to_session(incoming, target, entry);
                     queues
                         .deliver_publish_directly(clients, cx, &direct, target, client, packet_id);
                 }
                 FastPathAction::Enqueue(entry) => {
-                    sessions.enqueue_in_session(queues, cx.now, &mut incoming, target, entry);
+                    sessions.enqueue_in_session(queues, cx.now, incoming, target, entry);
                 }
                 FastPathAction::Drop => queues.count_qos0_dropped_offline(target.session_ref()),
             }
         }
-        sessions.fast_path_actions = actions;
-        true
     }
 }
 
@@ -244,29 +268,27 @@ impl Queues {
     ) -> Option<FastPathAction> {
         let queue = self.by_id.get_by_slot(target.slot, target.session)?;
         let flags = delivery_flags_for(publish, target);
-        let recipient = clients.connection_ready_for_delivery(
-            queue,
-            queue.sequence_for_new_message(flags.to_bits(), now, 0),
-        );
-        // `sent` says whether the entry is delivered on arrival. The sequence is computed with 0
-        // pending entries, because the fast path adds only this one.
-        let entry = |sent| Entry {
+        // The fast path adds only one entry, so no other entry is pending.
+        let pending_count = 0;
+        let sequence_with = |flags: DeliveryFlags| {
+            queue.sequence_for_new_message(flags.to_bits(), now, pending_count)
+        };
+        let recipient = clients.connection_ready_for_delivery(queue, sequence_with(flags));
+        let entry_with = |flags: DeliveryFlags| Entry {
             queue: target.session,
-            sequence: queue.sequence_for_new_message(
-                DeliveryFlags {
-                    was_sent_on_arrival: sent,
-                    ..flags
-                }
-                .to_bits(),
-                now,
-                0,
-            ),
+            sequence: sequence_with(flags),
             expires_at: queue.expires_at(now, publish.ttl()),
             durable: rules::is_session_entry_durable(true, flags.qos, queue.is_durable()),
         };
         match recipient.or_else(|| clients.connection_for_immediate_qos0(queue, flags)) {
             Some(client) if flags.qos == 0 => Some(FastPathAction::Deliver(client)),
-            Some(client) => Some(FastPathAction::DeliverUnacked(client, entry(true))),
+            Some(client) => {
+                let entry = entry_with(DeliveryFlags {
+                    was_sent_on_arrival: true,
+                    ..flags
+                });
+                Some(FastPathAction::DeliverUnacked(client, entry))
+            }
             None => {
                 let is_connected = queue.has_consumer_or_mqtt_client();
                 if rules::drops_while_offline(flags.qos, is_connected, settings.queue_qos0) {
@@ -278,7 +300,7 @@ impl Queues {
                 ) {
                     None
                 } else {
-                    Some(FastPathAction::Enqueue(entry(false)))
+                    Some(FastPathAction::Enqueue(entry_with(flags)))
                 }
             }
         }
@@ -312,12 +334,14 @@ impl Queues {
             extent: incoming.message_sizes(),
             entries: &entries,
         };
-        if !rules::fits_on_disk(cx.log, true, published.extent.total_bytes) {
+        let is_written = true;
+        if !rules::fits_on_disk(cx.log, is_written, published.extent.total_bytes) {
             return false;
         }
 
         // The reply also guarantees that earlier acknowledgements are on disk, so they go first.
-        rules::flush_settlements(&mut self.settle_batch, cx.log, true);
+        let is_confirmed = true;
+        rules::flush_settlements(&mut self.settle_batch, cx.log, is_confirmed);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         incoming.origin.index = cx.log.append_published(&published, references);
         true
@@ -333,7 +357,7 @@ impl Queues {
         entry: &Entry,
     ) -> u16 {
         let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session) else {
-            return 0;
+            return NO_PACKET_ID;
         };
         let item = QueueItem::from_entry(entry, incoming.origin, incoming.message_sizes());
         let message = (!item.is_on_disk()).then(|| incoming.shared_message(&mut self.message_pool));
@@ -341,12 +365,13 @@ impl Queues {
         queue.advance_sequence_past(item.sequence);
         queue.memory.mark_recently_used();
         queue.index.insert_unacked(item, message);
-        let session = queue.role.session_mut();
-        session.map_or(0, |session| {
-            session
-                .in_flight
-                .record_sent(item.sequence, item.extent.total_bytes, false)
-        })
+        let Some(session) = queue.role.session_mut() else {
+            return NO_PACKET_ID;
+        };
+        let is_released = false;
+        session
+            .in_flight
+            .record_sent(item.sequence, item.extent.total_bytes, is_released)
     }
 
     /// Sends a PUBLISH to a session's client without enqueuing it.
@@ -463,6 +488,15 @@ impl FastPathPublish<'_> {
             .get_or_insert_with(|| pool.build_mqtt_message(self.notes, self.body));
         Arc::clone(message)
     }
+}
+
+#[inline]
+fn needs_general_path(publish: &TopicPublish<'_>, route: &TopicRoute) -> bool {
+    let reaches_only_sessions = route.queues.is_empty() && route.shared_queues.is_empty();
+    // A retained message, and the packet identifier of a stored QoS 2 message, need journal
+    // facts that only the general path writes.
+    let needs_other_facts = publish.retain || (publish.qos == 2 && route.has_durable_recipient);
+    !reaches_only_sessions || needs_other_facts
 }
 
 /// Returns the QoS and flags with which a session receives a PUBLISH.

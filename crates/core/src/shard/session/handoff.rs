@@ -11,9 +11,8 @@ use menzil_model::{ConnectionId, Message, QueueId, Sequence, Set};
 use super::Sessions;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, InFlightWindow, Session, SharedSubscriptionGroup};
-use crate::queue::{HandoffEntry, Placement};
+use crate::queue::{HandoffEntry, Placement, Queue};
 use crate::shard::Shard;
-use crate::shard::queues::QueueRef;
 use crate::shard::replication::handoff::{MovedSession, MovedSessionClient};
 
 impl MovedSession {
@@ -26,15 +25,15 @@ impl MovedSession {
             defers_discards: _,
             had_will,
             connection,
-            shared_assignments: assigned,
-            last_shared_queue: last_group,
+            shared_assignments,
+            last_shared_queue,
             retained_cursors,
-            retained_subscription_ids: retained_ids,
+            retained_subscription_ids,
             in_flight,
-            in_flight_at_handoff: left_in_flight,
-            awaiting_pubrel: received,
-            awaiting_pubcomp: released,
-            qos0_barrier: ordered_until,
+            in_flight_at_handoff,
+            awaiting_pubrel,
+            awaiting_pubcomp,
+            qos0_barrier,
             dropped_offline,
             connect_count: _,
             // The journal has these.
@@ -55,22 +54,26 @@ impl MovedSession {
             }),
             revoked_below: *revoked_below,
             had_will: *had_will,
-            assigned: assigned.clone(),
-            last_group: *last_group,
+            shared_assignments: shared_assignments.clone(),
+            last_shared_queue: *last_shared_queue,
             retained_cursors: retained_cursors.clone(),
-            retained_ids: retained_ids.clone(),
+            retained_subscription_ids: retained_subscription_ids.clone(),
             in_flight: in_flight
                 .iter()
                 .map(|message| (message.sequence, message.is_released))
-                .chain(left_in_flight.iter().map(|sequence| (*sequence, false)))
+                .chain(
+                    in_flight_at_handoff
+                        .iter()
+                        .map(|sequence| (*sequence, false)),
+                )
                 .collect(),
             packet_id_offsets: in_flight.packet_id_offsets().to_vec(),
-            awaiting_pubrel: received
+            awaiting_pubrel: awaiting_pubrel
                 .iter()
                 .map(|(id, index)| (*id, *index > 0))
                 .collect(),
-            released: released.clone(),
-            ordered_until: *ordered_until,
+            awaiting_pubcomp: awaiting_pubcomp.clone(),
+            qos0_barrier: *qos0_barrier,
             dropped_offline: *dropped_offline,
         }
     }
@@ -113,25 +116,57 @@ impl Sessions {
 impl Shard {
     /// Restores a session. The entries of its queue and of its shared subscriptions must already be
     /// imported. `owner` is the client's connection. Without one, the session is offline and the
-    /// entries that were in flight are ready again. Returns `Some` only if a connection was
-    /// attached.
+    /// entries that were in flight are ready again.
     pub(crate) fn import_session(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        moved: MovedSession,
+        mut moved: MovedSession,
         owner: Option<ConnectionId>,
-    ) -> Option<()> {
-        let slot = self.queues.by_id.slot_of(&id)?;
-        let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
-        let session = queue.role.session_mut()?;
+    ) {
+        let Some(session_ref) = self.queues.by_id.ref_of(id) else {
+            return;
+        };
+        let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) else {
+            return;
+        };
+        if queue.role.session().is_none() {
+            return;
+        }
+        let client = moved.client.take();
+        Self::restore_session_state(queue, moved, owner);
+
+        if let Some(connection) = owner
+            && let Some(client) = client
+        {
+            let may_resume_shared = true;
+            self.set_session_topic_rules(
+                cx,
+                session_ref,
+                client.rights.map(Arc::new),
+                may_resume_shared,
+            );
+            self.attach_connection(
+                session_ref,
+                connection,
+                client.receive_max,
+                client.repeats_refused,
+            );
+        }
+    }
+
+    /// Copies the moved state into the session of `queue`, and restores its messages in flight.
+    fn restore_session_state(queue: &mut Queue, moved: MovedSession, owner: Option<ConnectionId>) {
+        let Some(session) = queue.role.session_mut() else {
+            return;
+        };
         let index = &queue.index;
         session.revoked_below = moved.revoked_below;
         session.had_will |= moved.had_will;
-        session.shared_assignments = moved.assigned;
-        session.last_shared_queue = moved.last_group;
+        session.shared_assignments = moved.shared_assignments;
+        session.last_shared_queue = moved.last_shared_queue;
         session.retained_cursors = moved.retained_cursors;
-        session.retained_subscription_ids = moved.retained_ids;
+        session.retained_subscription_ids = moved.retained_subscription_ids;
 
         // The map holds journal indexes, with 0 for a message that is not in the journal. The whole
         // log is committed, so 1 can stand for any other index.
@@ -140,8 +175,8 @@ impl Shard {
             .into_iter()
             .map(|(id, is_journaled)| (id, u64::from(is_journaled)))
             .collect();
-        session.awaiting_pubcomp = moved.released;
-        session.qos0_barrier = moved.ordered_until;
+        session.awaiting_pubcomp = moved.awaiting_pubcomp;
+        session.qos0_barrier = moved.qos0_barrier;
         session.dropped_offline = moved.dropped_offline;
         session
             .in_flight
@@ -162,19 +197,6 @@ impl Shard {
                 }
             }
         }
-
-        let connection = owner?;
-        let client = moved.client?;
-        let session_ref = QueueRef { id, slot };
-        let may_resume = true;
-        self.set_session_topic_rules(cx, session_ref, client.rights.map(Arc::new), may_resume);
-        self.attach_connection(
-            session_ref,
-            connection,
-            client.receive_max,
-            client.repeats_refused,
-        );
-        Some(())
     }
 
     /// Restores the result of [`Sessions::shared_rotations`], for the members that are attached.
@@ -212,7 +234,7 @@ impl Shard {
         {
             if let Some(message) = entry
                 .message_position
-                .and_then(|number| messages.get(number))
+                .and_then(|position| messages.get(position))
                 && (is_all_qos0 || DeliveryFlags::from_sequence(entry.sequence).qos == 0)
             {
                 self.sessions

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use menzil_model::fact::{SessionChange, SessionState, Shift, Subscription};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
-use super::open::NEVER_EXPIRES;
+use super::WillAction;
+use super::expiry::NEVER_EXPIRES;
 use crate::api::mqtt::import::{DeliveryStage, FinalSessionState, Refusal, Step};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
@@ -26,14 +27,14 @@ use crate::shard::publish::{AdmissionResult, PendingEntries, SourceChanges};
 use crate::shard::queues::QueueRef;
 
 /// An incomplete session expires after this many seconds.
-const INCOMPLETE_EXPIRY: u32 = 86_400;
+const INCOMPLETE_EXPIRY_SECONDS: u32 = 86_400;
 
 /// The most gaps between the packet identifiers of a session that are reproduced. Later messages
 /// get other identifiers.
-const SHIFTS_MAX: usize = 1000;
+const PACKET_ID_OFFSETS_MAX: usize = 1000;
 
 /// The number of valid packet identifiers.
-const PACKET_IDS: u64 = 65_535;
+const PACKET_ID_COUNT: u64 = 65_535;
 
 impl Shard {
     /// Carries out one step of an import. Returns the session that [`Step::Begin`] created.
@@ -55,7 +56,7 @@ impl Shard {
             Step::Subscribe(id, subscription) => self
                 .import_subscription(cx, id, subscription)
                 .map(|()| None),
-            Step::Finish(id, completion) => self.finish_import(cx, id, completion).map(|()| None),
+            Step::Finish(id, final_state) => self.finish_import(cx, id, final_state).map(|()| None),
         };
         self.process_pending_work(cx);
         result
@@ -99,9 +100,9 @@ impl Shard {
 
     fn begin_import(&mut self, cx: &mut Context<'_>, client_id: Bytes) -> Result<QueueId, Refusal> {
         if let Some(id) = self.session_id(&client_id) {
-            // Only an incomplete session may be replaced. It is ended without publishing a will.
+            // Only an incomplete session may be replaced.
             self.incomplete_session(id).map_err(|_| Refusal::Exists)?;
-            self.end_session(cx, id, false);
+            self.end_session(cx, id, WillAction::Discard);
         }
         if self.settings.sessions.expiry_max == 0 {
             return Err(Refusal::Limit);
@@ -109,7 +110,7 @@ impl Shard {
         require_disk_space(cx.log.may_grow(client_id.len() as u64))?;
         let id = QueueId(self.next_queue);
         let state = SessionState {
-            expiry: INCOMPLETE_EXPIRY,
+            expiry: INCOMPLETE_EXPIRY_SECONDS,
             left_at: Some(cx.now),
             ..SessionState::default()
         };
@@ -131,8 +132,9 @@ impl Shard {
         stage: DeliveryStage,
     ) -> Result<(), Refusal> {
         let slot = self.incomplete_session(id)?.slot;
-        // An imported session has no connected client, so the rule for offline clients applies.
-        if rules::drops_while_offline(publish.qos, false, self.settings.sessions.queue_qos0) {
+        let is_connected = false;
+        if rules::drops_while_offline(publish.qos, is_connected, self.settings.sessions.queue_qos0)
+        {
             return Err(Refusal::Qos0);
         }
         let queue = self.queues.by_id.get_by_slot(slot, id);
@@ -186,12 +188,14 @@ impl Shard {
         };
         // A packet identifier is derived from the entry's sequence. Find the offset that gives this
         // entry the identifier that the client knows.
-        let counter = (sequence.0 >> SESSION_FLAG_BITS) % PACKET_IDS;
-        let offset =
-            u16::try_from((u64::from(packet_id) + PACKET_IDS - counter) % PACKET_IDS).unwrap_or(0);
-        let known = session.in_flight.packet_id_offsets();
-        if known.last().map_or(0, |last| last.by) != offset && known.len() < SHIFTS_MAX {
-            let mut shifts = known.to_vec();
+        let default_packet_id = (sequence.0 >> SESSION_FLAG_BITS) % PACKET_ID_COUNT;
+        let difference =
+            (u64::from(packet_id) + PACKET_ID_COUNT - default_packet_id) % PACKET_ID_COUNT;
+        let offset = u16::try_from(difference).unwrap_or(0);
+        let offsets = session.in_flight.packet_id_offsets();
+        let current_offset = offsets.last().map_or(0, |last| last.by);
+        if offset != current_offset && offsets.len() < PACKET_ID_OFFSETS_MAX {
+            let mut shifts = offsets.to_vec();
             shifts.push(Shift {
                 from: sequence,
                 by: offset,
@@ -229,7 +233,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        completion: FinalSessionState,
+        final_state: FinalSessionState,
     ) -> Result<(), Refusal> {
         let client_id = self
             .queues
@@ -238,9 +242,9 @@ impl Shard {
             .client_id
             .clone();
         require_disk_space(cx.log.has_room(client_id.len() as u64))?;
-        let expiry = completion.expiry.min(self.settings.sessions.expiry_max);
+        let expiry = final_state.expiry.min(self.settings.sessions.expiry_max);
         // The disconnect time is set back, so that the session keeps only its remaining lifetime.
-        let elapsed_ms = match completion.remaining_ms {
+        let elapsed_ms = match final_state.remaining_ms {
             Some(remaining_ms) if expiry != NEVER_EXPIRES => {
                 (u64::from(expiry) * 1000).saturating_sub(remaining_ms)
             }
@@ -250,14 +254,14 @@ impl Shard {
             expiry,
             left_at: Some(cx.now.saturating_sub(elapsed_ms)),
             will: None,
-            exchange: completion.exchange,
+            exchange: final_state.exchange,
         };
         let opened = SessionChange::Opened {
             client_id,
-            user: completion.user,
+            user: final_state.user,
             durable: true,
         };
-        let received = completion
+        let received = final_state
             .awaiting_pubrel
             .into_iter()
             .map(|packet_id| SessionChange::PacketReceived { packet_id });

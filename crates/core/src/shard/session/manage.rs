@@ -4,9 +4,9 @@ use bytes::Bytes;
 use menzil_model::fact::{RetainedRecord, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
-use super::Sessions;
 use super::apply::item_for_retained_message;
-use super::open::session_expires_at;
+use super::expiry::session_expires_at;
+use super::{NO_WAIT, Sessions, WillAction};
 use crate::api::Context;
 use crate::mqtt::{EndReason, RetainedSearchBudget, SessionOutput};
 use crate::queue::Queue;
@@ -159,29 +159,27 @@ impl Shard {
             .and_then(|session| session.connection)
         {
             let output = SessionOutput::Ended(EndReason::Administrative);
-            cx.send_to_mqtt_client(client.connection, 0, output);
-            // The will is published, and an expiry interval of 0 ends the session with its
-            // connection.
-            self.disconnect_session(&mut cx, client.connection, true, Some(0));
+            cx.send_to_mqtt_client(client.connection, NO_WAIT, output);
+            // An expiry interval of 0 ends the session with its connection.
+            self.disconnect_session(&mut cx, client.connection, WillAction::Publish, Some(0));
         } else {
-            let with_will = true;
-            self.end_session(&mut cx, id, with_will);
+            self.end_session(&mut cx, id, WillAction::Publish);
         }
         self.process_pending_work(&mut cx);
     }
 
-    /// Returns the next retained messages that match a valid filter, after the topic `behind`.
-    pub fn view_retained(&self, filter: &[u8], behind: Option<&[u8]>) -> RetainedSlice {
+    /// Returns the next retained messages that match a valid filter, after the topic `after`.
+    pub fn view_retained(&self, filter: &[u8], after: Option<&[u8]>) -> RetainedSlice {
         let mut budget = RETAINED_PAGE_BUDGET;
         let result = self
             .sessions
             .retained
-            .find_matching_topics(filter, behind, &mut budget);
+            .find_matching_topics(filter, after, &mut budget);
         RetainedSlice {
             found: result
                 .found
                 .into_iter()
-                .map(|(topic, kept)| retained_view(topic, kept))
+                .map(|(topic, record)| retained_view(topic, record))
                 .collect(),
             behind: result.resume_after,
         }
@@ -201,7 +199,9 @@ impl Shard {
         let (topics_below, has_more) = retained.count_subtopics(&topic);
         Some(RetainedLevel {
             name: name.to_vec(),
-            retained: retained.get(&topic).map(|kept| retained_view(topic, kept)),
+            retained: retained
+                .get(&topic)
+                .map(|record| retained_view(topic, record)),
             topics_below,
             has_more,
         })
@@ -209,9 +209,9 @@ impl Shard {
 
     /// Returns the journal location of a topic's retained message.
     pub fn peek_retained(&self, topic: &[u8]) -> Option<PeekedEntry> {
-        let kept = self.sessions.retained.get(topic)?;
+        let record = self.sessions.retained.get(topic)?;
         Some(PeekedEntry::from_stored_item(item_for_retained_message(
-            &kept,
+            &record,
         )))
     }
 
@@ -220,11 +220,11 @@ impl Shard {
     pub fn delete_retained(
         &mut self,
         now: u64,
-        (filter, behind): (&[u8], Option<&[u8]>),
+        (filter, after): (&[u8], Option<&[u8]>),
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> RetainedSlice {
-        let slice = self.view_retained(filter, behind);
+        let slice = self.view_retained(filter, after);
         if !slice.found.is_empty() {
             let topics = slice.found.iter().map(|retained| retained.topic.clone());
             let facts = topics.map(|topic| Fact::Retained { topic, kept: None });
@@ -246,13 +246,13 @@ impl Sessions {
     }
 }
 
-fn retained_view(topic: Vec<u8>, kept: RetainedRecord) -> RetainedView {
+fn retained_view(topic: Vec<u8>, record: RetainedRecord) -> RetainedView {
     RetainedView {
         topic: topic.into(),
-        qos: kept.qos,
-        payload_bytes: kept.extent.body_bytes,
-        total_bytes: kept.extent.total_bytes,
-        expires_at: kept.expires_at,
+        qos: record.qos,
+        payload_bytes: record.extent.body_bytes,
+        total_bytes: record.extent.total_bytes,
+        expires_at: record.expires_at,
     }
 }
 

@@ -3,11 +3,13 @@
 //! A session is a queue and has that queue's id, so the rules of queues apply to its entries. This
 //! module adds client identifiers, subscriptions, packet identifiers and wills.
 
+mod admission;
 mod apply;
 mod assign;
 mod bridge;
 pub(crate) mod deleted_users;
 mod deliver;
+mod expiry;
 mod fast_path;
 mod handoff;
 mod idle;
@@ -25,6 +27,7 @@ mod resume;
 mod retain;
 mod settle;
 mod share;
+mod shared_entries;
 mod story;
 mod subscribe;
 mod system;
@@ -33,7 +36,7 @@ mod will;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use menzil_model::{ConnectionId, Map, Name, QueueId};
+use menzil_model::{ConnectionId, Map, Name, QueueId, Sequence};
 
 use super::Shard;
 use super::clients::Clients;
@@ -44,6 +47,7 @@ use crate::mqtt::{
     DeliveryFlags, InFlightMessage, RetainedTopics, Session, SessionRequest, SessionTarget,
     SharedSubscriptions, SubscriptionTree, Translation, split_shared_filter,
 };
+use crate::queue::Queue;
 use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;
@@ -58,6 +62,16 @@ pub use resume::ResumedSessionClient;
 pub use system::SessionStats;
 
 pub use menzil_model::mqtt::SessionLimit;
+
+/// The journal index for an output that waits for no commit.
+const NO_WAIT: u64 = 0;
+
+/// What happens to a session's will when its connection or the session ends.
+#[derive(Clone, Copy, PartialEq)]
+enum WillAction {
+    Publish,
+    Discard,
+}
 
 /// Settings and limits of MQTT sessions.
 #[derive(Clone, Debug)]
@@ -145,9 +159,9 @@ pub(crate) struct Sessions {
     /// State for routing MQTT publishes through the AMQP exchange.
     bridge: bridge::ExchangeRoutingBuffers,
     /// Whether any session has had Redis patterns since startup.
-    has_patterns: bool,
+    has_redis_patterns: bool,
     /// Whether any session has had per-topic permissions since startup.
-    has_rules: bool,
+    has_topic_rights: bool,
     pub(crate) qos0: qos0::Qos0Backlogs,
     /// The slot of the session whose client last connected, subscribed or left.
     last_changed: Option<SlotIndex>,
@@ -177,14 +191,19 @@ impl Shard {
             // This request was handled above.
             SessionRequest::Open(_) => {}
             SessionRequest::Restrict(rights) => {
-                let may_resume = false;
-                self.set_session_topic_rules(cx, session_ref, Some(rights), may_resume);
+                let may_resume_shared = false;
+                self.set_session_topic_rules(cx, session_ref, Some(rights), may_resume_shared);
             }
             SessionRequest::Leave { with_will, expiry } => {
                 // Compacting the previously changed session limits the memory in use when many
                 // clients arrive or leave at once.
                 self.compact_previous_session(session_ref.slot);
-                self.disconnect_session(cx, connection, with_will, expiry);
+                let will_action = if with_will {
+                    WillAction::Publish
+                } else {
+                    WillAction::Discard
+                };
+                self.disconnect_session(cx, connection, will_action, expiry);
             }
             SessionRequest::Subscribe {
                 packet_id,
@@ -236,6 +255,14 @@ impl SessionTarget {
             id: self.session,
             slot: self.slot,
         }
+    }
+}
+
+impl Queue {
+    /// Returns a sequence above that of every entry that is in a session's queue now.
+    fn sequence_after_last_entry(&self) -> Sequence {
+        // This is the next sequence, taken without flags, time or pending entries.
+        self.sequence_for_new_message(0, 0, 0)
     }
 }
 

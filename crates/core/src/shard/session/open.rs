@@ -1,28 +1,25 @@
-//! Session lifecycle: connect, disconnect, takeover, expiry and recovery.
+//! Connects clients to MQTT sessions, and handles disconnects, takeovers and the end of a session.
 //!
-//! The timers of an offline session, for its expiry and its delayed will, run from the disconnect
-//! time `left_at`. To *renew* a session is to restart its expiry interval. A *lockout* is a period
-//! in which the broker refuses clients, and sessions must not expire because of it. A session is
-//! *interrupted* if the broker closed its connection. A *pending* client was connected to the
-//! previous leader and may still resume its connection here.
+//! The timers of an offline session run from its disconnect time, `left_at`. A *lockout* is a
+//! period in which the broker refuses clients, and sessions must not expire because of it. A
+//! session is *interrupted* if the broker closed its connection. A *pending* client was connected
+//! to the previous leader and may still resume its connection here.
+
+use std::collections::VecDeque;
 
 use menzil_model::fact::{SessionChange, SessionState};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
-use super::{SessionSettings, Sessions};
-use crate::api::{Context, Effects, Log};
-use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, SessionOwner};
+use super::{NO_WAIT, SessionSettings, Sessions, WillAction};
+use crate::api::Context;
+use crate::mqtt::{
+    EndReason, InFlightMessage, SessionConnection, SessionOpen, SessionOutput, SessionOwner,
+};
 use crate::shard::queues::{QueueRef, Queues};
 use crate::shard::{DiscardReason, Shard};
 
-/// The expiry interval of a session that never expires.
-pub(super) const NEVER_EXPIRES: u32 = u32::MAX;
-
 /// A will up to this size fits in the disk space that each session reserves for checkpoints.
 const SMALL_WILL_BYTES: u64 = 512;
-
-/// Limits how often refused CONNECTs journal the state of one session.
-const RENEWAL_INTERVAL_MS: u64 = 250;
 
 impl Shard {
     /// Handles CONNECT. An existing connection with the same client identifier is closed.
@@ -36,20 +33,8 @@ impl Shard {
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             self.handle_session_timer(cx, id);
         }
-        if !self
-            .sessions
-            .has_disk_room_for_session(&self.queues, &self.settings.sessions, cx, open)
-        {
-            cx.send_to_mqtt_client(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
-            return;
-        }
-
-        if self
-            .sessions
-            .would_take_over_bridge_session(&self.queues, open)
-        {
-            let ended = SessionOutput::Ended(EndReason::Administrative);
-            cx.send_to_mqtt_client(connection, 0, ended);
+        if let Some(reason) = self.reason_to_refuse_connect(cx, open) {
+            cx.send_to_mqtt_client(connection, NO_WAIT, SessionOutput::Ended(reason));
             return;
         }
 
@@ -57,18 +42,7 @@ impl Shard {
         self.clients
             .open_connection(&self.settings, connection, open.user.clone(), cancel_notify);
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
-            // Another user must not get messages that were queued under the owner's permissions.
-            let session = self.queues.session_by_id(id);
-            let has_other_owner =
-                session.is_some_and(|session| !SessionOwner::is_same(&session.user, &open.user));
-            if has_other_owner {
-                self.monitoring.record_backlog_discard(
-                    &self.queues,
-                    id,
-                    DiscardReason::SessionReplaced,
-                );
-            }
-            self.take_over_session(cx, id, open.clean_start || has_other_owner);
+            self.take_over_session(cx, id, open);
         }
 
         // Closing the previous connection may have ended the session.
@@ -85,8 +59,8 @@ impl Shard {
         // The client has returned, so its session no longer needs protection from expiry.
         self.end_hold(connection, session_ref.id, cx.log);
         self.compact_previous_session(session_ref.slot);
-        let may_resume = true;
-        self.set_session_topic_rules(cx, session_ref, open.rights.clone(), may_resume);
+        let may_resume_shared = true;
+        self.set_session_topic_rules(cx, session_ref, open.rights.clone(), may_resume_shared);
         self.attach_connection(
             session_ref,
             connection,
@@ -98,6 +72,17 @@ impl Shard {
         };
         cx.send_to_mqtt_client(connection, after.max(self.sessions.ended_index), output);
         self.start_session_deliveries(session_ref.id);
+    }
+
+    fn reason_to_refuse_connect(&self, cx: &Context<'_>, open: &SessionOpen) -> Option<EndReason> {
+        let sessions = &self.sessions;
+        if !sessions.has_disk_space_for_session(&self.queues, &self.settings.sessions, cx, open) {
+            Some(EndReason::NoRoom)
+        } else if sessions.would_take_over_bridge_session(&self.queues, open) {
+            Some(EndReason::Administrative)
+        } else {
+            None
+        }
     }
 
     /// Attaches an open connection to a session.
@@ -136,8 +121,21 @@ impl Shard {
         self.queues.reset_queue_timer(id);
     }
 
-    /// Closes the session's connection in favour of a new one. With `ends_session`, also ends the session.
-    fn take_over_session(&mut self, cx: &mut Context<'_>, id: QueueId, ends_session: bool) {
+    /// Closes the session's connection in favour of a new one. The session ends too if the new
+    /// client asks for a clean start or is another user.
+    fn take_over_session(&mut self, cx: &mut Context<'_>, id: QueueId, open: &SessionOpen) {
+        // Another user must not get messages that were queued under the owner's permissions.
+        let session = self.queues.session_by_id(id);
+        let has_other_owner =
+            session.is_some_and(|session| !SessionOwner::is_same(&session.user, &open.user));
+        if has_other_owner {
+            self.monitoring.record_backlog_discard(
+                &self.queues,
+                id,
+                DiscardReason::SessionReplaced,
+            );
+        }
+
         if let Some(client) = self.resumption.pending_owner_of(id) {
             self.abandon_pending_client(cx, client);
         }
@@ -145,13 +143,13 @@ impl Shard {
         let client = queue.and_then(|queue| queue.role.session()?.connection);
         if let Some(client) = client {
             let output = SessionOutput::Ended(EndReason::TakenOver);
-            cx.send_to_mqtt_client(client.connection, 0, output);
-            let with_will = true;
-            self.disconnect_session(cx, client.connection, with_will, None);
+            cx.send_to_mqtt_client(client.connection, NO_WAIT, output);
+            self.disconnect_session(cx, client.connection, WillAction::Publish, None);
         }
+
+        let ends_session = open.clean_start || has_other_owner;
         if ends_session && self.queues.by_id.contains_key(&id) {
-            let with_will = true;
-            self.end_session(cx, id, with_will);
+            self.end_session(cx, id, WillAction::Publish);
         }
     }
 
@@ -226,13 +224,13 @@ impl Shard {
         index
     }
 
-    /// Handles the end of a client's connection. Without `with_will`, the will is discarded. If
-    /// `expiry` is set, it replaces the session's expiry interval, unless that interval is 0.
+    /// Handles the end of a client's connection. If `expiry` is set, it replaces the session's
+    /// expiry interval, unless that interval is 0.
     pub(super) fn disconnect_session(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        with_will: bool,
+        will_action: WillAction,
         expiry: Option<u32>,
     ) {
         let Some(session_ref) = self.clients.session_of(connection) else {
@@ -256,21 +254,11 @@ impl Shard {
         {
             state.expiry = expiry.min(expiry_max);
         }
-        if !with_will {
+        if will_action == WillAction::Discard {
             state.will = None;
         }
 
-        let sent = in_flight
-            .iter()
-            .filter(|message| !message.is_reservation())
-            .map(|message| message.sequence);
-        if let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) {
-            for sequence in sent.clone() {
-                queue.requeue(sequence);
-            }
-            queue.index.compact_requeued_entries();
-        }
-        self.record_session_requeues(session_ref.id, sent);
+        self.requeue_in_flight(session_ref, &in_flight);
 
         let ends_session = state.expiry == 0;
         let is_will_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
@@ -287,29 +275,57 @@ impl Shard {
 
         if ends_session {
             // The will was handled above, so it is not published again.
-            self.end_session(cx, session_ref.id, false);
+            self.end_session(cx, session_ref.id, WillAction::Discard);
         } else {
-            if is_interrupted && with_will && self.lockout.pauses_sessions() {
-                // As after a crash, its timers start when the client can return.
-                state.left_at = None;
-                self.lockout.paused_sessions.insert(session_ref.id);
-            } else if is_interrupted && with_will {
-                self.lockout.interrupted_sessions.insert(session_ref.id);
+            if is_interrupted && will_action == WillAction::Publish {
+                self.mark_session_interrupted(session_ref.id, &mut state);
             }
             self.journal_session_state(cx, session_ref, state);
             self.queues.reset_queue_timer(session_ref.id);
         }
     }
 
-    /// Deletes a session with its messages and subscriptions. With `with_will`, publishes its will.
-    pub(super) fn end_session(&mut self, cx: &mut Context<'_>, id: QueueId, with_will: bool) {
+    /// Makes the unacknowledged messages of a disconnected client ready again.
+    fn requeue_in_flight(&mut self, session_ref: QueueRef, in_flight: &VecDeque<InFlightMessage>) {
+        let sent = in_flight
+            .iter()
+            .filter(|message| !message.is_reservation())
+            .map(|message| message.sequence);
+        if let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) {
+            for sequence in sent.clone() {
+                queue.requeue(sequence);
+            }
+            queue.index.compact_requeued_entries();
+        }
+        self.record_session_requeues(session_ref.id, sent);
+    }
+
+    fn mark_session_interrupted(&mut self, id: QueueId, state: &mut SessionState) {
+        if self.lockout.pauses_sessions() {
+            // As after a crash, its timers start when the client can return.
+            state.left_at = None;
+            self.lockout.paused_sessions.insert(id);
+        } else {
+            self.lockout.interrupted_sessions.insert(id);
+        }
+    }
+
+    /// Deletes a session with its messages and subscriptions.
+    pub(super) fn end_session(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        will_action: WillAction,
+    ) {
         let Some(session_ref) = self.queues.by_id.ref_of(id) else {
             return;
         };
         let session = self.queues.session(session_ref);
         let will = session.and_then(|session| session.state.will.clone());
         let had_will = session.is_some_and(|session| session.had_will);
-        if with_will && let Some(will) = will {
+        if will_action == WillAction::Publish
+            && let Some(will) = will
+        {
             let force_persistent = false;
             self.publish_will(cx, id, &will, force_persistent);
         }
@@ -331,183 +347,11 @@ impl Shard {
         }
     }
 
-    /// Handles a session's timer: expires the session or publishes its delayed will.
-    pub(crate) fn handle_session_timer(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let Some(session_ref) = self.queues.by_id.ref_of(id) else {
-            return;
-        };
-        let Some(session) = self
-            .queues
-            .session(session_ref)
-            .filter(|session| session.connection.is_none())
-        else {
-            return;
-        };
-
-        let mut state = session.state.clone();
-        if let Some(due_at) = session_expires_at(&state)
-            && due_at <= cx.now
-        {
-            if state.expiry > 0 && self.lockout.prevents_expiry(id, due_at) {
-                // A lockout or a hold protects the session, so the session is kept and its
-                // timers are stopped.
-                if self.lockout.pauses_sessions() {
-                    self.lockout.paused_sessions.insert(id);
-                } else if let Some(will) = state.will.take() {
-                    let force_persistent = false;
-                    self.publish_will(cx, id, &will, force_persistent);
-                    self.journal_session_state(cx, session_ref, state.clone());
-                }
-                return self.set_disconnect_time(cx, id, state, None);
-            }
-            self.queues.counters.sessions_expired += 1;
-            // The loss is reported only if the broker's maximum determined the expiry interval.
-            if state.expiry >= self.settings.sessions.expiry_max {
-                self.monitoring.record_backlog_discard(
-                    &self.queues,
-                    id,
-                    DiscardReason::SessionExpiry,
-                );
-            }
-            let with_will = true;
-            self.end_session(cx, id, with_will);
-            return;
-        }
-
-        if will_due_at(&state).is_some_and(|due| due <= cx.now)
-            && let Some(will) = &state.will
-        {
-            let force_persistent = false;
-            self.publish_will(cx, id, will, force_persistent);
-            let without_will = SessionState {
-                will: None,
-                ..state.clone()
-            };
-            self.journal_session_state(cx, session_ref, without_will);
-        }
-    }
-
-    /// Marks the sessions as offline after recovery, except those whose clients may continue.
-    pub(crate) fn recover_sessions(&mut self, cx: &mut Context<'_>) {
-        let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
-        ids.sort_unstable();
-        for id in ids {
-            if self
-                .queues
-                .session_by_id(id)
-                .is_none_or(|session| session.connection.is_some())
-            {
-                continue;
-            }
-            if self.resumption.pending_owner_of(id).is_some() {
-                self.handle_shared_member_disconnect(cx, id);
-            } else {
-                self.mark_session_offline(cx, id);
-            }
-        }
-        self.sessions.groups.keep_all_queued_messages();
-        self.delete_unused_shared_queues(cx);
-    }
-
-    /// Starts the timers of a session whose connection ended with an earlier process or leader.
-    pub(crate) fn mark_session_offline(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        // A disconnect time in the future means that the clock was set back.
-        if let Some(session) = self.queues.session_by_id(id)
-            && session.state.left_at.is_none_or(|left_at| left_at > cx.now)
-        {
-            let state = session.state.clone();
-            self.set_disconnect_time(cx, id, state, Some(cx.now));
-        }
-        self.handle_shared_member_disconnect(cx, id);
-        self.queues.reset_queue_timer(id);
-    }
-
-    /// During a planned change of leader, renews the sessions that would otherwise expire before
-    /// their clients can log in to the new leader.
-    #[doc(hidden)]
-    pub fn renew_due_sessions(&mut self, now: u64, log: &mut dyn Log) {
-        const LOGIN_MS: u64 = 1000;
-        let ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
-        for id in ids {
-            if let Some(session) = self.queues.session_by_id(id)
-                && session_expires_at(&session.state)
-                    .is_some_and(|expires_at| expires_at <= now + LOGIN_MS)
-            {
-                self.renew_session(now, id, log, &mut Vec::new());
-            }
-        }
-    }
-
-    /// Restarts the expiry interval of an offline session. Its will stays due at the same time.
-    #[doc(hidden)]
-    pub fn renew_session(
-        &mut self,
-        now: u64,
-        id: QueueId,
-        log: &mut dyn Log,
-        effects: &mut dyn Effects,
-    ) {
-        let Some(session) = self.queues.session_by_id(id) else {
-            return;
-        };
-        let Some(left_at) = session.state.left_at else {
-            return;
-        };
-
-        let mut state = session.state.clone();
-        let mut elapsed_ms = now.saturating_sub(left_at);
-        if let Some(will) = &mut state.will {
-            // A will's delay is stored in whole seconds.
-            elapsed_ms -= elapsed_ms % 1000;
-            let seconds = u32::try_from(elapsed_ms / 1000).unwrap_or(u32::MAX);
-            will.delay = will.delay.min(state.expiry).saturating_sub(seconds);
-        }
-
-        if elapsed_ms < RENEWAL_INTERVAL_MS || matches!(state.expiry, 0 | NEVER_EXPIRES) {
-            return;
-        }
-        let left_at = Some(left_at + elapsed_ms);
-        if self.lockout.interrupted_sessions.contains(&id) {
-            // Its disconnect time must stay out of the journal.
-            let change = SessionChange::State(SessionState { left_at, ..state });
-            self.apply(
-                0,
-                Fact::Session {
-                    session: id,
-                    change,
-                },
-            );
-        } else {
-            self.set_disconnect_time(&mut Context { now, log, effects }, id, state, left_at);
-        }
-        self.queues.reset_queue_timer(id);
-    }
-
     /// Whether an external backend accepted the last login to this session.
     #[doc(hidden)]
     pub fn has_external_owner(&self, id: QueueId) -> bool {
         let session = self.queues.find_session(id);
         session.is_some_and(|session| SessionOwner::is_external(&session.user))
-    }
-
-    /// Sets the time from which an offline session's timers run. `None` stops them.
-    fn set_disconnect_time(
-        &mut self,
-        cx: &mut Context<'_>,
-        session: QueueId,
-        state: SessionState,
-        left_at: Option<u64>,
-    ) {
-        self.lockout.interrupted_sessions.remove(&session);
-        let will_bytes = state
-            .will
-            .as_ref()
-            .map_or(0, |will| will.message.total_bytes());
-        let change = SessionChange::State(SessionState { left_at, ..state });
-        // On a full disk the time is not written now: the next checkpoint records it, or the next
-        // start sets it again.
-        let is_written = cx.log.has_room(will_bytes);
-        self.journal_and_apply(cx, Fact::Session { session, change }, is_written);
     }
 }
 
@@ -519,9 +363,7 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
-        // The next sequence, taken without flags, time or pending entries, is above every entry
-        // that is in the queue now.
-        let end = queue.sequence_for_new_message(0, 0, 0);
+        let end = queue.sequence_after_last_entry();
         if let Some(session) = queue.role.session_mut()
             && session.subscriptions.has_suspended_subscription()
         {
@@ -543,7 +385,7 @@ impl Sessions {
 
     /// Whether the disk has room for this CONNECT. On a full disk a client may resume its session
     /// to drain or end it, but anything that would enlarge checkpoints is refused.
-    fn has_disk_room_for_session(
+    fn has_disk_space_for_session(
         &self,
         queues: &Queues,
         settings: &SessionSettings,
@@ -552,12 +394,12 @@ impl Sessions {
     ) -> bool {
         let will_bytes = open.will.as_ref().map(|will| will.message.total_bytes());
         let existing = self.queue_of_client(queues, &open.client_id);
-        let needs_no_room = if existing.is_some_and(|queue| queue.definition.durable) {
+        let needs_no_space = if existing.is_some_and(|queue| queue.definition.durable) {
             will_bytes.is_none_or(|bytes| bytes <= SMALL_WILL_BYTES)
         } else {
             will_bytes.is_none() && open.expiry.min(settings.expiry_max) == 0
         };
-        needs_no_room
+        needs_no_space
             || cx
                 .log
                 .may_grow(open.client_id.len() as u64 + will_bytes.unwrap_or(0))
@@ -573,18 +415,4 @@ impl SessionSettings {
             exchange: open.exchange.clone(),
         }
     }
-}
-
-/// Returns when an offline session expires.
-pub(super) fn session_expires_at(state: &SessionState) -> Option<u64> {
-    if state.expiry == NEVER_EXPIRES {
-        return None;
-    }
-    Some(state.left_at? + u64::from(state.expiry) * 1000)
-}
-
-/// Returns when an offline session's will is due.
-pub(super) fn will_due_at(state: &SessionState) -> Option<u64> {
-    let will = state.will.as_ref()?;
-    Some(state.left_at? + u64::from(will.delay) * 1000)
 }

@@ -14,8 +14,8 @@ use menzil_model::QueueId;
 use super::assign::{ASSIGNED_READY_MAX, SharedStrategy};
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
-use crate::mqtt::{DeliveryFlags, GroupMember, SessionConnection};
-use crate::queue::mqtt_session_sequence;
+use crate::mqtt::{DeliveryFlags, GroupMember, Session, SessionConnection};
+use crate::queue::{Queue, mqtt_session_sequence};
 use crate::shard::Shard;
 use crate::shard::queues::{QueueRef, Queues};
 
@@ -38,26 +38,7 @@ impl Shard {
             return;
         }
 
-        // Send nothing out of order if the session's own queue is short, its client cannot accept
-        // more, or shared messages assigned to it earlier are still unsent.
-        if queue.index.ready_count() < ASSIGNED_READY_MAX
-            || session.is_in_flight_limit_reached(client)
-            || !self.clients.session_has_credit(client)
-            || !session
-                .shared_assignments
-                .keys()
-                .all(|assigned| queue.index.is_unacked(*assigned))
-        {
-            return;
-        }
-
-        // In a cluster, redeliveries go first: a new leader must be able to tell from a packet
-        // identifier which message a connected client holds. An entry that may have been delivered
-        // before is recognized by being exempt from expiry.
-        if self.queues.is_replicated
-            && let Some(head) = queue.index.head()
-            && queue.index.is_exempt_from_expiry(head)
-        {
+        if !self.may_overtake_backlog(queue, session, client) {
             return;
         }
 
@@ -84,6 +65,39 @@ impl Shard {
         }
     }
 
+    /// Whether the session has a long backlog, and its client can receive messages ahead of it.
+    fn may_overtake_backlog(
+        &self,
+        queue: &Queue,
+        session: &Session,
+        client: &SessionConnection,
+    ) -> bool {
+        if queue.index.ready_count() < ASSIGNED_READY_MAX {
+            return false;
+        }
+        if session.is_in_flight_limit_reached(client) || !self.clients.session_has_credit(client) {
+            return false;
+        }
+        let are_all_assignments_sent = session
+            .shared_assignments
+            .keys()
+            .all(|assigned| queue.index.is_unacked(*assigned));
+        if !are_all_assignments_sent {
+            return false;
+        }
+
+        // In a cluster, redeliveries go first: a new leader must be able to tell from a packet
+        // identifier which message a connected client holds. An entry that may have been delivered
+        // before is recognized by being exempt from expiry.
+        if self.queues.is_replicated
+            && let Some(head) = queue.index.head()
+            && queue.index.is_exempt_from_expiry(head)
+        {
+            return false;
+        }
+        true
+    }
+
     /// Sends the first entry of a shared subscription to a member, ahead of the member's own
     /// backlog. Returns false if it could not.
     fn send_shared_message_early(
@@ -94,17 +108,17 @@ impl Shard {
         id: QueueId,
         member: GroupMember,
     ) -> bool {
-        let has_room = self
-            .queues
-            .by_id
-            .get_by_slot(member.slot, id)
-            .is_some_and(|queue| {
-                let next = mqtt_session_sequence(queue.next_sequence, 0);
-                queue
-                    .role
-                    .session()
-                    .is_some_and(|session| session.can_send_entry(client, next))
-            });
+        let can_put_in_flight =
+            self.queues
+                .by_id
+                .get_by_slot(member.slot, id)
+                .is_some_and(|queue| {
+                    let next = mqtt_session_sequence(queue.next_sequence, 0);
+                    queue
+                        .role
+                        .session()
+                        .is_some_and(|session| session.can_send_entry(client, next))
+                });
         if !self
             .queues
             .may_send_shared_message_early(cx.now, group, member)
@@ -116,7 +130,7 @@ impl Shard {
         let is_loaded = self
             .queues
             .ensure_next_message_loaded(cx, group.id, group.slot);
-        if !is_loaded || !has_room || !self.clients.session_has_credit(client) {
+        if !is_loaded || !can_put_in_flight || !self.clients.session_has_credit(client) {
             return false;
         }
 

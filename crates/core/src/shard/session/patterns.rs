@@ -30,12 +30,13 @@ impl Shard {
             && let Some(session) = self.queues.session_mut(session_ref)
         {
             session.redis_patterns = (!patterns.is_empty()).then_some(patterns);
-            self.sessions.has_patterns = true;
+            self.sessions.has_redis_patterns = true;
             self.topology.invalidate_routes();
         }
     }
 
-    /// Counts the sessions that are subscribed to the topic without a wildcard, for `PUBSUB NUMSUB`.
+    /// Counts the sessions that are subscribed to the topic without a wildcard, for `PUBSUB
+    /// NUMSUB`.
     #[doc(hidden)]
     pub fn count_exact_subscribers(&self, topic: &[u8]) -> usize {
         self.sessions.tree.session_count_of(topic)
@@ -89,11 +90,12 @@ impl Queues {
         }
 
         if costly_steps > budget.remaining_steps() {
-            let share = (budget.remaining_steps() / costly_sessions).max(GUARANTEED_STEPS);
+            let steps_per_session =
+                (budget.remaining_steps() / costly_sessions).max(GUARANTEED_STEPS);
             // The result depends on the remaining budget, so the route must not be cached.
             route.is_single_use = true;
             route.sessions.retain(|target| {
-                let fits = steps_of(target) <= share;
+                let fits = steps_of(target) <= steps_per_session;
                 if !fits {
                     monitoring.record_discard(self, target.session, DiscardReason::PatternWork, 1);
                 }
@@ -113,16 +115,16 @@ impl Queues {
             let Some(session) = self.session(target.session_ref()) else {
                 return true;
             };
-            let patterns = session.redis_patterns.as_deref().map_or(0, <[_]>::len) as u64;
-            let steps = session.pattern_matching_cost(&channel) + patterns * PREFIX_STEPS;
-            let is_admitted = session.redis_patterns_match(topic, &channel);
+            let pattern_count = session.redis_patterns.as_deref().map_or(0, <[_]>::len) as u64;
+            let steps = session.pattern_matching_cost(&channel) + pattern_count * PREFIX_STEPS;
+            let is_match = session.redis_patterns_match(topic, &channel);
             total_steps += steps;
             // Count this CPU time again for each message: the Redis connection repeats the matching
             // to tell its client which patterns matched.
-            if is_admitted {
+            if is_match {
                 route.pattern_matching_cost += steps;
             }
-            is_admitted
+            is_match
         });
         total_steps
     }

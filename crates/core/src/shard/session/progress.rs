@@ -14,11 +14,15 @@
 use bytes::Bytes;
 use menzil_model::ConnectionId;
 
-use super::Sessions;
+use super::{NO_WAIT, Sessions};
 use crate::api::{Body, ChannelKey, DeliveryRef, DeliveryRun, Effect, Effects, Log};
 use crate::mqtt::{SessionOutput, TopicDelivery, TopicPublish, TopicRoute, Verdict};
 use crate::shard::Shard;
 use crate::shard::queues::{QueueRef, Queues};
+
+/// Reason codes of PUBACK and PUBREC (MQTT 5.0 §3.4.2.1).
+const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
+pub(super) const QUOTA_EXCEEDED: u8 = 0x97;
 
 /// The input that a resumed client's entry node sends again, and that has not arrived yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,38 +50,42 @@ impl Shard {
         let Some(session_ref) = self.clients.session_of(connection) else {
             return;
         };
+        let must_record_progress = publish.qos > 0 || publish.retain;
         let is_resent = self
             .sessions
             .take_resent(connection, |remaining| &mut remaining.publishes);
-        if publish.qos == 0 && !publish.retain {
+        if !must_record_progress {
             self.queues.has_transient_messages = true;
             // A resent message may already have been delivered, unless it is stored, in which case
             // its deliveries waited for a commit that did not happen.
             if !is_resent || self.with_route(session_ref, publish, Queues::stores_every_message) {
                 self.publish_topic(now, connection, publish, log, effects);
             }
-            return self.clients.count_session_publish(connection, false, None);
+            return self
+                .clients
+                .count_session_publish(connection, must_record_progress, None);
         }
 
-        let mut held = DeferredEffects::new(effects, 0);
+        let mut deferred = DeferredEffects::new(effects, NO_WAIT);
         if publish.qos != 1 {
-            held.after = after;
+            deferred.after = after;
             self.with_route(session_ref, publish, |queues, route| {
                 queues.defer_transient_deliveries(route, publish.qos, after);
             });
         }
 
         if publish.qos == 1 && is_resent {
-            self.publish_as_duplicate(now, connection, publish, log, &mut held);
+            self.publish_as_duplicate(now, connection, publish, log, &mut deferred);
         } else {
-            self.publish_topic(now, connection, publish, log, &mut held);
+            self.publish_topic(now, connection, publish, log, &mut deferred);
         }
-        let code = match held.verdict {
+        let code = match deferred.verdict {
             Verdict::Accepted => None,
             Verdict::NoMatch => Some(NO_MATCHING_SUBSCRIBERS),
             Verdict::Full => Some(QUOTA_EXCEEDED),
         };
-        self.clients.count_session_publish(connection, true, code);
+        self.clients
+            .count_session_publish(connection, must_record_progress, code);
     }
 
     /// Counts a PUBLISH of a resumable client that the protocol layer has discarded with the reason
@@ -87,7 +95,9 @@ impl Shard {
         self.sessions
             .take_resent(connection, |remaining| &mut remaining.publishes);
         let code = if code == 0 { None } else { Some(code) };
-        self.clients.count_session_publish(connection, true, code);
+        let must_record_progress = true;
+        self.clients
+            .count_session_publish(connection, must_record_progress, code);
     }
 
     /// Counts a SUBSCRIBE or UNSUBSCRIBE. Returns whether an earlier leader has executed it.
@@ -245,7 +255,3 @@ impl Effects for DeferredEffects<'_> {
         self.effects.confirm(to, after, sequence, accepted);
     }
 }
-
-/// Reason codes of PUBACK and PUBREC (MQTT 5.0 §3.4.2.1).
-const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
-pub(super) const QUOTA_EXCEEDED: u8 = 0x97;

@@ -2,28 +2,29 @@
 //! queues that the message reaches.
 //!
 //! A publish is routed, admitted by each recipient according to its limits, and then enqueued. Each
-//! output waits for the commit of a journal index, called `after`, where 0 means no wait. A *story*
-//! is the list of steps that is recorded for a traced message, and a *viewer* is a client of the
-//! HTTP API that gets copies of messages.
+//! output waits for the commit of a journal index, called `after`.
+//!
+//! A *story* is the list of steps that is recorded for a traced message. A *viewer* is a client of
+//! the HTTP API that gets copies of messages.
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Entry, SessionChange};
+use menzil_model::fact::SessionChange;
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
-use super::Sessions;
 use super::bridge::to_amqp_properties;
-use super::fast_path::DirectPublish;
+use super::fast_path::{DirectPublish, NO_PACKET_ID};
 use super::progress::DeferredEffects;
+use super::{NO_WAIT, WillAction};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, EndReason, SessionOutput, SessionOwner, SessionTarget, SharedSubscriptionGroup,
-    TopicMatch, TopicNotes, TopicPublish, TopicRoute, Verdict,
+    EndReason, SessionConnection, SessionOutput, SessionOwner, SessionTarget, TopicMatch,
+    TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
-use crate::shard::publish::{AdmissionChecker, AdmissionResult, PendingEntries, SourceChanges};
+use crate::shard::publish::{AdmissionResult, PendingEntries, SourceChanges};
 use crate::shard::queues::{QueueRef, Queues};
 use crate::shard::{Shard, ShardSettings};
 
@@ -38,6 +39,10 @@ struct Publisher {
 }
 
 impl Publisher {
+    fn is_will(self) -> bool {
+        self.slot.is_none()
+    }
+
     /// Returns the session whose client sent the message, or `None` for a will.
     fn client_session(self) -> Option<QueueRef> {
         Some(QueueRef {
@@ -78,16 +83,7 @@ impl Shard {
         self.queues.counters.published += 1;
         let route = self.cached_or_new_topic_route(session_ref, publish);
         self.budget.spend(route.pattern_matching_cost);
-        if let Some(exchange) = route.exchange {
-            let copies = route.sessions.len() + route.queues.len() + route.shared_queues.len();
-            // A retained message does not count as unroutable.
-            let copies = if publish.retain {
-                copies.max(1)
-            } else {
-                copies
-            };
-            self.topology.count_publish(exchange, copies, false);
-        }
+        self.count_publish_on_mqtt_exchange(publish, &route);
 
         let mut is_traced = false;
         if self.monitoring.must_observe_publishes() {
@@ -104,7 +100,7 @@ impl Shard {
         let took_fast_path =
             !is_traced && self.try_publish_on_mqtt_fast_path(cx, connection, publish, &route);
         let (verdict, after) = if took_fast_path {
-            (Verdict::Accepted, 0)
+            (Verdict::Accepted, NO_WAIT)
         } else {
             let (verdict, after) = self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
             if is_traced {
@@ -133,6 +129,21 @@ impl Shard {
         }
     }
 
+    #[inline]
+    fn count_publish_on_mqtt_exchange(&mut self, publish: &TopicPublish<'_>, route: &TopicRoute) {
+        if let Some(exchange) = route.exchange {
+            let copies = route.sessions.len() + route.queues.len() + route.shared_queues.len();
+            // A retained message does not count as unroutable.
+            let copies = if publish.retain {
+                copies.max(1)
+            } else {
+                copies
+            };
+            let mandatory = false;
+            self.topology.count_publish(exchange, copies, mandatory);
+        }
+    }
+
     /// Checks the packet identifier of a QoS 2 PUBLISH. Returns false, after answering the client,
     /// if the message is a duplicate or exceeds Receive Maximum.
     fn admit_qos2_publish(
@@ -158,9 +169,8 @@ impl Shard {
             && SessionOwner::decode(&session.user) != SessionOwner::bridge()
         {
             let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
-            cx.send_to_mqtt_client(connection, 0, output);
-            let with_will = true;
-            self.disconnect_session(cx, connection, with_will, None);
+            cx.send_to_mqtt_client(connection, NO_WAIT, output);
+            self.disconnect_session(cx, connection, WillAction::Publish, None);
             return false;
         }
         true
@@ -251,6 +261,18 @@ impl Shard {
             &mut sessions.scratch,
             &mut route.queues,
         );
+        self.add_subscribers_to_topic_route(publisher, publish, route);
+    }
+
+    /// Adds the sessions and shared subscriptions that match the topic and may read it.
+    #[inline]
+    fn add_subscribers_to_topic_route(
+        &mut self,
+        publisher: QueueId,
+        publish: &TopicPublish<'_>,
+        route: &mut TopicRoute,
+    ) {
+        let sessions = &mut self.sessions;
         sessions.tree.for_each_subscriber(
             publish.topic,
             &mut sessions.scratch,
@@ -258,7 +280,7 @@ impl Shard {
                 TopicMatch::Session(subscriber)
                     if subscriber.options.no_local() && subscriber.session == publisher => {}
                 TopicMatch::Session(_) | TopicMatch::SharedSubscription(..) => {
-                    route.add_recipient(found)
+                    route.add_recipient(found);
                 }
             },
         );
@@ -269,7 +291,7 @@ impl Shard {
             &mut route.sessions,
             &mut route.shared_queues,
         );
-        if self.sessions.has_patterns {
+        if self.sessions.has_redis_patterns {
             self.queues.apply_glob_filters_in_budget(
                 &mut self.budget,
                 &mut self.monitoring,
@@ -293,24 +315,13 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> (Verdict, u64) {
-        let is_will = publisher.slot.is_none();
         if route.has_no_recipients() && !publish.retain {
-            self.queues.counters.unroutable_dropped += 1;
-            if is_will {
-                self.queues.counters.wills_dropped += 1;
-            }
-            return (Verdict::NoMatch, 0);
+            self.queues.count_unroutable_mqtt_publish(publisher);
+            return (Verdict::NoMatch, NO_WAIT);
         }
 
-        // If the client resends refused messages, QoS 2 must enqueue for all recipients or for
-        // none, or some would get the message twice.
-        let is_atomic = publish.qos == 2
-            && publisher
-                .client_session()
-                .and_then(|session_ref| self.queues.session(session_ref)?.connection)
-                .is_some_and(|client| client.repeats_refused);
-        // A queue may still refuse an atomic publish, so no session gets such a message ahead of
-        // admission.
+        let is_atomic = self.is_atomic_mqtt_publish(publisher, publish);
+        // A queue may still refuse an atomic publish, so no session gets it before admission.
         let (immediate, sessions) = if is_atomic && !route.queues.is_empty() {
             (Vec::new(), route.sessions.clone())
         } else {
@@ -327,34 +338,61 @@ impl Shard {
         let is_refused = admission.is_refused();
         if is_refused {
             self.queues.counters.refused += 1;
-        }
-
-        if is_refused && is_atomic {
-            return (Verdict::Full, 0);
-        }
-        if is_refused && publish.qos > 0 && !is_will {
-            // The publisher may send the refused message again, which would store it twice in the
-            // database.
-            admission.remove_ingest_queue_entries();
+            if is_atomic {
+                return (Verdict::Full, NO_WAIT);
+            }
+            if publish.qos > 0 && !publisher.is_will() {
+                // The publisher may send the refused message again, which would store it twice in
+                // the database.
+                admission.remove_ingest_queue_entries();
+            }
         }
 
         let has_recipient = !immediate.is_empty() || admission.reaches_a_queue();
         if has_recipient {
-            self.queues.counters.routed += 1;
-            if is_will {
-                self.queues.counters.wills_routed += 1;
-            }
+            self.queues.count_routed_mqtt_publish(publisher);
         }
 
-        // The packet identifier is stored with the message, to detect a duplicate after a crash.
+        if publish.qos == 2 && !is_refused {
+            self.store_packet_id_with_message(publisher, publish, &mut admission);
+        }
+        let changes = self.will_removal_changes(publisher, route, &admission);
+        let after = self.enqueue_message(cx, outgoing.message, admission, &pending, changes);
+        self.deliver_to_immediate_recipients(cx, publish, route, &immediate, after);
+
+        if is_refused {
+            (Verdict::Full, after)
+        } else if has_recipient || publish.retain {
+            (Verdict::Accepted, after)
+        } else {
+            (Verdict::NoMatch, after)
+        }
+    }
+
+    /// Whether the message must be enqueued for all recipients or for none. That applies to QoS 2
+    /// if the client resends refused messages, because some recipients would otherwise get it
+    /// twice.
+    #[inline]
+    fn is_atomic_mqtt_publish(&self, publisher: Publisher, publish: &TopicPublish<'_>) -> bool {
+        publish.qos == 2
+            && publisher
+                .client_session()
+                .and_then(|session_ref| self.queues.session(session_ref)?.connection)
+                .is_some_and(|client| client.repeats_refused)
+    }
+
+    /// Adds the packet identifier to the message's journal record if the publisher's session is
+    /// durable, so that a duplicate is detected after a crash.
+    fn store_packet_id_with_message(
+        &self,
+        publisher: Publisher,
+        publish: &TopicPublish<'_>,
+        admission: &mut AdmissionResult,
+    ) {
         let is_publisher_durable = publisher
             .client_session()
             .is_some_and(|session_ref| self.queues.is_session_durable(session_ref));
-        if publish.qos == 2
-            && is_publisher_durable
-            && admission.needs_journal_record()
-            && !is_refused
-        {
+        if is_publisher_durable && admission.needs_journal_record() {
             admission.accompanying_facts.push(Fact::Session {
                 session: publisher.session,
                 change: SessionChange::PacketReceived {
@@ -362,48 +400,58 @@ impl Shard {
                 },
             });
         }
+    }
 
-        // Record that the will was published, or a restart would repeat it to durable recipients.
-        let is_durable_will = is_will
+    /// Returns the changes which record that a will was published, so that a restart does not
+    /// repeat it to durable recipients. They are empty for any other message.
+    #[inline]
+    fn will_removal_changes(
+        &self,
+        publisher: Publisher,
+        route: &TopicRoute,
+        admission: &AdmissionResult,
+    ) -> SourceChanges {
+        let is_durable_will = publisher.is_will()
             && admission.is_accepted()
             && (route.has_durable_recipient || !route.queues.is_empty());
         let mut facts = Vec::new();
         if is_durable_will {
             facts.extend(self.queues.will_removal_fact(publisher.session));
         }
+        SourceChanges {
+            facts,
+            is_durable: is_durable_will,
+        }
+    }
 
-        let after = self.enqueue_message(
-            cx,
-            outgoing.message,
-            admission,
-            &pending,
-            SourceChanges {
-                facts,
-                is_durable: is_durable_will,
-            },
-        );
-
+    /// Sends the message with QoS 0 to the sessions that receive it ahead of their queued messages.
+    #[inline]
+    fn deliver_to_immediate_recipients(
+        &mut self,
+        cx: &mut Context<'_>,
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+        recipients: &[(SessionTarget, SessionConnection)],
+        after: u64,
+    ) {
         let direct = DirectPublish {
             publish,
             route,
             commit_index: rules::delivery_commit_index(after, 0, self.queues.is_replicated),
         };
-        for (target, client) in &immediate {
+        for (target, client) in recipients {
             if self.monitoring.has_recorder() {
                 self.record_immediate_delivery(client.connection, target.session, route);
             }
-            self.queues
-                .deliver_publish_directly(&mut self.clients, cx, &direct, target, client, 0);
+            self.queues.deliver_publish_directly(
+                &mut self.clients,
+                cx,
+                &direct,
+                target,
+                client,
+                NO_PACKET_ID,
+            );
         }
-
-        let verdict = if is_refused {
-            Verdict::Full
-        } else if has_recipient || publish.retain {
-            Verdict::Accepted
-        } else {
-            Verdict::NoMatch
-        };
-        (verdict, after)
     }
 
     /// Closes the connections of sessions that exceeded a limit.
@@ -411,9 +459,8 @@ impl Shard {
         for connection in std::mem::take(&mut self.sessions.pending_disconnects) {
             if self.clients.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
-                cx.send_to_mqtt_client(connection, 0, output);
-                let with_will = true;
-                self.disconnect_session(cx, connection, with_will, None);
+                cx.send_to_mqtt_client(connection, NO_WAIT, output);
+                self.disconnect_session(cx, connection, WillAction::Publish, None);
             }
         }
     }
@@ -447,138 +494,6 @@ impl Shard {
     }
 }
 
-impl AdmissionChecker<'_> {
-    /// Decides which sessions and shared subscriptions accept a message; call it after deciding for
-    /// the AMQP queues. The message is written to the journal if a queue stores it, or if it is
-    /// persistent and a session or shared subscription is durable.
-    pub(crate) fn admit_to_sessions(
-        &mut self,
-        cx: &Context<'_>,
-        outgoing: &RoutedPublish,
-        pending: &PendingEntries,
-        admission: &mut AdmissionResult,
-    ) {
-        let is_stored_by_queue = admission.has_durable_entry();
-        let bytes = pending.durable_bytes + outgoing.message.total_bytes();
-        let wants_record = outgoing.persistent
-            && self.sessions.has_durable_recipient(
-                self.queues,
-                &outgoing.sessions,
-                &outgoing.shared_queues,
-            );
-        let has_room = is_stored_by_queue || rules::fits_on_disk(cx.log, wants_record, bytes);
-        let is_stored = is_stored_by_queue || wants_record && has_room;
-        let is_disk_full = wants_record && !has_room;
-
-        for target in &outgoing.sessions {
-            if is_disk_full && self.queues.is_session_durable(target.session_ref()) {
-                admission.is_disk_full = true;
-                admission.refused_by.push(target.session);
-                continue;
-            }
-            if let Some(entry) = self.admit_to_session(cx, outgoing, pending, target, is_stored) {
-                admission.entries.push(entry);
-            }
-        }
-
-        for &(id, slot) in &outgoing.shared_queues {
-            if is_disk_full
-                && self
-                    .sessions
-                    .is_shared_subscription_durable(self.queues, id)
-            {
-                admission.is_disk_full = true;
-                admission.refused_by.push(id);
-            } else if let Some(entry) = self.admit_to_shared_subscription(
-                cx.now,
-                outgoing,
-                pending,
-                QueueRef { id, slot },
-                is_stored,
-            ) {
-                admission.entries.push(entry);
-            }
-        }
-    }
-
-    /// Decides whether a session accepts a message. Returns `None` if the session is full, or for
-    /// QoS 0 if the client is offline and such messages are not queued.
-    fn admit_to_session(
-        &mut self,
-        cx: &Context<'_>,
-        outgoing: &RoutedPublish,
-        pending: &PendingEntries,
-        target: &SessionTarget,
-        is_stored: bool,
-    ) -> Option<Entry> {
-        let queue = self.queues.by_id.get_by_slot(target.slot, target.session)?;
-        let session = queue.role.session()?;
-        let published = TopicNotes::read(outgoing.message.notes()).unwrap_or_default();
-        let qos = published.qos.min(target.options.qos());
-        let is_connected = session.connection.is_some();
-        if rules::drops_while_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
-            self.queues.count_qos0_dropped_offline(target.session_ref());
-            return None;
-        }
-
-        let flags = DeliveryFlags {
-            qos,
-            retain: outgoing.retain && target.options.retain_as_published(),
-            was_sent_on_arrival: false,
-            shared: false,
-        };
-        let pending_totals = pending.totals_of(target.session);
-        let next = queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_totals.count);
-        let can_send_now = pending_totals.count == 0
-            && self
-                .clients
-                .connection_ready_for_delivery(queue, next)
-                .is_some();
-        let bytes = outgoing.message.total_bytes();
-        if !can_send_now && rules::is_session_full(queue, pending_totals, bytes) {
-            let client = session.connection;
-            if let Some(queue) = self
-                .queues
-                .by_id
-                .get_by_slot_mut(target.slot, target.session)
-            {
-                queue.counters.refused += 1;
-            }
-            self.monitoring.record_session_limit_discard(
-                self.queues,
-                self.sessions,
-                &self.settings.sessions,
-                target.session,
-                pending_totals.count,
-                1,
-            );
-            let disconnects = self.settings.sessions.limit == super::SessionLimit::Disconnect;
-            if disconnects && let Some(client) = client {
-                self.sessions.pending_disconnects.push(client.connection);
-            }
-            return None;
-        }
-
-        let sent = can_send_now && qos > 0;
-        let flags = DeliveryFlags {
-            was_sent_on_arrival: sent,
-            ..flags
-        };
-        let sequence =
-            queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_totals.count);
-        if qos == 0 {
-            self.sessions.qos0.add(queue, sequence, bytes);
-        }
-
-        Some(Entry {
-            queue: target.session,
-            sequence,
-            expires_at: queue.expires_at(cx.now, outgoing.ttl),
-            durable: rules::is_session_entry_durable(is_stored, qos, queue.is_durable()),
-        })
-    }
-}
-
 impl Queues {
     /// Sends PUBACK or PUBREC to the publisher, unless the QoS is 0.
     pub(super) fn send_puback_or_pubrec(
@@ -602,6 +517,22 @@ impl Queues {
             verdict,
         };
         cx.send_to_mqtt_client(connection, after, output);
+    }
+
+    #[inline]
+    fn count_unroutable_mqtt_publish(&mut self, publisher: Publisher) {
+        self.counters.unroutable_dropped += 1;
+        if publisher.is_will() {
+            self.counters.wills_dropped += 1;
+        }
+    }
+
+    #[inline]
+    fn count_routed_mqtt_publish(&mut self, publisher: Publisher) {
+        self.counters.routed += 1;
+        if publisher.is_will() {
+            self.counters.wills_routed += 1;
+        }
     }
 
     /// Counts a QoS 0 message that is dropped because the client is offline.
@@ -644,29 +575,6 @@ pub(crate) fn message_with_amqp_fields(
     let properties = to_amqp_properties(queues, &settings.sessions, publish, Some(publisher));
     let exchange = settings.sessions.exchange_name_for(queues, publisher);
     publish.message_as((exchange, &key, &properties), chunk_bytes)
-}
-
-impl Sessions {
-    /// Whether any of these sessions or shared subscriptions is durable.
-    fn has_durable_recipient(
-        &self,
-        queues: &Queues,
-        sessions: &[SessionTarget],
-        groups: &[(QueueId, SlotIndex)],
-    ) -> bool {
-        sessions
-            .iter()
-            .any(|target| queues.is_session_durable(target.session_ref()))
-            || groups
-                .iter()
-                .any(|(id, _)| self.is_shared_subscription_durable(queues, *id))
-    }
-
-    /// Whether a shared subscription's messages are written to the journal.
-    fn is_shared_subscription_durable(&self, queues: &Queues, id: QueueId) -> bool {
-        self.shared_subscription_of(queues, id)
-            .is_some_and(SharedSubscriptionGroup::is_durable)
-    }
 }
 
 impl RoutedPublish {

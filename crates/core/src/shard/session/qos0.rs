@@ -2,8 +2,8 @@
 //!
 //! The QoS 0 messages that wait in one session or shared subscription are its *backlog*, and all
 //! backlogs share one memory limit. When they exceed it, the longest backlogs lose their oldest
-//! messages. A *stalled* backlog, from which nothing is being delivered, loses messages before a
-//! *moving* one. A small, new backlog is *spared* and loses none. Time is measured in *batches*,
+//! messages. A *stalled* backlog, from which nothing is being delivered, loses messages before an
+//! *active* one. A small, new backlog is *exempt* and loses none. Time is measured in *batches*,
 //! each of which is the commands executed under one hold of the shard's lock.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use crate::shard::queues::Queues;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
-const ENTRY_BYTES: u64 = 256;
+const ENTRY_OVERHEAD_BYTES: u64 = 256;
 
 /// The most bytes of QoS 0 messages that one enforcement of the limit drops, in addition to the
 /// bytes queued since the previous enforcement.
@@ -49,16 +49,16 @@ pub(crate) struct Qos0Backlogs {
     /// stalls.
     batch: u64,
     /// Whether the current batch has queued a QoS 0 message.
-    has_batch_added: bool,
+    has_queued_in_batch: bool,
     /// Bytes of QoS 0 messages in small, new backlogs, which were not dropped when the memory limit
     /// was last enforced. They do not count against it until another QoS 0 message is queued.
-    spared_bytes: u64,
+    exempt_bytes: u64,
     /// True while messages are dropped for the QoS 0 memory limit, so that the discard is reported
     /// with that reason.
     pub(crate) is_dropping: bool,
     /// Bytes subtracted from every MQTT connection's flow-control credit, to keep its send buffer
     /// smaller.
-    reserved_credit: u64,
+    withheld_credit_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ struct Qos0Backlog {
     /// limits remove entries without updating it.
     bytes: u64,
     /// Entries up to and including this sequence are not counted in the size of the QoS 0 backlog.
-    after: Sequence,
+    starts_after: Sequence,
     /// The last [`delivery_progress_count`] of the queue.
     progress: u64,
     /// The number of the batch of commands in which `progress` last changed.
@@ -76,7 +76,51 @@ struct Qos0Backlog {
     start_batch: u64,
 }
 
+/// The entries that are selected to be dropped from one backlog.
+struct DropSelection {
+    ranges: Ranges,
+    bytes: u64,
+    /// Whether any of the entries is durable.
+    durable: bool,
+}
+
 impl Qos0Backlog {
+    /// Selects the oldest droppable entries until they amount to `wanted_bytes`, and moves the
+    /// start of the backlog past them.
+    fn select_oldest(
+        &mut self,
+        queue: &Queue,
+        wanted_bytes: u64,
+        is_qos0_group: bool,
+    ) -> DropSelection {
+        let mut ranges = Ranges::new();
+        let mut bytes = 0;
+        let mut durable = false;
+        for item in queue.index.ready_items_after(self.starts_after) {
+            self.starts_after = item.sequence;
+            if !is_droppable_qos0(&item, is_qos0_group) {
+                continue;
+            }
+            let range = sequence_range_ignoring_flags(item.sequence);
+            match ranges.last_mut() {
+                Some(previous) if previous.last.0 + 1 == range.first.0 => {
+                    previous.last = range.last;
+                }
+                Some(_) | None => ranges.push(range),
+            }
+            durable |= item.durable;
+            bytes += entry_memory_bytes(&item);
+            if bytes >= wanted_bytes {
+                break;
+            }
+        }
+        DropSelection {
+            ranges,
+            bytes,
+            durable,
+        }
+    }
+
     fn record_delivery_progress(&mut self, queue: &Queue, batch: u64) {
         let progress = delivery_progress_count(queue);
         if self.progress != progress {
@@ -89,25 +133,25 @@ impl Qos0Backlog {
 impl Qos0Backlogs {
     /// Adds a queued QoS 0 message of `total_bytes` to its queue's backlog size.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
-        // The low bits of a sequence hold delivery flags. `after` is just below this entry,
+        // The low bits of a sequence hold delivery flags. `starts_after` is just below this entry,
         // whatever its flags are.
         let first = sequence_range_ignoring_flags(sequence).first;
-        let after = Sequence(first.0.saturating_sub(1));
+        let starts_after = Sequence(first.0.saturating_sub(1));
         let empty = Qos0Backlog {
             bytes: 0,
-            after,
+            starts_after,
             progress: delivery_progress_count(queue),
             progress_batch: self.batch,
             start_batch: self.batch,
         };
         let backlog = self.by_queue.entry(queue.definition.id).or_insert(empty);
         backlog.record_delivery_progress(queue, self.batch);
-        self.has_batch_added = true;
+        self.has_queued_in_batch = true;
         if backlog.bytes == 0 {
-            backlog.after = after;
+            backlog.starts_after = starts_after;
             backlog.start_batch = self.batch;
         }
-        let bytes = total_bytes + ENTRY_BYTES;
+        let bytes = total_bytes + ENTRY_OVERHEAD_BYTES;
         backlog.bytes += bytes;
         self.bytes += bytes;
         self.added_bytes += bytes;
@@ -116,7 +160,7 @@ impl Qos0Backlogs {
     /// Subtracts a QoS 0 entry that left its queue from the queue's backlog size.
     pub(super) fn remove(&mut self, queue: QueueId, item: &QueueItem) {
         if let Some(backlog) = self.by_queue.get_mut(&queue)
-            && item.sequence > backlog.after
+            && item.sequence > backlog.starts_after
         {
             let bytes = entry_memory_bytes(item).min(backlog.bytes);
             backlog.bytes -= bytes;
@@ -129,7 +173,7 @@ impl Qos0Backlogs {
         self.bytes == 0
             || self
                 .bytes_max
-                .is_none_or(|max| self.bytes + total_bytes + ENTRY_BYTES <= max)
+                .is_none_or(|max| self.bytes + total_bytes + ENTRY_OVERHEAD_BYTES <= max)
     }
 
     /// Removes the backlog of a deleted queue.
@@ -140,7 +184,7 @@ impl Qos0Backlogs {
     }
 
     pub(super) fn withheld_flow_credit_bytes(&self) -> u64 {
-        self.reserved_credit
+        self.withheld_credit_bytes
     }
 }
 
@@ -166,7 +210,7 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         let reserved = self.settings.credit_bytes.saturating_sub(credit_bytes);
-        let before = std::mem::replace(&mut self.sessions.qos0.reserved_credit, reserved);
+        let before = std::mem::replace(&mut self.sessions.qos0.withheld_credit_bytes, reserved);
         let ids: Vec<ConnectionId> = self
             .clients
             .connections
@@ -188,12 +232,12 @@ impl Shard {
     #[inline]
     pub(crate) fn enforce_qos0_memory_limit(&mut self, log: &mut dyn Log) {
         let backlogs = &mut self.sessions.qos0;
-        if backlogs.has_batch_added {
-            backlogs.has_batch_added = false;
+        if backlogs.has_queued_in_batch {
+            backlogs.has_queued_in_batch = false;
             backlogs.batch += 1;
-            backlogs.spared_bytes = 0;
+            backlogs.exempt_bytes = 0;
         }
-        let bytes = backlogs.bytes.saturating_sub(backlogs.spared_bytes);
+        let bytes = backlogs.bytes.saturating_sub(backlogs.exempt_bytes);
         if let Some(bytes_max) = backlogs.bytes_max.filter(|max| bytes > *max) {
             self.trim_qos0_backlogs(log, bytes_max);
         }
@@ -202,38 +246,38 @@ impl Shard {
     #[cold]
     fn trim_qos0_backlogs(&mut self, log: &mut dyn Log, bytes_max: u64) {
         let backlogs = &mut self.sessions.qos0;
-        let mut moving = Vec::new();
+        let mut active = Vec::new();
         let mut stalled = Vec::new();
         let batch = backlogs.batch;
-        let mut spared_bytes = 0;
+        let mut exempt_bytes = 0;
 
-        // Correct the size of each backlog, and classify it as spared, stalled or moving.
+        // Correct the size of each backlog, and classify it as exempt, stalled or active.
         backlogs.by_queue.retain(|id, backlog| {
             let Some(queue) = self.queues.by_id.get(id) else {
                 return false;
             };
             let queued_bytes =
-                queue.ready_size_for_limit() + queue.index.ready_count() * ENTRY_BYTES;
+                queue.ready_size_for_limit() + queue.index.ready_count() * ENTRY_OVERHEAD_BYTES;
             backlog.bytes = backlog.bytes.min(queued_bytes);
             backlog.record_delivery_progress(queue, batch);
             let is_stalled = batch - backlog.progress_batch >= STALLED_AFTER_BATCHES;
             let is_new = batch - backlog.start_batch < STALLED_AFTER_BATCHES;
             if is_new && !is_stalled && backlog.bytes <= NEW_BACKLOG_BYTES_MAX {
-                spared_bytes += backlog.bytes;
+                exempt_bytes += backlog.bytes;
             } else if backlog.bytes > 0 {
                 if is_stalled {
                     stalled.push((backlog.bytes, *id));
                 } else {
-                    moving.push((backlog.bytes, *id));
+                    active.push((backlog.bytes, *id));
                 }
             }
             is_stalled || backlog.bytes > 0
         });
         let sum = |sizes: &[(u64, QueueId)]| sizes.iter().map(|(bytes, _)| bytes).sum::<u64>();
         let stalled_bytes = sum(&stalled);
-        let bytes = sum(&moving) + stalled_bytes;
-        backlogs.bytes = bytes + spared_bytes;
-        backlogs.spared_bytes = spared_bytes;
+        let bytes = sum(&active) + stalled_bytes;
+        backlogs.bytes = bytes + exempt_bytes;
+        backlogs.exempt_bytes = exempt_bytes;
         let dropped_max = std::mem::take(&mut backlogs.added_bytes) + TRIM_BYTES_MAX;
 
         // Aim below the limit, so that the next message does not trigger dropping again.
@@ -242,7 +286,7 @@ impl Shard {
         // Reserve up to a quarter of the QoS 0 memory for stalled clients, so that a client that
         // only pauses does not lose everything to one that reads slowly.
         let reserved = stalled_bytes.min(allowed_bytes / 4);
-        let unused = self.trim_backlogs_to_fair_share(log, moving, allowed_bytes - reserved);
+        let unused = self.trim_backlogs_to_fair_share(log, active, allowed_bytes - reserved);
         self.trim_backlogs_to_fair_share(log, stalled, reserved + unused);
     }
 
@@ -258,11 +302,11 @@ impl Shard {
         sizes.sort_unstable();
         let mut remaining = sizes.len() as u64;
         for (bytes, id) in sizes {
-            let kept = bytes.min(allowed_bytes / remaining);
-            allowed_bytes -= kept;
+            let bytes_to_keep = bytes.min(allowed_bytes / remaining);
+            allowed_bytes -= bytes_to_keep;
             remaining -= 1;
-            if kept < bytes {
-                self.drop_oldest_qos0(log, id, bytes - kept);
+            if bytes_to_keep < bytes {
+                self.drop_oldest_qos0(log, id, bytes - bytes_to_keep);
             }
         }
         allowed_bytes
@@ -281,29 +325,13 @@ impl Shard {
             return;
         };
 
-        let mut ranges = Ranges::new();
-        let mut bytes = 0;
-        let mut durable = false;
-        for item in queue.index.ready_items_after(backlog.after) {
-            backlog.after = item.sequence;
-            if !is_droppable_qos0(&item, is_qos0_group) {
-                continue;
-            }
-            let range = sequence_range_ignoring_flags(item.sequence);
-            match ranges.last_mut() {
-                Some(previous) if previous.last.0 + 1 == range.first.0 => {
-                    previous.last = range.last;
-                }
-                Some(_) | None => ranges.push(range),
-            }
-            durable |= item.durable;
-            bytes += entry_memory_bytes(&item);
-            if bytes >= wanted_bytes {
-                break;
-            }
-        }
+        let DropSelection {
+            ranges,
+            bytes,
+            durable,
+        } = backlog.select_oldest(queue, wanted_bytes, is_qos0_group);
 
-        // If the loop ran out of entries, the whole backlog is gone, whatever its estimated size.
+        // If there were too few entries, the whole backlog is gone, whatever its estimated size.
         let freed = if bytes < wanted_bytes {
             backlog.bytes
         } else {
@@ -348,7 +376,8 @@ impl Queues {
 pub(super) fn is_droppable_qos0(item: &QueueItem, is_qos0_group: bool) -> bool {
     let flags = DeliveryFlags::from_sequence(item.sequence);
     let is_retained = flags.retain && item.is_journaled();
-    !is_retained && (flags.qos == 0 || is_qos0_group && !item.durable)
+    let is_qos0 = flags.qos == 0 || (is_qos0_group && !item.durable);
+    is_qos0 && !is_retained
 }
 
 /// A number that changes whenever a session or shared subscription delivers a message.
@@ -357,5 +386,5 @@ fn delivery_progress_count(queue: &Queue) -> u64 {
 }
 
 fn entry_memory_bytes(item: &QueueItem) -> u64 {
-    item.extent.total_bytes + ENTRY_BYTES
+    item.extent.total_bytes + ENTRY_OVERHEAD_BYTES
 }

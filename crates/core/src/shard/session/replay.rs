@@ -47,12 +47,8 @@ impl Shard {
         }
     }
 
-    /// Decides whether a session or shared subscription would keep the message. `limit_check` is the
-    /// result of checking its limits.
-    ///
-    /// [`TargetOutcome::Kept`] means that the message is safe there. [`TargetOutcome::AcceptedAsExtraCopy`] means that it is
-    /// accepted without the required guarantees, and [`TargetOutcome::MayBeDropped`] that it may be discarded.
-    /// The last two carry the reason.
+    /// Decides whether a session or shared subscription would keep the message. `limit_check` is
+    /// the result of checking its limits.
     pub(crate) fn predict_subscriber_outcome(
         &self,
         queue: &Queue,
@@ -76,25 +72,14 @@ impl Shard {
         if expires_on_enqueue(queue, publish.ttl) {
             return Ok(TargetOutcome::MayBeDropped(TransferError::WouldExpire));
         }
-        // Any member of a shared subscription may be given the message.
-        let all_sessions = |check: &dyn Fn(QueueId) -> bool| match group {
-            Some(group) => group
-                .members()
-                .all(|id| group.is_suspended(id) || check(id)),
-            None => check(queue.definition.id),
-        };
-        if !all_sessions(&|id| self.can_receive(id, publish)) {
+        if !holds_for_all_recipients(queue, group, &|id| self.can_receive(id, publish)) {
             return Ok(TargetOutcome::MayBeDropped(TransferError::Undeliverable));
         }
 
         let is_qos0 =
             qos == 0 || group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
-        if is_qos0
-            && !self
-                .sessions
-                .qos0
-                .has_capacity_for(publish.message.total_bytes())
-        {
+        let message_bytes = publish.message.total_bytes();
+        if is_qos0 && !self.sessions.qos0.has_capacity_for(message_bytes) {
             return Ok(TargetOutcome::MayBeDropped(TransferError::TargetFull));
         }
 
@@ -110,7 +95,9 @@ impl Shard {
             ));
         }
 
-        if !requirements.options.allows_transient && !all_sessions(&|id| self.knows_limits(id)) {
+        if !requirements.options.allows_transient
+            && !holds_for_all_recipients(queue, group, &|id| self.knows_limits(id))
+        {
             return Ok(TargetOutcome::AcceptedAsExtraCopy(
                 TransferError::UnknownLimits,
             ));
@@ -143,11 +130,28 @@ impl Shard {
             + topic.len()
             + notes.properties.len()
             + ids * SUBSCRIPTION_ID_BYTES_MAX;
-        !topic.is_empty()
-            && header_bytes as u64 + publish.message.body_bytes() <= u64::from(bytes_max)
-            && session
-                .rights
-                .as_ref()
-                .is_none_or(|rights| rights.may_read(notes.topic))
+        let packet_bytes = header_bytes as u64 + publish.message.body_bytes();
+        if topic.is_empty() || packet_bytes > u64::from(bytes_max) {
+            return false;
+        }
+        session
+            .rights
+            .as_ref()
+            .is_none_or(|rights| rights.may_read(notes.topic))
+    }
+}
+
+/// Whether `check` holds for each session that may get a message from the queue. For a shared
+/// subscription, those are the members that are not suspended.
+fn holds_for_all_recipients(
+    queue: &Queue,
+    group: Option<&SharedSubscriptionGroup>,
+    check: &dyn Fn(QueueId) -> bool,
+) -> bool {
+    match group {
+        Some(group) => group
+            .members()
+            .all(|id| group.is_suspended(id) || check(id)),
+        None => check(queue.definition.id),
     }
 }

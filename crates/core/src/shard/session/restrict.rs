@@ -18,7 +18,7 @@ use bytes::Bytes;
 use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
-use super::Sessions;
+use super::{NO_WAIT, Sessions, WillAction};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
@@ -192,9 +192,9 @@ impl Shard {
         let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
-        let has_deferred = std::mem::replace(&mut session.defers_discards, defers);
-        // A nonzero `revoked_below` means that delivery may have stopped at a forbidden message.
-        if has_deferred && !defers && session.revoked_below.0 > 0 {
+        let was_deferring = std::mem::replace(&mut session.defers_discards, defers);
+        let may_have_forbidden_messages = session.revoked_below.0 > 0;
+        if was_deferring && !defers && may_have_forbidden_messages {
             self.queues.schedule_queue(id);
             self.process_pending_work(&mut Context { now, log, effects });
         }
@@ -218,8 +218,8 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(session_ref) = self.queues.by_id.ref_of(id) {
-            let may_resume = true;
-            self.set_session_topic_rules(&mut cx, session_ref, rights, may_resume);
+            let may_resume_shared = true;
+            self.set_session_topic_rules(&mut cx, session_ref, rights, may_resume_shared);
             self.process_pending_work(&mut cx);
         }
     }
@@ -234,7 +234,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         if let Some(QueueRef { id, .. }) = self.clients.session_of(connection) {
-            let mut permits = |right, text: &[u8]| Some(permits(right, text));
+            let mut permits = |right, topic: &[u8]| Some(permits(right, topic));
             self.review_permissions(now, (id, &mut permits), log, effects);
         }
     }
@@ -255,9 +255,9 @@ impl Shard {
                 .session_by_id(id)
                 .is_some_and(|session| SessionOwner::is_same(&session.user, user))
         {
-            let mut permits = |right, text: &[u8]| {
-                (right == Right::Read && split_shared_filter(text).is_some())
-                    .then(|| may_read(text))
+            let mut permits = |right, topic: &[u8]| {
+                (right == Right::Read && split_shared_filter(topic).is_some())
+                    .then(|| may_read(topic))
             };
             self.review_permissions(now, (id, &mut permits), log, effects);
         }
@@ -298,8 +298,8 @@ impl Shard {
     ) {
         // Suspend the shared subscriptions first. A shared subscription keeps its backlog if its
         // last member leaves while suspended.
-        let mut permits = |right, text: &[u8]| {
-            (right == Right::Read && split_shared_filter(text).is_some()).then_some(false)
+        let mut permits = |right, topic: &[u8]| {
+            (right == Right::Read && split_shared_filter(topic).is_some()).then_some(false)
         };
         self.review_permissions(now, (id, &mut permits), log, effects);
         let mut cx = Context { now, log, effects };
@@ -308,25 +308,25 @@ impl Shard {
         };
         if let Some(client) = session.connection {
             let output = SessionOutput::Ended(EndReason::UserDeleted);
-            cx.send_to_mqtt_client(client.connection, 0, output);
-            self.disconnect_session(&mut cx, client.connection, false, None);
+            cx.send_to_mqtt_client(client.connection, NO_WAIT, output);
+            self.disconnect_session(&mut cx, client.connection, WillAction::Discard, None);
         }
-        self.end_session(&mut cx, id, false);
+        self.end_session(&mut cx, id, WillAction::Discard);
         self.process_pending_work(&mut cx);
     }
 
     /// Sets a session's per-topic permissions. Shared subscriptions that it was denied resume only
-    /// if `may_resume`, because a connection that still has the old rules would withhold their
-    /// messages.
+    /// if `may_resume_shared`, because a connection that still has the old rules would withhold
+    /// their messages.
     pub(super) fn set_session_topic_rules(
         &mut self,
         cx: &mut Context<'_>,
         session_ref: QueueRef,
         rights: Option<Arc<TopicRights>>,
-        may_resume: bool,
+        may_resume_shared: bool,
     ) {
-        self.sessions.has_rules |= rights.is_some();
-        if !self.sessions.has_rules {
+        self.sessions.has_topic_rights |= rights.is_some();
+        if !self.sessions.has_topic_rights {
             return;
         }
         let Some(session) = self.queues.session_mut(session_ref) else {
@@ -344,7 +344,7 @@ impl Shard {
                 .is_some_and(|session| session.is_subscription_denied(&filter));
             let group = self.sessions.groups.get(&filter);
             let was_suspended = group.is_some_and(|group| group.is_suspended(session_ref.id));
-            if is_suspended != was_suspended && (is_suspended || may_resume) {
+            if is_suspended != was_suspended && (is_suspended || may_resume_shared) {
                 self.sessions
                     .apply_shared_membership(&self.queues, session_ref, &filter);
                 self.topology.invalidate_routes();
@@ -365,14 +365,14 @@ impl Shard {
         is_permitted: bool,
     ) {
         let SubscriptionSettings { options, id } = subscription;
+        let was_permitted = !options.is_suspended();
         let change = if options.is_ended() {
-            let kept = self.options_of_ended(session_ref, is_permitted);
-            if kept == Some(options) {
+            let ended_options = self.ended_filter_options(session_ref, is_permitted);
+            if ended_options == Some(options) {
                 return;
             }
-            end_subscription(filter.clone(), kept)
-        } else if options.is_suspended() == is_permitted {
-            // The permission was restored or revoked.
+            end_subscription(filter.clone(), ended_options)
+        } else if is_permitted != was_permitted {
             SessionChange::Subscribed(Subscription {
                 filter: filter.clone(),
                 options: options.with_suspended(!is_permitted).0,
@@ -414,12 +414,12 @@ impl Shard {
                 .get(filter)
                 .is_none_or(|subscription| !subscription.options.is_forbidden());
             let is_over_limit = is_permitted && count >= ENDED_FILTERS_MAX;
-            let kept = if is_over_limit || split_shared_filter(filter).is_some() {
+            let ended_options = if is_over_limit || split_shared_filter(filter).is_some() {
                 None
             } else {
-                self.options_of_ended(session_ref, is_permitted)
+                self.ended_filter_options(session_ref, is_permitted)
             };
-            changes.push(end_subscription(filter.clone(), kept));
+            changes.push(end_subscription(filter.clone(), ended_options));
         }
 
         let session = session_ref.id;
@@ -430,9 +430,9 @@ impl Shard {
     }
 
     /// Returns the options with which the filter of an ended subscription is kept, or `None` if the
-    /// filter is removed. `ENDED_AND_FORBIDDEN` marks a forbidden filter, and `ENDED` a permitted one. A
-    /// cluster can use `ENDED` only from feature level 3 on.
-    fn options_of_ended(&self, session_ref: QueueRef, is_permitted: bool) -> Option<Options> {
+    /// filter is removed. `ENDED_AND_FORBIDDEN` marks a forbidden filter, and `ENDED` a permitted
+    /// one. A cluster can use `ENDED` only from feature level 3 on.
+    fn ended_filter_options(&self, session_ref: QueueRef, is_permitted: bool) -> Option<Options> {
         if !self.has_session_backlog(session_ref) {
             None
         } else if !is_permitted {
@@ -482,7 +482,7 @@ impl Sessions {
         sessions: &mut Vec<SessionTarget>,
         groups: &mut Vec<(QueueId, SlotIndex)>,
     ) {
-        if self.has_rules {
+        if self.has_topic_rights {
             sessions.retain(|target| {
                 let session = queues.session(target.session_ref());
                 let rights = session.and_then(|session| session.rights.as_deref());
@@ -498,9 +498,10 @@ impl Sessions {
     }
 }
 
-/// Returns the change that ends a subscription. With `kept`, its filter stays with those options.
-fn end_subscription(filter: Bytes, kept: Option<Options>) -> SessionChange {
-    match kept {
+/// Returns the change that ends a subscription. With `ended_options`, its filter stays with those
+/// options.
+fn end_subscription(filter: Bytes, ended_options: Option<Options>) -> SessionChange {
+    match ended_options {
         Some(Options(options)) => SessionChange::Subscribed(Subscription {
             filter,
             options,

@@ -16,8 +16,10 @@ use super::progress::ResentInput;
 use crate::api::resume::{ChannelProgress, ChannelState, ClientId, ClientState};
 use crate::api::{Context, Effects, Log};
 use crate::mqtt::{
-    ClientDelivery, ClientInFlight, DeliveryFlags, InFlightMessage, SessionOwner, TopicRights,
+    ClientDelivery, ClientInFlight, DeliveryFlags, InFlightMessage, Session, SessionOwner,
+    TopicRights,
 };
+use crate::queue::{QueueIndex, QueueItem};
 use crate::shard::Shard;
 use crate::shard::queues::{QueueRef, Queues};
 
@@ -43,7 +45,8 @@ impl Shard {
     /// credit until a [`crate::Command::Drained`] gives it some, so review its permissions first.
     ///
     /// # Errors
-    /// The reason, if nothing was changed because the client has no pending session.
+    /// Fails without changing anything if the client has no pending session, the session has
+    /// another owner, or the counts are invalid.
     #[doc(hidden)]
     pub fn resume_session_client(
         &mut self,
@@ -78,7 +81,7 @@ impl Shard {
             open.credit = 0;
         }
 
-        self.attach_client_record(cx, connection, client, &counts_of(in_flight));
+        self.attach_client_record(cx, connection, client, &client_state_of(in_flight));
         let resent = ResentInput {
             publishes: in_flight.resent_publishes,
             requests: in_flight.repeated_requests,
@@ -97,8 +100,8 @@ impl Shard {
             in_flight.receive_max,
             in_flight.repeats_refused,
         );
-        let may_resume = true;
-        self.set_session_topic_rules(cx, session_ref, resumed.rights, may_resume);
+        let may_resume_shared = true;
+        self.set_session_topic_rules(cx, session_ref, resumed.rights, may_resume_shared);
         self.start_session_deliveries(session_ref.id);
         self.delete_unclaimed_queues(cx);
         self.process_pending_work(cx);
@@ -146,42 +149,32 @@ impl Queues {
             // The journal index 0 means that the packet identifier is not in the journal.
             session.awaiting_pubrel.entry(*packet_id).or_insert(0);
         }
-        let mut held: Map<u16, ClientDelivery> = client
+        let mut unmatched_deliveries: Map<u16, ClientDelivery> = client
             .deliveries
             .iter()
             .map(|delivery| (delivery.packet_id, *delivery))
             .collect();
 
-        // Find the entries that the client may have received. A planned change of leader lists
-        // them. After a crash only durable entries are left. They are delivered in order, after the
-        // journal has marked them as delivered, and that mark makes them exempt from expiry.
-        let listed = session.in_flight_at_handoff.iter();
-        let marked = index
-            .ready_items()
-            .filter(|item| DeliveryFlags::from_sequence(item.sequence).qos > 0)
-            .take_while(|item| item.durable && index.is_exempt_from_expiry(item));
-        let sent: Vec<_> = listed
-            .filter_map(|sequence| index.find_ready_entry(*sequence))
-            .chain(marked)
-            .collect();
         let mut completed = Vec::new();
-        for item in sent {
+        for item in possibly_sent_entries(session, index) {
             let sequence = item.sequence;
             let is_released = session.awaiting_pubcomp.contains(&item.sequence);
             let packet_id = session.in_flight.packet_id_of(sequence);
-            let is_held = held.get(&packet_id).is_some_and(|delivery| {
-                delivery.qos == DeliveryFlags::from_sequence(sequence).qos
-                    && (is_released || !delivery.is_released)
-            });
+            let is_in_flight = unmatched_deliveries
+                .get(&packet_id)
+                .is_some_and(|delivery| {
+                    delivery.qos == DeliveryFlags::from_sequence(sequence).qos
+                        && (is_released || !delivery.is_released)
+                });
             let is_complete = is_released && client.has_resent_all_pubrels;
-            if !is_held && !is_complete {
+            if !is_in_flight && !is_complete {
                 continue;
             }
             if index.take_for_delivery(sequence).is_none() {
                 continue;
             }
-            if is_held {
-                held.remove(&packet_id);
+            if is_in_flight {
+                unmatched_deliveries.remove(&packet_id);
                 session
                     .in_flight
                     .record_sent(sequence, item.extent.total_bytes, is_released);
@@ -192,7 +185,7 @@ impl Queues {
         }
 
         // The client's remaining deliveries have no entry, so only their identifiers are reserved.
-        for delivery in held.into_values() {
+        for delivery in unmatched_deliveries.into_values() {
             session.in_flight.reserve_packet_id(delivery);
         }
         for sequence in completed {
@@ -201,9 +194,26 @@ impl Queues {
     }
 }
 
+/// Returns the ready entries that the client may have received.
+///
+/// A planned change of leader lists them. After a crash, only durable entries are left. They are
+/// delivered in order, after the journal has marked them as delivered, and that mark makes them
+/// exempt from expiry.
+fn possibly_sent_entries(session: &Session, index: &QueueIndex) -> Vec<QueueItem> {
+    let listed = session.in_flight_at_handoff.iter();
+    let marked = index
+        .ready_items()
+        .filter(|item| DeliveryFlags::from_sequence(item.sequence).qos > 0)
+        .take_while(|item| item.durable && index.is_exempt_from_expiry(item));
+    listed
+        .filter_map(|sequence| index.find_ready_entry(*sequence))
+        .chain(marked)
+        .collect()
+}
+
 /// The counts from which the client's record continues. The entry node has answered all executed
 /// publishes, so it needs none of their outcomes.
-fn counts_of(in_flight: &ClientInFlight) -> ClientState {
+fn client_state_of(in_flight: &ClientInFlight) -> ClientState {
     let progress = ChannelProgress {
         publishes: in_flight.publishes,
         requests: in_flight.requests,

@@ -3,7 +3,8 @@
 //! Retained messages enter the session's queue by reference, in batches, as the client consumes
 //! them. A subscription to a million topics therefore needs memory for only a few hundred entries.
 //!
-//! A [`RetainedRecord`] holds the journal location, size, QoS and expiry time of a retained message.
+//! A [`RetainedRecord`] holds the journal location, size, QoS and expiry time of a retained
+//! message.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ use crate::mqtt::{
     SortedTopicBlock, TopicNotes, TopicPublish, split_shared_filter,
 };
 use crate::publish_rules as rules;
-use crate::queue::{for_each_journal_record_of, mqtt_session_sequence};
+use crate::queue::{Queue, for_each_journal_record_of, mqtt_session_sequence};
 use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::AdmissionResult;
 use crate::shard::queues::QueueRef;
@@ -39,6 +40,9 @@ const SEEKS_PER_MS_MAX: usize = 2048;
 /// none, no search is recorded in the journal.
 const QUICK_CHECK_SEEKS: usize = 8;
 
+/// The most retained messages that one call expires.
+const EXPIRE_BATCH_MAX: usize = 1000;
+
 /// Rate-limits searches among the retained topics, so that they do not starve other work.
 #[derive(Debug, Default)]
 pub(super) struct RetainedSearchLimiter {
@@ -47,14 +51,14 @@ pub(super) struct RetainedSearchLimiter {
     /// The index lookups made in that millisecond.
     seeks: usize,
     /// Sessions whose search for retained messages was paused by the rate limit. The timer resumes
-    /// them round-robin, starting after `last`.
+    /// them in round-robin order.
     waiting: BTreeSet<QueueId>,
     /// The session whose search was resumed most recently.
-    last: Option<QueueId>,
+    last_resumed: Option<QueueId>,
 }
 
 impl RetainedSearchLimiter {
-    fn index_lookups_left(&self, now: u64) -> usize {
+    fn seeks_left(&self, now: u64) -> usize {
         if self.searched_at == now {
             SEEKS_PER_MS_MAX - self.seeks
         } else {
@@ -62,7 +66,7 @@ impl RetainedSearchLimiter {
         }
     }
 
-    fn set_index_lookups_left(&mut self, now: u64, left: usize) {
+    fn set_seeks_left(&mut self, now: u64, left: usize) {
         self.searched_at = now;
         self.seeks = SEEKS_PER_MS_MAX - left;
     }
@@ -70,11 +74,11 @@ impl RetainedSearchLimiter {
     fn take_next_waiting_session(&mut self) -> Option<QueueId> {
         let next_after = |last| self.waiting.range(last..).find(|other| **other != last);
         let next = *self
-            .last
+            .last_resumed
             .and_then(next_after)
             .or_else(|| self.waiting.first())?;
-        self.last = self.waiting.take(&next);
-        self.last
+        self.last_resumed = self.waiting.take(&next);
+        self.last_resumed
     }
 }
 
@@ -97,117 +101,27 @@ impl Shard {
             .session(session_ref)
             .map_or(0, |session| session.retained_cursors.len());
         for _ in 0..subscriptions {
-            if self.enqueue_retained_batch(cx, session_ref).is_none() {
+            let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) else {
                 return;
-            }
-        }
-    }
-
-    /// Enqueues the next batch of retained messages, with one journal record for the entries and
-    /// the search position. Returns `None` if the session has enough ready entries or the search is
-    /// rate-limited.
-    fn enqueue_retained_batch(
-        &mut self,
-        cx: &mut Context<'_>,
-        session_ref: QueueRef,
-    ) -> Option<()> {
-        let queue = self.queues.by_id.get_by_ref_mut(session_ref)?;
-
-        // Leave room for new publishes, which would otherwise displace the retained messages. The
-        // queue is refilled once it is down to half of these limits.
-        let ready_max = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
-        let bytes_max = self.settings.sessions.bytes_max / 2;
-        let ready = queue.index.ready_count();
-        let bytes = queue.ready_size_for_limit();
-        if ready > ready_max / 2 || bytes > bytes_max / 2 {
-            return None;
-        }
-
-        let (filter, cursor) = queue.role.session()?.retained_cursors.first_key_value()?;
-        let filter = filter.clone();
-        let options = cursor.options;
-        let searches = &mut self.sessions.searches;
-        let mut budget = RetainedSearchBudget {
-            topics: usize::try_from(ready_max - ready).unwrap_or(usize::MAX),
-            bytes: bytes_max - bytes,
-            seeks: searches.index_lookups_left(cx.now),
-        };
-        if budget.seeks == 0 {
-            searches.waiting.insert(session_ref.id);
-            return None;
-        }
-
-        let start_after = if cursor.resume_after.is_empty() {
-            None
-        } else {
-            Some(cursor.resume_after.as_ref())
-        };
-        let RetainedSearchResult {
-            found,
-            resume_after,
-        } = self
-            .sessions
-            .retained
-            .find_matching_topics(&filter, start_after, &mut budget);
-        searches.set_index_lookups_left(cx.now, budget.seeks);
-
-        let first = queue.next_sequence;
-        let unexpired = found
-            .iter()
-            .filter(|(_, kept)| kept.expires_at.is_none_or(|expires_at| expires_at > cx.now));
-        let end = first + unexpired.clone().count() as u64;
-        // The low bits of a sequence hold delivery flags, which are 0 for the bounds of a range.
-        let sequences = mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0);
-        let head = queue.next_delivery_sequence();
-        queue
-            .role
-            .session_mut()?
-            .record_retained_deliveries(sequences, &filter, head);
-        let entries = (first..).zip(unexpired).map(|(counter, (_, kept))| {
-            let flags = DeliveryFlags {
-                qos: options.qos().min(kept.qos),
-                retain: true,
-                was_sent_on_arrival: false,
-                shared: false,
             };
-            StoredEntry {
-                sequence: mqtt_session_sequence(counter, flags.to_bits()),
-                origin: kept.origin,
-                extent: kept.extent,
-                expires_at: kept.expires_at,
-            }
-        });
-        let packed = Packed::pack(entries);
-        let durable = queue.definition.durable;
-        // `RetainedCame` records that the search is complete, and `RetainedBehind` records the
-        // topic after which it continues.
-        let change = match resume_after {
-            None => SessionChange::RetainedCame { filter },
-            Some(topic) => SessionChange::RetainedBehind {
-                filter,
-                options: options.0,
-                topic: topic.into(),
-            },
-        };
-        let session = session_ref.id;
-        let mut facts = vec![Fact::Session { session, change }];
-        if let Some(entries) = packed {
-            facts.push(Fact::Copied {
-                queue: session,
-                entries,
-            });
+            let Some(facts) =
+                self.sessions
+                    .next_retained_batch(&self.settings.sessions, cx.now, queue)
+            else {
+                return;
+            };
+            let durable = queue.definition.durable;
+            self.journal_and_apply(cx, Fact::Group(facts), durable);
+            self.queues.schedule_queue(session_ref.id);
         }
-        self.journal_and_apply(cx, Fact::Group(facts), durable);
-        self.queues.schedule_queue(session);
-        Some(())
     }
 
     /// Resumes, in turn, the searches for retained messages that the rate limit paused.
     pub(crate) fn resume_retained_searches(&mut self, cx: &mut Context<'_>) {
         self.sessions
             .searches
-            .set_index_lookups_left(cx.now, SEEKS_PER_MS_MAX);
-        while self.sessions.searches.index_lookups_left(cx.now) > 0
+            .set_seeks_left(cx.now, SEEKS_PER_MS_MAX);
+        while self.sessions.searches.seeks_left(cx.now) > 0
             && let Some(session) = self.sessions.searches.take_next_waiting_session()
         {
             if let Some(session_ref) = self.queues.by_id.ref_of(session) {
@@ -232,6 +146,64 @@ impl Shard {
 }
 
 impl Sessions {
+    /// Searches for a session's next batch of retained messages. Returns the facts that enqueue
+    /// them and store the search position. Returns `None` if the session has enough ready entries
+    /// or the search is rate-limited.
+    fn next_retained_batch(
+        &mut self,
+        settings: &SessionSettings,
+        now: u64,
+        queue: &mut Queue,
+    ) -> Option<Vec<Fact>> {
+        // Leave room for new publishes, which would otherwise displace the retained messages. The
+        // queue is refilled once it is down to half of these limits.
+        let ready_max = (settings.messages_max / 2).clamp(1, RETAINED_READY_MAX);
+        let bytes_max = settings.bytes_max / 2;
+        let ready = queue.index.ready_count();
+        let bytes = queue.ready_size_for_limit();
+        if ready > ready_max / 2 || bytes > bytes_max / 2 {
+            return None;
+        }
+
+        let session = queue.definition.id;
+        let (filter, cursor) = queue.role.session()?.retained_cursors.first_key_value()?;
+        let filter = filter.clone();
+        let options = cursor.options;
+        let mut budget = RetainedSearchBudget {
+            topics: usize::try_from(ready_max - ready).unwrap_or(usize::MAX),
+            bytes: bytes_max - bytes,
+            seeks: self.searches.seeks_left(now),
+        };
+        if budget.seeks == 0 {
+            self.searches.waiting.insert(session);
+            return None;
+        }
+
+        let start_after = if cursor.resume_after.is_empty() {
+            None
+        } else {
+            Some(cursor.resume_after.as_ref())
+        };
+        let RetainedSearchResult {
+            found,
+            resume_after,
+        } = self
+            .retained
+            .find_matching_topics(&filter, start_after, &mut budget);
+        self.searches.set_seeks_left(now, budget.seeks);
+
+        let packed = build_retained_entries(queue, now, &filter, options, &found);
+        let change = search_position_change(filter, options, resume_after);
+        let mut facts = vec![Fact::Session { session, change }];
+        if let Some(entries) = packed {
+            facts.push(Fact::Copied {
+                queue: session,
+                entries,
+            });
+        }
+        Some(facts)
+    }
+
     /// Decides whether to retain a message, which needs `bytes` of journal space. An empty payload
     /// deletes the topic's retained message (MQTT-3.3.1-6).
     pub(crate) fn admit_retained_message(
@@ -262,7 +234,7 @@ impl Sessions {
         let replaced_bytes = self
             .retained
             .get(notes.topic)
-            .map(|kept| kept.extent.total_bytes);
+            .map(|record| record.extent.total_bytes);
         if let Some(reason) =
             self.exceeded_retained_limit(settings, replaced_bytes, publish.message.total_bytes())
         {
@@ -271,22 +243,23 @@ impl Sessions {
             return;
         }
 
-        let has_room = rules::fits_on_disk(cx.log, true, bytes)
+        let has_disk_space = rules::fits_on_disk(cx.log, true, bytes)
             && (replaced_bytes.is_some() || cx.log.may_grow(notes.topic.len() as u64));
-        if !has_room {
+        if !has_disk_space {
             admission.is_retain_refused = true;
             return;
         }
 
         // The message's location and size are filled in when it is written.
-        let kept = Some(RetainedRecord {
+        let record = Some(RetainedRecord {
             expires_at: publish.ttl.map(|ttl| cx.now.saturating_add(ttl)),
             qos: notes.qos,
             ..RetainedRecord::default()
         });
-        admission
-            .accompanying_facts
-            .push(Fact::Retained { topic, kept });
+        admission.accompanying_facts.push(Fact::Retained {
+            topic,
+            kept: record,
+        });
     }
 
     /// Returns a snapshot of all retained messages.
@@ -298,12 +271,10 @@ impl Sessions {
     /// the first index and the length of a range of records.
     pub(crate) fn for_each_retained_record(&self, visit: &mut dyn FnMut(u64, u64)) {
         for block in self.retained.snapshot() {
-            for (_, kept) in RetainedTopics::topics_in_block(&block) {
+            for (_, record) in RetainedTopics::topics_in_block(&block) {
                 for_each_journal_record_of(
-                    &item_for_retained_message(&kept),
-                    &mut |first, count| {
-                        visit(first, count);
-                    },
+                    &item_for_retained_message(&record),
+                    &mut |first, count| visit(first, count),
                 );
             }
         }
@@ -375,5 +346,58 @@ impl Sessions {
     }
 }
 
-/// The most retained messages that one call expires.
-const EXPIRE_BATCH_MAX: usize = 1000;
+/// Builds queue entries for the unexpired messages in `found`, and records in the session that they
+/// belong to the subscription `filter`.
+fn build_retained_entries(
+    queue: &mut Queue,
+    now: u64,
+    filter: &Bytes,
+    options: Options,
+    found: &[(Vec<u8>, RetainedRecord)],
+) -> Option<Packed> {
+    let first = queue.next_sequence;
+    let unexpired = found
+        .iter()
+        .filter(|(_, record)| record.expires_at.is_none_or(|expires_at| expires_at > now));
+    let end = first + unexpired.clone().count() as u64;
+    // The low bits of a sequence hold delivery flags, which are 0 for the bounds of a range.
+    let sequences = mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0);
+    let head = queue.next_delivery_sequence();
+    queue
+        .role
+        .session_mut()?
+        .record_retained_deliveries(sequences, filter, head);
+
+    let entries = (first..).zip(unexpired).map(|(counter, (_, record))| {
+        let flags = DeliveryFlags {
+            qos: options.qos().min(record.qos),
+            retain: true,
+            was_sent_on_arrival: false,
+            shared: false,
+        };
+        StoredEntry {
+            sequence: mqtt_session_sequence(counter, flags.to_bits()),
+            origin: record.origin,
+            extent: record.extent,
+            expires_at: record.expires_at,
+        }
+    });
+    Packed::pack(entries)
+}
+
+/// Returns the change which records that a search is complete, or the topic after which it
+/// continues.
+fn search_position_change(
+    filter: Bytes,
+    options: Options,
+    resume_after: Option<Vec<u8>>,
+) -> SessionChange {
+    match resume_after {
+        None => SessionChange::RetainedCame { filter },
+        Some(topic) => SessionChange::RetainedBehind {
+            filter,
+            options: options.0,
+            topic: topic.into(),
+        },
+    }
+}

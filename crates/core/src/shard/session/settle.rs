@@ -1,11 +1,12 @@
 //! Handles the acknowledgements of MQTT clients: PUBACK, PUBREC, PUBREL and PUBCOMP.
 //!
 //! To *settle* an entry is to remove it from the session's queue. Each reply waits for the commit
-//! of a journal index, where 0 means that it is sent at once.
+//! of a journal index.
 
 use menzil_model::fact::{RemovalReason, SessionChange};
 use menzil_model::{ConnectionId, Fact, Sequence};
 
+use super::{NO_WAIT, WillAction};
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, EndReason, InFlightMessage, Session, SessionOutput};
 use crate::queue::SettleContext;
@@ -44,10 +45,8 @@ impl Shard {
     #[cold]
     fn disconnect_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
-        cx.send_to_mqtt_client(connection, 0, output);
-        // The will is published, and the session keeps its expiry interval.
-        let with_will = true;
-        self.disconnect_session(cx, connection, with_will, None);
+        cx.send_to_mqtt_client(connection, NO_WAIT, output);
+        self.disconnect_session(cx, connection, WillAction::Publish, None);
     }
 
     /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL is sent once the receipt is
@@ -69,7 +68,7 @@ impl Shard {
                     packet_id,
                     is_known: false,
                 };
-                cx.send_to_mqtt_client(connection, 0, output);
+                cx.send_to_mqtt_client(connection, NO_WAIT, output);
             }
             return;
         };
@@ -92,17 +91,18 @@ impl Shard {
         // A transient session needs no journal record: the flag on its in-flight entry is
         // sufficient. Neither does a repeated PUBREC, or a reservation, which is a packet
         // identifier without a message.
-        let after =
-            if was_released || !self.queues.is_session_durable(session_ref) || is_reservation {
-                0
-            } else {
-                let fact = Fact::Session {
-                    session: session_ref.id,
-                    change: SessionChange::DeliveryReceived { sequence },
-                };
-                let is_written = self.queues.is_unacked_entry_durable(session_ref, sequence);
-                self.journal_and_apply(cx, fact, is_written)
+        let needs_fact =
+            !was_released && self.queues.is_session_durable(session_ref) && !is_reservation;
+        let after = if needs_fact {
+            let fact = Fact::Session {
+                session: session_ref.id,
+                change: SessionChange::DeliveryReceived { sequence },
             };
+            let is_written = self.queues.is_unacked_entry_durable(session_ref, sequence);
+            self.journal_and_apply(cx, fact, is_written)
+        } else {
+            NO_WAIT
+        };
         let output = SessionOutput::Release {
             packet_id,
             is_known: true,
@@ -123,10 +123,10 @@ impl Shard {
         let Some(session) = self.queues.session_mut(session_ref) else {
             return;
         };
-        let received = session.awaiting_pubrel.remove(&packet_id);
-        let after = match received {
+        let receipt_index = session.awaiting_pubrel.remove(&packet_id);
+        let after = match receipt_index {
             // The packet identifier was never written to the journal, so its release need not be.
-            None | Some(0) => 0,
+            None | Some(0) => NO_WAIT,
             Some(_) => {
                 let fact = Fact::Session {
                     session: session_ref.id,
@@ -138,7 +138,7 @@ impl Shard {
         };
         let output = SessionOutput::Completed {
             packet_id,
-            is_known: received.is_some(),
+            is_known: receipt_index.is_some(),
         };
         cx.send_to_mqtt_client(connection, after, output);
     }
@@ -155,12 +155,12 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_ref_mut(session_ref) else {
             return;
         };
-        let mut settled = SettleContext {
+        let mut settle_context = SettleContext {
             releases: &mut self.pending_releases,
             pool: &mut self.message_pool,
             settle_batch: &mut self.settle_batch,
         };
-        if queue.acknowledge_in_mqtt_session(sequence, &mut settled) {
+        if queue.acknowledge_in_mqtt_session(sequence, &mut settle_context) {
             self.counters.acknowledged += 1;
         }
         if DeliveryFlags::from_sequence(sequence).shared {

@@ -2,22 +2,20 @@
 //!
 //! A message waits as an *entry* in the group's queue until it is *assigned* to one member. It is
 //! then also in that member's queue, and stays unacknowledged in the group's queue until the member
-//! settles or returns it. The journal calls an assignment [`AssignedEntry`] and a return [`GivenBack`]. A
-//! member is *suspended* while it lacks the read permission.
+//! settles or returns it. The journal records a return as [`GivenBack`]. A member is *suspended*
+//! while it lacks the read permission.
 
 use bytes::Bytes;
-use menzil_model::fact::{
-    AssignedEntry, GivenBack, Origin, QueueDefinition, RemovalReason, SessionChange,
-};
+use menzil_model::fact::{GivenBack, QueueDefinition, RemovalReason, SessionChange};
 use menzil_model::{Fact, QueueId, Sequence, Table, TableBuilder, Value};
 
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::mqtt::{
-    DeliveryFlags, GroupMember, SHARED_FILTER_ARGUMENT, Session, SharedMessageAssignment,
-    SharedSubscriptionGroup, plain_filter, shared_queue_name, split_shared_filter,
+    DeliveryFlags, GroupMember, SHARED_FILTER_ARGUMENT, Session, SharedSubscriptionGroup,
+    plain_filter, shared_queue_name, split_shared_filter,
 };
-use crate::queue::{Queue, RemovedEntryCounter, sequence_range_ignoring_flags};
+use crate::queue::{Queue, sequence_range_ignoring_flags};
 use crate::shard::clients::Clients;
 use crate::shard::queues::{QueueRef, Queues};
 use crate::shard::{DiscardReason, Shard};
@@ -198,8 +196,8 @@ impl Shard {
         }
         let group = self.sessions.groups.get(filter);
         let queue = group.and_then(|group| group.queue);
-        self.return_to_shared_queues(cx, session_ref, |_, was_sent, from| {
-            !was_sent && Some(from) == queue
+        self.return_to_shared_queues(cx, session_ref, |_, was_sent, source_queue| {
+            !was_sent && Some(source_queue) == queue
         });
         self.delete_unused_shared_queues(cx);
         self.sessions
@@ -222,8 +220,9 @@ impl Shard {
                 .queues
                 .session(session_ref)
                 .is_some_and(|session| session.connection.is_none());
-            self.return_to_shared_queues(cx, session_ref, |flags, was_sent, from| {
-                from == queue && (!was_sent || is_offline && flags.qos == 1)
+            self.return_to_shared_queues(cx, session_ref, |flags, was_sent, source_queue| {
+                let may_redeliver = is_offline && flags.qos == 1;
+                source_queue == queue && (!was_sent || may_redeliver)
             });
         }
         self.sessions
@@ -255,7 +254,7 @@ impl Shard {
             self.sessions.groups.mark_member_disconnected(&filter, id);
             self.handle_shared_member_change(cx, session_ref, &filter);
         }
-        // On an assigned entry, `flags.sent` means that it was sent ahead of the member's own
+        // On an assigned entry, `was_sent_on_arrival` means that it was sent ahead of the member's
         // backlog.
         self.return_to_shared_queues(cx, session_ref, |flags, was_sent, _| {
             !was_sent || flags.was_sent_on_arrival
@@ -418,164 +417,6 @@ impl Sessions {
 }
 
 impl Queues {
-    /// Returns the number of entries that shared subscriptions have assigned to sessions.
-    pub(crate) fn assigned_shared_entry_count(&self) -> u64 {
-        self.by_id
-            .values()
-            .filter_map(|queue| queue.role.session())
-            .flat_map(|session| session.shared_assignments.values())
-            .filter(|assignment| self.by_id.contains_key(&assignment.group))
-            .count() as u64
-    }
-
-    /// Applies the assignment of a shared subscription's entries to a session. They become
-    /// unacknowledged in the shared subscription's queue.
-    pub(super) fn apply_assignment_to_member(
-        &mut self,
-        id: QueueId,
-        group: QueueId,
-        entries: &[AssignedEntry],
-    ) {
-        let Some(session) = self.session_by_id(id) else {
-            return;
-        };
-        for entry in entries {
-            // `there` is the entry's sequence in the group's queue, and `here` is its sequence in
-            // the session's queue.
-            let assignment = SharedMessageAssignment {
-                group,
-                group_sequence: entry.there,
-                durable: true,
-            };
-            session.shared_assignments.insert(entry.here, assignment);
-        }
-        let Some(queue) = self.by_id.get_mut(&group) else {
-            return;
-        };
-        for entry in entries {
-            if !queue.index.is_unacked(entry.there) {
-                // The journal does not record that a retry delay ended, so after a restart the
-                // entry may be waiting for a retry again.
-                queue.index.end_retry_delay(entry.there);
-                queue.index.take_for_delivery(entry.there);
-            }
-        }
-    }
-
-    /// Moves entries that were assigned to a session back to their shared subscriptions' queues.
-    pub(super) fn apply_return_to_shared_queue(
-        &mut self,
-        origin: Origin,
-        id: QueueId,
-        entries: &[GivenBack],
-    ) {
-        for entry in entries {
-            let Some(queue) = self.by_id.get_mut(&id) else {
-                return;
-            };
-            let session = queue.role.session_mut();
-            let Some(assignment) =
-                session.and_then(|session| session.shared_assignments.remove(&entry.sequence))
-            else {
-                continue;
-            };
-            let mut removed = RemovedEntryCounter {
-                count: 0,
-                releases: &mut self.pending_releases,
-            };
-            queue.index.remove(entry.sequence, &mut removed);
-            queue.subtract_from_enqueue_count(removed.count);
-            let Some(group) = self.by_id.get_mut(&assignment.group) else {
-                continue;
-            };
-            if !entry.was_sent {
-                group.index.requeue_unsent(assignment.group_sequence);
-            } else if group.requeue(assignment.group_sequence) {
-                group.counters.requeued += 1;
-                group
-                    .watermarks
-                    .mark_possibly_delivered(assignment.group_sequence, origin.index);
-            }
-        }
-    }
-
-    /// Removes an entry that a session has settled from its shared subscription's queue too.
-    pub(crate) fn settle_shared_entry(
-        &mut self,
-        id: QueueId,
-        sequence: Sequence,
-        why: RemovalReason,
-    ) {
-        let assignment = self.by_id.get_mut(&id).and_then(|queue| {
-            queue
-                .role
-                .session_mut()?
-                .shared_assignments
-                .remove(&sequence)
-        });
-        if let Some(assignment) = assignment {
-            self.settle_in_shared_queue(assignment, why);
-        }
-    }
-
-    /// Settles a member's message in its shared subscription's queue. This needs its own journal
-    /// record only if the assignment was not journaled; otherwise the session's record implies it.
-    pub(crate) fn settle_in_shared_queue(
-        &mut self,
-        assignment: SharedMessageAssignment,
-        why: RemovalReason,
-    ) {
-        let Some(queue) = self.by_id.get_mut(&assignment.group) else {
-            return;
-        };
-        let sequence = assignment.group_sequence;
-        let Some(durable) =
-            queue
-                .index
-                .settle(sequence, &mut self.pending_releases, &mut self.message_pool)
-        else {
-            return;
-        };
-
-        let counters = &mut queue.counters;
-        let counter = match why {
-            RemovalReason::Acknowledged => &mut counters.acknowledged,
-            RemovalReason::Rejected => &mut counters.rejected,
-            RemovalReason::Expired => &mut counters.expired,
-            RemovalReason::Overflow => &mut counters.overflowed,
-            RemovalReason::Purged => &mut counters.purged,
-            RemovalReason::Damaged => &mut counters.damaged,
-            RemovalReason::DeliveryLimit => &mut counters.limited,
-        };
-        *counter += 1;
-        if durable && !assignment.durable {
-            self.settle_batch.add_settled_range(
-                assignment.group,
-                sequence_range_ignoring_flags(sequence),
-                why,
-            );
-        }
-    }
-
-    /// Returns the MQTT subscription identifier for an entry that a shared subscription assigned.
-    pub(super) fn shared_subscription_id(
-        &self,
-        session_ref: QueueRef,
-        sequence: Sequence,
-    ) -> Option<u32> {
-        let session = self
-            .session(session_ref)
-            .filter(|session| session.subscriptions.has_subscription_ids())?;
-        let assignment = session.shared_assignments.get(&sequence)?;
-        let filter = self
-            .by_id
-            .get(&assignment.group)?
-            .role
-            .shared_subscription_filter()?;
-        let subscribed = session.subscriptions.get(filter)?;
-        (subscribed.id != 0).then_some(subscribed.id)
-    }
-
     pub(super) fn shared_filters_of_session(&self, id: QueueId) -> Vec<Bytes> {
         let queue = self.by_id.get(&id);
         let session = queue.and_then(|queue| queue.role.session());

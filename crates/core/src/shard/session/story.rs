@@ -1,7 +1,7 @@
 //! Records the steps of traced messages that MQTT clients publish and receive.
 //!
 //! A *trace* is an operator's request to record selected messages, and a *story* is the list of
-//! steps of one such message. The recorder *follows* each queue entry of the message under a key
+//! steps of one such message. The recorder identifies each queue entry of the message by a key
 //! that consists of the queue's id and the entry's sequence.
 
 use menzil_model::{ConnectionId, QueueId, Sequence};
@@ -30,10 +30,10 @@ impl Shard {
         let settings = &self.settings.sessions;
         let exchange = settings.exchange_name_for(&self.queues, publisher);
         let topic = Some(publish.topic);
-        let reaches = |id| {
+        let reaches_queue = |id| {
             route.queues.contains(&id) || route.shared_queues.iter().any(|(queue, _)| *queue == id)
         };
-        if !recorder.select_for_tracing(&self.topology, Some(exchange), topic, reaches) {
+        if !recorder.select_for_tracing(&self.topology, Some(exchange), topic, reaches_queue) {
             return false;
         }
 
@@ -62,7 +62,13 @@ impl Shard {
         };
         recorder.begin_publish(message, client, detail);
         let is_routed = publish.retain || !route.has_no_recipients();
-        recorder.record_route(&self.topology, message, route.number, is_routed, reaches);
+        recorder.record_route(
+            &self.topology,
+            message,
+            route.number,
+            is_routed,
+            reaches_queue,
+        );
         true
     }
 
@@ -107,7 +113,7 @@ impl Shard {
         id: QueueId,
         sequence: Sequence,
     ) {
-        let mut key = self.queues.followed_key(id, sequence);
+        let mut key = self.queues.traced_entry_key(id, sequence);
         let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
@@ -142,7 +148,7 @@ impl Shard {
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.record_acknowledgement((id, sequence));
             if DeliveryFlags::from_sequence(sequence).shared {
-                recorder.record_acknowledgement(self.queues.followed_key(id, sequence));
+                recorder.record_acknowledgement(self.queues.traced_entry_key(id, sequence));
             }
         }
     }
@@ -156,7 +162,7 @@ impl Shard {
     ) {
         if let Some(recorder) = self.monitoring.recorder_mut() {
             for sequence in sequences {
-                let key = self.queues.followed_key(id, sequence);
+                let key = self.queues.traced_entry_key(id, sequence);
                 recorder.record_requeue(key, Some("the client disconnected"));
             }
         }
@@ -164,9 +170,9 @@ impl Shard {
 }
 
 impl Queues {
-    /// Returns the key under which a story follows a session's entry. An entry that a shared
-    /// subscription has assigned is followed in the shared subscription's queue.
-    fn followed_key(&self, id: QueueId, sequence: Sequence) -> (QueueId, Sequence) {
+    /// Returns the key under which a session's entry is traced. An entry that a shared subscription
+    /// has assigned is traced in the shared subscription's queue.
+    fn traced_entry_key(&self, id: QueueId, sequence: Sequence) -> (QueueId, Sequence) {
         if DeliveryFlags::from_sequence(sequence).shared
             && let Some(session) = self.find_session(id)
             && let Some(assignment) = session.shared_assignments.get(&sequence)

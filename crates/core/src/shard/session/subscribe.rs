@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use menzil_model::fact::{SessionChange, Subscription};
-use menzil_model::{ConnectionId, Fact};
+use menzil_model::{ConnectionId, Fact, QueueId};
 
+use super::Sessions;
 use super::progress::QUOTA_EXCEEDED;
-use crate::api::Context;
-use crate::mqtt::{Filter, SessionOutput, SharedSubscriptions, split_shared_filter};
+use crate::api::{Context, Log};
+use crate::mqtt::{
+    Filter, Options, Session, SessionOutput, SharedSubscriptions, split_shared_filter,
+};
 use crate::shard::Shard;
 use crate::shard::queues::QueueRef;
 
@@ -22,74 +25,80 @@ const SEND_RETAINED_IF_NEW: u8 = 1;
 /// The shared subscriptions counted so far while a SUBSCRIBE is processed.
 struct SharedSubscriptionQuota {
     /// The filters of the session's shared subscriptions, including those accepted so far.
-    joined: BTreeSet<Bytes>,
+    session_filters: BTreeSet<Bytes>,
     /// The filters of the shared subscriptions whose queues must be created.
-    to_create: BTreeSet<Bytes>,
+    new_queue_filters: BTreeSet<Bytes>,
     /// The number of queues that the virtual host's limit still allows.
-    to_create_max: Option<u64>,
+    new_queues_max: Option<u64>,
 }
 
 impl SharedSubscriptionQuota {
-    /// Counts a shared subscription's filter. Returns false if it would exceed the session's limit
-    /// on shared subscriptions or the virtual host's limit on queues.
-    fn try_add_filter(&mut self, filter: &Bytes, groups: &SharedSubscriptions) -> bool {
-        if self.joined.len() >= SHARED_SUBSCRIPTIONS_MAX && !self.joined.contains(filter) {
-            return false;
-        }
-        let group = groups.get(filter);
-        if group.is_none_or(|group| group.queue.is_none()) && !self.to_create.contains(filter) {
-            let count = self.to_create.len() as u64;
-            if self.to_create_max.is_some_and(|limit| count >= limit) {
-                return false;
-            }
-            self.to_create.insert(filter.clone());
-        }
-        self.joined.insert(filter.clone());
-        true
-    }
-}
-
-impl Shard {
-    /// Handles SUBSCRIBE. `id` is its subscription identifier, or 0 if it has none.
-    pub(super) fn subscribe(
-        &mut self,
-        cx: &mut Context<'_>,
-        connection: ConnectionId,
-        session_ref: QueueRef,
-        packet_id: u16,
-        id: u32,
-        filters: Vec<Filter>,
-    ) {
-        // After a change of leader, this can be a request that the previous leader already
-        // executed.
-        let is_repeated = self.count_subscription_request(connection);
-        let to_create_max = self.remaining_queue_quota();
-        let Some(session) = self.queues.session(session_ref) else {
-            return;
-        };
-        let is_durable = self.queues.is_session_durable(session_ref);
-        // Delivery may have stopped at a forbidden message, and a new filter can restart it.
-        let may_be_stopped = session.revoked_below.0 > 0;
-
-        let mut codes = Vec::with_capacity(filters.len());
-        let mut facts = Vec::new();
-        let mut retained_facts = Vec::new();
-        let mut system_filters = Vec::new();
-        let mut bytes = 0;
-        let mut shared_quota = SharedSubscriptionQuota {
-            joined: session
+    fn new(session: &Session, new_queues_max: Option<u64>) -> Self {
+        Self {
+            session_filters: session
                 .subscriptions
                 .shared_subscription_filters()
                 .cloned()
                 .collect(),
-            to_create: BTreeSet::new(),
-            to_create_max,
-        };
-        let mut subscriptions_left = self
-            .settings
-            .sessions
-            .subscriptions_max
-            .saturating_sub(session.subscriptions.len());
+            new_queue_filters: BTreeSet::new(),
+            new_queues_max,
+        }
+    }
+
+    /// Counts a shared subscription's filter. Returns false if it would exceed the session's limit
+    /// on shared subscriptions or the virtual host's limit on queues.
+    fn try_add_filter(&mut self, filter: &Bytes, groups: &SharedSubscriptions) -> bool {
+        if self.session_filters.len() >= SHARED_SUBSCRIPTIONS_MAX
+            && !self.session_filters.contains(filter)
+        {
+            return false;
+        }
+        let group = groups.get(filter);
+        if group.is_none_or(|group| group.queue.is_none())
+            && !self.new_queue_filters.contains(filter)
+        {
+            let count = self.new_queue_filters.len() as u64;
+            if self.new_queues_max.is_some_and(|limit| count >= limit) {
+                return false;
+            }
+            self.new_queue_filters.insert(filter.clone());
+        }
+        self.session_filters.insert(filter.clone());
+        true
+    }
+}
+
+/// Decides on the filters of one SUBSCRIBE, without changing the session.
+struct SubscribePlanner<'a> {
+    sessions: &'a Sessions,
+    session: &'a Session,
+    session_id: QueueId,
+    subscription_id: u32,
+    is_durable: bool,
+    /// Whether the previous leader of the cluster has already executed this request.
+    is_repeated: bool,
+    subscriptions_left: usize,
+    /// The total length of the filters that were checked against the quotas so far.
+    filter_bytes: u64,
+    shared_quota: SharedSubscriptionQuota,
+}
+
+/// The reply to a SUBSCRIBE, and the changes that it causes.
+struct SubscribePlan {
+    /// The SUBACK reason code of each filter.
+    codes: Vec<u8>,
+    /// The contents of the journal record that adds the subscriptions.
+    facts: Vec<Fact>,
+    /// The filters for which the current values of `$SYS/` topics are sent.
+    system_filters: Vec<Bytes>,
+}
+
+impl SubscribePlanner<'_> {
+    fn plan(mut self, log: &dyn Log, filters: Vec<Filter>) -> SubscribePlan {
+        let mut codes = Vec::with_capacity(filters.len());
+        let mut facts = Vec::new();
+        let mut retained_facts = Vec::new();
+        let mut system_filters = Vec::new();
         for Filter {
             filter,
             options,
@@ -97,44 +106,19 @@ impl Shard {
         } in filters
         {
             let options = options.without_reserved_bits();
-            let is_new = session.subscriptions.get(&filter).is_none();
+            let is_new = self.session.subscriptions.get(&filter).is_none();
             if let Some(code) = refused {
                 codes.push(code);
                 continue;
             }
-            // A new durable subscription enlarges checkpoints, so it must not use the space that is
-            // reserved for a full disk.
-            bytes += filter.len() as u64;
-            let fits_on_disk = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);
-            if is_new && (subscriptions_left == 0 || is_durable && !fits_on_disk()) {
+            if !self.try_use_quotas(log, &filter, is_new) {
                 codes.push(QUOTA_EXCEEDED);
                 continue;
-            }
-            let is_shared = split_shared_filter(&filter).is_some();
-            if is_shared && !shared_quota.try_add_filter(&filter, &self.sessions.groups) {
-                codes.push(QUOTA_EXCEEDED);
-                continue;
-            }
-            if is_new {
-                subscriptions_left -= 1;
             }
             codes.push(options.qos());
 
-            let sends_retained = match options.retain_handling() {
-                SEND_RETAINED => true,
-                SEND_RETAINED_IF_NEW => is_new || is_repeated,
-                _ => false,
-            };
-            if sends_retained {
-                // A durable session still has the retained messages of the first execution.
-                let has_retained = is_repeated && is_durable && !is_new;
-                if !has_retained {
-                    retained_facts.extend(self.sessions.retained_delivery_start_record(
-                        session_ref.id,
-                        &filter,
-                        options,
-                    ));
-                }
+            if self.sends_retained(options, is_new) {
+                retained_facts.extend(self.retained_delivery_fact(&filter, options, is_new));
                 if filter.starts_with(b"$SYS/") {
                     system_filters.push(filter.clone());
                 }
@@ -143,15 +127,116 @@ impl Shard {
             let subscription = Subscription {
                 filter,
                 options: options.0,
-                id,
+                id: self.subscription_id,
             };
             facts.push(Fact::Session {
-                session: session_ref.id,
+                session: self.session_id,
                 change: SessionChange::Subscribed(subscription),
             });
         }
 
         facts.append(&mut retained_facts);
+        SubscribePlan {
+            codes,
+            facts,
+            system_filters,
+        }
+    }
+
+    /// Counts a filter against the limits on subscriptions, disk space and queues. Returns false if
+    /// it would exceed one of them.
+    fn try_use_quotas(&mut self, log: &dyn Log, filter: &Bytes, is_new: bool) -> bool {
+        self.filter_bytes += filter.len() as u64;
+        if is_new && self.subscriptions_left == 0 {
+            return false;
+        }
+
+        // A new durable subscription enlarges checkpoints, so it must not use the space that is
+        // reserved for a full disk.
+        if is_new && self.is_durable {
+            let fits_on_disk = log.has_room(self.filter_bytes) && log.may_grow(filter.len() as u64);
+            if !fits_on_disk {
+                return false;
+            }
+        }
+
+        let is_shared = split_shared_filter(filter).is_some();
+        if is_shared
+            && !self
+                .shared_quota
+                .try_add_filter(filter, &self.sessions.groups)
+        {
+            return false;
+        }
+        if is_new {
+            self.subscriptions_left -= 1;
+        }
+        true
+    }
+
+    fn sends_retained(&self, options: Options, is_new: bool) -> bool {
+        match options.retain_handling() {
+            SEND_RETAINED => true,
+            SEND_RETAINED_IF_NEW => is_new || self.is_repeated,
+            _ => false,
+        }
+    }
+
+    /// Returns the fact that starts sending retained messages for a filter, if one is needed.
+    fn retained_delivery_fact(
+        &self,
+        filter: &Bytes,
+        options: Options,
+        is_new: bool,
+    ) -> Option<Fact> {
+        // A durable session still has the retained messages of the first execution.
+        let has_retained = self.is_repeated && self.is_durable && !is_new;
+        if has_retained {
+            return None;
+        }
+        self.sessions
+            .retained_delivery_start_record(self.session_id, filter, options)
+    }
+}
+
+impl Shard {
+    /// Handles SUBSCRIBE. `subscription_id` is 0 if the packet has no subscription identifier.
+    pub(super) fn subscribe(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        session_ref: QueueRef,
+        packet_id: u16,
+        subscription_id: u32,
+        filters: Vec<Filter>,
+    ) {
+        let is_repeated = self.count_subscription_request(connection);
+        let new_queues_max = self.remaining_queue_quota();
+        let Some(session) = self.queues.session(session_ref) else {
+            return;
+        };
+        let is_durable = self.queues.is_session_durable(session_ref);
+        // Delivery may have stopped at a forbidden message, and a new filter can restart it.
+        let may_be_stopped = session.revoked_below.0 > 0;
+
+        let subscriptions_max = self.settings.sessions.subscriptions_max;
+        let planner = SubscribePlanner {
+            sessions: &self.sessions,
+            session,
+            session_id: session_ref.id,
+            subscription_id,
+            is_durable,
+            is_repeated,
+            subscriptions_left: subscriptions_max.saturating_sub(session.subscriptions.len()),
+            filter_bytes: 0,
+            shared_quota: SharedSubscriptionQuota::new(session, new_queues_max),
+        };
+        let SubscribePlan {
+            codes,
+            facts,
+            system_filters,
+        } = planner.plan(cx.log, filters);
+
         let queues_index = self.create_missing_shared_queues(cx, &facts);
         let after = self
             .journal_subscription_facts(cx, session_ref, facts)

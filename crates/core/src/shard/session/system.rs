@@ -18,6 +18,9 @@ use crate::shard::monitoring::summary::QUEUES_COUNTED;
 use crate::shard::publish::{AdmissionResult, PendingEntries, SourceChanges};
 use crate::shard::queues::QueueRef;
 
+/// The placeholder for the publishing session of a message that the broker publishes itself.
+const NO_PUBLISHER: QueueId = QueueId(0);
+
 /// Statistics of all sessions of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionStats {
@@ -117,11 +120,10 @@ impl Shard {
             session.is_some_and(|session| session.connection.is_some())
         });
         let publish = system_publish(topic, value);
-        // The message has no publishing session, so `QueueId(0)` is passed as a placeholder.
         let message = Arc::new(build_stored_message(
             &self.queues,
             &self.settings,
-            QueueId(0),
+            NO_PUBLISHER,
             &publish,
             &route,
         ));
@@ -140,11 +142,11 @@ impl Shard {
             })
         });
         // The only queues in this route are those that feed the database.
-        for backlog in &outgoing.targets {
+        for ingest_queue in &outgoing.targets {
             let bytes = outgoing.message.total_bytes();
             self.admission_checker().check_ingest_queue_accepts(
                 cx,
-                *backlog,
+                *ingest_queue,
                 &outgoing,
                 &pending,
                 bytes,

@@ -29,6 +29,10 @@ const ENTRY_BYTES: u64 = 24;
 /// The typical encoded size of a queue, a connection, a channel or a consumer.
 const OBJECT_BYTES: u64 = 64;
 
+// Reasons why a connection cannot move.
+const OTHER_PROTOCOL: &str = "its protocol is not AMQP 0-9-1 or MQTT";
+const REQUEST_IN_PROGRESS: &str = "a request is in progress";
+
 impl Shard {
     /// Returns why the connection cannot move to another leader now, or `None` if it can.
     #[doc(hidden)]
@@ -46,22 +50,22 @@ impl Shard {
             .session
             .and_then(|session| self.queues.by_id.get(&session.id))
             .and_then(|queue| queue.role.session());
-        if self.streams.clients.contains_key(&connection)
-            || session.is_some_and(|session| session.redis_patterns.is_some())
-        {
+        let is_stream_client = self.streams.clients.contains_key(&connection);
+        let is_redis_client = session.is_some_and(|session| session.redis_patterns.is_some());
+        if is_stream_client || is_redis_client {
             return Some(OTHER_PROTOCOL);
         }
 
         if self.dead_letter_state.has_deferred_nack_for(connection) {
             // A nack for one of the connection's publishes is still waiting for dead-lettering.
-            return Some(UNFINISHED);
+            return Some(REQUEST_IN_PROGRESS);
         }
         open.channels.iter().find_map(|&channel| {
             let key = ChannelKey {
                 connection,
                 channel,
             };
-            obstacle_of(self.clients.channels.get(&key)?)
+            channel_move_blocker(self.clients.channels.get(&key)?)
         })
     }
 
@@ -125,24 +129,23 @@ impl Shard {
             moved: connections.iter().copied().filter(can_move).collect(),
             messages: MessageTable::default(),
         };
-        let state = exporter.describe();
+        let state = exporter.export_state();
         HandoffExport::new(state, exporter.messages)
     }
 }
 
-const OTHER_PROTOCOL: &str = "its protocol is not AMQP 0-9-1 or MQTT";
-const UNFINISHED: &str = "a request is in progress";
-
 /// Returns why a channel prevents its connection from moving, or `None` if it does not.
-fn obstacle_of(channel: &Channel) -> Option<&'static str> {
+fn channel_move_blocker(channel: &Channel) -> Option<&'static str> {
     // A channel with a link belongs to an AMQP 1.0 connection.
     if channel.link.is_some() {
         Some(OTHER_PROTOCOL)
     } else if channel.link_source.is_some() || channel.publish_ids.is_some() {
         // Their duplicate detection depends on identifiers that change with the leader.
         Some("it belongs to a shovel or a federation link")
+    } else if channel.blocked_requests.is_some() {
+        Some(REQUEST_IN_PROGRESS)
     } else {
-        channel.blocked_requests.as_ref().map(|_| UNFINISHED)
+        None
     }
 }
 
@@ -161,19 +164,9 @@ struct Exporter<'a> {
 }
 
 impl Exporter<'_> {
-    fn describe(&mut self) -> HandoffState {
+    fn export_state(&mut self) -> HandoffState {
         let shard = self.shard;
-        let table = &self.shard.queues.by_id;
-        let mut queues: Vec<_> = table
-            .iter_non_dormant()
-            .filter(|queue| is_exported(queue))
-            .map(|queue| self.queue(queue))
-            .collect();
-        // Dormant sessions are idle and stored in a compact form, so each is expanded for the
-        // export.
-        let dormant = table.dormant_in_slots(0, usize::MAX);
-        queues.extend(dormant.map(|session| self.queue(&table.copy_dormant_queue(session))));
-        queues.sort_unstable_by_key(|queue| queue.id);
+        let queues = self.export_queues();
         let refused = shard
             .dead_letter_state
             .refused_publishes()
@@ -187,7 +180,7 @@ impl Exporter<'_> {
             .moved
             .clone()
             .into_iter()
-            .filter_map(|id| self.connection(id))
+            .filter_map(|id| self.export_connection(id))
             .collect();
         debug_assert_eq!(
             connections.len(),
@@ -199,15 +192,31 @@ impl Exporter<'_> {
             next_queue_id: shard.next_queue,
             next_consumer_id: shard.clients.next_consumer,
             connections,
-            consumers: self.consumers(),
-            readers: self.readers(),
+            consumers: self.export_consumers(),
+            readers: self.export_readers(),
             queues,
             shared_rotations: shard.sessions.shared_rotations(),
             refused_publishes: refused,
         }
     }
 
-    fn connection(&mut self, id: ConnectionId) -> Option<MovedConnection> {
+    /// Exports the queues and MQTT sessions, in the order of their ids.
+    fn export_queues(&mut self) -> Vec<MovedQueue> {
+        let table = &self.shard.queues.by_id;
+        let mut queues: Vec<_> = table
+            .iter_non_dormant()
+            .filter(|queue| is_exported(queue))
+            .map(|queue| self.export_queue(queue))
+            .collect();
+        // Dormant sessions are idle and stored in a compact form, so each is expanded for the
+        // export.
+        let dormant = table.dormant_in_slots(0, usize::MAX);
+        queues.extend(dormant.map(|session| self.export_queue(&table.copy_dormant_queue(session))));
+        queues.sort_unstable_by_key(|queue| queue.id);
+        queues
+    }
+
+    fn export_connection(&mut self, id: ConnectionId) -> Option<MovedConnection> {
         let shard = self.shard;
         let clients = &self.shard.clients;
         let open = clients.connections.get(&id)?;
@@ -216,17 +225,17 @@ impl Exporter<'_> {
                 connection: id,
                 channel,
             };
-            Some((channel, self.channel(clients.channels.get(&key)?)))
+            Some((channel, self.export_channel(clients.channels.get(&key)?)))
         });
-        let described = shard.describe_client(id)?;
-        let counts = described
+        let client_state = shard.describe_client(id)?;
+        let counts = client_state
             .channels
             .into_iter()
             .map(|channel| channel.progress);
         Some(MovedConnection {
             id,
             client: shard.resumable_client_id(id)?,
-            channel_open_count: described.channels_opened,
+            channel_open_count: client_state.channels_opened,
             progress: Progress {
                 channels: counts.collect(),
             },
@@ -238,7 +247,7 @@ impl Exporter<'_> {
         })
     }
 
-    fn channel(&mut self, channel: &Channel) -> MovedChannel {
+    fn export_channel(&mut self, channel: &Channel) -> MovedChannel {
         let (last_confirm, transaction) = match &channel.mode {
             ChannelMode::Plain => (None, None),
             ChannelMode::Confirm { last } => (Some(*last), None),
@@ -248,12 +257,12 @@ impl Exporter<'_> {
             publishes: open
                 .publishes
                 .iter()
-                .map(|publish| self.publish(publish))
+                .map(|publish| self.export_publish(publish))
                 .collect(),
             settlements: open
                 .settlements
                 .iter()
-                .map(|settlement| (moved_delivery(&settlement.delivery), settlement.settlement))
+                .map(|settlement| (export_delivery(&settlement.delivery), settlement.settlement))
                 .collect(),
             bytes: open.bytes,
         });
@@ -270,12 +279,12 @@ impl Exporter<'_> {
                 .reply_consumer
                 .as_ref()
                 .map(|consumer| (consumer.consumer_tag.clone(), consumer.name.clone())),
-            deliveries: channel.deliveries.iter().map(moved_delivery).collect(),
+            deliveries: channel.deliveries.iter().map(export_delivery).collect(),
             get_timeouts: gets.map(|gets| gets.timeouts.clone()).unwrap_or_default(),
         }
     }
 
-    fn publish(&mut self, publish: &RoutedPublish) -> MovedPublish {
+    fn export_publish(&mut self, publish: &RoutedPublish) -> MovedPublish {
         MovedPublish {
             message: self.messages.add(&publish.message),
             persistent: publish.persistent,
@@ -288,14 +297,14 @@ impl Exporter<'_> {
                 .iter()
                 .map(|target| (target.session, target.options))
                 .collect(),
-            groups: publish.shared_queues.iter().map(|(id, _)| *id).collect(),
+            shared_queues: publish.shared_queues.iter().map(|(id, _)| *id).collect(),
             retain: publish.retain,
-            replies: publish.reply_addresses.clone(),
+            reply_addresses: publish.reply_addresses.clone(),
             unroutable: publish.unroutable,
         }
     }
 
-    fn consumers(&self) -> Vec<MovedConsumer> {
+    fn export_consumers(&self) -> Vec<MovedConsumer> {
         let queues = &self.shard.queues.by_id;
         let consumers = &self.shard.clients.consumers;
         let in_order = queues
@@ -322,7 +331,7 @@ impl Exporter<'_> {
     }
 
     /// Lists the readers of all AMQP consumers. The import drops those whose connections stay.
-    fn readers(&self) -> Vec<MovedReader> {
+    fn export_readers(&self) -> Vec<MovedReader> {
         let mut moved = Vec::new();
         for (stream, readers) in &self.shard.streams.readers {
             for (consumer, reader) in readers {
@@ -343,22 +352,23 @@ impl Exporter<'_> {
 
     /// Exports a queue with its entries, its pending dead letters and its MQTT session, if it has
     /// one.
-    fn queue(&mut self, queue: &Queue) -> MovedQueue {
+    fn export_queue(&mut self, queue: &Queue) -> MovedQueue {
         let session = queue.role.session();
         let client = session.and_then(|session| Some(session.connection?.connection));
         let mut journaled_letters = Vec::new();
-        let mut other_letters = Vec::new();
+        let mut transient_letters = Vec::new();
         if let Some(letters) = &queue.pending_dead_letters {
             let is_unacked =
                 |(sequence, _): &(Sequence, DeadLetterReason)| queue.index.is_unacked(*sequence);
             journaled_letters.extend(letters.journaled_entries().filter(is_unacked));
-            other_letters.extend(letters.unjournaled_entries().filter(is_unacked));
+            transient_letters.extend(letters.unjournaled_entries().filter(is_unacked));
         }
 
         let arrivals = queue.snapshot_arrivals().encode();
+        let is_clean_session = session.is_some() && !queue.is_durable();
         MovedQueue {
             id: queue.definition.id,
-            ends_with_owner: queue.definition.exclusive || session.is_some() && !queue.is_durable(),
+            ends_with_owner: queue.definition.exclusive || is_clean_session,
             owner: queue.owner.or(client).filter(|id| self.moved.contains(id)),
             next_sequence: queue.next_sequence,
             unused_since: if queue.consumers.has_no_consumers() {
@@ -367,10 +377,10 @@ impl Exporter<'_> {
                 None
             },
             recovered: queue.index.recovered_watermarks(),
-            entries: self.entries(queue),
+            entries: self.export_entries(queue),
             arrival_times: arrivals.into_iter().map(Into::into).collect(),
             journaled_dead_letters: journaled_letters,
-            transient_dead_letters: other_letters,
+            transient_dead_letters: transient_letters,
             deduplication_keys: transient_deduplication_keys(queue),
             session: session.map(|session| Box::new(MovedSession::from_session(session))),
         }
@@ -378,7 +388,7 @@ impl Exporter<'_> {
 
     /// Exports the entries whose state the journal lacks. Only transient entries include their
     /// message and expiry time.
-    fn entries(&mut self, queue: &Queue) -> Vec<HandoffEntry> {
+    fn export_entries(&mut self, queue: &Queue) -> Vec<HandoffEntry> {
         let mut entries = Vec::new();
         let groups = queue.message_groups.as_deref();
         for (loaded, mut placement) in queue.index.handoff_entries() {
@@ -410,7 +420,7 @@ impl Exporter<'_> {
     }
 }
 
-fn moved_delivery(delivery: &Delivery) -> MovedDelivery {
+fn export_delivery(delivery: &Delivery) -> MovedDelivery {
     MovedDelivery {
         tag: delivery.tag,
         queue: delivery.queue,

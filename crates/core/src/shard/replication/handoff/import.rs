@@ -1,9 +1,8 @@
 //! Adds a validated handoff to a recovered shard. Nothing here can fail, and nothing is delivered.
 //!
 //! A *handoff* is the state that is not in the replicated log, which the old leader sends in a
-//! planned change of leader. Each `Moved` type is the exported form of one object. Functions here
-//! return `Option<()>` only to skip an object when a lookup finds nothing, so callers ignore the
-//! result.
+//! planned change of leader. Each `Moved` type is the exported form of one object. An object is
+//! skipped if the queue or channel that it belongs to no longer exists.
 
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use menzil_model::{Message, QueueId};
 
 use super::state::{
     HandoffState, MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish,
-    MovedQueue, MovedReader, MovedTransaction,
+    MovedQueue, MovedReader, MovedRefusedPublish, MovedTransaction,
 };
 use super::validate::UnackedEntryConsumers;
 use crate::api::resume::{ChannelState, ClientState};
@@ -98,8 +97,12 @@ impl<'a> Importer<'a> {
                 .count_imported_qos0(moved.id, &moved.entries, self.messages);
         }
 
-        // These publishes were refused by a queue, and have yet to be dead-lettered.
-        for moved in state.refused_publishes {
+        self.import_refused_publishes(state.refused_publishes);
+    }
+
+    /// Schedules the dead-lettering of publishes that a queue refused on the old leader.
+    fn import_refused_publishes(&mut self, publishes: Vec<MovedRefusedPublish>) {
+        for moved in publishes {
             if let Some(message) = self.messages.get(moved.message) {
                 self.shard.dead_letter_state.schedule_dead_letter_copies(
                     &mut self.shard.queues,
@@ -150,17 +153,28 @@ impl<'a> Importer<'a> {
             .attach_client_record(cx, connection, moved.client, &state);
     }
 
-    fn import_consumer(&mut self, moved: MovedConsumer) -> Option<()> {
+    fn import_consumer(&mut self, moved: MovedConsumer) {
         let clients = &mut self.shard.clients;
         let key = moved.channel;
-        let queue = self.shard.queues.by_id.get_mut(&moved.queue)?;
-        let channel = clients.channels.get_mut(&key)?;
+        let Some(queue) = self.shard.queues.by_id.get_mut(&moved.queue) else {
+            return;
+        };
+        let Some(channel) = clients.channels.get_mut(&key) else {
+            return;
+        };
         channel.consumers.insert(moved.tag.clone(), moved.id);
         clients.pending_ack_timers.push(moved.id);
+
+        let Some(channel_slot) = clients.channels.slot_of(&key) else {
+            return;
+        };
+        let Some(connection_slot) = clients.connections.slot_of(&key.connection) else {
+            return;
+        };
         let consumer = Consumer {
             channel: key,
-            channel_slot: clients.channels.slot_of(&key)?,
-            connection_slot: clients.connections.slot_of(&key.connection)?,
+            channel_slot,
+            connection_slot,
             tag: moved.tag,
             queue: moved.queue,
             no_ack: moved.no_ack,
@@ -185,11 +199,12 @@ impl<'a> Importer<'a> {
             // The single active consumer is listed first.
             queue.consumers.elect_active_consumer(|_| false);
         }
-        Some(())
     }
 
-    fn import_reader(&mut self, now: u64, moved: MovedReader) -> Option<()> {
-        let stream = self.shard.queues.by_id.get(&moved.stream)?;
+    fn import_reader(&mut self, now: u64, moved: MovedReader) {
+        let Some(stream) = self.shard.queues.by_id.get(&moved.stream) else {
+            return;
+        };
         let id = moved.consumer;
         let consumers = &self.shard.clients.consumers;
         let filter = consumers.get(&id).and_then(|consumer| {
@@ -213,14 +228,13 @@ impl<'a> Importer<'a> {
             },
         };
         self.shard.streams.add_reader(moved.stream, id, reader);
-        Some(())
     }
 
     fn import_channel(&mut self, key: ChannelKey, moved: MovedChannel) {
-        let consumed = moved
+        let consumer_deliveries = moved
             .all_deliveries()
             .filter(|delivery| delivery.consumer.is_some());
-        let consumer_unacked = consumed.count() as u64;
+        let consumer_unacked = consumer_deliveries.count() as u64;
         let deliveries: Vec<_> = moved
             .deliveries
             .iter()
@@ -287,12 +301,12 @@ impl<'a> Importer<'a> {
     }
 
     fn import_transaction(&mut self, moved: MovedTransaction) -> Transaction {
-        let settles = moved
+        let settlements = moved
             .settlements
             .iter()
-            .map(|(delivery, verdict)| UncommittedSettlement {
+            .map(|(delivery, settlement)| UncommittedSettlement {
                 delivery: self.import_delivery(delivery),
-                settlement: *verdict,
+                settlement: *settlement,
             })
             .collect();
         let publishes: Vec<_> = moved
@@ -306,7 +320,7 @@ impl<'a> Importer<'a> {
                 .map(RoutedPublish::transaction_weight)
                 .sum(),
             publishes,
-            settlements: settles,
+            settlements,
             bytes: moved.bytes,
             ..Transaction::default()
         }
@@ -331,23 +345,27 @@ impl<'a> Importer<'a> {
             targets: moved.targets,
             sessions: sessions.collect(),
             shared_queues: moved
-                .groups
+                .shared_queues
                 .into_iter()
                 .map(|id| (id, slot_of(id)))
                 .collect(),
             retain: moved.retain,
             has_viewers: false,
-            reply_addresses: moved.replies,
+            reply_addresses: moved.reply_addresses,
             unroutable: moved.unroutable,
             is_moved: false,
         })
     }
 
-    fn import_queue(&mut self, now: u64, moved: &mut MovedQueue) -> Option<()> {
+    fn import_queue(&mut self, now: u64, moved: &mut MovedQueue) {
         let id = moved.id;
         let queues = &mut self.shard.queues;
-        let slot = queues.by_id.slot_of(&id)?;
-        let queue = queues.by_id.get_by_slot_mut(slot, id)?;
+        let Some(slot) = queues.by_id.slot_of(&id) else {
+            return;
+        };
+        let Some(queue) = queues.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
         for entry in &mut moved.entries {
             // A delivery to a connection that does not move is requeued.
             if entry.placement == Placement::Unacked
@@ -356,10 +374,11 @@ impl<'a> Importer<'a> {
                 entry.placement = Placement::Ready;
                 entry.redelivered = true;
             }
-            if entry.message_position.is_some() {
+            let is_transient = entry.message_position.is_some();
+            if is_transient {
                 queue.order.record_sequence(entry.sequence);
             }
-            import_group(queue, entry, self.holders);
+            import_message_group(queue, entry, self.holders);
         }
 
         let memory_limit = queues
@@ -368,34 +387,26 @@ impl<'a> Importer<'a> {
         queue
             .index
             .restore_entries(&moved.entries, self.messages, memory_limit);
-        let marks = &moved.recovered;
-        queue
-            .index
-            .set_delivered_before_crash(marks.below.clone(), marks.sent_bits, marks.end);
+        let watermarks = &moved.recovered;
+        queue.index.set_delivered_before_crash(
+            watermarks.below.clone(),
+            watermarks.sent_bits,
+            watermarks.end,
+        );
         queue.next_sequence = queue.next_sequence.max(moved.next_sequence);
         queue.unused_since = moved.unused_since.map_or(now, |since| since.min(now));
         queue.replace_arrivals(&moved.arrival_times);
         queue.reset_counters();
         import_dead_letters(queue, moved);
-        for seen in &moved.deduplication_keys {
-            // These keys belong to transient messages, so they have no journal index and are not
-            // durable.
-            let entry = DeduplicationEntry {
-                key: seen.key,
-                arrived_at: seen.at,
-                index: 0,
-            };
-            queue.record_deduplication_key(entry, false);
-        }
+        import_deduplication_keys(queue, moved);
         queues.update_message_memory_usage(id, slot);
         queues.reset_queue_timer(id);
-        Some(())
     }
 }
 
 /// Blocks the message group of an unacknowledged or delayed entry. The groups of ready entries are
 /// read again from their messages.
-fn import_group(queue: &mut Queue, entry: &HandoffEntry, holders: &UnackedEntryConsumers) {
+fn import_message_group(queue: &mut Queue, entry: &HandoffEntry, holders: &UnackedEntryConsumers) {
     let id = queue.definition.id;
     let sequence = entry.sequence;
     let Some(groups) = &mut queue.message_groups else {
@@ -409,6 +420,19 @@ fn import_group(queue: &mut Queue, entry: &HandoffEntry, holders: &UnackedEntryC
             groups.record_delivery(sequence, entry.group, holder);
         }
         Placement::Delayed(_) => groups.record_retry_delay(sequence, entry.group),
+    }
+}
+
+fn import_deduplication_keys(queue: &mut Queue, moved: &MovedQueue) {
+    for seen in &moved.deduplication_keys {
+        // These keys belong to transient messages, so they have no journal index and are not
+        // durable.
+        let entry = DeduplicationEntry {
+            key: seen.key,
+            arrived_at: seen.at,
+            index: 0,
+        };
+        queue.record_deduplication_key(entry, false);
     }
 }
 

@@ -26,6 +26,9 @@ use crate::queue::LoadedItem;
 /// The encoded size of a message, apart from its content.
 const MESSAGE_OVERHEAD_BYTES: u64 = 16;
 
+/// The tag that precedes a whole message. Any other value refers to an earlier message.
+const WHOLE_MESSAGE_TAG: u8 = 0;
+
 /// The messages that an export has collected.
 #[derive(Debug, Default)]
 pub(super) struct MessageTable {
@@ -98,10 +101,10 @@ impl MessageTable {
         })
     }
 
-    /// Appends the encoding. `read` is the result of the reads in `disk_reads`.
+    /// Appends the encoding. `read_results` is the result of the reads in `disk_reads`.
     pub(super) fn encode(
         self,
-        read: Vec<(Sequence, Option<Arc<Message>>)>,
+        read_results: Vec<(Sequence, Option<Arc<Message>>)>,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
         debug_assert_eq!(
@@ -113,13 +116,13 @@ impl MessageTable {
             "each message that is not in memory must have one disk read"
         );
 
-        let read: Map<_, _> = read.into_iter().collect();
+        let read_results: Map<_, _> = read_results.into_iter().collect();
         let mut written = Map::default();
         self.messages.len().write(out);
         for (position, message) in self.messages.iter().enumerate() {
             if let Some(message) = message {
                 write_message(message, out);
-            } else if let Some(Some(message)) = read.get(&Sequence(position as u64)) {
+            } else if let Some(Some(message)) = read_results.get(&Sequence(position as u64)) {
                 write_unless_repeated(message, position, &mut written, out);
             } else {
                 return Err("a transient message cannot be read from disk".to_owned());
@@ -157,8 +160,7 @@ fn write_unless_repeated(
 }
 
 fn write_message(message: &Message, out: &mut Vec<u8>) {
-    // The tag 0 announces a whole message, as opposed to a reference to an earlier one.
-    out.put_u8(0);
+    out.put_u8(WHOLE_MESSAGE_TAG);
     out.put_short_string(message.exchange());
     out.put_short_string(message.routing_key());
     out.put_long_string(message.properties());
@@ -171,9 +173,12 @@ fn write_message(message: &Message, out: &mut Vec<u8>) {
 pub(super) fn read_messages(reader: &mut Reader<'_>) -> Option<Vec<Arc<Message>>> {
     let mut messages: Vec<Arc<Message>> = Vec::new();
     for _ in 0..usize::read(reader)? {
-        let message = match usize::read(reader)? {
-            0 => Arc::new(read_message(reader)?),
-            reference => Arc::clone(messages.get(reference - 1)?),
+        let tag = usize::read(reader)?;
+        let message = if tag == usize::from(WHOLE_MESSAGE_TAG) {
+            Arc::new(read_message(reader)?)
+        } else {
+            let earlier_position = tag - 1;
+            Arc::clone(messages.get(earlier_position)?)
         };
         messages.push(message);
     }

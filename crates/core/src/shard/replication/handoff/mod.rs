@@ -78,13 +78,15 @@ impl HandoffExport {
             .collect()
     }
 
-    /// The messages to read for [`HandoffExport::encode`]. They can be read as long as the shard exists.
+    /// The messages to read for [`HandoffExport::encode`]. They can be read as long as the shard
+    /// exists.
     pub fn pending_disk_reads(&self) -> &[FetchRequest] {
         self.messages.disk_reads()
     }
 
-    /// Encodes the handoff. `read` holds the results of the requests from [`HandoffExport::pending_disk_reads`]: the
-    /// sequence of each request, with its message or `None` if the read failed.
+    /// Encodes the handoff. `read` holds the results of the requests from
+    /// [`HandoffExport::pending_disk_reads`]: the sequence of each request, with its message or
+    /// `None` if the read failed.
     pub fn encode(self, read: Vec<(Sequence, Option<Arc<Message>>)>) -> Result<Vec<u8>, String> {
         let mut out = vec![VERSION];
         self.state.write(&mut out);

@@ -98,9 +98,9 @@ pub(super) struct MovedPublish {
     pub(super) delay: u64,
     pub(super) targets: Vec<QueueId>,
     pub(super) sessions: Vec<(QueueId, Options)>,
-    pub(super) groups: Vec<QueueId>,
+    pub(super) shared_queues: Vec<QueueId>,
     pub(super) retain: bool,
-    pub(super) replies: Vec<Name>,
+    pub(super) reply_addresses: Vec<Name>,
     pub(super) unroutable: bool,
 }
 
@@ -162,18 +162,18 @@ pub(crate) struct MovedSession {
     pub(crate) client: Option<MovedSessionClient>,
     pub(crate) revoked_below: Sequence,
     pub(crate) had_will: bool,
-    pub(crate) assigned: BTreeMap<Sequence, SharedMessageAssignment>,
-    pub(crate) last_group: QueueId,
+    pub(crate) shared_assignments: BTreeMap<Sequence, SharedMessageAssignment>,
+    pub(crate) last_shared_queue: QueueId,
     pub(crate) retained_cursors: BTreeMap<Bytes, RetainedDeliveryCursor>,
-    pub(crate) retained_ids: Vec<(Range<Sequence>, u32)>,
+    pub(crate) retained_subscription_ids: Vec<(Range<Sequence>, u32)>,
     /// The entries in flight, each with whether its PUBREL was sent.
     pub(crate) in_flight: BTreeMap<Sequence, bool>,
     /// The offsets that are added to packet identifiers.
     pub(crate) packet_id_offsets: Vec<Shift>,
     /// The identifiers that await PUBREL, each with whether its message is in the journal.
     pub(crate) awaiting_pubrel: BTreeMap<u16, bool>,
-    pub(crate) released: BTreeSet<Sequence>,
-    pub(crate) ordered_until: Sequence,
+    pub(crate) awaiting_pubcomp: BTreeSet<Sequence>,
+    pub(crate) qos0_barrier: Sequence,
     pub(crate) dropped_offline: u64,
 }
 
@@ -195,10 +195,13 @@ pub(super) struct MovedRefusedPublish {
 }
 
 wire_struct! {
-    HandoffState { next_queue_id, next_consumer_id, connections, consumers, readers, queues, shared_rotations, refused_publishes }
+    HandoffState {
+        next_queue_id, next_consumer_id, connections, consumers, readers, queues, shared_rotations,
+        refused_publishes,
+    }
     MovedConnection {
-        id, client, channel_open_count, progress, user, is_impersonator, cancel_notify, dispatch_count,
-        channels,
+        id, client, channel_open_count, progress, user, is_impersonator, cancel_notify,
+        dispatch_count, channels,
     }
     MovedChannel {
         last_tag, prefetch_next, prefetch_channel, last_confirm, transaction, reads_streams,
@@ -207,8 +210,8 @@ wire_struct! {
     MovedDelivery { tag, queue, sequence, consumer }
     MovedTransaction { publishes, settlements, bytes }
     MovedPublish {
-        message, persistent, ttl, priority, delay, targets, sessions, groups, retain, replies,
-        unroutable,
+        message, persistent, ttl, priority, delay, targets, sessions, shared_queues, retain,
+        reply_addresses, unroutable,
     }
     MovedConsumer {
         id, channel, tag, queue, no_ack, exclusive, priority, prefetch, last_served, ack_timeout,
@@ -220,8 +223,9 @@ wire_struct! {
         journaled_dead_letters, transient_dead_letters, deduplication_keys, session,
     }
     MovedSession {
-        client, revoked_below, had_will, assigned, last_group, retained_cursors, retained_ids,
-        in_flight, packet_id_offsets, awaiting_pubrel, released, ordered_until, dropped_offline,
+        client, revoked_below, had_will, shared_assignments, last_shared_queue, retained_cursors,
+        retained_subscription_ids, in_flight, packet_id_offsets, awaiting_pubrel, awaiting_pubcomp,
+        qos0_barrier, dropped_offline,
     }
     MovedSessionClient { receive_max, repeats_refused, rights }
     MovedRefusedPublish { refused_by, message, was_durable }
@@ -230,7 +234,7 @@ wire_struct! {
 impl HandoffState {
     /// Gives the connections their new ids, and removes those without one.
     pub(super) fn remap_connection_ids(&mut self, ids: &BTreeMap<ConnectionId, ConnectionId>) {
-        let rename = |id: &mut ConnectionId| {
+        let try_remap = |id: &mut ConnectionId| {
             let Some(new_id) = ids.get(id) else {
                 return false;
             };
@@ -238,9 +242,9 @@ impl HandoffState {
             true
         };
         self.connections
-            .retain_mut(|connection| rename(&mut connection.id));
+            .retain_mut(|connection| try_remap(&mut connection.id));
         self.consumers
-            .retain_mut(|consumer| rename(&mut consumer.channel.connection));
+            .retain_mut(|consumer| try_remap(&mut consumer.channel.connection));
         for queue in &mut self.queues {
             queue.owner = queue.owner.and_then(|owner| ids.get(&owner).copied());
         }
@@ -275,10 +279,10 @@ impl HandoffState {
 impl MovedChannel {
     /// Iterates over the unacknowledged deliveries, including those that a transaction settles.
     pub(super) fn all_deliveries(&self) -> impl Iterator<Item = &MovedDelivery> {
-        let settles = self.transaction.iter().flat_map(|open| &open.settlements);
+        let settlements = self.transaction.iter().flat_map(|open| &open.settlements);
         self.deliveries
             .iter()
-            .chain(settles.map(|(delivery, _)| delivery))
+            .chain(settlements.map(|(delivery, _)| delivery))
     }
 }
 

@@ -73,7 +73,7 @@ impl Validator<'_> {
         let shard = self.shard;
         let state = self.state;
         ensure(shard.is_resumable(), "the log has no transient objects")?;
-        ensure_counters([state.next_queue_id, state.next_consumer_id])?;
+        ensure_counters_in_range([state.next_queue_id, state.next_consumer_id])?;
         let is_sorted = state.queues.is_sorted_by(|a, b| a.id < b.id);
         ensure(is_sorted, "queues are out of order")?;
         let are_known = shard
@@ -98,7 +98,7 @@ impl Validator<'_> {
     /// Whether a queue of the successor is in the handoff, or has a reason to be absent from it.
     fn is_expected(&self, queue: &Queue) -> bool {
         let id = queue.definition.id;
-        let is_listed = self.state.queue(id).is_some();
+        let is_listed_correctly = self.state.queue(id).is_some() == is_exported(queue);
         // A clean MQTT session with a will is in the journal. If a leader that did not have the
         // session never ended it, the session remains on a follower until that follower is
         // promoted.
@@ -106,7 +106,7 @@ impl Validator<'_> {
             && !queue.is_durable()
             && self.shard.resumption.pending_owner_of(id).is_none();
         // A policy that the old leader had yet to apply may have created an exchange's store.
-        is_listed == is_exported(queue) || id.is_store() || is_leftover
+        is_listed_correctly || id.is_store() || is_leftover
     }
 
     fn check_connections(&mut self) -> CheckResult {
@@ -124,10 +124,15 @@ impl Validator<'_> {
             let owner_of = |id| self.state.queue(id)?.owner;
             let is_attached = session.is_none_or(|id| owner_of(id) == Some(moved.id));
             ensure(is_attached, "a connection lacks its session")?;
-            ensure_counters([moved.dispatch_count, moved.channel_open_count])?;
+            ensure_counters_in_range([moved.dispatch_count, moved.channel_open_count])?;
             for counts in &moved.progress.channels {
                 let last = counts.outcomes.last().map_or(0, |outcome| outcome.last);
-                ensure_counters([counts.publishes, counts.requests, counts.returned, last])?;
+                ensure_counters_in_range([
+                    counts.publishes,
+                    counts.requests,
+                    counts.returned,
+                    last,
+                ])?;
             }
             for (&channel, state) in &moved.channels {
                 self.channels.insert(ChannelKey {
@@ -141,7 +146,7 @@ impl Validator<'_> {
     }
 
     fn check_channel(&mut self, channel: &MovedChannel) -> CheckResult {
-        ensure_counters([channel.last_tag, channel.last_confirm.unwrap_or(0)])?;
+        ensure_counters_in_range([channel.last_tag, channel.last_confirm.unwrap_or(0)])?;
 
         // The tags must be distinct, and at most `last_tag`.
         let mut tags: Vec<u64> = channel
@@ -152,9 +157,9 @@ impl Validator<'_> {
         tags.push(channel.last_tag + 1);
         ensure(tags.is_sorted_by(|a, b| a < b), "a delivery tag is invalid")?;
         for delivery in channel.all_deliveries() {
-            let is_assigned = |id: ConsumerId| id.0 < self.state.next_consumer_id;
+            let was_allocated = |id: ConsumerId| id.0 < self.state.next_consumer_id;
             ensure(
-                delivery.consumer.is_none_or(is_assigned),
+                delivery.consumer.is_none_or(was_allocated),
                 "a consumer id is invalid",
             )?;
             let Some(queue) = self.shard.queues.by_id.get(&delivery.queue) else {
@@ -174,19 +179,19 @@ impl Validator<'_> {
         let Some(transaction) = &channel.transaction else {
             return Ok(());
         };
-        ensure_counters([transaction.bytes])?;
+        ensure_counters_in_range([transaction.bytes])?;
         self.check_messages(transaction.publishes.iter().map(|publish| publish.message))
     }
 
     fn check_consumers(&self) -> CheckResult {
         let queues = &self.shard.queues;
         let sessions = &self.shard.sessions;
-        let mut queue_of = Map::default();
+        let mut consumer_queues = Map::default();
         let mut tags = Set::default();
         let mut stream_consumers = Set::default();
         for moved in &self.state.consumers {
             let is_new = moved.id.0 < self.state.next_consumer_id
-                && queue_of.insert(moved.id, moved.queue).is_none()
+                && consumer_queues.insert(moved.id, moved.queue).is_none()
                 && tags.insert((moved.channel, &moved.tag));
             ensure(is_new, "a consumer is listed twice")?;
             ensure(
@@ -211,10 +216,22 @@ impl Validator<'_> {
             }
         }
 
+        let readers = self.check_readers(&consumer_queues)?;
+        ensure(
+            stream_consumers.is_subset(&readers),
+            "a stream consumer has no position",
+        )
+    }
+
+    /// Checks the stream readers, and returns the ids of their consumers.
+    fn check_readers(
+        &self,
+        consumer_queues: &Map<ConsumerId, QueueId>,
+    ) -> Result<Set<ConsumerId>, &'static str> {
         let mut readers = Set::default();
         for moved in &self.state.readers {
-            ensure_counters([moved.delivered])?;
-            let has_consumer = match queue_of.get(&moved.consumer) {
+            ensure_counters_in_range([moved.delivered])?;
+            let has_consumer = match consumer_queues.get(&moved.consumer) {
                 Some(queue) => *queue == moved.stream,
                 // A cancelled consumer keeps its reader only if it stores its offset under a name.
                 None => moved.progress.is_some(),
@@ -226,18 +243,18 @@ impl Validator<'_> {
             )?;
         }
 
-        ensure(
-            stream_consumers.is_subset(&readers),
-            "a stream consumer has no position",
-        )
+        Ok(readers)
     }
 
     fn check_queue(&mut self, moved: &MovedQueue) -> CheckResult {
         let Some(queue) = self.shard.queues.by_id.get(&moved.id) else {
             // A queue may be missing if it was deleted with an owner that does not move. A store
             // may be missing because its auto-delete exchange was deleted as a result.
-            let has_ended = moved.ends_with_owner && moved.owner.is_none() || moved.id.is_store();
-            return ensure(has_ended, "a queue is missing");
+            let ended_with_owner = moved.ends_with_owner && moved.owner.is_none();
+            return ensure(
+                ended_with_owner || moved.id.is_store(),
+                "a queue is missing",
+            );
         };
         self.check_entries(moved, queue)?;
         for (sequence, _) in moved
@@ -259,7 +276,7 @@ impl Validator<'_> {
     }
 
     fn check_entries(&self, moved: &MovedQueue, queue: &Queue) -> CheckResult {
-        ensure_counters([moved.next_sequence])?;
+        ensure_counters_in_range([moved.next_sequence])?;
         let entries = &moved.entries;
         let is_sorted = entries.is_sorted_by(|a, b| a.sequence < b.sequence);
         ensure(is_sorted, "entries are out of order")?;
@@ -276,8 +293,8 @@ impl Validator<'_> {
                 "the durable entries of a queue differ",
             )?;
             let counter = queue.order.arrival_counter_of(entry.sequence);
-            let is_assigned = counter < moved.next_sequence || queue.holds_delayed_messages();
-            ensure(is_assigned, "an entry's sequence is invalid")?;
+            let was_allocated = counter < moved.next_sequence || queue.holds_delayed_messages();
+            ensure(was_allocated, "an entry's sequence is invalid")?;
             let is_possible = match entry.placement {
                 Placement::Ready if moved.id.is_store() => !is_durable && !entry.redelivered,
                 Placement::Ready => true,
@@ -295,7 +312,7 @@ impl Validator<'_> {
         session: &MovedSession,
         queue: &Queue,
     ) -> CheckResult {
-        ensure_counters([session.dropped_offline])?;
+        ensure_counters_in_range([session.dropped_offline])?;
         if let Some(owner) = moved.owner {
             let is_valid =
                 session.client.is_some() && self.connections.get(&owner) == Some(&Some(moved.id));
@@ -305,8 +322,10 @@ impl Validator<'_> {
                 self.add_holder(moved.id, sequence, None)?;
             }
         }
-        let found = queue.index.contains_each(session.assigned.keys().copied());
-        for ((sequence, assignment), is_found) in session.assigned.iter().zip(found) {
+        let found = queue
+            .index
+            .contains_each(session.shared_assignments.keys().copied());
+        for ((sequence, assignment), is_found) in session.shared_assignments.iter().zip(found) {
             let exists = is_found || moved.entry(*sequence).is_some();
             ensure(exists, "an assigned entry is missing")?;
             if let Some(group) = self.shard.queues.by_id.get(&assignment.group) {
@@ -345,7 +364,7 @@ fn ensure(condition: bool, error: &'static str) -> CheckResult {
     if condition { Ok(()) } else { Err(error) }
 }
 
-fn ensure_counters<const N: usize>(counters: [u64; N]) -> CheckResult {
+fn ensure_counters_in_range<const N: usize>(counters: [u64; N]) -> CheckResult {
     let are_small = counters.iter().all(|counter| *counter < COUNTER_MAX);
     ensure(are_small, "a counter is out of range")
 }

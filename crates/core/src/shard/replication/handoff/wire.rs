@@ -31,7 +31,8 @@ use crate::stream::ConsumerOffsetTracker;
 pub(super) trait HandoffCodec: Sized {
     fn write(&self, out: &mut Vec<u8>);
 
-    /// Decodes a value that [`HandoffCodec::write`] encoded. Returns `None` if the input is malformed.
+    /// Decodes a value that [`HandoffCodec::write`] encoded. Returns `None` if the input is
+    /// malformed.
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 }
 
@@ -115,8 +116,13 @@ wire_enum!(DeadLetterReason { Expired = 0, Rejected = 1, MaxLength = 2, Delivery
 wire_struct! {
     ChannelKey { connection, channel }
     ClientId { node, number }
-    ConsumerOffsetTracker { name, unacked, lowest_requeued, resume_offset, has_changed, is_new, is_resumed }
-    HandoffEntry { sequence, placement, redelivered, failed_count, acquired_count, group, message_position, expires_at }
+    ConsumerOffsetTracker {
+        name, unacked, lowest_requeued, resume_offset, has_changed, is_new, is_resumed,
+    }
+    HandoffEntry {
+        sequence, placement, redelivered, failed_count, acquired_count, group, message_position,
+        expires_at,
+    }
     OrderedRule { target, allows }
     OrderedRules { send, receive, subscribe, unsubscribe }
     RecoveredWatermarks { below, sent_bits, end }
@@ -305,11 +311,9 @@ impl HandoffCodec for AckTimeout {
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        let limit = u64::read(reader)?;
-        Some(Self::with_buckets(
-            limit,
-            read_list(reader, read_numbers::<4>)?,
-        ))
+        let timeout_ms = u64::read(reader)?;
+        let buckets = read_list(reader, read_numbers)?;
+        Some(Self::with_buckets(timeout_ms, buckets))
     }
 }
 
@@ -318,8 +322,10 @@ impl HandoffCodec for Placement {
         match self {
             Self::Ready => out.put_u8(0),
             Self::Unacked => out.put_u8(1),
-            // The tag 2 is one byte as a varint too, so it is read like the other tags.
-            Self::Delayed(at) => put_numbers([2, *at], out),
+            Self::Delayed(due_at) => {
+                out.put_u8(2);
+                out.put_varint(*due_at);
+            }
         }
     }
 
