@@ -21,14 +21,14 @@ pub(crate) struct RetainedContent {
 impl RetainedContent {
     /// Encodes the start of a payload whose full size is `payload_bytes`. If the truncation has
     /// split a UTF-8 character, that character is dropped so that the rest is still text.
-    pub(super) fn from_prefix(mut start: Vec<u8>, payload_bytes: u64) -> Self {
-        if let Err(error) = std::str::from_utf8(&start)
+    pub(super) fn from_prefix(mut prefix: Vec<u8>, payload_bytes: u64) -> Self {
+        if let Err(error) = std::str::from_utf8(&prefix)
             && error.error_len().is_none()
-            && payload_bytes > start.len() as u64
+            && payload_bytes > prefix.len() as u64
         {
-            start.truncate(error.valid_up_to());
+            prefix.truncate(error.valid_up_to());
         }
-        let (payload, payload_encoding) = match String::from_utf8(start) {
+        let (payload, payload_encoding) = match String::from_utf8(prefix) {
             Ok(text) => (text, PayloadEncoding::String),
             Err(error) => (
                 Base64::encode_string(error.as_bytes()),
@@ -64,28 +64,29 @@ impl<'a> TopicReadAccess<'a> {
 pub(crate) fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
     match checked {
         Err(Denial::Refused(_)) => Ok(false),
-        known => known.map(|()| true),
+        Err(error) => Err(error),
+        Ok(()) => Ok(true),
     }
 }
 
-/// Reads up to `bytes` bytes of each payload, in the order of `messages`. Blocks the thread.
+/// Reads up to `prefix_bytes_max` bytes of each payload, in the order of `messages`. Blocks the thread.
 ///
 /// An item is `None` if the message is forbidden or was deleted meanwhile. The list is empty if the
 /// caller has no access to the virtual host.
 pub(crate) fn read(
     request: &ReadRequest,
     messages: &[RetainedView],
-    bytes: u64,
+    prefix_bytes_max: u64,
 ) -> Result<Vec<Option<RetainedContent>>, ApiError> {
     let node = &request.node;
     let shard = request.shard()?;
-    let reader = TopicReadAccess::new(node, &request.caller, shard.name.as_bytes());
-    if !is_allowed(reader.owner.check(reader.vhost, Subject::VirtualHost))? {
+    let access = TopicReadAccess::new(node, &request.caller, shard.name.as_bytes());
+    if !is_allowed(access.owner.check(access.vhost, Subject::VirtualHost))? {
         return Ok(Vec::new());
     }
     let mut entries = Vec::new();
     for RetainedView { topic, .. } in messages {
-        let entry = if reader.may_read(topic)? {
+        let entry = if access.may_read(topic)? {
             shard.inspect(|shard| shard.peek_retained(topic))
         } else {
             None
@@ -95,13 +96,13 @@ pub(crate) fn read(
     // Only committed records can be read, and only those may be revealed.
     node.log.sync_blocking(&shard.commit_progress)?;
     let contents = entries.into_iter().map(|entry| {
-        let peeked = peek::read(node, shard, vec![entry?], bytes).pop()?;
+        let peeked = peek::read(node, shard, vec![entry?], prefix_bytes_max).pop()?;
         let message = peeked.message?;
-        Some(content(&message, bytes))
+        Some(content(&message, prefix_bytes_max))
     });
     Ok(contents.collect())
 }
 
-fn content(message: &Message, bytes: u64) -> RetainedContent {
-    RetainedContent::from_prefix(body_prefix(message, bytes), message.body_bytes())
+fn content(message: &Message, prefix_bytes_max: u64) -> RetainedContent {
+    RetainedContent::from_prefix(body_prefix(message, prefix_bytes_max), message.body_bytes())
 }

@@ -6,6 +6,7 @@
 use axum::Extension;
 use menzil_base::log;
 use menzil_node::cluster::operations::quorum;
+use menzil_node::cluster::state::Cluster;
 use menzil_node::connections::maintenance::Stage;
 
 use super::process::{SOCKET_ONLY_ERROR, require_socket};
@@ -44,12 +45,19 @@ pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
     ok(&Maintenance {
         being_drained: node.maintenance.is_draining(),
         connections: node.client_count(),
-        handing_over: node.cluster.as_ref().map(|cluster| {
-            node.maintenance.is_close_deferred()
-                || node.maintenance.closes_connections()
-                    && cluster.engine().has_transferable_leadership()
-        }),
+        handing_over: node
+            .cluster
+            .as_ref()
+            .map(|cluster| is_handing_over(&node, cluster)),
     })
+}
+
+/// Returns whether a drain is still handing this node's leaderships to other nodes.
+fn is_handing_over(node: &Node, cluster: &Cluster) -> bool {
+    if node.maintenance.is_close_deferred() {
+        return true;
+    }
+    node.maintenance.closes_connections() && cluster.engine().has_transferable_leadership()
 }
 
 /// Refuses new connections and closes existing ones, until a `DELETE` or a restart.
@@ -62,17 +70,20 @@ pub(crate) async fn drain(
     if !body.force.unwrap_or_default() && !node.maintenance.is_draining() {
         quorum::check_can_drain(&node).map_err(quorum_critical_error)?;
     }
-    let closes = body.close_connections.unwrap_or(true);
+    let closes_connections = body.close_connections.unwrap_or(true);
     log::warn(
         "draining: refusing new connections",
-        &[("user", &caller.name()), ("close_connections", &closes)],
+        &[
+            ("user", &caller.name()),
+            ("close_connections", &closes_connections),
+        ],
     );
-    node.enter_maintenance(if closes {
+    node.enter_maintenance(if closes_connections {
         Stage::Closing
     } else {
         Stage::Refusing
     });
-    if closes && body.stop_app.unwrap_or_default() {
+    if closes_connections && body.stop_app.unwrap_or_default() {
         node.enter_maintenance(Stage::Stopped);
     }
     no_content()

@@ -1,6 +1,6 @@
-//! `/api/nodes`: the figures of each node, which are its resource usage, limits and alarms.
+//! `/api/nodes`: the statistics of each node, which are its resource usage, limits and alarms.
 //!
-//! In a cluster, each node supplies its own figures. RabbitMQ's Erlang statistics are omitted,
+//! In a cluster, each node supplies its own statistics. RabbitMQ's Erlang statistics are omitted,
 //! except the process limit, which typed clients require and which is always 0.
 
 use menzil_base::host;
@@ -17,34 +17,35 @@ use crate::http::prelude::*;
 use crate::http::request::read_request::{ReadRequest, extend_object, or_not_found};
 use crate::http::response::rates::Rates;
 
-const FIGURES_SERVICE: &str = "status-node";
+const STATISTICS_SERVICE: &str = "status-node";
 const MEMORY_SERVICE: &str = "status-memory";
-/// The options of a request that affect a node's figures.
-const OPTIONS: [&str; 3] = ["node_stats_age", "node_stats_incr", "disable_stats"];
+/// The options of a request that affect a node's statistics.
+const FORWARDED_OPTIONS: [&str; 3] = ["node_stats_age", "node_stats_incr", "disable_stats"];
 
-/// Registers the services with which other nodes request this node's figures and memory use.
+/// Registers the services with which other nodes request this node's statistics and memory use.
 pub(crate) fn register_services(admin: &Admin, cluster: &Cluster) {
-    register_query_handler(admin, cluster, FIGURES_SERVICE, |admin, options| {
+    register_query_handler(admin, cluster, STATISTICS_SERVICE, |admin, options| {
         let query = Query::parse(options.as_str()?.as_bytes());
         let rates = Rates::new(&admin.node, &admin.history, &query).ok()?;
-        Some(figures(admin, &rates))
+        Some(local_statistics(admin, &rates))
     });
     register_query_handler(admin, cluster, MEMORY_SERVICE, |admin, _| {
         Some(memory_use(&admin.node))
     });
 }
 
-/// Registers a service that other nodes call with [`query_nodes`]. `work` runs on a blocking thread.
+/// Registers a service that other nodes call with [`query_nodes`]. `handler` runs on a blocking
+/// thread.
 pub(crate) fn register_query_handler(
     admin: &Admin,
     cluster: &Cluster,
     service: &'static str,
-    work: fn(&Admin, &Value) -> Option<Value>,
+    handler: fn(&Admin, &Value) -> Option<Value>,
 ) {
     let admin = admin.clone();
     cluster.peers.answer(service, move |_, question: Value| {
         let admin = admin.clone();
-        let answer = tokio::task::spawn_blocking(move || work(&admin, &question));
+        let answer = tokio::task::spawn_blocking(move || handler(&admin, &question));
         async { answer.await.ok().flatten() }
     });
 }
@@ -54,11 +55,11 @@ pub(crate) fn register_query_handler(
 #[cfg_attr(test, utoipa::path(get, path = "/api/nodes", tag = "node",
     responses((status = 200, body = Listing<schemas::AnyNode>))))]
 pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Reply {
-    let others = figures_of_others(&request, None).await;
+    let others = fetch_remote_statistics(&request, None).await;
     request
         .respond_with(move |request, rates| {
             let mut nodes = others;
-            nodes.push(figures(&admin, rates));
+            nodes.push(local_statistics(&admin, rates));
             nodes.sort_by_key(|node| node.get("name").and_then(Value::as_str).map(str::to_owned));
             request.query.list_response(nodes)
         })
@@ -73,41 +74,42 @@ pub(crate) async fn show(
     request: ReadRequest,
     Path(name): Path<String>,
 ) -> Reply {
-    let other = if name == host::node_name() {
+    let remote_statistics = if name == host::node_name() {
         None
     } else {
         Some(or_not_found(
-            figures_of_others(&request, Some(&name)).await.pop(),
+            fetch_remote_statistics(&request, Some(&name)).await.pop(),
         )?)
     };
     request
         .respond_with(move |request, rates| {
-            let node = other.unwrap_or_else(|| figures(&admin, rates));
+            let node = remote_statistics.unwrap_or_else(|| local_statistics(&admin, rates));
             request.query.object_response(node)
         })
         .await
 }
 
-/// Returns the ID and name of each other member, or only of the member named `only`.
-fn others(node: &Node, only: Option<&str>) -> Vec<(NodeId, String)> {
+/// Returns the ID and name of each other member, or only of the member named `name_filter`.
+fn other_members(node: &Node, name_filter: Option<&str>) -> Vec<(NodeId, String)> {
     node.cluster
         .iter()
         .flat_map(|cluster| cluster.peers.members())
-        .filter(|peer| peer.name != host::node_name() && only.is_none_or(|name| peer.name == name))
+        .filter(|peer| peer.name != host::node_name())
+        .filter(|peer| name_filter.is_none_or(|name| peer.name == name))
         .map(|peer| (peer.id, peer.name))
         .collect()
 }
 
-/// Requests the figures of all other nodes, or of the node named `only`. A node that does not
-/// answer is described only by its name and state.
-async fn figures_of_others(request: &ReadRequest, only: Option<&str>) -> Vec<Value> {
+/// Requests the statistics of all other nodes, or of the node named `name_filter`. A node that
+/// does not answer is described only by its name and state.
+async fn fetch_remote_statistics(request: &ReadRequest, name_filter: Option<&str>) -> Vec<Value> {
     let Some(cluster) = &request.node.cluster else {
         return Vec::new();
     };
-    let others = others(&request.node, only);
+    let others = other_members(&request.node, name_filter);
     let ids: Vec<_> = others.iter().map(|(id, _)| *id).collect();
-    let options = Value::from(options(&request.query));
-    let mut answers = query_nodes(&request.node, &ids, FIGURES_SERVICE, &options).await;
+    let options = Value::from(encode_options(&request.query));
+    let mut answers = query_nodes(&request.node, &ids, STATISTICS_SERVICE, &options).await;
     let view = cluster.view();
     let described = others.into_iter().map(|(id, name)| {
         let running = view.live_nodes.contains(&id);
@@ -118,9 +120,9 @@ async fn figures_of_others(request: &ReadRequest, only: Option<&str>) -> Vec<Val
     described.collect()
 }
 
-/// Encodes the [`OPTIONS`] of a request as a query string for the other nodes.
-fn options(query: &Query) -> String {
-    let given = OPTIONS
+/// Encodes the [`FORWARDED_OPTIONS`] of a request as a query string for the other nodes.
+fn encode_options(query: &Query) -> String {
+    let given = FORWARDED_OPTIONS
         .into_iter()
         .filter_map(|key| Some((key, query.text(key)?)));
     form_urlencoded::Serializer::new(String::new())
@@ -128,15 +130,15 @@ fn options(query: &Query) -> String {
         .finish()
 }
 
-fn figures(admin: &Admin, rates: &Rates<'_>) -> Value {
+fn local_statistics(admin: &Admin, rates: &Rates<'_>) -> Value {
     let node = &*admin.node;
     let limits = node.alarms.usage();
     let certificates = node.tls.certificates().into_iter().map(|certificate| {
-        let expires_at = certificate.not_after.saturating_mul(1000);
+        let expires_at_ms = certificate.not_after.saturating_mul(1000);
         json!({
             "subject": certificate.subject,
             "issuer": certificate.issuer,
-            "expires_at": expires_at,
+            "expires_at": expires_at_ms,
         })
     });
     let mut object = json!({
@@ -178,7 +180,7 @@ pub(crate) async fn memory(State(node): State<Arc<Node>>, Path(name): Path<Strin
     if name == host::node_name() {
         return ok(&memory_use(&node));
     }
-    let (id, name) = or_not_found(others(&node, Some(&name)).pop())?;
+    let (id, name) = or_not_found(other_members(&node, Some(&name)).pop())?;
     let mut answers = query_nodes(&node, &[id], MEMORY_SERVICE, &Value::Null).await;
     let unreachable = || ApiError::unavailable(format_args!("node {name} is unreachable"));
     ok(&answers.remove(&id).ok_or_else(unreachable)?)

@@ -102,13 +102,14 @@ pub(crate) async fn environment(
         is_relevant.then(|| (name, value.to_string_lossy().into_owned()))
     });
     let mut environment = json!({"settings": settings, "variables": variables.collect::<Value>()});
-    hide_secrets(&mut environment, false);
+    let has_secret_key = false;
+    hide_secrets(&mut environment, has_secret_key);
     ok(&environment)
 }
 
 /// Hides text whose key or content suggests a secret, and URLs with credentials or a query.
-/// `is_secret` says whether the key of an enclosing value suggests a secret.
-fn hide_secrets(value: &mut Value, is_secret: bool) {
+/// `has_secret_key` says whether the key of an enclosing value suggests a secret.
+fn hide_secrets(value: &mut Value, has_secret_key: bool) {
     let suggests_secret = |text: &str| {
         let text = text.to_lowercase();
         let words = ["pass", "secret", "token", "cookie", "join", "header"];
@@ -116,19 +117,20 @@ fn hide_secrets(value: &mut Value, is_secret: bool) {
     };
     match value {
         Value::String(text) => {
-            let has_login = text.contains("://") && text.contains(['@', '?']);
-            if !text.is_empty() && (is_secret || has_login || suggests_secret(text)) {
+            let is_sensitive_url = text.contains("://") && text.contains(['@', '?']);
+            let may_be_secret = has_secret_key || is_sensitive_url || suggests_secret(text);
+            if may_be_secret && !text.is_empty() {
                 "[hidden]".clone_into(text);
             }
         }
         Value::Array(items) => {
             for item in items {
-                hide_secrets(item, is_secret);
+                hide_secrets(item, has_secret_key);
             }
         }
         Value::Object(fields) => {
             for (key, field) in fields {
-                hide_secrets(field, is_secret || suggests_secret(key));
+                hide_secrets(field, has_secret_key || suggests_secret(key));
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}

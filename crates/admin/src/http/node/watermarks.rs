@@ -40,14 +40,14 @@ struct Watermarks {
     responses((status = 200, body = Watermarks))))]
 pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
     run_blocking(move || {
-        let reading = node.alarms.usage();
+        let usage = node.alarms.usage();
         ok(&Watermarks {
             memory_high_watermark: watermarks::memory_watermark(&node),
-            memory_used: reading.memory_used,
-            memory_limit: reading.memory_limit,
-            memory_total: reading.memory_total,
-            disk_free: reading.disk_free,
-            disk_free_limit: reading.disk_free_limit,
+            memory_used: usage.memory_used,
+            memory_limit: usage.memory_limit,
+            memory_total: usage.memory_total,
+            disk_free: usage.disk_free,
+            disk_free_limit: usage.disk_free_limit,
             alarms: node.alarms.raised().map(Alarm::name).collect(),
         })
     })

@@ -43,38 +43,20 @@ struct CopiedBindings {
     params(("dry_run" = Option<bool>, Query, description = "Only list the destinations")),
     responses((status = 200, body = CopiedBindings))))]
 pub(crate) async fn copy(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, source)): Path<(String, Short)>,
     query: Query,
     Body(keys): Body<BindingKeys>,
 ) -> Reply {
     let is_dry_run = query.strict_flag("dry_run")?;
-    exchanges::find(&change.shard, &source)?;
-    let shard = Arc::clone(&change.shard);
+    exchanges::find(&vhost_request.shard, &source)?;
+    let shard = Arc::clone(&vhost_request.shard);
     let source = source.exchange_name();
     let from = keys.from.name();
     let to = keys.to.name();
     let collections = shard.inspect(|shard| missed_collections(shard, &source, &from, &to));
 
-    let bindings = run_blocking(move || {
-        let old = old_bindings(&shard, &source, &from);
-        if old.len() > BINDINGS_MAX || old.iter().all(|binding| binding.source != source) {
-            return Err(ApiError::bad_request(format_args!(
-                "from: the exchange must have 1 to {BINDINGS_MAX} bindings that match this key"
-            )));
-        }
-        let new = old.into_iter().map(|binding| BindingView {
-            key: to.clone(),
-            // A copy of this argument would replay the exchange's retained messages again.
-            arguments: match binding.arguments.find(b"x-replay-from") {
-                Some(_) => Table::empty(),
-                None => binding.arguments.clone(),
-            },
-            ..binding
-        });
-        Ok(new.collect::<Vec<_>>())
-    })
-    .await?;
+    let bindings = run_blocking(move || new_bindings(&shard, &source, &from, &to)).await?;
 
     let mut destinations = Vec::new();
     for binding in &bindings {
@@ -87,7 +69,7 @@ pub(crate) async fn copy(
         let bind = |binding| build_request(binding, Request::QueueBind, Request::ExchangeBind);
         let requests = bindings.into_iter().map(bind).collect();
         let work = |mut client: Client| async move { client.call_atomically(requests).await };
-        change.execute(work).await?;
+        vhost_request.execute(work).await?;
     }
     ok(&CopiedBindings {
         destinations,
@@ -95,19 +77,41 @@ pub(crate) async fn copy(
     })
 }
 
+/// Returns a copy with the key `to` of each binding that has or matches the key `from`.
+fn new_bindings(
+    shard: &ShardDriver,
+    source: &Name,
+    from: &Name,
+    to: &Name,
+) -> Result<Vec<BindingView>, ApiError> {
+    let mut bindings = old_bindings(shard, source, from);
+    let source_has_binding = bindings.iter().any(|binding| binding.source == *source);
+    if bindings.len() > BINDINGS_MAX || !source_has_binding {
+        return Err(ApiError::bad_request(format_args!(
+            "from: the exchange must have 1 to {BINDINGS_MAX} bindings that match this key"
+        )));
+    }
+    for binding in &mut bindings {
+        binding.key = to.clone();
+        // A copy of this argument would replay the exchange's retained messages again.
+        if binding.arguments.find(b"x-replay-from").is_some() {
+            binding.arguments = Table::empty();
+        }
+    }
+    Ok(bindings)
+}
+
 /// Returns the bindings that have the key or match it. The search stops once it exceeds
 /// [`BINDINGS_MAX`].
 fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingView> {
     let selection = Bindings::From(source.clone());
-    let same = views::bindings(shard, &selection).filter(|binding| binding.key == *key);
-    let mut bindings: Vec<_> = same.take(BINDINGS_MAX + 1).collect();
+    let exact_matches = views::bindings(shard, &selection).filter(|binding| binding.key == *key);
+    let mut bindings: Vec<_> = exact_matches.take(BINDINGS_MAX + 1).collect();
     // A key with `#` is a pattern, and is only compared literally. Routing would treat the `#` as
     // one word, and so match bindings with the narrower `*`.
-    if !key
-        .as_bytes()
-        .split(|byte| *byte == b'.')
-        .any(|word| word == b"#")
-    {
+    let mut words = key.as_bytes().split(|byte| *byte == b'.');
+    let is_pattern = words.any(|word| word == b"#");
+    if !is_pattern {
         let matching = shard.inspect(|shard| {
             shard
                 .topology()

@@ -23,6 +23,9 @@ use crate::http::request::fields::{Arguments, Rest, Short};
 use crate::http::request::read_request::{ReadRequest, or_not_found, text};
 use crate::http::response::list::ListItem;
 
+/// The length of the digest in a properties key.
+const DIGEST_CHARACTERS: usize = 12;
+
 /// Lists the bindings of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings", tag = "bindings",
     responses((status = 200, body = Listing<Binding>))))]
@@ -72,11 +75,16 @@ pub(crate) async fn to_queue(
 
 async fn list_selected(request: ReadRequest, selection: Bindings) -> Reply {
     request
-        .respond_with(move |request, _| answer(request, |shard| sorted_bindings(shard, &selection)))
+        .respond_with(move |request, _| {
+            list_response(request, |shard| sorted_bindings(shard, &selection))
+        })
         .await
 }
 
-fn answer(request: &ReadRequest, bindings_of: impl Fn(&ShardDriver) -> Vec<BindingView>) -> Reply {
+fn list_response(
+    request: &ReadRequest,
+    bindings_of: impl Fn(&ShardDriver) -> Vec<BindingView>,
+) -> Reply {
     let items = request.shards.iter().flat_map(|shard| {
         bindings_of(shard)
             .into_iter()
@@ -118,7 +126,7 @@ impl ListItem for Item<'_> {
 fn sorted_bindings(shard: &ShardDriver, selection: &Bindings) -> Vec<BindingView> {
     let every_queue = || views::queues(shard).collect();
     // Every queue is implicitly bound to the default exchange, whose name is empty.
-    let implied: Vec<_> = match selection {
+    let queues: Vec<_> = match selection {
         Bindings::All => every_queue(),
         Bindings::From(name) if name.is_empty() => every_queue(),
         Bindings::To(Object::Queue(name)) => {
@@ -126,13 +134,13 @@ fn sorted_bindings(shard: &ShardDriver, selection: &Bindings) -> Vec<BindingView
         }
         Bindings::From(_) | Bindings::To(Object::Exchange(_)) => Vec::new(),
     };
-    let implied = implied.into_iter().map(|queue| BindingView {
+    let implicit = queues.into_iter().map(|queue| BindingView {
         source: Name::empty(),
         destination: Object::Queue(queue.definition.name.clone()),
         key: queue.definition.name,
         arguments: Table::empty(),
     });
-    let mut bindings: Vec<_> = implied.chain(views::bindings(shard, selection)).collect();
+    let mut bindings: Vec<_> = implicit.chain(views::bindings(shard, selection)).collect();
     bindings.sort_by(|a, b| {
         (&a.source, &a.key, destination_of(a)).cmp(&(&b.source, &b.key, destination_of(b)))
     });
@@ -143,14 +151,14 @@ fn sorted_bindings(shard: &ShardDriver, selection: &Bindings) -> Vec<BindingView
 #[derive(Deserialize)]
 pub(crate) struct BindingPath {
     source: Short,
-    kind: Kind,
+    kind: DestinationKind,
     destination: Short,
     #[serde(default)]
     properties_key: String,
 }
 
 #[derive(Deserialize)]
-enum Kind {
+enum DestinationKind {
     #[serde(rename = "q")]
     Queue,
     #[serde(rename = "e")]
@@ -160,8 +168,8 @@ enum Kind {
 impl BindingPath {
     fn destination(&self) -> Object {
         match self.kind {
-            Kind::Queue => Object::Queue(self.destination.name()),
-            Kind::Exchange => Object::Exchange(self.destination.exchange_name()),
+            DestinationKind::Queue => Object::Queue(self.destination.name()),
+            DestinationKind::Exchange => Object::Exchange(self.destination.exchange_name()),
         }
     }
 
@@ -179,14 +187,11 @@ impl BindingPath {
         let wanted = &self.properties_key;
         let has_unencoded_key =
             |binding: &&BindingView| binding.arguments.is_empty() && text(&binding.key) == *wanted;
-        let exact = bindings
+        let found = bindings
             .iter()
-            .find(|binding| properties_key(binding) == *wanted);
-        or_not_found(
-            exact
-                .or_else(|| bindings.iter().find(has_unencoded_key))
-                .cloned(),
-        )
+            .find(|binding| properties_key(binding) == *wanted)
+            .or_else(|| bindings.iter().find(has_unencoded_key));
+        or_not_found(found.cloned())
     }
 }
 
@@ -195,7 +200,7 @@ impl BindingPath {
     responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn between(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
     request
-        .respond_with(move |request, _| answer(request, |shard| path.bindings(shard)))
+        .respond_with(move |request, _| list_response(request, |shard| path.bindings(shard)))
         .await
 }
 
@@ -215,7 +220,7 @@ pub(crate) struct NewBinding {
 #[cfg_attr(test, utoipa::path(post, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
     request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path"))))]
 pub(crate) async fn bind(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path(path): Path<BindingPath>,
     Body(body): Body<NewBinding>,
 ) -> Reply {
@@ -231,18 +236,11 @@ pub(crate) async fn bind(
     let key = properties_key(&binding)
         .replace('%', "%25")
         .replace('+', "%2B");
-    change
-        .execute_and_respond(build_request(
-            binding,
-            Request::QueueBind,
-            Request::ExchangeBind,
-        ))
-        .await?;
-    Ok((
-        StatusCode::CREATED,
-        [(header::LOCATION, format!("{destination}/{key}"))],
-    )
-        .into_response())
+    let headers = [(header::LOCATION, format!("{destination}/{key}"))];
+
+    let request = build_request(binding, Request::QueueBind, Request::ExchangeBind);
+    vhost_request.execute_and_respond(request).await?;
+    Ok((StatusCode::CREATED, headers).into_response())
 }
 
 /// Returns a binding, identified by the `properties_key` shown in binding lists.
@@ -268,10 +266,10 @@ pub(crate) async fn show(request: ReadRequest, Path(path): Path<BindingPath>) ->
         tag = "bindings"
     )
 )]
-pub(crate) async fn unbind(change: VhostRequest, Path(path): Path<BindingPath>) -> Reply {
-    let shard = Arc::clone(&change.shard);
+pub(crate) async fn unbind(vhost_request: VhostRequest, Path(path): Path<BindingPath>) -> Reply {
+    let shard = Arc::clone(&vhost_request.shard);
     let binding = run_blocking(move || path.find(&shard)).await?;
-    change
+    vhost_request
         .execute_and_respond(build_request(
             binding,
             Request::QueueUnbind,
@@ -283,21 +281,21 @@ pub(crate) async fn unbind(change: VhostRequest, Path(path): Path<BindingPath>) 
 /// Builds a bind or unbind request with the constructor that fits the binding's destination.
 pub(crate) fn build_request(
     binding: BindingView,
-    of_queue: fn(QueueBind) -> Request,
-    of_exchange: fn(ExchangeBind) -> Request,
+    queue_request: fn(QueueBind) -> Request,
+    exchange_request: fn(ExchangeBind) -> Request,
 ) -> Request {
     let source = binding.source;
     let routing_key = binding.key;
     let arguments = binding.arguments;
     match binding.destination {
-        Object::Queue(queue) => of_queue(QueueBind {
+        Object::Queue(queue) => queue_request(QueueBind {
             queue,
             exchange: source,
             routing_key,
             nowait: false,
             arguments,
         }),
-        Object::Exchange(destination) => of_exchange(ExchangeBind {
+        Object::Exchange(destination) => exchange_request(ExchangeBind {
             destination,
             source,
             routing_key,
@@ -323,7 +321,7 @@ fn properties_key(binding: &BindingView) -> String {
         return if key.is_empty() { "~".to_owned() } else { key };
     }
     let digest = Base64UrlUnpadded::encode_string(&Sha256::digest(binding.arguments.as_bytes()));
-    format!("{key}~{digest:.12}")
+    format!("{key}~{digest:.DIGEST_CHARACTERS$}")
 }
 
 fn form_encoded(bytes: &[u8]) -> String {

@@ -85,13 +85,13 @@ async fn import_body(
     let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     let reports_progress = query.flag("progress");
     let is_dry_run = query.strict_flag("dry_run")?;
-    let is_restricted = check_operator_policies_editable(&node, &caller).is_err();
+    let keeps_operator_policies = check_operator_policies_editable(&node, &caller).is_err();
     let parse = move |file: &[u8]| -> Result<_, ImportError> {
         let mut parsed = match &vhost {
             Some(vhost) => definitions::parse_for_vhost(file, vhost)?,
             None => definitions::parse(file, query.text("default_vhost"))?,
         };
-        parsed.keeps_operator_policies = is_restricted;
+        parsed.keeps_operator_policies = keeps_operator_policies;
         Ok(parsed)
     };
 
@@ -100,25 +100,32 @@ async fn import_body(
             let file = file_in_form(&bytes).unwrap_or(&bytes);
             let preview = parse(file)
                 .and_then(|parsed| definitions::preview(&node, &caller.identity.name, parsed));
-            // `located` adds the place in the file to the error.
             ok(&preview.map_err(|error| error.with_line_number(file))?)
         })
         .await;
     }
 
-    let import = move |progress: &mut dyn FnMut(u64, u64)| {
+    let import = move |progress: ProgressCallback<'_>| {
         let file = file_in_form(&bytes).unwrap_or(&bytes);
         let actor = &caller.actor();
         parse(file)
             .and_then(|parsed| definitions::import(&node, actor, parsed, progress))
             .map_err(|error| error.with_line_number(file))
     };
-    if !reports_progress {
-        // The progress callback does nothing, because the client did not ask for reports.
-        run_blocking(move || Ok(import(&mut |_, _| ())?)).await?;
-        return no_content();
+    if reports_progress {
+        return import_with_progress(Box::new(move |progress| Ok(json!(import(progress)?))));
     }
+    let mut ignore_progress = |_, _| ();
+    run_blocking(move || Ok(import(&mut ignore_progress)?)).await?;
+    no_content()
+}
 
+/// Receives the number of imported objects and the total number.
+type ProgressCallback<'a> = &'a mut dyn FnMut(u64, u64);
+type ImportTask = Box<dyn FnOnce(ProgressCallback<'_>) -> Result<Value, ImportError> + Send>;
+
+/// Starts an import, and responds with its progress and its result as lines of JSON.
+fn import_with_progress(import: ImportTask) -> Reply {
     // The channel is unbounded, so that a client that does not read cannot block the import. It
     // gets only one line per 10,000 objects, and the body's size is limited.
     let (sender, mut lines) = mpsc::unbounded_channel();
@@ -128,7 +135,7 @@ async fn import_body(
         };
         let mut report_progress = |done, total| send_line(json!({ "done": done, "total": total }));
         match import(&mut report_progress) {
-            Ok(imported) => send_line(json!(imported)),
+            Ok(imported) => send_line(imported),
             Err(error) => {
                 send_line(json!({ "error": "not_imported", "reason": error.to_string() }));
             }

@@ -80,7 +80,7 @@ pub(crate) fn settings_json(node: &Node, vhost: &str, object: &Object) -> Result
             SettingValue::Flag(flag) => json!(flag),
             SettingValue::Other(kind) => json!({ "type": kind }),
         };
-        let (origin, by) = match &setting.origin {
+        let (origin, policy_name) = match &setting.origin {
             SettingOrigin::Argument => ("argument", None),
             SettingOrigin::Policy(name) => ("policy", Some(text(name))),
             SettingOrigin::OperatorPolicy(name) => ("operator policy", Some(text(name))),
@@ -89,7 +89,7 @@ pub(crate) fn settings_json(node: &Node, vhost: &str, object: &Object) -> Result
             key: setting.key.to_string(),
             value,
             origin,
-            by,
+            by: policy_name,
         }
     });
     Ok(json!(EffectiveSettings {

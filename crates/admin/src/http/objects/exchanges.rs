@@ -1,8 +1,8 @@
 //! `/api/exchanges`: lists, shows, declares and deletes exchanges.
 //!
 //! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
-//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
-//! virtual host. `Short` is a name of at most 255 bytes.
+//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the
+//! path's virtual host. `Short` is a name of at most 255 bytes.
 
 use std::borrow::Cow;
 
@@ -124,7 +124,7 @@ pub(crate) struct NewExchange {
 /// Declares an exchange.
 #[cfg_attr(test, utoipa::path(put, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", request_body = NewExchange))]
 pub(crate) async fn declare(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewExchange>,
 ) -> Reply {
@@ -142,8 +142,8 @@ pub(crate) async fn declare(
         arguments: body.arguments.0,
     });
     // Declaring an existing exchange succeeds too, so this lookup decides between 201 and 204.
-    let is_new = find(&change.shard, &name).is_err();
-    change.execute_and_respond(request).await?;
+    let is_new = find(&vhost_request.shard, &name).is_err();
+    vhost_request.execute_and_respond(request).await?;
     created(is_new)
 }
 
@@ -152,16 +152,16 @@ pub(crate) async fn declare(
     ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding and has no delayed messages"),
 )))]
 pub(crate) async fn delete(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
     let request = Request::ExchangeDelete {
-        exchange: find(&change.shard, &name)?.definition.name,
+        exchange: find(&vhost_request.shard, &name)?.definition.name,
         if_unused: query.strict_flag("if-unused")?,
         nowait: false,
     };
-    change.execute_and_respond(request).await
+    vhost_request.execute_and_respond(request).await
 }
 
 /// Returns an exchange, or fails with 404. The name `amq.default` means the default exchange.

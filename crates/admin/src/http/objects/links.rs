@@ -1,6 +1,6 @@
 //! The status of shovels, federation links and MQTT bridges, and changes to their definitions.
 //!
-//! All three are called links. A static link is defined in the settings, and any other by a
+//! All three are families of links. A static link is defined in the settings, and any other by a
 //! parameter, whose key consists of a virtual host, a component and a name. The function `change`
 //! applies a closure to a draft of the catalog, which stores users, permissions, virtual hosts and
 //! parameters, and then commits the draft.
@@ -66,7 +66,7 @@ struct Shovel {
     src_uri: String,
     dest_uri: String,
     #[serde(flatten)]
-    status: LinkStatus,
+    common: LinkStatus,
     /// The protocols, queues, exchanges, keys and addresses, such as `src_queue`.
     #[serde(flatten)]
     #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
@@ -85,7 +85,7 @@ struct FederationLink {
     /// The URI of the upstream, without the user name and password.
     uri: String,
     #[serde(flatten)]
-    shared: LinkStatus,
+    common: LinkStatus,
     /// `exchange` and `upstream_exchange`, or `queue`, `upstream_queue` and `consumer_tag`.
     #[serde(flatten)]
     #[cfg_attr(test, schema(value_type = std::collections::BTreeMap<String, String>))]
@@ -104,71 +104,83 @@ struct Bridge {
     /// The address that was tried last.
     uri: String,
     #[serde(flatten)]
-    shared: LinkStatus,
+    common: LinkStatus,
 }
 
-/// Returns the status of a link in the JSON format of its kind.
+/// Returns the status of a link in the JSON format of its family.
 fn describe(link: &Link) -> Value {
-    let key = &link.key;
     let status = link.status();
-    let route = link.route();
-    let shared = common_status(link, &status);
-    let error = if status.state == LinkState::Failed {
-        shared.last_error.clone()
-    } else {
-        None
-    };
-    let (shovel_state, federation_state) = match status.state {
-        LinkState::Starting => ("starting", "starting"),
-        LinkState::Running => ("running", "running"),
-        LinkState::Failed => ("terminated", "error"),
-        LinkState::Paused => ("terminated", "shutdown"),
-    };
+    match link.key.kind.family() {
+        Family::Shovel => json!(describe_shovel(link, status)),
+        Family::Federation => json!(describe_federation_link(link, status)),
+        Family::Bridge => json!(describe_bridge(link, status)),
+    }
+}
 
-    if key.kind.family() == Family::Bridge {
-        return json!(Bridge {
-            name: text_of(key.name.as_bytes()),
-            state: if shared.paused {
-                "paused"
-            } else {
-                federation_state
-            },
-            error,
-            uri: status.destination_uri,
-            shared,
-        });
-    }
-    if key.kind.family() == Family::Federation {
-        return json!(FederationLink {
-            id: key.id(),
-            upstream: text_of(key.upstream.as_bytes()),
-            status: federation_state,
-            error,
-            uri: status.source_uri,
-            shared,
-            route,
-        });
-    }
-    json!(Shovel {
-        name: text_of(key.name.as_bytes()),
-        state: shovel_state,
-        reason: error.or_else(|| shared.paused.then(|| "paused".to_owned())),
-        blocked_status: if status.blocked_reason.is_some() {
-            "blocked"
-        } else {
-            "running"
-        },
+fn describe_shovel(link: &Link, status: Status) -> Shovel {
+    let (state, reason) = match status.state {
+        LinkState::Starting => ("starting", None),
+        LinkState::Running => ("running", None),
+        LinkState::Failed => ("terminated", current_error(&status)),
+        LinkState::Paused => ("terminated", Some("paused".to_owned())),
+    };
+    let is_blocked = status.blocked_reason.is_some();
+    Shovel {
+        name: text_of(link.key.name.as_bytes()),
+        state,
+        reason,
+        blocked_status: if is_blocked { "blocked" } else { "running" },
+        route: link.route(),
+        common: common_status(link, &status),
         remaining: status.remaining,
         src_disconnects: status.source_disconnects,
         src_uri: status.source_uri,
         dest_uri: status.destination_uri,
-        status: shared,
-        route,
-    })
+    }
+}
+
+fn describe_federation_link(link: &Link, status: Status) -> FederationLink {
+    FederationLink {
+        id: link.key.id(),
+        upstream: text_of(link.key.upstream.as_bytes()),
+        status: match status.state {
+            LinkState::Starting => "starting",
+            LinkState::Running => "running",
+            LinkState::Failed => "error",
+            LinkState::Paused => "shutdown",
+        },
+        error: current_error(&status),
+        route: link.route(),
+        common: common_status(link, &status),
+        uri: status.source_uri,
+    }
+}
+
+fn describe_bridge(link: &Link, status: Status) -> Bridge {
+    Bridge {
+        name: text_of(link.key.name.as_bytes()),
+        state: match status.state {
+            LinkState::Starting => "starting",
+            LinkState::Running => "running",
+            LinkState::Failed => "error",
+            LinkState::Paused => "paused",
+        },
+        error: current_error(&status),
+        common: common_status(link, &status),
+        uri: status.destination_uri,
+    }
+}
+
+/// Returns the error of a link that is in the failed state.
+fn current_error(status: &Status) -> Option<String> {
+    if status.state != LinkState::Failed {
+        return None;
+    }
+    status.last_error.clone().map(|(error, _)| error)
 }
 
 fn common_status(link: &Link, status: &Status) -> LinkStatus {
-    let (last_error, at_ms) = status.last_error.clone().unzip();
+    let (last_error, last_error_ms) = status.last_error.clone().unzip();
     LinkStatus {
         node: host::node_name(),
         vhost: text_of(link.key.vhost.as_bytes()),
@@ -182,12 +194,12 @@ fn common_status(link: &Link, status: &Status) -> LinkStatus {
         lag: status.lag(),
         blocked: status.blocked_reason.clone(),
         last_error,
-        last_error_at: at_ms.map(log::format_timestamp),
+        last_error_at: last_error_ms.map(log::format_timestamp),
     }
 }
 
 /// Returns the links of one family in the virtual hosts that are visible to the caller.
-async fn find(
+async fn find_links(
     admin: &Admin,
     caller: &Caller,
     family: Family,
@@ -210,7 +222,7 @@ async fn find(
 }
 
 async fn list(admin: &Admin, caller: &Caller, family: Family, vhost: Option<&str>) -> Vec<Value> {
-    let links = find(admin, caller, family, vhost).await;
+    let links = find_links(admin, caller, family, vhost).await;
     links.iter().map(|link| describe(link)).collect()
 }
 
@@ -220,7 +232,7 @@ async fn find_shovel(
     vhost: &str,
     name: &str,
 ) -> Result<Arc<Link>, ApiError> {
-    find(admin, caller, Family::Shovel, Some(vhost))
+    find_links(admin, caller, Family::Shovel, Some(vhost))
         .await
         .into_iter()
         .find(|link| link.key.name.as_bytes() == name.as_bytes())
@@ -256,9 +268,8 @@ pub(crate) async fn show_shovel(
     Path((vhost, name)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    query.object_response(describe(
-        &*find_shovel(&admin, &caller, &vhost, &name).await?,
-    ))
+    let shovel = find_shovel(&admin, &caller, &vhost, &name).await?;
+    query.object_response(describe(&shovel))
 }
 
 /// Deletes a dynamic shovel.
@@ -281,14 +292,14 @@ pub(crate) async fn delete_shovel(
         )));
     }
     let key = [vhost.as_str(), SHOVEL, name.as_str()];
-    if admin
+    let is_protected = admin
         .node
         .catalog
         .read()
         .parameters
         .get(key)
-        .is_some_and(menzil_links::is_protected)
-    {
+        .is_some_and(menzil_links::is_protected);
+    if is_protected {
         return Err(ApiError::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "protected",
@@ -361,7 +372,7 @@ pub(crate) async fn restart_federation(
     Path((vhost, id, _)): Path<(String, String, String)>,
 ) -> Reply {
     caller.check_vhost_access(&admin.node, &vhost)?;
-    let mut links = find(&admin, &caller, Family::Federation, Some(&vhost))
+    let mut links = find_links(&admin, &caller, Family::Federation, Some(&vhost))
         .await
         .into_iter();
     links
@@ -395,7 +406,8 @@ pub(crate) async fn pause(
     caller: Caller,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> Reply {
-    set_paused(admin, caller, component, vhost, name, true).await
+    let is_paused = true;
+    set_paused(admin, caller, component, vhost, name, is_paused).await
 }
 
 /// Resumes a shovel, an `mqtt-bridge`, or the links of a federation upstream or set.
@@ -412,7 +424,8 @@ pub(crate) async fn resume(
     caller: Caller,
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> Reply {
-    set_paused(admin, caller, component, vhost, name, false).await
+    let is_paused = false;
+    set_paused(admin, caller, component, vhost, name, is_paused).await
 }
 
 async fn set_paused(

@@ -26,7 +26,8 @@ pub(crate) struct ParameterBody {
 #[cfg_attr(test, utoipa::path(get, path = "/api/parameters", tag = "parameters",
     responses((status = 200, body = Listing<schemas::Parameter>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    query.list_response(find(&node, &caller, None, None, None)?)
+    let filter = ParameterFilter::default();
+    query.list_response(find(&node, &caller, &filter)?)
 }
 
 /// Lists the parameters of a component.
@@ -38,7 +39,11 @@ pub(crate) async fn list_of_component(
     Path(component): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list_response(find(&node, &caller, Some(&component), None, None)?)
+    let filter = ParameterFilter {
+        component: Some(&component),
+        ..ParameterFilter::default()
+    };
+    query.list_response(find(&node, &caller, &filter)?)
 }
 
 /// Lists the parameters of a component in a virtual host.
@@ -50,7 +55,12 @@ pub(crate) async fn list_of_vhost(
     Path((component, vhost)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    query.list_response(find(&node, &caller, Some(&component), Some(&vhost), None)?)
+    let filter = ParameterFilter {
+        component: Some(&component),
+        vhost: Some(&vhost),
+        name: None,
+    };
+    query.list_response(find(&node, &caller, &filter)?)
 }
 
 /// Returns a parameter.
@@ -62,19 +72,35 @@ pub(crate) async fn show(
     Path((component, vhost, name)): Path<(String, String, String)>,
     query: Query,
 ) -> Reply {
-    let mut found = find(&node, &caller, Some(&component), Some(&vhost), Some(&name))?;
+    let filter = ParameterFilter {
+        component: Some(&component),
+        vhost: Some(&vhost),
+        name: Some(&name),
+    };
+    let mut found = find(&node, &caller, &filter)?;
     query.object_response(found.pop().ok_or_else(ApiError::not_found)?)
 }
 
-/// Returns the parameters with the given component, virtual host and name, where `None` matches
-/// any. A link's passwords are masked, except for its creator and for administrators.
+/// Selects parameters. A field that is `None` matches any value.
+#[derive(Default)]
+struct ParameterFilter<'a> {
+    component: Option<&'a str>,
+    vhost: Option<&'a str>,
+    name: Option<&'a str>,
+}
+
+/// Returns the selected parameters. A link's passwords are masked, except for its creator and for
+/// administrators.
 fn find(
     node: &Node,
     caller: &Caller,
-    component: Option<&str>,
-    vhost: Option<&str>,
-    name: Option<&str>,
+    filter: &ParameterFilter<'_>,
 ) -> Result<Vec<Value>, ApiError> {
+    let &ParameterFilter {
+        component,
+        vhost,
+        name,
+    } = filter;
     let shards = match vhost {
         Some(vhost) => vec![caller.accessible_shard(node, vhost)?],
         None => caller
@@ -94,7 +120,8 @@ fn find(
     let user = Some(caller.name());
     let is_administrator = caller.require_administrator().is_ok();
     let shown = found.map(|mut parameter| {
-        if is_link(&parameter.component) && !is_administrator && parameter.created_by != user {
+        let may_read_passwords = is_administrator || parameter.created_by == user;
+        if is_link(&parameter.component) && !may_read_passwords {
             super::links::passwords::mask(&mut parameter.value);
         }
         json!(parameter)
@@ -119,10 +146,10 @@ pub(crate) async fn put(
     // An invalid body is reported only after the permission check.
     let Body(body) = body?;
     if is_link(&component) {
-        // No previous definition is expected, so the new one replaces whatever is stored.
-        return created(
-            super::links::put(node, caller, [vhost, component, name], body.value, None).await?,
-        );
+        let key = [vhost, component, name];
+        let expected_definition = None;
+        let is_new = super::links::put(node, caller, key, body.value, expected_definition).await?;
+        return created(is_new);
     }
     if component != VHOST_LIMITS {
         return Err(ApiError::bad_request(format_args!(
@@ -156,8 +183,9 @@ pub(crate) async fn delete(
         if component != VHOST_LIMITS {
             return require_removed(draft.remove_parameter([&vhost, &component, &name]));
         }
-        // Limits are stored with their virtual host. `removed` fails with 404 if there are none.
-        require_removed(!draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty())?;
+        // Limits are stored with their virtual host.
+        let has_limits = !draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty();
+        require_removed(has_limits)?;
         draft.change_vhost(&vhost, |vhost| vhost.limits.0.clear())
     })
     .await?;
@@ -222,7 +250,7 @@ pub(crate) async fn put_global(
     Path(name): Path<String>,
     body: Result<Body<ParameterBody>, ApiError>,
 ) -> Reply {
-    check_global(&caller, &name)?;
+    check_global_changeable(&caller, &name)?;
     let Body(body) = body?;
     created(
         change(node, caller, move |draft| {
@@ -244,7 +272,7 @@ pub(crate) async fn delete_global(
     caller: Caller,
     Path(name): Path<String>,
 ) -> Reply {
-    check_global(&caller, &name)?;
+    check_global_changeable(&caller, &name)?;
     change(node, caller, move |draft| {
         require_removed(draft.catalog.global_parameters.remove([name]))
     })
@@ -254,7 +282,7 @@ pub(crate) async fn delete_global(
 
 /// Requires an administrator for the cluster name, because the federation links of all virtual
 /// hosts name their queues after it.
-fn check_global(caller: &Caller, name: &str) -> Result<(), ApiError> {
+fn check_global_changeable(caller: &Caller, name: &str) -> Result<(), ApiError> {
     if name == CLUSTER_NAME {
         return caller.require_administrator();
     }

@@ -1,10 +1,7 @@
 //! `/api/policies` and `/api/operator-policies`: lists, sets and deletes policies.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
-//!
-//! Both kinds share their implementation, whose Boolean argument `is_operator` is true for operator
-//! policies.
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
+//! virtual host.
 
 use std::time::Instant;
 
@@ -23,6 +20,18 @@ use crate::http::request::read_request::{ReadRequest, extend_object, or_not_foun
 use crate::policies;
 
 type PolicyPath = Path<(String, String)>;
+
+#[derive(Clone, Copy)]
+enum PolicyKind {
+    Regular,
+    Operator,
+}
+
+impl PolicyKind {
+    fn is_operator(self) -> bool {
+        matches!(self, Self::Operator)
+    }
+}
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -61,7 +70,7 @@ impl From<NewPolicy> for PolicyParts {
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .respond_with(|request, _| list_policies(request, false))
+        .respond_with(|request, _| list_policies(request, PolicyKind::Regular))
         .await
 }
 
@@ -79,7 +88,7 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
     request
         .query
-        .object_response(find(request.shard()?, &name, false)?)
+        .object_response(find(request.shard()?, &name, PolicyKind::Regular)?)
 }
 
 /// Creates or replaces a policy, and responds once it is applied.
@@ -89,12 +98,12 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): PolicyPath) -> R
 #[cfg_attr(test, utoipa::path(put, path = "/api/policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): PolicyPath,
     query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    run_blocking(move || set(&change, &name, false, &query, body)).await
+    run_blocking(move || set(&vhost_request, &name, PolicyKind::Regular, &query, body)).await
 }
 
 /// Deletes a policy.
@@ -102,8 +111,8 @@ pub(crate) async fn put(
     test,
     utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")
 )]
-pub(crate) async fn delete(change: VhostRequest, Path((_, name)): PolicyPath) -> Reply {
-    run_blocking(move || clear(&change, &name, false)).await
+pub(crate) async fn delete(vhost_request: VhostRequest, Path((_, name)): PolicyPath) -> Reply {
+    run_blocking(move || clear(&vhost_request, &name, PolicyKind::Regular)).await
 }
 
 /// Lists the operator policies of all virtual hosts.
@@ -112,7 +121,7 @@ pub(crate) async fn delete(change: VhostRequest, Path((_, name)): PolicyPath) ->
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
     request
-        .respond_with(|request, _| list_policies(request, true))
+        .respond_with(|request, _| list_policies(request, PolicyKind::Operator))
         .await
 }
 
@@ -130,20 +139,20 @@ pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
 pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
     request
         .query
-        .object_response(find(request.shard()?, &name, true)?)
+        .object_response(find(request.shard()?, &name, PolicyKind::Operator)?)
 }
 
 /// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
 #[cfg_attr(test, utoipa::path(put, path = "/api/operator-policies/{vhost}/{name}", tag = "policies", request_body = NewPolicy,
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put_operators(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): PolicyPath,
     query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    check_operator_policies_editable(&change.node, &change.caller)?;
-    run_blocking(move || set(&change, &name, true, &query, body)).await
+    check_operator_policies_editable(&vhost_request.node, &vhost_request.caller)?;
+    run_blocking(move || set(&vhost_request, &name, PolicyKind::Operator, &query, body)).await
 }
 
 /// Deletes an operator policy.
@@ -155,9 +164,12 @@ pub(crate) async fn put_operators(
         tag = "policies"
     )
 )]
-pub(crate) async fn delete_operators(change: VhostRequest, Path((_, name)): PolicyPath) -> Reply {
-    check_operator_policies_editable(&change.node, &change.caller)?;
-    run_blocking(move || clear(&change, &name, true)).await
+pub(crate) async fn delete_operators(
+    vhost_request: VhostRequest,
+    Path((_, name)): PolicyPath,
+) -> Reply {
+    check_operator_policies_editable(&vhost_request.node, &vhost_request.caller)?;
+    run_blocking(move || clear(&vhost_request, &name, PolicyKind::Operator)).await
 }
 
 /// Fails if the settings disable changes to operator policies. Like `rabbitmqctl`, the control
@@ -178,26 +190,31 @@ pub(crate) fn check_operator_policies_editable(
     Ok(())
 }
 
-fn list_policies(request: &ReadRequest, is_operator: bool) -> Reply {
+fn list_policies(request: &ReadRequest, kind: PolicyKind) -> Reply {
     let mut items = Vec::new();
     // Counting the objects that use each policy can take long, so the counts are omitted after this
     // deadline.
     let deadline = Instant::now() + policy_usage::MATCHING_TIME_MAX;
     for shard in &request.shards {
         let mut definitions = shard.policies();
-        definitions.retain(|policy| policy.is_operator == is_operator);
+        definitions.retain(|policy| policy.is_operator == kind.is_operator());
         if request.query.flag("usage") && !definitions.is_empty() {
-            let used = if Instant::now() < deadline {
-                policy_usage::count(shard, &request.queues(shard), is_operator, deadline)
+            let usage_by_policy = if Instant::now() < deadline {
+                policy_usage::count(shard, &request.queues(shard), kind.is_operator(), deadline)
             } else {
                 None
             };
-            items.extend(definitions.iter().zip(1..).map(|(policy, precedence)| {
-                let usage = used
+            for (policy, precedence) in definitions.iter().zip(1..) {
+                let usage = usage_by_policy
                     .as_ref()
-                    .map(|used| used.get(&policy.name).copied().unwrap_or_default());
-                policies::json_with_usage(&shard.name, policy, Some(precedence), usage)
-            }));
+                    .map(|counts| counts.get(&policy.name).copied().unwrap_or_default());
+                items.push(policies::json_with_usage(
+                    &shard.name,
+                    policy,
+                    Some(precedence),
+                    usage,
+                ));
+            }
         } else {
             definitions.sort_by_key(|policy| policy.priority);
             items.extend(
@@ -210,32 +227,38 @@ fn list_policies(request: &ReadRequest, is_operator: bool) -> Reply {
     request.query.list_response(items)
 }
 
-fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, ApiError> {
+fn find(shard: &ShardDriver, name: &str, kind: PolicyKind) -> Result<Value, ApiError> {
     let policy = shard.policies().into_iter().find(|policy| {
-        policy.is_operator == is_operator && policy.name.as_bytes() == name.as_bytes()
+        policy.is_operator == kind.is_operator() && policy.name.as_bytes() == name.as_bytes()
     });
     Ok(policies::json(&shard.name, &or_not_found(policy)?))
 }
 
 fn set(
-    change: &VhostRequest,
+    vhost_request: &VhostRequest,
     name: &str,
-    is_operator: bool,
+    kind: PolicyKind,
     query: &Query,
     body: NewPolicy,
 ) -> Reply {
     let parts = body.into();
     // An invalid policy needs no permission checks, because `policies::set` refuses it below.
-    if let Ok(policy) = parse_policy(name, is_operator, &parts) {
-        check_redirection(change, &policy)?;
-        check_backlogs(change, name, Some(policy))?;
+    if let Ok(policy) = parse_policy(name, kind.is_operator(), &parts) {
+        check_redirection(vhost_request, &policy)?;
+        check_shared_subscriptions(vhost_request, name, Some(policy))?;
     }
-    let is_new = find(&change.shard, name, is_operator).is_err();
-    let set = policies::set(&change.node, &change.shard, name, is_operator, &parts)?;
+    let is_new = find(&vhost_request.shard, name, kind).is_err();
+    let result = policies::set(
+        &vhost_request.node,
+        &vhost_request.shard,
+        name,
+        kind.is_operator(),
+        &parts,
+    )?;
     if query.flag("describe") {
-        return ok(&validate_policy(&change.shard, set)?);
+        return ok(&validate_policy(&vhost_request.shard, result)?);
     }
-    set.map_err(invalid)?;
+    result.map_err(validation_error)?;
     created(is_new)
 }
 
@@ -244,10 +267,13 @@ fn set(
 /// The caller needs the permissions that the same arguments need in a declaration, for every name
 /// that the policy can match. A policymaker with no permissions and no topic restrictions only
 /// manages policies for others, and is exempt.
-fn check_redirection(change: &VhostRequest, policy: &PolicyDefinition) -> Result<(), Denial> {
-    let shard = &change.shard;
-    let identity = &change.caller.identity;
-    let owner = Owner::from_identity(&change.node.users, identity);
+fn check_redirection(
+    vhost_request: &VhostRequest,
+    policy: &PolicyDefinition,
+) -> Result<(), Denial> {
+    let shard = &vhost_request.shard;
+    let identity = &vhost_request.caller.identity;
+    let owner = Owner::from_identity(&vhost_request.node.users, identity);
     let vhost = shard.name.as_bytes();
     let has_right = |right| identity.authority.allows_some_name(vhost, right);
     if owner.is_administrator() {
@@ -292,14 +318,14 @@ fn check_redirection(change: &VhostRequest, policy: &PolicyDefinition) -> Result
 ///
 /// `policy` is the new definition, or `None` for a deletion. A deletion can remove messages too,
 /// because the next matching policy then applies.
-fn check_backlogs(
-    change: &VhostRequest,
+fn check_shared_subscriptions(
+    vhost_request: &VhostRequest,
     name: &str,
     policy: Option<PolicyDefinition>,
 ) -> Result<(), Denial> {
-    let shard = &change.shard;
+    let shard = &vhost_request.shard;
     let vhost = shard.name.as_bytes();
-    let owner = Owner::from_identity(&change.node.users, &change.caller.identity);
+    let owner = Owner::from_identity(&vhost_request.node.users, &vhost_request.caller.identity);
     if owner.is_administrator() || !owner.has_topic_restrictions(vhost) {
         return Ok(());
     }
@@ -307,11 +333,12 @@ fn check_backlogs(
     let mut policies = shard.inspect(Shard::view_policies);
     policies.replace(&Name::truncated_from(name.as_bytes()), policy);
     for id in shard.inspect(Shard::shared_queues) {
-        if let Some(queue) = shard.inspect(|shard| shard.queue_name_if_limit_lowered(id, &policies))
-            && owner
-                .check(vhost, Subject::Queue(queue.as_bytes(), Right::Read))
-                .is_err()
-        {
+        let Some(queue) = shard.inspect(|shard| shard.queue_name_if_limit_lowered(id, &policies))
+        else {
+            continue;
+        };
+        let subject = Subject::Queue(queue.as_bytes(), Right::Read);
+        if owner.check(vhost, subject).is_err() {
             return Err(owner.denial(format_args!(
                 "may not read the shared subscription '{queue}', and a length limit could remove \
                  its messages: narrow the policy's pattern, or ask an administrator"
@@ -324,14 +351,15 @@ fn check_backlogs(
 /// Returns the policy and the kinds of object that it can affect, or its errors in plain words.
 pub(crate) fn validate_policy(
     shard: &ShardDriver,
-    set: Result<PolicyDefinition, Vec<PolicyError>>,
+    result: Result<PolicyDefinition, Vec<PolicyError>>,
 ) -> Result<Value, ApiError> {
-    let policy = set.map_err(invalid_in_plain_words)?;
+    let policy = result.map_err(invalid_in_plain_words)?;
     let PolicyReach { exchanges, queues } = PolicyReach::of(&policy);
-    let mut shown = policies::json(&shard.name, &policy);
-    let more = json!({"operator": policy.is_operator, "exchanges": exchanges, "queues": queues});
-    extend_object(&mut shown, more);
-    Ok(shown)
+    let mut object = policies::json(&shard.name, &policy);
+    let scope_fields =
+        json!({"operator": policy.is_operator, "exchanges": exchanges, "queues": queues});
+    extend_object(&mut object, scope_fields);
+    Ok(object)
 }
 
 pub(crate) fn invalid_in_plain_words(errors: Vec<PolicyError>) -> ApiError {
@@ -340,7 +368,7 @@ pub(crate) fn invalid_in_plain_words(errors: Vec<PolicyError>) -> ApiError {
 }
 
 /// Reports each error both in RabbitMQ's wording, which tools match, and in plain words.
-fn invalid(errors: Vec<PolicyError>) -> ApiError {
+fn validation_error(errors: Vec<PolicyError>) -> ApiError {
     let mut lines: Vec<_> = errors
         .into_iter()
         .flat_map(|error| [error.text, error.plain])
@@ -349,9 +377,14 @@ fn invalid(errors: Vec<PolicyError>) -> ApiError {
     ApiError::bad_request(format_args!("Validation failed\n\n{}\n", lines.join("\n")))
 }
 
-fn clear(change: &VhostRequest, name: &str, is_operator: bool) -> Reply {
-    check_backlogs(change, name, None)?;
-    if policies::clear(&change.node, &change.shard, name, is_operator)? {
+fn clear(vhost_request: &VhostRequest, name: &str, kind: PolicyKind) -> Reply {
+    check_shared_subscriptions(vhost_request, name, None)?;
+    if policies::clear(
+        &vhost_request.node,
+        &vhost_request.shard,
+        name,
+        kind.is_operator(),
+    )? {
         no_content()
     } else {
         Err(ApiError::not_found())

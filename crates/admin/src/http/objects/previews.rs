@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use menzil_core::{PolicyOutcome, QueueView, Right, Shard};
 use menzil_model::Name;
 use menzil_model::fact::PolicyDefinition;
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::metadata::catalog::Permission;
 use menzil_node::monitoring::views;
 
@@ -93,39 +94,47 @@ pub(crate) async fn policy(
     if draft.operator {
         caller.require_administrator()?;
     }
-    let work = move || {
-        let policy = parse_policy(&draft.name, draft.operator, &draft.policy.into())
-            .map_err(invalid_in_plain_words)?;
-        let name = &policy.name;
-        let layered: BTreeSet<_> = shard
-            .policies()
-            .into_iter()
-            .filter(|other| other.is_operator == policy.is_operator && is_layered(other))
-            .map(|other| other.name)
-            .collect();
-        // A trial tells for each object which policy wins before and after the change.
-        let trial = shard.inspect(Shard::view_policies).trial(policy.clone());
-        let queues = views::queues(&shard).map(|view| (view.definition.name.clone(), view));
-        let exchanges = views::exchanges(&shard).map(|view| (view.definition.name, ()));
+    request
+        .respond_with(move |_, _| {
+            let policy = parse_policy(&draft.name, draft.operator, &draft.policy.into())
+                .map_err(invalid_in_plain_words)?;
+            ok(&preview_policy(&shard, &policy)?)
+        })
+        .await
+}
 
-        let mut preview = PolicyPreview::default();
-        visit_by_name(queues, |object, queue| {
-            let outcome = trial.of_queue(&queue.definition);
-            preview.queues.add(name, object, outcome);
-            // The policy can affect a queue if it wins, or if the winner may inherit from it.
-            let includes_policy = |winner: &Name| winner == name || layered.contains(winner);
-            if outcome.matches && outcome.after.is_some_and(includes_policy) {
-                preview.messages.add(&policy, queue);
-            }
-        })?;
-        visit_by_name(exchanges, |object, ()| {
-            preview
-                .exchanges
-                .add(name, object, trial.of_exchange(object));
-        })?;
-        ok(&preview)
-    };
-    request.respond_with(|_, _| work()).await
+fn preview_policy(
+    shard: &ShardDriver,
+    policy: &PolicyDefinition,
+) -> Result<PolicyPreview, ApiError> {
+    let name = &policy.name;
+    let layered_policies: BTreeSet<_> = shard
+        .policies()
+        .into_iter()
+        .filter(|other| other.is_operator == policy.is_operator && is_layered(other))
+        .map(|other| other.name)
+        .collect();
+    // A trial tells for each object which policy wins before and after the change.
+    let trial = shard.inspect(Shard::view_policies).trial(policy.clone());
+    let queues = views::queues(shard).map(|view| (view.definition.name.clone(), view));
+    let exchanges = views::exchanges(shard).map(|view| (view.definition.name, ()));
+
+    let mut preview = PolicyPreview::default();
+    visit_by_name(queues, |object, queue| {
+        let outcome = trial.of_queue(&queue.definition);
+        preview.queues.add(name, object, outcome);
+        // The policy can affect a queue if it wins, or if the winner may inherit from it.
+        let includes_policy = |winner: &Name| winner == name || layered_policies.contains(winner);
+        if outcome.matches && outcome.after.is_some_and(includes_policy) {
+            preview.messages.add(policy, queue);
+        }
+    })?;
+    visit_by_name(exchanges, |object, ()| {
+        preview
+            .exchanges
+            .add(name, object, trial.of_exchange(object));
+    })?;
+    Ok(preview)
 }
 
 fn is_layered(policy: &PolicyDefinition) -> bool {
@@ -167,9 +176,11 @@ impl PolicyMatches {
         self.matching += 1;
         if wins {
             self.winning += 1;
-        }
-        if let Some(other) = outcome.before.filter(|other| wins && *other != policy) {
-            *self.displaced.entry(text(other)).or_default() += 1;
+            if let Some(previous) = outcome.before
+                && previous != policy
+            {
+                *self.displaced.entry(text(previous)).or_default() += 1;
+            }
         }
         if self.items.len() < POLICY_ITEMS_MAX {
             self.items.push(PolicyMatch {
@@ -271,16 +282,16 @@ fn match_names(
 }
 
 /// Visits the objects in the order of their names. Fails if that takes longer than
-/// [`MATCHING_MAX`].
+/// [`MATCHING_TIME_MAX`].
 fn visit_by_name<T>(
     objects: impl Iterator<Item = (Name, T)>,
     mut visit: impl FnMut(&Name, &T),
 ) -> Result<(), ApiError> {
     let mut objects: Vec<_> = objects.collect();
     objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-    let began = Instant::now();
+    let started_at = Instant::now();
     for (name, object) in &objects {
-        if began.elapsed() > MATCHING_MAX {
+        if started_at.elapsed() > MATCHING_TIME_MAX {
             return Err(ApiError::bad_request(
                 "the patterns take too long to match for a preview; use simpler ones",
             ));
@@ -293,4 +304,4 @@ fn visit_by_name<T>(
 const POLICY_ITEMS_MAX: usize = 50;
 const PERMITTED_NAMES_MAX: usize = 20;
 /// The time limit for matching all objects of one kind.
-const MATCHING_MAX: Duration = Duration::from_secs(2);
+const MATCHING_TIME_MAX: Duration = Duration::from_secs(2);

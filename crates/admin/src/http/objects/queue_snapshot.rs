@@ -1,10 +1,10 @@
-//! A copy of a virtual host's queues, which live streams share while it is recent.
+//! A snapshot of a virtual host's queues, which live streams share while it is recent.
 //!
 //! A live stream is a response that repeats some requests and sends their results to the console.
 //!
 //! Copying 50,000 queues takes tens of milliseconds, too long to repeat for every open console. A
-//! shared copy is never older than the stream that uses it, so a client always sees its own changes.
-//! Other requests make their own copy.
+//! shared snapshot is never older than the stream that uses it, so a client always sees its own
+//! changes. Other requests take their own snapshot.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -73,15 +73,15 @@ impl QueueSnapshot {
         field: &str,
         compute: impl FnOnce() -> Arc<[Value]>,
     ) -> Arc<[Value]> {
-        let mut known = self.sort_keys.lock();
-        if known.len() >= SORT_FIELDS_MAX && !known.contains_key(field) {
-            known.clear();
+        let mut cache = self.sort_keys.lock();
+        if cache.len() >= SORT_FIELDS_MAX && !cache.contains_key(field) {
+            cache.clear();
         }
-        Arc::clone(known.entry(field.to_owned()).or_insert_with(compute))
+        Arc::clone(cache.entry(field.to_owned()).or_insert_with(compute))
     }
 }
 
-/// The shared copies of a node.
+/// The shared snapshot of each virtual host.
 #[derive(Default)]
 pub(crate) struct SharedSnapshots(Mutex<Map<ShardId, Arc<QueueSnapshot>>>);
 
@@ -100,13 +100,13 @@ impl LiveRequest {
         if let Some(shared) = shared.filter(|shared| shared.taken_at >= self.stream_opened_at) {
             return shared;
         }
-        let began = thread_cpu_time();
+        let cpu_time_before = thread_cpu_time();
         let snapshot = Arc::new(QueueSnapshot::from_shard(shard));
         if snapshot.queues.len() < SHARED_QUEUES_MIN {
             return snapshot;
         }
 
-        let lifetime = thread_cpu_time().saturating_sub(began) * LIFETIME_PER_COPY_TIME;
+        let lifetime = thread_cpu_time().saturating_sub(cpu_time_before) * LIFETIME_PER_COPY_TIME;
         let snapshots = Arc::clone(&self.snapshots);
         let id = shard.id;
         let taken_at = snapshot.taken_at;

@@ -1,8 +1,8 @@
 //! `/api/queues`: lists, shows, declares, purges and deletes queues.
 //!
 //! `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that a request
-//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
-//! virtual host. `Short` is a name of at most 255 bytes.
+//! covers. The extractor `VhostRequest` holds the caller and the shard, which is the state of the
+//! path's virtual host. `Short` is a name of at most 255 bytes.
 
 mod storage;
 
@@ -65,11 +65,10 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
         .iter()
         .map(|shard| replicas(&request.node, shard))
         .collect();
-    // The counter adds the fields about where messages are stored, if the request needs them.
-    let counter = StorageCounter::for_request(request);
+    let storage_counter = StorageCounter::for_request(request);
 
     let mut items = Vec::new();
-    let mut keys = Vec::new();
+    let mut sort_keys = Vec::new();
     for ((shard, snapshot), replicas) in request.shards.iter().zip(&snapshots).zip(&replicas) {
         let shard_items = || {
             snapshot.queues().map(|(name, queue)| Item {
@@ -79,7 +78,7 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
                 replicas,
                 queue,
                 rates,
-                counter,
+                storage_counter,
                 sort_key: None,
             })
         };
@@ -87,10 +86,13 @@ fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
         // A snapshot caches its sort keys, so requests that share it compute them only once.
         if let Some(field) = request.query.text("sort") {
             let compute = || shard_items().map(|item| item.sort_key(field)).collect();
-            keys.push(snapshot.sort_keys(field, compute));
+            sort_keys.push(snapshot.sort_keys(field, compute));
         }
     }
-    for (item, key) in items.iter_mut().zip(keys.iter().flat_map(|keys| &**keys)) {
+    for (item, key) in items
+        .iter_mut()
+        .zip(sort_keys.iter().flat_map(|shard_keys| shard_keys.iter()))
+    {
         item.sort_key = Some(key);
     }
 
@@ -125,30 +127,12 @@ fn queue_reply(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply 
         replicas: &replicas(node, shard),
         queue,
         rates,
-        counter: StorageCounter::for_request(request),
+        storage_counter: StorageCounter::for_request(request),
         sort_key: None,
     }
     .json();
 
-    let mut readers = Vec::new();
-    if request.query.text("consumer_details") != Some("false") {
-        readers.extend(views::consumers_of(shard, name.as_bytes()));
-        readers.extend(streams::as_consumers(node, shard, Some(name.as_bytes())));
-    }
-    let tag = |predicate: fn(&ConsumerView) -> bool| {
-        let (consumer, _) = readers.iter().find(|(consumer, _)| predicate(consumer))?;
-        Some(text(&consumer.tag))
-    };
-    let details: Value = readers
-        .iter()
-        .map(|(consumer, progress)| consumers::json(request, shard, consumer.clone(), progress))
-        .collect();
-    let consumer_fields = json!({
-        "consumer_details": details,
-        "exclusive_consumer_tag": tag(|consumer| consumer.exclusive),
-        "single_active_consumer_tag": tag(|consumer| consumer.single_active == Some(true)),
-    });
-    extend_object(&mut object, consumer_fields);
+    extend_object(&mut object, consumer_fields(request, shard, name));
     if let Some(owner) = queue.owner.and_then(|id| views::connection(node, id)) {
         extend_object(
             &mut object,
@@ -156,6 +140,34 @@ fn queue_reply(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply 
         );
     }
     request.query.object_response(object)
+}
+
+/// Returns the fields that describe the consumers of the queue `name`.
+fn consumer_fields(request: &ReadRequest, shard: &ShardDriver, name: &Short) -> Value {
+    let mut queue_consumers = Vec::new();
+    if request.query.text("consumer_details") != Some("false") {
+        queue_consumers.extend(views::consumers_of(shard, name.as_bytes()));
+        queue_consumers.extend(streams::as_consumers(
+            &request.node,
+            shard,
+            Some(name.as_bytes()),
+        ));
+    }
+    let first_tag_where = |predicate: fn(&ConsumerView) -> bool| {
+        let (consumer, _) = queue_consumers
+            .iter()
+            .find(|(consumer, _)| predicate(consumer))?;
+        Some(text(&consumer.tag))
+    };
+    let details: Value = queue_consumers
+        .iter()
+        .map(|(consumer, progress)| consumers::json(request, shard, consumer.clone(), progress))
+        .collect();
+    json!({
+        "consumer_details": details,
+        "exclusive_consumer_tag": first_tag_where(|consumer| consumer.exclusive),
+        "single_active_consumer_tag": first_tag_where(|consumer| consumer.single_active == Some(true)),
+    })
 }
 
 #[derive(Deserialize)]
@@ -183,7 +195,7 @@ pub(crate) struct NewQueue {
 /// Declares a queue.
 #[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}", tag = "queues", request_body = NewQueue))]
 pub(crate) async fn declare(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewQueue>,
 ) -> Reply {
@@ -202,8 +214,8 @@ pub(crate) async fn declare(
         // Only a server-named queue needs randomness.
         entropy: 0,
     });
-    let is_new = find(&change.shard, &name).is_err();
-    change.execute_and_respond(request).await?;
+    let is_new = find(&vhost_request.shard, &name).is_err();
+    vhost_request.execute_and_respond(request).await?;
     created(is_new)
 }
 
@@ -213,11 +225,12 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
     if kind.is_empty() || arguments.find(QUEUE_TYPE_ARGUMENT.as_bytes()).is_some() {
         return arguments;
     }
-    let more = TableBuilder::new().field(
+    let type_argument = TableBuilder::new().field(
         QUEUE_TYPE_ARGUMENT,
         menzil_model::Value::LongString(kind.as_bytes()),
     );
-    Table::copy_from(&[arguments.as_bytes(), more.build().as_bytes()].concat()).unwrap_or(arguments)
+    Table::copy_from(&[arguments.as_bytes(), type_argument.build().as_bytes()].concat())
+        .unwrap_or(arguments)
 }
 
 /// Deletes a queue and its messages.
@@ -227,12 +240,12 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
     ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
 )))]
 pub(crate) async fn delete(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
     let request = Request::QueueDelete {
-        queue: find(&change.shard, &name)?.definition.name,
+        queue: find(&vhost_request.shard, &name)?.definition.name,
         if_unused: query.strict_flag("if-unused")?,
         if_empty: query.strict_flag("if-empty")?,
         nowait: false,
@@ -245,7 +258,7 @@ pub(crate) async fn delete(
             .view_queue(name.as_bytes())
             .is_none_or(|queue| queue.ready + queue.unsettled <= bound)
     };
-    change
+    vhost_request
         .execute(move |mut client| async move { client.call_if(request, is_within_bound).await })
         .await?
         .ok_or_else(|| message_bound::exceeded_error(bound, 0))?;
@@ -257,9 +270,12 @@ pub(crate) async fn delete(
     test,
     utoipa::path(delete, path = "/api/queues/{vhost}/{name}/contents", tag = "queues")
 )]
-pub(crate) async fn purge(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
-    let queue = find(&change.shard, &name)?.definition.name;
-    change
+pub(crate) async fn purge(
+    vhost_request: VhostRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
+    let queue = find(&vhost_request.shard, &name)?.definition.name;
+    vhost_request
         .execute_and_respond(Request::QueuePurge {
             queue,
             nowait: false,
@@ -287,7 +303,7 @@ struct Item<'a> {
     replicas: &'a Value,
     queue: &'a QueueView,
     rates: &'a Rates<'a>,
-    counter: Option<StorageCounter>,
+    storage_counter: Option<StorageCounter>,
     /// The value of the field that the request sorts by.
     sort_key: Option<&'a Value>,
 }
@@ -321,11 +337,12 @@ impl ListItem for Item<'_> {
                 json!({ "first_offset": first, "next_offset": next, "offset_lag": lag }),
             );
         }
-        if self.queue.definition.durable && !self.queue.definition.exclusive {
+        let is_replicated = self.queue.definition.durable && !self.queue.definition.exclusive;
+        if is_replicated {
             extend_object(&mut object, self.replicas.clone());
         }
-        if let Some(counter) = self.counter {
-            counter.add_fields(&mut object, self.shard, self.queue);
+        if let Some(storage_counter) = self.storage_counter {
+            storage_counter.add_fields(&mut object, self.shard, self.queue);
         }
         self.rates.add_fields(
             &mut object,
@@ -339,13 +356,14 @@ impl ListItem for Item<'_> {
     }
 
     fn field(&self, path: &str) -> Option<Value> {
-        match SIMPLE_FIELDS.iter().find(|(field, _)| *field == path) {
-            Some((_, get)) => Some(get(self)),
-            None => MessageAges::field(path, || ages(self)).or_else(|| {
-                self.rates
-                    .field(&ObjectMetrics::from_queue(self.shard.id, self.queue), path)
-            }),
+        if let Some((_, get)) = SIMPLE_FIELDS.iter().find(|(field, _)| *field == path) {
+            return Some(get(self));
         }
+        if let Some(age) = MessageAges::field(path, || ages(self)) {
+            return Some(age);
+        }
+        let metrics = ObjectMetrics::from_queue(self.shard.id, self.queue);
+        self.rates.field(&metrics, path)
     }
 }
 
@@ -372,11 +390,11 @@ fn capacity(item: &Item<'_>) -> Value {
 }
 
 /// The name of a JSON field, and the function that computes its value.
-type Field = (&'static str, fn(&Item<'_>) -> Value);
+type FieldGetter = (&'static str, fn(&Item<'_>) -> Value);
 
 /// The fields that can be computed separately, so that sorting 50,000 queues by one of them is
 /// cheap.
-const SIMPLE_FIELDS: [Field; 18] = [
+const SIMPLE_FIELDS: [FieldGetter; 18] = [
     ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),

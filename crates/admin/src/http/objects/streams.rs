@@ -1,8 +1,8 @@
 //! `/api/queues/{vhost}/{name}/stream`: the offsets and readers of a stream, and its truncation.
 //!
 //! A reader is a connected consumer of a stream. A stored offset is the last offset that a named
-//! consumer has processed. Links, such as shovels, store offsets too. The extractor `VhostRequest` holds
-//! the caller and the shard, which is the state of the path's virtual host.
+//! consumer has processed. Links, such as shovels, store offsets too. The extractor `VhostRequest`
+//! holds the caller and the shard, which is the state of the path's virtual host.
 
 pub(crate) mod clients;
 pub(crate) mod messages;
@@ -89,12 +89,15 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         next_offset: summary.next_offset,
         first_time: summary.first_time_ms.map(format_timestamp),
         bytes: summary.bytes,
-        readers: readers.iter().map(|view| reader(&request, view)).collect(),
+        readers: readers
+            .iter()
+            .map(|view| describe_reader(&request, view))
+            .collect(),
         stored_offsets: stored.collect(),
     })
 }
 
-fn reader(request: &ReadRequest, view: &ReaderView) -> StreamReader {
+fn describe_reader(request: &ReadRequest, view: &ReaderView) -> StreamReader {
     let (connection, consumer_tag) = match &view.kind {
         ReaderKind::Consumer { channel, tag } => (channel.connection, text(tag)),
         ReaderKind::Subscription {
@@ -153,7 +156,7 @@ async fn committed_view(request: &ReadRequest, name: &Short) -> Result<StreamVie
     let shard = request.shard()?;
     let view = shard.inspect(|shard| shard.view_stream(name.as_bytes()));
     request.node.log.sync(&shard.commit_progress).await?;
-    view.ok_or_else(|| no_stream(shard, name))
+    view.ok_or_else(|| stream_not_found(shard, name))
 }
 
 #[derive(Deserialize)]
@@ -177,18 +180,18 @@ struct Truncated {
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/stream/truncate", tag = "streams",
     request_body = Truncation, responses((status = 200, body = Truncated))))]
 pub(crate) async fn truncate(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<Truncation>,
 ) -> Reply {
-    check(&change, &name, Right::Configure).await?;
-    let removed = commit(&change, |batch, to_flush| {
+    check_permission(&vhost_request, &name, Right::Configure).await?;
+    let removed = run_and_commit(&vhost_request, |batch, to_flush| {
         let Some(stream) = batch
             .shard()
             .view_queue(name.as_bytes())
             .and_then(|queue| queue.stream)
         else {
-            return Err(no_stream(&change.shard, &name));
+            return Err(stream_not_found(&vhost_request.shard, &name));
         };
         if body.before > stream.next_offset {
             let end = stream.next_offset;
@@ -202,9 +205,9 @@ pub(crate) async fn truncate(
     })
     .await??;
 
-    let vhost = &change.shard.name;
+    let vhost = &vhost_request.shard.name;
     let stream = &name.name();
-    let user = &change.caller.name();
+    let user = &vhost_request.caller.name();
     log::info(
         "stream truncated",
         &[
@@ -231,11 +234,11 @@ pub(crate) struct NewOffset {
 #[cfg_attr(test, utoipa::path(put, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}", tag = "streams",
     request_body = NewOffset))]
 pub(crate) async fn set_offset(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
     Body(body): Body<NewOffset>,
 ) -> Reply {
-    store(&change, &name, consumer.name(), Some(body.offset)).await
+    store_offset(&vhost_request, &name, consumer.name(), Some(body.offset)).await
 }
 
 /// Removes the stored offset of a named consumer.
@@ -250,22 +253,27 @@ pub(crate) async fn set_offset(
     )
 )]
 pub(crate) async fn delete_offset(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
 ) -> Reply {
-    store(&change, &name, consumer.name(), None).await
+    store_offset(&vhost_request, &name, consumer.name(), None).await
 }
 
 /// Stores a consumer's offset, or removes it if `offset` is `None`.
-async fn store(change: &VhostRequest, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
-    check_offset_rights(change, name, &consumer).await?;
-    commit(change, |batch, to_flush| {
+async fn store_offset(
+    vhost_request: &VhostRequest,
+    name: &Short,
+    consumer: Name,
+    offset: Option<u64>,
+) -> Reply {
+    check_offset_rights(vhost_request, name, &consumer).await?;
+    run_and_commit(vhost_request, |batch, to_flush| {
         let shard = batch.shard();
         let id = shard
             .stream_id(name.as_bytes())
-            .ok_or_else(|| no_stream(&change.shard, name))?;
+            .ok_or_else(|| stream_not_found(&vhost_request.shard, name))?;
         if offset.is_none() && shard.stored_offset(id, &consumer).is_none() {
-            return Err(no_offset(&consumer));
+            return Err(offset_not_found(&consumer));
         }
         let end = shard
             .view_queue(name.as_bytes())
@@ -287,20 +295,31 @@ async fn store(change: &VhostRequest, name: &Short, consumer: Name, offset: Opti
 
 /// Runs `work` with the shard locked, and returns its result once its changes are on disk. The
 /// flush list collects the connections that have new output, which is written after unlocking.
-async fn commit<T>(
-    change: &VhostRequest,
+async fn run_and_commit<T>(
+    vhost_request: &VhostRequest,
     work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
 ) -> Result<T, ApiError> {
     let mut to_flush = FlushList::new();
-    let result = work(&mut change.shard.batch(&change.node), &mut to_flush);
-    change.node.flush(&mut to_flush);
-    change.node.log.sync(&change.shard.commit_progress).await?;
+    let result = work(
+        &mut vhost_request.shard.batch(&vhost_request.node),
+        &mut to_flush,
+    );
+    vhost_request.node.flush(&mut to_flush);
+    vhost_request
+        .node
+        .log
+        .sync(&vhost_request.shard.commit_progress)
+        .await?;
     Ok(result)
 }
 
 /// Fails with 401 unless the caller has the permission.
-async fn check(change: &VhostRequest, stream: &Short, right: Right) -> Result<(), ApiError> {
-    if change
+async fn check_permission(
+    vhost_request: &VhostRequest,
+    stream: &Short,
+    right: Right,
+) -> Result<(), ApiError> {
+    if vhost_request
         .has_permission(Subject::Queue(stream.as_bytes(), right))
         .await?
     {
@@ -315,23 +334,23 @@ async fn check(change: &VhostRequest, stream: &Short, right: Right) -> Result<()
 
 /// Fails with 401 unless the caller may change the stored offset of this consumer.
 async fn check_offset_rights(
-    change: &VhostRequest,
+    vhost_request: &VhostRequest,
     stream: &Short,
     consumer: &Name,
 ) -> Result<(), ApiError> {
-    check(change, stream, Right::Read).await?;
+    check_permission(vhost_request, stream, Right::Read).await?;
     if menzil_core::forwarding::is_link_name(consumer.as_bytes()) {
-        check(change, stream, Right::Configure).await?;
+        check_permission(vhost_request, stream, Right::Configure).await?;
     }
     Ok(())
 }
 
-fn no_offset(consumer: &Name) -> ApiError {
+fn offset_not_found(consumer: &Name) -> ApiError {
     not_found_with_reason(&format!(
         "the stream has no offset for consumer '{consumer}'"
     ))
 }
 
-fn no_stream(shard: &ShardDriver, name: &Short) -> ApiError {
+fn stream_not_found(shard: &ShardDriver, name: &Short) -> ApiError {
     object_not_found("stream", name.as_bytes(), &text(&shard.name))
 }

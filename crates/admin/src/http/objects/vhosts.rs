@@ -22,32 +22,29 @@ use crate::http::response::rates::Rates;
 #[cfg_attr(test, utoipa::path(get, path = "/api/vhosts", tag = "virtual hosts",
     responses((status = 200, body = Listing<schemas::VirtualHost>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request
-        .respond_with(|request, rates| {
-            // Computing the other fields would visit every queue.
-            let wants_names = request.query.text("columns") == Some("name")
-                && request.query.text("sort").is_none();
-            let served_here = request.shards.iter().map(|shard| {
-                if wants_names {
-                    json!({ "name": text_of(shard.name.as_bytes()) })
-                } else {
-                    with_statistics(&request.node, shard, rates)
-                }
-            });
-            // In a cluster, the virtual hosts whose leaders did not answer are listed without
-            // statistics.
-            let missing = request
-                .query
-                .list_part()
-                .map_or(&[][..], |part| &part.missing_vhosts);
-            let missing = missing
-                .iter()
-                .map(|name| catalog_fields(&request.node, name));
-            request
-                .query
-                .list_response(served_here.chain(missing).collect())
-        })
-        .await
+    request.respond_with(list_vhosts).await
+}
+
+fn list_vhosts(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
+    // Computing the other fields would visit every queue.
+    let wants_only_names =
+        request.query.text("columns") == Some("name") && request.query.text("sort").is_none();
+    let served_here = request.shards.iter().map(|shard| {
+        if wants_only_names {
+            json!({ "name": text_of(shard.name.as_bytes()) })
+        } else {
+            with_statistics(&request.node, shard, rates)
+        }
+    });
+    let mut vhosts: Vec<_> = served_here.collect();
+
+    // In a cluster, the virtual hosts whose leaders did not answer are listed without statistics.
+    if let Some(part) = request.query.list_part() {
+        for name in &part.missing_vhosts {
+            vhosts.push(catalog_fields(&request.node, name));
+        }
+    }
+    request.query.list_response(vhosts)
 }
 
 /// Returns a virtual host.
@@ -139,7 +136,8 @@ pub(crate) async fn put(
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
-    // Only a user of the broker's own database has a stamp, and can be granted permissions.
+    // Only a user of the broker's own database has a password fingerprint, and can be granted
+    // permissions.
     let internal_user = caller.identity.password_fingerprint.map(|_| caller.name());
     let name = vhost.clone();
     let is_new = change(Arc::clone(&node), caller, move |draft| {
@@ -223,7 +221,8 @@ pub(crate) async fn protect(
     caller: Caller,
     Path(vhost): Path<String>,
 ) -> Reply {
-    set_protection(node, caller, vhost, true).await
+    let is_protected = true;
+    set_protection(node, caller, vhost, is_protected).await
 }
 
 /// Removes a virtual host's deletion protection.
@@ -240,7 +239,8 @@ pub(crate) async fn unprotect(
     caller: Caller,
     Path(vhost): Path<String>,
 ) -> Reply {
-    set_protection(node, caller, vhost, false).await
+    let is_protected = false;
+    set_protection(node, caller, vhost, is_protected).await
 }
 
 async fn set_protection(

@@ -58,19 +58,21 @@ pub(crate) async fn edit(
         ))
     })?;
 
-    let key = [vhost, component.to_owned(), name.to_owned()];
+    let parameter_key = [vhost, component.to_owned(), name.to_owned()];
     let catalog = node.catalog.read();
     let stored = catalog
         .parameters
-        .get(key.each_ref())
+        .get(parameter_key.each_ref())
         .cloned()
         .ok_or_else(|| not_found_with_reason(&format!("there is no {component} {name:?}")))?;
-    let creator = catalog.creator(key.each_ref()).map(str::to_owned);
+    let creator = catalog.creator(parameter_key.each_ref()).map(str::to_owned);
 
     // For a caller who may read the passwords, placeholders in the changes are replaced by the
     // stored passwords. Any other caller edits the masked definition.
     let mut readable = stored.clone();
-    if caller.require_administrator().is_ok() || creator == Some(caller.name()) {
+    let may_read_passwords =
+        caller.require_administrator().is_ok() || creator == Some(caller.name());
+    if may_read_passwords {
         for (name, value) in changes.as_object_mut().into_iter().flatten() {
             restore(value, stored.get(name).unwrap_or(&Value::Null));
         }
@@ -78,20 +80,31 @@ pub(crate) async fn edit(
         mask(&mut readable);
     }
     let edited = apply_changes(readable.clone(), changes)?;
-    // If the result relies on no hidden password, it is stored like a new definition.
-    if readable == stored || !has_placeholder(&edited) {
-        super::put(node, caller, key, edited, Some(stored)).await?;
+    let keeps_hidden_password = readable != stored && has_placeholder(&edited);
+    if !keeps_hidden_password {
+        super::put(node, caller, parameter_key, edited, Some(stored)).await?;
         return no_content();
     }
 
     // The edit keeps passwords that the caller cannot read, so only tuning keys may change.
     let value = apply_tuning_keys(&stored, &readable, &edited)?;
-    super::validate(&key, &value)?;
+    put_keeping_creator(node, caller, parameter_key, value, stored).await
+}
+
+/// Replaces the `stored` definition with `value`, without making the caller its creator.
+async fn put_keeping_creator(
+    node: Arc<Node>,
+    caller: Caller,
+    parameter_key: [String; 3],
+    value: Value,
+    stored: Value,
+) -> Reply {
+    super::validate(&parameter_key, &value)?;
     change(node, caller, move |draft| {
-        check_unchanged(draft, &key, &stored)?;
-        let key = key.each_ref().map(String::as_str);
-        let creator = draft.catalog.creator(key).map(str::to_owned);
-        draft.set_link(key, &value, creator, None)?;
+        check_unchanged(draft, &parameter_key, &stored)?;
+        let parameter_key = parameter_key.each_ref().map(String::as_str);
+        let creator = draft.catalog.creator(parameter_key).map(str::to_owned);
+        draft.set_link(parameter_key, &value, creator, None)?;
         draft.catalog.parameters.check_size()?;
         Ok(())
     })
@@ -103,10 +116,10 @@ pub(crate) async fn edit(
 /// catalog's lock, and must not undo a change or a deletion.
 pub(super) fn check_unchanged(
     draft: &CatalogDraft<'_>,
-    key: &[String; 3],
+    parameter_key: &[String; 3],
     expected: &Value,
 ) -> Result<(), ChangeError> {
-    match draft.catalog.parameters.get(key.each_ref()) {
+    match draft.catalog.parameters.get(parameter_key.each_ref()) {
         None => Err(ChangeError::NotFound),
         Some(current) if current == expected => Ok(()),
         Some(_) => Err(ChangeError::Invalid(
@@ -126,7 +139,7 @@ fn apply_changes(definition: Value, changes: Value) -> Result<Value, ApiError> {
         (Value::Object(_), _) => Err(ApiError::bad_request(
             r#"value: give the keys to change, such as {"rate-limit": 100}"#,
         )),
-        (_, whole) => Ok(whole),
+        (_, replacement) => Ok(replacement),
     }
 }
 

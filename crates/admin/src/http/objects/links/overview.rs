@@ -95,10 +95,10 @@ struct LinkSample {
 }
 
 /// A link with a snapshot of its status.
-type Member = (Arc<Link>, Status);
+type LinkSnapshot = (Arc<Link>, Status);
 
 impl LinkRow {
-    fn of_link(member: &Member) -> Self {
+    fn from_link(member: &LinkSnapshot) -> Self {
         let (link, status) = member;
         Self {
             from_settings: matches!(link.key.kind, Kind::StaticShovel | Kind::Bridge),
@@ -107,7 +107,7 @@ impl LinkRow {
     }
 
     /// Sums up the links in `members`, which must have the link in the worst state first.
-    fn new(summary: LinkSummary, members: &[&Member]) -> Self {
+    fn new(summary: LinkSummary, members: &[&LinkSnapshot]) -> Self {
         let statuses = || members.iter().map(|(_, status)| status);
         let (last_error, error_ms) = statuses()
             .filter_map(|status| status.last_error.clone())
@@ -137,8 +137,8 @@ impl LinkRow {
     }
 }
 
-/// Returns the links of a virtual host, the worst first.
-fn members(links: &[Arc<Link>], vhost: &Name) -> Vec<Member> {
+/// Returns the links of a virtual host, beginning with those in the worst state.
+fn snapshot_links(links: &[Arc<Link>], vhost: &Name) -> Vec<LinkSnapshot> {
     let mut members: Vec<_> = links
         .iter()
         .filter(|link| link.key.vhost == *vhost)
@@ -153,13 +153,13 @@ fn members(links: &[Arc<Link>], vhost: &Name) -> Vec<Member> {
 fn rows<'m>(
     request: &ReadRequest,
     vhost: &Name,
-    members: &'m [Member],
-) -> Vec<(LinkRow, Vec<&'m Member>)> {
+    members: &'m [LinkSnapshot],
+) -> Vec<(LinkRow, Vec<&'m LinkSnapshot>)> {
     let links = members
         .iter()
-        .map(|member| (LinkRow::of_link(member), vec![member]));
+        .map(|member| (LinkRow::from_link(member), vec![member]));
     let mut rows: Vec<_> = links.collect();
-    if may_define(&request.caller, vhost) {
+    if may_define_links(&request.caller, vhost) {
         let catalog = request.node.catalog.read();
         let parameters = catalog.parameters.iter_prefix(vhost.as_bytes());
         rows.extend(
@@ -172,7 +172,7 @@ fn rows<'m>(
     rows
 }
 
-fn may_define(caller: &Caller, vhost: &Name) -> bool {
+fn may_define_links(caller: &Caller, vhost: &Name) -> bool {
     caller.require_policymaker().is_ok() && caller.can_access_vhost(vhost)
 }
 
@@ -181,21 +181,14 @@ fn upstream_row<'m>(
     catalog: &Catalog,
     key: &[Name; 3],
     value: &Value,
-    members: &'m [Member],
-) -> Option<(LinkRow, Vec<&'m Member>)> {
+    members: &'m [LinkSnapshot],
+) -> Option<(LinkRow, Vec<&'m LinkSnapshot>)> {
     let [vhost, component, name] = key;
     let component = text(component);
     let name = text(name);
     let (kind, upstreams) = match component.as_str() {
         UPSTREAM => (LinkType::Upstream, vec![name.clone()]),
-        UPSTREAM_SET => {
-            let names = value
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(|member| member.get("upstream")?.as_str());
-            (LinkType::UpstreamSet, names.map(str::to_owned).collect())
-        }
+        UPSTREAM_SET => (LinkType::UpstreamSet, upstreams_of_set(value)),
         _ => return None,
     };
 
@@ -231,6 +224,17 @@ fn upstream_row<'m>(
     Some((row, row_members))
 }
 
+fn upstreams_of_set(definition: &Value) -> Vec<String> {
+    let Some(entries) = definition.as_array() else {
+        return Vec::new();
+    };
+    entries
+        .iter()
+        .filter_map(|entry| entry.get("upstream")?.as_str())
+        .map(str::to_owned)
+        .collect()
+}
+
 /// Lists shovels, federation links and MQTT bridges, and for a policymaker upstreams and sets.
 #[cfg_attr(test, utoipa::path(get, path = "/api/links", tag = "links", responses((status = 200, body = Listing<LinkRow>))))]
 pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Reply {
@@ -241,7 +245,7 @@ pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Re
             let links = admin.links.list();
             let mut listed = Vec::new();
             for shard in &request.shards {
-                let members = members(&links, &shard.name);
+                let members = snapshot_links(&links, &shard.name);
                 let rows = rows(request, &shard.name, &members);
                 listed.extend(rows.iter().map(|(row, _)| json!(row)));
             }
@@ -270,7 +274,7 @@ pub(crate) async fn show(
     request
         .respond_with(move |request, _| {
             let vhost = &request.shard()?.name;
-            let members = members(&admin.links.list(), vhost);
+            let members = snapshot_links(&admin.links.list(), vhost);
             let (row, row_members) = rows(request, vhost, &members)
                 .into_iter()
                 .find(|(row, _)| row.summary.id == id)
@@ -288,11 +292,11 @@ fn details(
     request: &ReadRequest,
     vhost: &Name,
     link: LinkRow,
-    members: &[&Member],
+    members: &[&LinkSnapshot],
 ) -> Result<LinkDetails, ApiError> {
     let catalog = request.node.catalog.read();
     let key = match parameter_for_link(&link.summary.id) {
-        Some((component, name)) if may_define(&request.caller, vhost) => {
+        Some((component, name)) if may_define_links(&request.caller, vhost) => {
             Some([vhost.as_bytes(), component.as_bytes(), name.as_bytes()])
         }
         _ => None,
@@ -306,18 +310,19 @@ fn details(
         link.summary.kind,
         LinkType::Upstream | LinkType::UpstreamSet
     );
-    let listed = members.iter().take(if is_group { MEMBERS_MAX } else { 0 });
+    let listed_count = if is_group { MEMBERS_MAX } else { 0 };
+    let listed = members.iter().take(listed_count);
     Ok(LinkDetails {
-        history: changes(members),
+        history: recent_state_changes(members),
         samples: samples(&request.history, &request.query, members)?,
-        links: listed.map(|member| LinkRow::of_link(member)).collect(),
+        links: listed.map(|member| LinkRow::from_link(member)).collect(),
         definition,
         created_by,
         link,
     })
 }
 
-fn changes(members: &[&Member]) -> Vec<LinkChange> {
+fn recent_state_changes(members: &[&LinkSnapshot]) -> Vec<LinkChange> {
     let mut changes = Vec::new();
     for (link, _) in members {
         changes.extend(link.changes().into_iter().map(|change| (link, change)));
@@ -339,14 +344,11 @@ fn changes(members: &[&Member]) -> Vec<LinkChange> {
 fn samples(
     history: &History,
     query: &Query,
-    members: &[&Member],
+    members: &[&LinkSnapshot],
 ) -> Result<Vec<LinkSample>, ApiError> {
-    let age = query.number("age")?.unwrap_or(AGE_SECONDS_DEFAULT);
-    let step = query.number("step")?.unwrap_or(STEP_SECONDS_DEFAULT);
-    if age
-        .checked_div(step)
-        .is_none_or(|count| count > SAMPLES_MAX)
-    {
+    let age_seconds = query.number("age")?.unwrap_or(AGE_SECONDS_DEFAULT);
+    let step_seconds = query.number("step")?.unwrap_or(STEP_SECONDS_DEFAULT);
+    if step_seconds == 0 || age_seconds / step_seconds > SAMPLES_MAX {
         return Err(ApiError::bad_request(format_args!(
             "step must be at least 1, and age at most {SAMPLES_MAX} times step"
         )));
@@ -356,22 +358,22 @@ fn samples(
         .iter()
         .map(|(link, _)| Key::Link(link.key.stable_hash()))
         .collect();
-    let [forwarded, lags, known] = [
+    let [forwarded, lags, known_lag_counts] = [
         ObjectMetrics::MESSAGES_IN,
         ObjectMetrics::LAG,
         ObjectMetrics::LAG_KNOWN,
     ]
-    .map(|figure| history.samples(&keys, figure, age, step));
+    .map(|metric| history.samples(&keys, metric, age_seconds, step_seconds));
     // The history has the newest sample first. Each rate needs a sample and its predecessor.
     let mut samples = Vec::new();
     for (index, pair) in forwarded.windows(2).enumerate().rev() {
         if let &[later, earlier] = pair
             && let Some(&(_, lag)) = lags.get(index)
-            && let Some(&(_, known_count)) = known.get(index)
+            && let Some(&(_, known_count)) = known_lag_counts.get(index)
         {
-            let (second, _) = later;
+            let (time_seconds, _) = later;
             samples.push(LinkSample {
-                timestamp: second * 1000,
+                timestamp: time_seconds * 1000,
                 rate: slope(earlier, later).max(0.0),
                 // The sum is meaningful only if the lag of every member was known.
                 lag: (known_count == keys.len() as u64).then_some(lag),

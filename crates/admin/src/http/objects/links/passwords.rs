@@ -42,20 +42,20 @@ pub(super) fn restore(value: &mut Value, stored: &Value) {
             std::slice::from_mut(value)
         }
     };
-    let is_aligned = uris.len() == stored.len();
+    let has_same_length = uris.len() == stored.len();
     for (index, uri) in uris.iter_mut().enumerate() {
         let Value::String(uri) = uri else { continue };
-        let aligned = if is_aligned {
+        let stored_at_index = if has_same_length {
             stored.get(index).and_then(Value::as_str)
         } else {
             None
         };
-        let mut candidates = aligned
+        let mut candidates = stored_at_index
             .into_iter()
             .chain(stored.iter().filter_map(Value::as_str));
-        if let Some(same) = candidates.find(|old| masked(old) == *uri) {
-            same.clone_into(uri);
-        } else if let Some(old) = aligned {
+        if let Some(unchanged) = candidates.find(|old| masked(old) == *uri) {
+            unchanged.clone_into(uri);
+        } else if let Some(old) = stored_at_index {
             *uri = with_passwords_of(uri, old);
         }
     }
@@ -67,8 +67,10 @@ fn with_passwords_of(uri: &str, old: &str) -> String {
     let (login, rest) = old.rsplit_once('@').unwrap_or(("", old));
     let mut uri = uri.to_owned();
     let mut parameters = rest.split(['?', '&']);
-    if let Some(key) = parameters.find(|parameter| parameter.starts_with("password=")) {
-        uri = uri.replacen(MASKED_PARAMETER, key, 1);
+    if let Some(password_parameter) =
+        parameters.find(|parameter| parameter.starts_with("password="))
+    {
+        uri = uri.replacen(MASKED_PARAMETER, password_parameter, 1);
     }
     let login = login.split_once("://").map(|(_, login)| login);
     if let Some((_, password)) = login.and_then(|login| login.split_once(':')) {

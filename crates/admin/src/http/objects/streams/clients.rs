@@ -28,7 +28,7 @@ use crate::http::request::read_request::{ReadRequest, or_not_found, text};
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamPublisher {
     #[serde(flatten)]
-    owner: StreamClient,
+    client: StreamClient,
     publisher_id: u8,
     /// The publisher's name for deduplication, or an empty string if it has none.
     reference: String,
@@ -41,7 +41,7 @@ struct StreamPublisher {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamConsumer {
     #[serde(flatten)]
-    owner: StreamClient,
+    client: StreamClient,
     subscription_id: u8,
     /// The number of chunks that the broker may still send to the consumer.
     credits: u32,
@@ -213,22 +213,23 @@ async fn list_all(
 /// Returns the visible connections of the stream protocol, ordered by name.
 fn stream_connections(request: &ReadRequest) -> Vec<ConnectionView> {
     let mut visible: Vec<_> = connections::visible_connections(request)
-        .filter(is_stream)
+        .filter(uses_stream_protocol)
         .collect();
     visible.sort_by_cached_key(ConnectionView::name);
     visible
 }
 
 fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
-    or_not_found(Some(connections::find(request, name)?).filter(is_stream))
+    let connection = connections::find(request, name)?;
+    or_not_found(uses_stream_protocol(&connection).then_some(connection))
 }
 
-fn is_stream(connection: &ConnectionView) -> bool {
+fn uses_stream_protocol(connection: &ConnectionView) -> bool {
     connection.handle.protocol == Protocol::Stream
 }
 
 /// Returns the publishers and readers of a connection. Both lists are empty if it has closed.
-fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
+fn publishers_and_readers(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
     let found = connection
         .shard
         .inspect(|shard| shard.view_stream_client(connection.handle.id));
@@ -237,12 +238,12 @@ fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
 
 /// Returns the publishers of a connection to `stream`, or to all streams if that is `None`.
 fn publishers(connection: &ConnectionView, stream: Option<&Name>) -> Vec<Value> {
-    let (publishers, _) = view(connection);
+    let (publishers, _) = publishers_and_readers(connection);
     let selected = publishers
         .into_iter()
         .filter(|view| stream.is_none_or(|name| *name == view.stream));
     let publisher = |view: PublisherView| StreamPublisher {
-        owner: client(connection, &view.stream),
+        client: describe_client(connection, &view.stream),
         publisher_id: view.number,
         reference: text(&view.name),
         published: view.confirmed + view.errored,
@@ -253,7 +254,7 @@ fn publishers(connection: &ConnectionView, stream: Option<&Name>) -> Vec<Value> 
 }
 
 fn consumers(connection: &ConnectionView) -> Vec<Value> {
-    let (_, readers) = view(connection);
+    let (_, readers) = publishers_and_readers(connection);
     let consumers = readers.into_iter().filter_map(|reader| {
         let ReaderKind::Subscription {
             number,
@@ -266,7 +267,7 @@ fn consumers(connection: &ConnectionView) -> Vec<Value> {
             return None;
         };
         Some(json!(StreamConsumer {
-            owner: client(connection, &reader.stream),
+            client: describe_client(connection, &reader.stream),
             subscription_id: *number,
             credits: *credit,
             consumed: reader.delivered,
@@ -284,7 +285,7 @@ fn consumers(connection: &ConnectionView) -> Vec<Value> {
     consumers.collect()
 }
 
-fn client(connection: &ConnectionView, stream: &Name) -> StreamClient {
+fn describe_client(connection: &ConnectionView, stream: &Name) -> StreamClient {
     StreamClient {
         connection_details: StreamConnectionDetails {
             name: connection.name(),
@@ -312,41 +313,49 @@ pub(crate) fn as_consumers(
         found.map(|stream| stream.readers).unwrap_or_default()
     } else {
         views::connections(node)
-            .filter(|connection| is_stream(connection) && connection.shard.name == shard.name)
+            .filter(|connection| {
+                uses_stream_protocol(connection) && connection.shard.name == shard.name
+            })
             .flat_map(|connection| {
-                let (_, readers) = view(&connection);
+                let (_, readers) = publishers_and_readers(&connection);
                 readers
             })
             .collect()
     };
     let mut progress = ConsumerProgress::default();
     progress.no_ack = true;
-    let consumers = readers.into_iter().filter_map(|reader| {
-        let ReaderKind::Subscription {
+    readers
+        .into_iter()
+        .filter_map(subscription_as_consumer)
+        .map(|view| (view, progress))
+        .collect()
+}
+
+/// Returns `None` if the reader is an AMQP consumer and not a subscription.
+fn subscription_as_consumer(reader: ReaderView) -> Option<ConsumerView> {
+    let ReaderKind::Subscription {
+        connection,
+        number,
+        is_grouped,
+        properties,
+        ..
+    } = reader.kind
+    else {
+        return None;
+    };
+    Some(ConsumerView {
+        channel: ChannelKey {
             connection,
-            number,
-            is_grouped,
-            properties,
-            ..
-        } = reader.kind
-        else {
-            return None;
-        };
-        Some(ConsumerView {
-            channel: ChannelKey {
-                connection,
-                channel: ChannelId(NonZeroU16::MAX),
-            },
-            tag: Name::truncated_from(subscription_tag(number).as_bytes()),
-            queue: reader.stream,
-            no_ack: true,
-            exclusive: false,
-            single_active: is_grouped.then_some(reader.is_active),
-            prefetch: 0,
-            is_blocked: false,
-            timeout_ms: None,
-            arguments: properties,
-        })
-    });
-    consumers.map(|view| (view, progress)).collect()
+            channel: ChannelId(NonZeroU16::MAX),
+        },
+        tag: Name::truncated_from(subscription_tag(number).as_bytes()),
+        queue: reader.stream,
+        no_ack: true,
+        exclusive: false,
+        single_active: is_grouped.then_some(reader.is_active),
+        prefetch: 0,
+        is_blocked: false,
+        timeout_ms: None,
+        arguments: properties,
+    })
 }

@@ -1,7 +1,7 @@
 //! Reads and searches the messages of a stream from an offset or a time on.
 //!
-//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's virtual
-//! host.
+//! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
+//! virtual host.
 
 use menzil_base::log::format_timestamp;
 use menzil_core::{Right, StartOffset};
@@ -9,7 +9,7 @@ use menzil_node::driver::shard_driver::FlushList;
 use menzil_node::inspection::peek::stream_messages;
 
 use super::offsets::parse_offset_keyword;
-use super::{check, no_stream};
+use super::{check_permission, stream_not_found};
 use crate::http::messaging::message_filter::Filter;
 use crate::http::messaging::payload::{BodyFormat, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
 use crate::http::messaging::peek::{COUNT_DEFAULT, parse_body_format};
@@ -62,23 +62,23 @@ struct StreamMessage {
     ("size_max" = Option<u64>, Query, description = "Only bodies of at most this many bytes"),
 ), responses((status = 200, body = StreamPage))))]
 pub(crate) async fn list(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     query: Query,
 ) -> Reply {
-    check(&change, &name, Right::Read).await?;
+    check_permission(&vhost_request, &name, Right::Read).await?;
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
-    let search = Search {
-        start: start_of(&query)?,
+    let page_request = PageRequest {
+        start: parse_start(&query)?,
         count: count.min(MESSAGES_MAX),
         filter: Filter::from_query(&query)?,
         format: parse_body_format(&query)?,
     };
-    let node = Arc::clone(&change.node);
-    let marks = change.shard.commit_progress.clone();
+    let node = Arc::clone(&vhost_request.node);
+    let commit_progress = vhost_request.shard.commit_progress.clone();
     // Read on a blocking thread, and respond only once the messages are committed.
-    scan::run_with_read_permit(&node, &marks, move || {
-        let page = page(&change, &name, &search)?;
+    scan::run_with_read_permit(&node, &commit_progress, move || {
+        let page = read_page(&vhost_request, &name, &page_request)?;
         ok_with_payloads(
             &page,
             page.messages.iter().map(|entry| &entry.message.payload),
@@ -87,14 +87,14 @@ pub(crate) async fn list(
     .await
 }
 
-struct Search {
+struct PageRequest {
     start: StartOffset,
     count: u64,
     filter: Filter,
     format: BodyFormat,
 }
 
-fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
+fn parse_start(query: &Query) -> Result<StartOffset, ApiError> {
     match (query.text("offset"), query.number("time")?) {
         (Some(_), Some(_)) => Err(ApiError::bad_request("give either offset or time")),
         (Some(offset), None) => parse_offset_keyword(offset)
@@ -109,15 +109,28 @@ fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
 }
 
 /// Scans the stream for one page of matching messages. Blocks the thread.
-fn page(change: &VhostRequest, name: &Short, search: &Search) -> Result<StreamPage, ApiError> {
-    let shard = &change.shard;
-    let filter = &search.filter;
-    let stream_id = read_stream_id(change, name)?;
-    let is_search = search.count > 0 && !filter.is_empty();
-    let scanned_max = if is_search { SCANNED_MAX } else { search.count };
-    let (mut next_offset, entries) =
-        stream_messages(&change.node, shard, name.name(), search.start, scanned_max)
-            .ok_or_else(|| no_stream(shard, name))?;
+fn read_page(
+    vhost_request: &VhostRequest,
+    name: &Short,
+    page_request: &PageRequest,
+) -> Result<StreamPage, ApiError> {
+    let shard = &vhost_request.shard;
+    let filter = &page_request.filter;
+    let stream_id = read_stream_id(vhost_request, name)?;
+    let is_filtered = page_request.count > 0 && !filter.is_empty();
+    let scanned_max = if is_filtered {
+        SCANNED_MAX
+    } else {
+        page_request.count
+    };
+    let (mut next_offset, entries) = stream_messages(
+        &vhost_request.node,
+        shard,
+        name.name(),
+        page_request.start,
+        scanned_max,
+    )
+    .ok_or_else(|| stream_not_found(shard, name))?;
 
     let mut messages = Vec::new();
     let mut scanned = 0;
@@ -135,37 +148,49 @@ fn page(change: &VhostRequest, name: &Short, search: &Search) -> Result<StreamPa
             messages.push(StreamMessage {
                 offset: entry.offset,
                 time: format_timestamp(entry.time_ms),
-                message: QueueMessage::from_message(&message, None, search.format),
+                message: QueueMessage::from_message(&message, None, page_request.format),
             });
         }
-        let is_full = messages.len() as u64 >= search.count;
-        if is_full || found_bytes >= MESSAGES_BYTES_MAX as u64 || scanned_bytes >= SCANNED_BYTES_MAX
-        {
+        let is_full = messages.len() as u64 >= page_request.count;
+        let reached_byte_limit =
+            found_bytes >= MESSAGES_BYTES_MAX as u64 || scanned_bytes >= SCANNED_BYTES_MAX;
+        if is_full || reached_byte_limit {
             break;
         }
     }
 
-    // The stream may have been replaced by another of the same name during the scan.
-    let stream = shard.inspect(|shard| shard.view_queue(name.as_bytes())?.stream);
-    if read_stream_id(change, name)? != stream_id {
-        return Err(no_stream(shard, name));
-    }
     Ok(StreamPage {
         messages,
         scanned,
         next_offset,
-        end_offset: stream.ok_or_else(|| no_stream(shard, name))?.next_offset,
+        end_offset: read_end_offset(vhost_request, name, &stream_id)?,
         stream_id,
     })
 }
 
+/// Returns the offset that the next published message gets.
+fn read_end_offset(
+    vhost_request: &VhostRequest,
+    name: &Short,
+    stream_id: &str,
+) -> Result<u64, ApiError> {
+    let shard = &vhost_request.shard;
+    // The stream may have been replaced by another of the same name during the scan.
+    let stream = shard.inspect(|shard| shard.view_queue(name.as_bytes())?.stream);
+    if read_stream_id(vhost_request, name)? != stream_id {
+        return Err(stream_not_found(shard, name));
+    }
+    let stream = stream.ok_or_else(|| stream_not_found(shard, name))?;
+    Ok(stream.next_offset)
+}
+
 /// Returns the ID that distinguishes the stream from others that had or will have its name.
-fn read_stream_id(change: &VhostRequest, name: &Short) -> Result<String, ApiError> {
+fn read_stream_id(vhost_request: &VhostRequest, name: &Short) -> Result<String, ApiError> {
     let mut to_flush = FlushList::new();
-    let identity = change
+    let identity = vhost_request
         .shard
-        .batch(&change.node)
+        .batch(&vhost_request.node)
         .stream_identity(name.as_bytes(), &mut to_flush);
-    change.node.flush(&mut to_flush);
-    identity.ok_or_else(|| no_stream(&change.shard, name))
+    vhost_request.node.flush(&mut to_flush);
+    identity.ok_or_else(|| stream_not_found(&vhost_request.shard, name))
 }

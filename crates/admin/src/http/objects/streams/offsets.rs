@@ -1,8 +1,8 @@
 //! Lists the stored offsets of streams with their lag, and resets one.
 //!
 //! A stored offset is the last offset that a named consumer has processed. Links, such as shovels,
-//! store offsets too. The extractor `VhostRequest` holds the caller and the shard, which is the state of
-//! the path's virtual host.
+//! store offsets too. The extractor `VhostRequest` holds the caller and the shard, which is the
+//! state of the path's virtual host.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use menzil_core::forwarding::is_link_name;
 use menzil_core::{Shard, StartOffset};
 use menzil_model::Name;
 
-use super::{check_offset_rights, commit, no_offset, no_stream};
+use super::{check_offset_rights, offset_not_found, run_and_commit, stream_not_found};
 use crate::http::prelude::*;
 use crate::http::request::change::VhostRequest;
 use crate::http::request::fields::Short;
@@ -115,6 +115,16 @@ pub(crate) struct ResumePosition {
 }
 
 impl ResumePosition {
+    fn check_stream_id(&self, current_id: &str) -> Result<(), ApiError> {
+        if self.stream_id.as_ref().is_some_and(|id| id != current_id) {
+            return Err(ApiError::bad_request(
+                "stream_id: the stream has been replaced, so nothing was reset; choose the \
+                 position again",
+            ));
+        }
+        Ok(())
+    }
+
     fn start(&self) -> Result<StartOffset, ApiError> {
         match (self.to.as_deref(), self.offset, self.time) {
             (Some(word), None, None) => parse_offset_keyword(word)
@@ -159,72 +169,78 @@ struct OffsetReset {
     params(("dry_run" = Option<bool>, Query, description = "Only report what would happen")),
     request_body = ResumePosition, responses((status = 200, body = OffsetReset))))]
 pub(crate) async fn reset(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name, consumer)): Path<(String, Short, Short)>,
     query: Query,
     Body(body): Body<ResumePosition>,
 ) -> Reply {
     let consumer = consumer.name();
-    check_offset_rights(&change, &name, &consumer).await?;
+    check_offset_rights(&vhost_request, &name, &consumer).await?;
     let start = body.start()?;
     let is_dry_run = query.strict_flag("dry_run")?;
-    let reset = commit(&change, |batch, to_flush| {
-        let id = batch
+    let reset = run_and_commit(&vhost_request, |batch, to_flush| {
+        let queue_id = batch
             .shard()
             .stream_id(name.as_bytes())
-            .ok_or_else(|| no_stream(&change.shard, &name))?;
+            .ok_or_else(|| stream_not_found(&vhost_request.shard, &name))?;
         let stream_id = batch
             .stream_identity(name.as_bytes(), to_flush)
             .ok_or_else(ApiError::not_found)?;
-        if body.stream_id.as_ref().is_some_and(|id| *id != stream_id) {
-            return Err(ApiError::bad_request(
-                "stream_id: the stream has been replaced, so nothing was reset; choose the position again",
-            ));
-        }
-        let stored = batch.shard().stored_offset(id, &consumer);
-        let next = stored.ok_or_else(|| no_offset(&consumer))?.wrapping_add(1);
-        let reset = plan_reset(batch.shard(), &name, stream_id, &consumer, next, start)?;
+        body.check_stream_id(&stream_id)?;
+        let stored = batch.shard().stored_offset(queue_id, &consumer);
+        let old_resume_offset = stored
+            .ok_or_else(|| offset_not_found(&consumer))?
+            .wrapping_add(1);
+        let reset = plan_reset(
+            batch.shard(),
+            &name,
+            stream_id,
+            &consumer,
+            old_resume_offset,
+            start,
+        )?;
         // The stored offset is one less than the offset at which the consumer resumes. To resume at
         // 0, it wraps around to `u64::MAX`.
         let offset = Some(reset.resume_offset.wrapping_sub(1));
-        if !is_dry_run && !batch.store_offset(id, consumer.clone(), offset, to_flush) {
+        if !is_dry_run && !batch.store_offset(queue_id, consumer.clone(), offset, to_flush) {
             return Err(ApiError::unavailable("the disk is full"));
         }
         Ok(reset)
-}).await??;
+    })
+    .await??;
 
     if !is_dry_run {
         log::info(
             "stream offset reset",
             &[
-                ("virtual_host", &change.shard.name),
+                ("virtual_host", &vhost_request.shard.name),
                 ("stream", &name.name()),
                 ("consumer", &consumer),
                 ("resume_offset", &reset.resume_offset),
-                ("by", &change.caller.name()),
+                ("by", &vhost_request.caller.name()),
             ],
         );
     }
     ok(&reset)
 }
 
-/// Computes the effect of a reset. `next` is the offset after the consumer's stored one.
+/// Computes the effect of a reset.
 fn plan_reset(
     shard: &Shard,
     stream: &Short,
     stream_id: String,
     consumer: &Name,
-    next: u64,
+    old_resume_offset: u64,
     start: StartOffset,
 ) -> Result<OffsetReset, ApiError> {
     let view = shard
         .view_stream(stream.as_bytes())
         .ok_or_else(ApiError::not_found)?;
     // Browsing one message resolves the requested start to an offset.
-    let run = shard
+    let browsed = shard
         .browse_stream(stream.as_bytes(), start, 1)
         .ok_or_else(ApiError::not_found)?;
-    let resume_offset = run.from;
+    let resume_offset = browsed.from;
     let end = view.summary.next_offset;
     if resume_offset > end {
         return Err(ApiError::bad_request(format_args!(
@@ -232,36 +248,41 @@ fn plan_reset(
         )));
     }
     let readers = ReaderNames::from_views(&view.readers);
-    let before = ConsumerLag::new(consumer.clone(), next, &view.summary, &readers);
-    let repeated = before.resume_offset.saturating_sub(resume_offset);
+    let current_lag =
+        ConsumerLag::new(consumer.clone(), old_resume_offset, &view.summary, &readers);
+    let repeated = current_lag.resume_offset.saturating_sub(resume_offset);
     let is_link = is_link_name(consumer.as_bytes());
 
     let mut warnings = Vec::new();
-    match before.is_connected {
-        Some(true) => warnings.push(CONNECTED),
-        None => warnings.push(MAYBE_CONNECTED),
+    match current_lag.is_connected {
+        Some(true) => warnings.push(CONNECTED_WARNING),
+        None => warnings.push(MAYBE_CONNECTED_WARNING),
         Some(false) => {}
     }
     if is_link && repeated > 0 {
-        warnings.push(LINK_REPEATS);
+        warnings.push(LINK_REPEATS_WARNING);
     }
     if !is_link && resume_offset == 0 {
-        warnings.push(NO_OFFSET);
+        warnings.push(OFFSET_ZERO_WARNING);
     }
     Ok(OffsetReset {
         stream_id,
         resume_offset,
-        skipped: resume_offset.saturating_sub(before.resume_offset),
+        skipped: resume_offset.saturating_sub(current_lag.resume_offset),
         repeated,
         warnings,
     })
 }
 
-const CONNECTED: &str = "This consumer is connected. It keeps its position and overwrites the \
-                         reset when it next stores its offset. Stop it first.";
-const MAYBE_CONNECTED: &str = "The stream has subscriptions without a name. If this consumer is \
-                               one of them, it overwrites the reset. Stop it first.";
-const LINK_REPEATS: &str = "This offset belongs to a link. A Menzil destination drops the repeated \
-                            messages as duplicates. To send them again, recreate the link.";
-const NO_OFFSET: &str = "At offset 0, a client of the stream protocol finds no stored offset and \
-                         starts at its own default. Set that to first.";
+const CONNECTED_WARNING: &str = "\
+    This consumer is connected. It keeps its position and overwrites the reset when it next \
+    stores its offset. Stop it first.";
+const MAYBE_CONNECTED_WARNING: &str = "\
+    The stream has subscriptions without a name. If this consumer is one of them, it overwrites \
+    the reset. Stop it first.";
+const LINK_REPEATS_WARNING: &str = "\
+    This offset belongs to a link. A Menzil destination drops the repeated messages as \
+    duplicates. To send them again, recreate the link.";
+const OFFSET_ZERO_WARNING: &str = "\
+    At offset 0, a client of the stream protocol finds no stored offset and starts at its own \
+    default. Set that to first.";

@@ -6,7 +6,7 @@ use menzil_core::{StreamAction, StreamError, StreamOutcome, Subject};
 use menzil_model::{ConnectionId, text_of};
 use menzil_node::auth::access::PermissionCache;
 
-use super::commit;
+use super::run_and_commit;
 use crate::http::prelude::*;
 use crate::http::request::change::{VhostRequest, not_found_with_reason};
 use crate::http::request::fields::{Rest, Short};
@@ -29,12 +29,44 @@ pub(crate) struct NewSuperStream {
 /// Creates a super stream: an exchange, and a stream `NAME-KEY` for each binding key.
 #[cfg_attr(test, utoipa::path(put, path = "/api/stream/super-streams/{vhost}/{name}", tag = "streams", request_body = NewSuperStream))]
 pub(crate) async fn create(
-    change: VhostRequest,
+    vhost_request: VhostRequest,
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewSuperStream>,
 ) -> Reply {
+    let keys = binding_keys(&vhost_request.node, &body)?;
+    let partitions: Vec<_> = keys
+        .iter()
+        .map(|key| [name.as_bytes(), b"-", key.as_bytes()].concat())
+        .collect();
+    // The stream protocol passes arguments as text, and without the prefix `x-`.
+    let argument_values: Vec<_> = body
+        .arguments
+        .values()
+        .map(|value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned)
+        })
+        .collect();
+    let argument_names = body
+        .arguments
+        .keys()
+        .map(|key| key.trim_start_matches("x-").as_bytes());
+    let action = StreamAction::CreateSuper {
+        name: name.as_bytes(),
+        partitions: partitions.iter().map(Vec::as_slice).collect(),
+        binding_keys: keys.iter().map(String::as_bytes).collect(),
+        arguments: argument_names
+            .zip(argument_values.iter().map(String::as_bytes))
+            .collect(),
+    };
+    execute(&vhost_request, &action).await
+}
+
+/// Returns the binding key of each partition.
+fn binding_keys(node: &Node, body: &NewSuperStream) -> Result<Vec<String>, ApiError> {
     // Allow one partition too many, so that the core reports the exceeded limit.
-    let count_max = u64::from(change.node.settings.stream_partitions_max) + 1;
+    let count_max = u64::from(node.settings.stream_partitions_max) + 1;
     let keys: Vec<String> = match (body.partitions, &body.binding_keys) {
         (Some(count @ 1..), None) => (0..count.min(count_max))
             .map(|key| key.to_string())
@@ -50,31 +82,7 @@ pub(crate) async fn create(
         return Err(ApiError::bad_request("binding-keys: a key is empty"));
     }
 
-    let partitions: Vec<_> = keys
-        .iter()
-        .map(|key| [name.as_bytes(), b"-", key.as_bytes()].concat())
-        .collect();
-    // The stream protocol passes arguments as text, and without the prefix `x-`.
-    let texts: Vec<_> = body
-        .arguments
-        .values()
-        .map(|value| {
-            value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned)
-        })
-        .collect();
-    let names = body
-        .arguments
-        .keys()
-        .map(|key| key.trim_start_matches("x-").as_bytes());
-    let action = StreamAction::CreateSuper {
-        name: name.as_bytes(),
-        partitions: partitions.iter().map(Vec::as_slice).collect(),
-        binding_keys: keys.iter().map(String::as_bytes).collect(),
-        arguments: names.zip(texts.iter().map(String::as_bytes)).collect(),
-    };
-    execute(&change, &action).await
+    Ok(keys)
 }
 
 /// Deletes a super stream with its partitions and their messages.
@@ -86,9 +94,12 @@ pub(crate) async fn create(
         tag = "streams"
     )
 )]
-pub(crate) async fn delete(change: VhostRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
+pub(crate) async fn delete(
+    vhost_request: VhostRequest,
+    Path((_, name)): Path<(String, Short)>,
+) -> Reply {
     execute(
-        &change,
+        &vhost_request,
         &StreamAction::DeleteSuper {
             name: name.as_bytes(),
         },
@@ -97,12 +108,12 @@ pub(crate) async fn delete(change: VhostRequest, Path((_, name)): Path<(String, 
 }
 
 /// Executes a request of the stream protocol with the caller's permissions.
-async fn execute(change: &VhostRequest, action: &StreamAction<'_>) -> Reply {
-    let vhost = &change.shard.name;
-    let now_ms = change.node.clock.now_ms();
+async fn execute(vhost_request: &VhostRequest, action: &StreamAction<'_>) -> Reply {
+    let vhost = &vhost_request.shard.name;
+    let now_ms = vhost_request.node.clock.now_ms();
     let mut permissions = PermissionCache::for_user(
-        &change.node.users,
-        &change.caller.identity,
+        &vhost_request.node.users,
+        &vhost_request.caller.identity,
         vhost,
         None,
         now_ms,
@@ -110,15 +121,15 @@ async fn execute(change: &VhostRequest, action: &StreamAction<'_>) -> Reply {
     // A backend cannot be asked while the shard is locked. If a permission is not cached, the
     // request is deferred, and is repeated after the lookup.
     loop {
-        let outcome = commit(change, |batch, to_flush| {
-            let may = &mut |subject: Subject<'_>| {
+        let outcome = run_and_commit(vhost_request, |batch, to_flush| {
+            let is_permitted = &mut |subject: Subject<'_>| {
                 permissions
                     .as_mut()
                     .map_or(Some(true), |cache| cache.check(subject))
             };
             // The connection and the correlation ID are 0, because no client awaits a protocol
             // reply.
-            batch.stream_request(ConnectionId(0), 0, action, may, to_flush)
+            batch.stream_request(ConnectionId(0), 0, action, is_permitted, to_flush)
         });
         match (outcome.await?, &mut permissions) {
             (StreamOutcome::Deferred, Some(permissions)) => permissions.look_up().await?,
