@@ -20,21 +20,21 @@ use super::{Admin, routes};
 pub fn router(admin: &Admin) -> Router {
     // Building the routes takes time and memory, so it waits for the first request.
     let state = admin.clone();
-    let built = Arc::new(tokio::sync::OnceCell::new());
+    let lazy_router = Arc::new(tokio::sync::OnceCell::new());
     let router = Router::new().fallback(async move |request: axum::extract::Request| {
-        let build = || tokio::task::spawn_blocking(move || handlers(state));
-        match built.get_or_try_init(build).await {
+        let build = || tokio::task::spawn_blocking(move || build_router(state));
+        match lazy_router.get_or_try_init(build).await {
             Ok(handlers) => handlers.clone().call(request).await.into_response(),
             Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         }
     });
     let router = dispatch::wrap_router(admin, router);
     // `/api/live` repeats other requests, so it needs a handle to the router itself.
-    let watchable = live::WatchRouter(router.clone());
-    router.layer(axum::Extension(watchable))
+    let live_router = live::WatchRouter(router.clone());
+    router.layer(axum::Extension(live_router))
 }
 
-fn handlers(admin: Admin) -> Router {
+fn build_router(admin: Admin) -> Router {
     let mut router = Router::new();
     for route in routes::ROUTES {
         let serve = move |State(admin), request| route.serve(admin, request);
@@ -42,13 +42,13 @@ fn handlers(admin: Admin) -> Router {
     }
     unsupported::add_routes(router)
         .fallback(async || ApiError::not_found())
-        .method_not_allowed_fallback(other_method)
+        .method_not_allowed_fallback(answer_unsupported_method)
         .with_state(admin)
 }
 
 /// Answers a method that the path does not support. The router adds the `Allow` header, which is
 /// all that `OPTIONS` needs.
-async fn other_method(method: Method) -> reply::Reply {
+async fn answer_unsupported_method(method: Method) -> reply::Reply {
     if method == Method::OPTIONS {
         return Ok(StatusCode::OK.into_response());
     }

@@ -13,7 +13,7 @@ mod table;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 
-use axum::body::{Body as Content, HttpBody as _};
+use axum::body::{Body as RequestBody, HttpBody as _};
 use axum::extract::{FromRequestParts as _, Request};
 use axum::http::Method;
 use axum::http::request::Parts;
@@ -80,9 +80,12 @@ impl Route {
             MethodFilter::HEAD => MethodFilter::GET,
             other => other,
         };
-        let parameters = |path: &'static str| path.split('/').map(|part| part.starts_with('{'));
+        // `false` sorts first, so the minimum is the path that has a literal where the others have
+        // a parameter.
+        let parameter_flags =
+            |path: &'static str| path.split('/').map(|part| part.starts_with('{'));
         let matching = ROUTES.iter().filter(|route| matches(route.path, path));
-        let best = matching.min_by(|a, b| parameters(a.path).cmp(parameters(b.path)))?;
+        let best = matching.min_by(|a, b| parameter_flags(a.path).cmp(parameter_flags(b.path)))?;
         ROUTES
             .iter()
             .find(|route| route.path == best.path && route.method == method)
@@ -94,20 +97,19 @@ impl Route {
         let body = self.admit(&admin, &mut parts, body).await?;
         let record = self.audit_record(&admin.node, &parts);
         let request = Request::from_parts(parts, body);
-        let handler =
-            Box::pin(
-                self.budget
-                    .serve(&self.effect, self.handler, request, admin.clone()),
-            );
+        let serve = self
+            .budget
+            .serve(&self.effect, self.handler, request, admin.clone());
+        let handler = Box::pin(serve);
         Ok(match (&self.effect, record) {
             (Effect::Reads, _) | (_, None) => handler.await,
             (Effect::Exports(_), Some(record)) => recorder::run_export(record, handler).await,
             (Effect::Changes(action) | Effect::Destroys(action), Some(record)) => {
-                let before = admin.node.catalog.read();
+                let old_catalog = admin.node.catalog.read();
                 let response = recorder::run_change(record, action, handler).await;
                 // If the request changed permissions, shovels and other links must obey them before
                 // the response is sent.
-                admin.links.apply_permission_changes(&before).await;
+                admin.links.apply_permission_changes(&old_catalog).await;
                 response
             }
         })
@@ -118,8 +120,8 @@ impl Route {
         &'static self,
         admin: &Admin,
         parts: &mut Parts,
-        body: Content,
-    ) -> Result<Content, ApiError> {
+        body: RequestBody,
+    ) -> Result<RequestBody, ApiError> {
         self.check_access(admin, parts).await?;
         check_feature_level(&admin.node, self.feature_level, "to", self.path)?;
         let Some(action) = self.effect.action() else {
@@ -132,14 +134,15 @@ impl Route {
             options: self.options_in_uri(parts),
         };
         for field in action.fields {
-            if check.options.query.values(field.name).next().is_some() {
+            let is_given = check.options.query.values(field.name).next().is_some();
+            if is_given {
                 check_feature_level(&admin.node, field.feature_level, "with", field.name)?;
             }
         }
 
-        let bytes = body.size_hint().upper().unwrap_or(u64::MAX);
+        let declared_bytes = body.size_hint().upper().unwrap_or(u64::MAX);
         // The handler reads a large streamed body itself, so only the URL is checked here.
-        if action.is_streamed() && bytes > INLINE_BODY_BYTES_MAX as u64 {
+        if action.is_streamed() && declared_bytes > INLINE_BODY_BYTES_MAX as u64 {
             parts.extensions.insert(check.run(&[])?);
             return Ok(body);
         }
@@ -192,13 +195,12 @@ impl Route {
     fn audit_record(&self, node: &Arc<Node>, parts: &Parts) -> Option<PendingRecord> {
         let action = self.effect.action()?;
         let options: &Options = parts.extensions.get()?;
-        if action.audit_mode == AuditMode::Delegated
-            || parts.method == Method::HEAD
-            || options.is_dry_run(action)
-        {
+        let has_no_effect = parts.method == Method::HEAD || options.is_dry_run(action);
+        if has_no_effect || action.audit_mode == AuditMode::Delegated {
             return None;
         }
-        recorder::prepare_record(node, parts.extensions.get()?, action, options)
+        let caller = parts.extensions.get()?;
+        recorder::prepare_record(node, caller, action, options)
     }
 }
 

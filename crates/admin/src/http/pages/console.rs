@@ -23,13 +23,13 @@ pub(crate) async fn page() -> Reply {
     let file = Bundle::get("index.html").ok_or_else(ApiError::not_found)?;
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),
     ];
     Ok((headers, file.data).into_response())
 }
 
 /// Serves an asset. Its name contains a hash of its content, so browsers may cache it.
-pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply {
+pub(crate) async fn asset(Path(name): Path<String>, request_headers: HeaderMap) -> Reply {
     let path = format!("assets/{name}");
     // Only listed names are looked up, because a debug build would open the path on disk.
     if !Bundle::iter().any(|listed| listed == path) {
@@ -46,15 +46,15 @@ pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply
         (header::CACHE_CONTROL, "max-age=31536000, immutable"),
         (header::VARY, "Accept-Encoding"),
     ];
-    if !accepts_gzip(&request) {
+    if !accepts_gzip(&request_headers) {
         return Ok((headers, file.data).into_response());
     }
-    let compressed = run_blocking(move || compressed(path, &file)).await?;
+    let compressed = run_blocking(move || compress_cached(path, &file)).await?;
     Ok((headers, [(header::CONTENT_ENCODING, "gzip")], compressed).into_response())
 }
 
-fn accepts_gzip(request: &HeaderMap) -> bool {
-    let accepted = request
+fn accepts_gzip(request_headers: &HeaderMap) -> bool {
+    let accepted = request_headers
         .get(header::ACCEPT_ENCODING)
         .and_then(|value| value.to_str().ok());
     accepted.is_some_and(|encodings| {
@@ -65,11 +65,11 @@ fn accepts_gzip(request: &HeaderMap) -> bool {
 }
 
 /// Compresses a file when it is first requested, and caches the result.
-fn compressed(path: String, file: &EmbeddedFile) -> Result<Bytes, ApiError> {
+fn compress_cached(path: String, file: &EmbeddedFile) -> Result<Bytes, ApiError> {
     static COMPRESSED: Mutex<BTreeMap<String, Bytes>> = Mutex::new(BTreeMap::new());
     let mut cache = COMPRESSED.lock();
-    if let Some(known) = cache.get(&path) {
-        return Ok(known.clone());
+    if let Some(cached) = cache.get(&path) {
+        return Ok(cached.clone());
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(&file.data).map_err(ApiError::internal)?;
@@ -80,6 +80,6 @@ fn compressed(path: String, file: &EmbeddedFile) -> Result<Bytes, ApiError> {
 
 /// The page's Content Security Policy. It allows no inline script or style, no other origin, and no
 /// markup from strings except Svelte's templates.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types svelte-trusted-html";

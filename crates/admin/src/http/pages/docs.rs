@@ -26,14 +26,15 @@ static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     let paths = document.get_mut("paths").and_then(Value::as_object_mut);
     for (path, operations) in paths.into_iter().flatten() {
         for (method, operation) in operations.as_object_mut().into_iter().flatten() {
-            add_guards(operation, method, path);
+            add_route_properties(operation, method, path);
         }
     }
     document.to_string()
 });
 
-/// Adds the columns of the route table, so that the document shows what this server enforces.
-fn add_guards(operation: &mut Value, method: &str, path: &str) {
+/// Adds the route's effect, budget and audit action, so that the document shows what this server
+/// enforces.
+fn add_route_properties(operation: &mut Value, method: &str, path: &str) {
     if let Ok(method) = method.to_uppercase().parse::<Method>()
         && let Some(route) = Route::find(&method, path)
         && let Some(operation) = operation.as_object_mut()
@@ -51,21 +52,21 @@ pub(crate) async fn redirect() -> Redirect {
 }
 
 pub(crate) async fn document() -> Response {
-    file("application/json", &DOCUMENT)
+    file_response("application/json", &DOCUMENT)
 }
 
 pub(crate) async fn page() -> Response {
-    file("text/html; charset=utf-8", include_str!("docs/page.html"))
+    file_response("text/html; charset=utf-8", include_str!("docs/page.html"))
 }
 
 pub(crate) async fn style() -> Response {
-    file("text/css", include_str!("docs/page.css"))
+    file_response("text/css", include_str!("docs/page.css"))
 }
 
 pub(crate) async fn script() -> Response {
-    file("text/javascript", include_str!("docs/page.js"))
+    file_response("text/javascript", include_str!("docs/page.js"))
 }
 
-fn file(content_type: &'static str, content: &'static str) -> Response {
+fn file_response(content_type: &'static str, content: &'static str) -> Response {
     ([(header::CONTENT_TYPE, content_type)], content).into_response()
 }

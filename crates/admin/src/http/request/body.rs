@@ -61,8 +61,8 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let parsed = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
         // serde_json reports `null` in place of an enum variant as a syntax error. A second parse
         // therefore checks whether the body really is malformed.
-        if error.inner().is_data() || serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok()
-        {
+        let is_valid_json = || serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok();
+        if error.inner().is_data() || is_valid_json() {
             ApiError::bad_request(error)
         } else {
             not_json(error.inner())
@@ -76,8 +76,8 @@ fn not_json(error: &serde_json::Error) -> ApiError {
     ApiError::bad_request(format_args!("not_json: {error}"))
 }
 
-/// Reads a body with [`read_bounded`]. Fails with 401 if the caller lost its login or a tag while
-/// the body arrived.
+/// Reads a body with [`read_bounded`]. Fails with 401 if the caller lost its login or a user tag
+/// while the body arrived.
 pub(crate) async fn read_body(
     node: &Node,
     request: Request,
@@ -88,7 +88,7 @@ pub(crate) async fn read_body(
         .extensions
         .get::<Caller>()
         .ok_or_else(ApiError::login_required)?;
-    // The setting does not apply to a caller on the control socket.
+    // `http_body_bytes_max` does not apply to a caller on the control socket.
     let limit = if caller.identity.is_data_dir_owner {
         bytes_max
     } else {
@@ -142,8 +142,10 @@ pub(crate) async fn read_bounded(
     let mut bytes = Vec::new();
     loop {
         // The client must keep up a minimum average rate, and must never pause for `TIMEOUT`.
-        let allowance = Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND_MIN);
-        let deadline = (started_at + allowance).min(Instant::now()) + TIMEOUT;
+        let time_at_minimum_rate = Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND_MIN);
+        let rate_deadline = started_at + time_at_minimum_rate + TIMEOUT;
+        let pause_deadline = Instant::now() + TIMEOUT;
+        let deadline = rate_deadline.min(pause_deadline);
         let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(too_slow)? else {
             return Ok(Bytes::from_owner(ReservedBytes {
                 bytes,

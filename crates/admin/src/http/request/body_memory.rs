@@ -26,18 +26,18 @@ pub(crate) struct Reservation {
     total_budget: &'static Semaphore,
     text_bytes: usize,
     /// The estimated size of the parsed objects, arrays and values.
-    tree_bytes: usize,
+    parsed_bytes: usize,
     state: ScanState,
     /// The amount that is reserved in each of the two budgets.
     reserved_bytes: usize,
 }
 
-/// The position of the scanner: outside a JSON string, inside one, or after a backslash.
+/// The position of the scanner in the JSON text.
 #[derive(Clone, Copy)]
 enum ScanState {
-    Structure,
-    Text,
-    Escape,
+    OutsideString,
+    InString,
+    AfterBackslash,
 }
 
 impl Reservation {
@@ -53,8 +53,8 @@ impl Reservation {
             user_budget,
             total_budget,
             text_bytes: 0,
-            tree_bytes: 0,
-            state: ScanState::Structure,
+            parsed_bytes: 0,
+            state: ScanState::OutsideString,
             reserved_bytes: 0,
         }
     }
@@ -64,15 +64,16 @@ impl Reservation {
     pub(crate) fn grow(&mut self, data: &[u8]) -> Result<(), ApiError> {
         self.estimate(data);
         // A file of definitions may have more objects, in proportion to its length.
-        let (budget_bytes, extra_tree_bytes) = if self.user_budget.is_none() {
+        let is_definitions = self.user_budget.is_none();
+        let (budget_bytes, extra_parsed_bytes) = if is_definitions {
             (
                 TOTAL_BYTES_MAX,
-                self.text_bytes.saturating_mul(TREE_PER_BYTE_OF_DEFINITIONS),
+                self.text_bytes.saturating_mul(DEFINITIONS_EXPANSION_MAX),
             )
         } else {
             (USER_BYTES_MAX, 0)
         };
-        if self.tree_bytes.saturating_sub(extra_tree_bytes) > TREE_BYTES_MAX {
+        if self.parsed_bytes.saturating_sub(extra_parsed_bytes) > PARSED_BYTES_MAX {
             return Err(ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "payload_too_large",
@@ -81,10 +82,15 @@ impl Reservation {
         }
 
         let needed = self
-            .tree_bytes
+            .parsed_bytes
             .saturating_add(self.text_bytes * COPIES_OF_TEXT);
         // A body that exceeds the budget reserves all of it, and so runs alone.
         let needed = needed.saturating_sub(UNCOUNTED_BYTES).min(budget_bytes);
+        self.reserve(needed)
+    }
+
+    /// Raises the reservation to `needed` bytes in both budgets, or in neither.
+    fn reserve(&mut self, needed: usize) -> Result<(), ApiError> {
         let additional = u32::try_from(needed - self.reserved_bytes).unwrap_or(u32::MAX);
         let busy =
             |_| ApiError::unavailable("too many large requests are in progress; try again later");
@@ -115,16 +121,18 @@ impl Reservation {
                 // A JSON string contains no line break, so one always ends the string. Otherwise an
                 // unpaired quote in the headers of a multipart form could hide the JSON of its
                 // file.
-                (_, b'\n') | (ScanState::Text, b'"') => (ScanState::Structure, 0),
-                (ScanState::Text, b'\\') => (ScanState::Escape, 0),
-                (ScanState::Text | ScanState::Escape, _) | (_, b'"') => (ScanState::Text, 0),
-                (_, b'{') => (ScanState::Structure, OBJECT_BYTES),
-                (_, b'[') => (ScanState::Structure, 2 * VALUE_BYTES),
-                (_, b',') => (ScanState::Structure, VALUE_BYTES),
-                _ => (ScanState::Structure, 0),
+                (_, b'\n') | (ScanState::InString, b'"') => (ScanState::OutsideString, 0),
+                (ScanState::InString, b'\\') => (ScanState::AfterBackslash, 0),
+                (ScanState::InString | ScanState::AfterBackslash, _) | (_, b'"') => {
+                    (ScanState::InString, 0)
+                }
+                (_, b'{') => (ScanState::OutsideString, OBJECT_BYTES),
+                (_, b'[') => (ScanState::OutsideString, ARRAY_BYTES),
+                (_, b',') => (ScanState::OutsideString, VALUE_BYTES),
+                _ => (ScanState::OutsideString, 0),
             };
             self.state = state;
-            self.tree_bytes = self.tree_bytes.saturating_add(bytes);
+            self.parsed_bytes = self.parsed_bytes.saturating_add(bytes);
         }
     }
 }
@@ -142,14 +150,16 @@ impl Drop for Reservation {
 const OBJECT_BYTES: usize = 640;
 /// The size of an element in a vector whose capacity has just doubled.
 const VALUE_BYTES: usize = 64;
+/// The estimated size of an array before its first comma.
+const ARRAY_BYTES: usize = 2 * VALUE_BYTES;
 /// Text is held in its received, parsed and decoded forms.
 const COPIES_OF_TEXT: usize = 3;
 /// The maximum estimated size of one body's parsed values.
-const TREE_BYTES_MAX: usize = 8 << 20;
+const PARSED_BYTES_MAX: usize = 8 << 20;
 /// The further parsed size that each byte of a definitions file may have. The estimate for a
 /// compact export is about 15, and the real use is lower, because most of it is parsed into
 /// structs.
-const TREE_PER_BYTE_OF_DEFINITIONS: usize = 32;
+const DEFINITIONS_EXPANSION_MAX: usize = 32;
 const TOTAL_BYTES_MAX: usize = 128 << 20;
 /// One user's share of the budget, which lets two users make the largest publish at once.
 pub(crate) const USER_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;

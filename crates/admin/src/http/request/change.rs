@@ -34,10 +34,8 @@ impl FromRequestParts<Admin> for VhostRequest {
         let vhost = or_not_found(path_vhost(parts).await?)?;
         // A `PUT` or `POST` says that the virtual host is missing. A read or a deletion gets the
         // generic 404 below.
-        if !parts.method.is_safe()
-            && parts.method != "DELETE"
-            && admin.node.shards.get(vhost.as_bytes()).is_none()
-        {
+        let is_read_or_deletion = parts.method.is_safe() || parts.method == "DELETE";
+        if !is_read_or_deletion && admin.node.shards.get(vhost.as_bytes()).is_none() {
             return Err(not_found_with_reason("vhost_not_found"));
         }
         let shard = caller.accessible_shard(&admin.node, &vhost)?;
@@ -82,21 +80,21 @@ impl VhostRequest {
     ) -> Result<T, ApiError> {
         // The request's account in the memory budget is task-local, so it is passed to the new
         // task.
-        let reader = budget::current_reader().ok();
+        let memory_account = budget::current_reader().ok();
         let task = tokio::spawn(async move {
             let node = Arc::clone(&self.node);
-            let marks = self.shard.commit_progress.clone();
+            let commit_progress = self.shard.commit_progress.clone();
             let mut client = Client::open(self.node, self.shard, &self.caller.identity).await?;
-            client.set_reader(reader.clone());
+            client.set_reader(memory_account.clone());
             // While this guard exists, the audit trail attributes the client's actions to the
             // caller.
             let _attribution = client.attribute_to(self.caller.actor());
             let result = work(client).await;
             // Other requests may load messages while this one waits for the commit.
-            if let Some(reader) = reader {
-                reader.release_permit();
+            if let Some(memory_account) = memory_account {
+                memory_account.release_permit();
             }
-            node.log.sync(&marks).await?;
+            node.log.sync(&commit_progress).await?;
             result
         });
         task.await

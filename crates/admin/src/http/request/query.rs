@@ -71,13 +71,12 @@ impl Query {
     /// Like [`Query::flag`], for an option that guards against a deletion. A mistyped value fails
     /// with 400 instead of counting as false.
     pub(crate) fn strict_flag(&self, key: &str) -> Result<bool, ApiError> {
-        let is_set = self.flag(key);
-        if is_set
-            || self
-                .values(key)
-                .all(|value| value.eq_ignore_ascii_case("false"))
-        {
-            return Ok(is_set);
+        if self.flag(key) {
+            return Ok(true);
+        }
+        let mut values = self.values(key);
+        if values.all(|value| value.eq_ignore_ascii_case("false")) {
+            return Ok(false);
         }
         Err(ApiError::bad_request(format_args!(
             "{key}: expected true or false"

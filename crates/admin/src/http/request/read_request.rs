@@ -27,7 +27,7 @@ pub(crate) struct ReadRequest {
     /// The virtual host that the path names, or else all that are visible to the caller.
     pub(crate) shards: Vec<Arc<ShardDriver>>,
     /// Set if `/api/live` repeats the request, which may then use a shared snapshot of the queues.
-    watched: Option<LiveRequest>,
+    live_request: Option<LiveRequest>,
 }
 
 impl FromRequestParts<Admin> for ReadRequest {
@@ -47,7 +47,7 @@ impl FromRequestParts<Admin> for ReadRequest {
             caller,
             query,
             shards,
-            watched: parts.extensions.get().cloned(),
+            live_request: parts.extensions.get().cloned(),
         })
     }
 }
@@ -82,16 +82,16 @@ impl ReadRequest {
 
     /// Returns the queues of a virtual host. Blocks the thread.
     pub(crate) fn queues(&self, shard: &ShardDriver) -> Arc<QueueSnapshot> {
-        match &self.watched {
-            Some(watched) => watched.snapshot(shard),
+        match &self.live_request {
+            Some(live_request) => live_request.snapshot(shard),
             None => Arc::new(QueueSnapshot::from_shard(shard)),
         }
     }
 
     /// Returns the total length of a virtual host's queues. Blocks the thread.
     pub(crate) fn queue_totals(&self, shard: &ShardDriver) -> QueueLengthTotals {
-        match &self.watched {
-            Some(watched) => watched.snapshot(shard).lengths,
+        match &self.live_request {
+            Some(live_request) => live_request.snapshot(shard).lengths,
             None => QueueLengthTotals::from_queues(menzil_node::monitoring::views::queues(shard)),
         }
     }
@@ -105,10 +105,11 @@ impl ReadRequest {
     /// see only their own connections.
     pub(crate) fn can_see_connection(&self, connection: &ConnectionView) -> bool {
         // The shards are sorted by name.
-        let index = self
+        let is_in_selected_vhost = self
             .shards
-            .binary_search_by(|shard| shard.name.cmp(&connection.shard.name));
-        index.is_ok()
+            .binary_search_by(|shard| shard.name.cmp(&connection.shard.name))
+            .is_ok();
+        is_in_selected_vhost
             && (self.caller.has_tag(Tag::Monitoring) || self.caller.owns_connection(connection))
     }
 }
@@ -123,9 +124,9 @@ pub(crate) fn text(name: &Name) -> String {
 }
 
 /// Adds the fields of one JSON object to another.
-pub(crate) fn extend_object(object: &mut Value, more: Value) {
-    if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
-        object.extend(more);
+pub(crate) fn extend_object(object: &mut Value, fields: Value) {
+    if let (Some(object), Value::Object(fields)) = (object.as_object_mut(), fields) {
+        object.extend(fields);
     }
 }
 

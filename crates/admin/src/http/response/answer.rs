@@ -1,9 +1,10 @@
-//! A response whose payloads are encoded piece by piece, while the client reads it.
+//! A response whose payloads are encoded chunk by chunk, while the client reads it.
 //!
 //! The JSON is first serialized with a marker in place of each message payload. It is then split at
 //! the markers into a sequence of literal text and payloads.
 //!
-//! Invariant: an answer keeps each payload once, as it is stored. As JSON it can be six times as large.
+//! Invariant: a response keeps each payload once, as it is stored. As JSON it can be six times as
+//! large.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -22,11 +23,11 @@ use serde_json::ser::{Formatter, Serializer};
 use super::error::ApiError;
 use super::payload::Payload;
 
-/// The size at which a piece, which is one frame of the HTTP body, is complete.
+/// The size at which a chunk, which is one frame of the HTTP body, is complete.
 pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 
 /// The byte that marks the place of a payload. It cannot occur otherwise, because JSON escapes it.
-const MARK: u8 = 0;
+const MARKER: u8 = 0;
 
 /// The part of a body that is not sent yet.
 #[derive(Default)]
@@ -40,8 +41,9 @@ pub(crate) struct ResponseBody {
 #[derive(Clone, Copy)]
 pub(crate) struct ResponseMemoryBytes(pub(crate) u64);
 
-/// A JSON formatter that writes a [`MARK`] for each [`Payload`], which serializes as a byte array.
-struct MarkFormatter;
+/// A JSON formatter that writes a [`MARKER`] for each [`Payload`], which serializes as a byte
+/// array.
+struct MarkerFormatter;
 
 impl ResponseBody {
     /// Appends a value as JSON. `payloads` must be those in the value, in their order.
@@ -52,18 +54,18 @@ impl ResponseBody {
     ) -> Result<(), ApiError> {
         let mut text = Vec::new();
         value
-            .serialize(&mut Serializer::with_formatter(&mut text, MarkFormatter))
+            .serialize(&mut Serializer::with_formatter(&mut text, MarkerFormatter))
             .map_err(ApiError::internal)?;
         let text = Bytes::from(text.into_boxed_slice());
         let mut payloads = payloads.into_iter();
         let mut start = 0;
-        for mark in memchr::memchr_iter(MARK, &text) {
+        for marker_index in memchr::memchr_iter(MARKER, &text) {
             let payload = payloads
                 .next()
                 .ok_or_else(|| ApiError::internal("the response lacks a payload"))?;
-            self.push(Payload::verbatim([text.slice(start..mark)]));
+            self.push(Payload::verbatim([text.slice(start..marker_index)]));
             self.push(payload.clone());
-            start = mark + 1;
+            start = marker_index + 1;
         }
         self.push(Payload::verbatim([text.slice(start..)]));
         Ok(())
@@ -79,24 +81,25 @@ impl ResponseBody {
         self.memory_bytes
     }
 
-    /// Encodes the next piece of the body. Returns `None` at the end.
+    /// Encodes the next chunk of the body. Returns `None` at the end.
     pub(crate) fn next_chunk(&mut self) -> Option<Bytes> {
-        let mut piece = Vec::new();
-        while piece.len() < CHUNK_BYTES
+        let mut chunk = Vec::new();
+        while chunk.len() < CHUNK_BYTES
             && let Some(part) = self.parts.front_mut()
         {
-            if !part.encode_next(&mut piece) {
+            let has_more = part.encode_next(&mut chunk);
+            if !has_more {
                 self.parts.pop_front();
             }
         }
-        self.unsent_bytes = self.unsent_bytes.saturating_sub(piece.len() as u64);
-        (!piece.is_empty()).then(|| piece.into())
+        self.unsent_bytes = self.unsent_bytes.saturating_sub(chunk.len() as u64);
+        (!chunk.is_empty()).then(|| chunk.into())
     }
 
     pub(crate) fn respond(self, content_type: &'static str) -> Response {
-        let kept = axum::Extension(ResponseMemoryBytes(self.memory_bytes));
+        let memory_extension = axum::Extension(ResponseMemoryBytes(self.memory_bytes));
         let headers = [(header::CONTENT_TYPE, content_type)];
-        (headers, kept, Body::new(self)).into_response()
+        (headers, memory_extension, Body::new(self)).into_response()
     }
 }
 
@@ -105,9 +108,9 @@ pub(crate) fn ok_with_payloads<'a>(
     value: &impl Serialize,
     payloads: impl IntoIterator<Item = &'a Payload>,
 ) -> Result<Response, ApiError> {
-    let mut answer = ResponseBody::default();
-    answer.push_json(value, payloads)?;
-    Ok(answer.respond("application/json"))
+    let mut body = ResponseBody::default();
+    body.push_json(value, payloads)?;
+    Ok(body.respond("application/json"))
 }
 
 impl HttpBody for ResponseBody {
@@ -118,7 +121,7 @@ impl HttpBody for ResponseBody {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.next_chunk().map(|piece| Ok(Frame::data(piece))))
+        Poll::Ready(self.next_chunk().map(|chunk| Ok(Frame::data(chunk))))
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -126,12 +129,12 @@ impl HttpBody for ResponseBody {
     }
 }
 
-impl Formatter for MarkFormatter {
+impl Formatter for MarkerFormatter {
     fn write_byte_array<W: ?Sized + io::Write>(
         &mut self,
         writer: &mut W,
         _: &[u8],
     ) -> io::Result<()> {
-        writer.write_all(&[b'"', MARK, b'"'])
+        writer.write_all(&[b'"', MARKER, b'"'])
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct ApiError {
     /// Whether to send `WWW-Authenticate`. Browsers and some libraries send a password only after
     /// that challenge.
     sends_challenge: bool,
-    /// The number of messages that a query waited for in vain; see [`ErrorBody::lag`].
+    /// The value of [`ErrorBody::lag`].
     lag: Option<u64>,
     /// Whether the request may have had an effect before it failed.
     may_have_acted: bool,

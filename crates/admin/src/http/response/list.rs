@@ -36,7 +36,9 @@ pub(crate) trait ListItem {
 
     /// Returns the value at a path such as `message_stats.publish`; null if there is none.
     fn sort_key(&self, path: &str) -> Value {
-        let value = self.field(path).or_else(|| take(&mut self.json(), path));
+        let value = self
+            .field(path)
+            .or_else(|| take_field(&mut self.json(), path));
         value.unwrap_or_default()
     }
 
@@ -108,23 +110,27 @@ impl Query {
         let columns = self.columns()?;
         let total_count = items.len();
         self.filter(&mut items, "search", T::SEARCH_FIELDS)?;
-        // The option `name` applies only to paginated lists, and matches no other fields.
+        // The option `name` applies only to paginated lists.
         if self.page()?.is_some() {
-            self.filter(&mut items, "name", &[])?;
+            let other_fields = &[];
+            self.filter(&mut items, "name", other_fields)?;
         }
         let filtered_count = items.len();
 
-        let wanted = self.page_range()?;
+        let page_range = self.page_range()?;
         // In a cluster, this list may be one part that another node merges. Any of its items up to
         // the end of the page may belong on the merged page, so all are sent with their sort keys.
         if let Some(part) = self.list_part() {
-            let mut rows = self.sorted(&items, 0..wanted.end).into_iter().map(|item| {
-                let keys = part.sort_keys(self, &|path| item.sort_key(path));
-                (keys, columns.select(item.json()))
-            });
+            let mut rows = self
+                .sorted(&items, 0..page_range.end)
+                .into_iter()
+                .map(|item| {
+                    let keys = part.sort_keys(self, &|path| item.sort_key(path));
+                    (keys, columns.select(item.json()))
+                });
             return parts::reply(total_count, filtered_count, &mut rows);
         }
-        let page = self.sorted(&items, wanted);
+        let page = self.sorted(&items, page_range);
         self.reply(
             total_count,
             filtered_count,
@@ -138,9 +144,11 @@ impl Query {
 
     /// Returns the positions of the requested page, or all positions if no page is requested.
     fn page_range(&self) -> Result<Range<usize>, ApiError> {
-        Ok(self.page()?.map_or(0..usize::MAX, |(page, size)| {
-            (page - 1).saturating_mul(size)..page.saturating_mul(size)
-        }))
+        let Some((page, size)) = self.page()? else {
+            return Ok(0..usize::MAX);
+        };
+        let start = (page - 1).saturating_mul(size);
+        Ok(start..page.saturating_mul(size))
     }
 
     /// Responds with the items as an array, or as the requested page.
@@ -182,7 +190,7 @@ impl Query {
             return Ok(None);
         };
         let size = self.text("page_size");
-        match (page.parse(), size.map_or(Ok(PAGE_SIZE), str::parse)) {
+        match (page.parse(), size.map_or(Ok(PAGE_SIZE_DEFAULT), str::parse)) {
             (Ok(page @ 1..), Ok(size @ 1..=PAGE_SIZE_MAX)) => Ok(Some((page, size))),
             _ => Err(ApiError::new(
                 StatusCode::BAD_REQUEST,
@@ -202,20 +210,22 @@ impl Query {
         option: &str,
         fields: &[&str],
     ) -> Result<(), ApiError> {
-        let Some(wanted) = self.text(option) else {
+        let Some(search_text) = self.text(option) else {
             return Ok(());
         };
         if self.flag("use_regex") {
-            let pattern = Pattern::caseless(wanted.as_bytes())
+            let pattern = Pattern::caseless(search_text.as_bytes())
                 .map_err(|error| ApiError::bad_request(format_args!("{option}: {error}")))?;
-            let began = Instant::now();
-            let is_over_limit = Cell::new(false);
-            let is_too_expensive = || is_over_limit.get() || began.elapsed() > MATCHING_MAX;
+            let started_at = Instant::now();
+            let exceeded_work_limit = Cell::new(false);
+            let is_too_expensive =
+                || exceeded_work_limit.get() || started_at.elapsed() > MATCHING_TIME_MAX;
             let is_match = |text: &str| {
-                // `None` means that the match exceeded its limit on work.
-                let found = pattern.try_match(text.as_bytes());
-                is_over_limit.set(is_over_limit.get() || found.is_none());
-                found == Some(true)
+                let result = pattern.try_match(text.as_bytes());
+                if result.is_none() {
+                    exceeded_work_limit.set(true);
+                }
+                result == Some(true)
             };
             items.retain(|item| !is_too_expensive() && item_matches(item, fields, &is_match));
             if is_too_expensive() {
@@ -224,7 +234,7 @@ impl Query {
                 )));
             }
         } else {
-            let needle = wanted.to_lowercase();
+            let needle = search_text.to_lowercase();
             let is_match = |text: &str| text.to_lowercase().contains(&needle);
             items.retain(|item| item_matches(item, fields, &is_match));
         }
@@ -232,7 +242,7 @@ impl Query {
     }
 
     /// Returns the items at these positions of the requested order. Equal items keep their order.
-    fn sorted<'i, T: ListItem>(&self, items: &'i [T], wanted: Range<usize>) -> Vec<&'i T> {
+    fn sorted<'i, T: ListItem>(&self, items: &'i [T], positions: Range<usize>) -> Vec<&'i T> {
         let is_reversed = self.flag("sort_reverse");
         let keys: Vec<_> = match self.text("sort") {
             Some(path) => items
@@ -244,7 +254,7 @@ impl Query {
                 .collect(),
             None => Vec::new(),
         };
-        let in_order = |a: &usize, b: &usize| {
+        let compare_indexes = |a: &usize, b: &usize| {
             let order = match (keys.get(*a), keys.get(*b)) {
                 (Some(key_a), Some(key_b)) => compare(key_a, key_b).then(a.cmp(b)),
                 _ => a.cmp(b),
@@ -254,14 +264,14 @@ impl Query {
 
         // Only the items up to the end of the page need to be sorted.
         let mut order: Vec<_> = (0..items.len()).collect();
-        if wanted.end < order.len() {
-            order.select_nth_unstable_by(wanted.end, in_order);
-            order.truncate(wanted.end);
+        if positions.end < order.len() {
+            order.select_nth_unstable_by(positions.end, compare_indexes);
+            order.truncate(positions.end);
         }
-        order.sort_unstable_by(in_order);
+        order.sort_unstable_by(compare_indexes);
         order
             .iter()
-            .skip(wanted.start)
+            .skip(positions.start)
             .filter_map(|index| items.get(*index))
             .collect()
     }
@@ -330,7 +340,7 @@ impl<T: ListItem> Serialize for Items<'_, T> {
 }
 
 /// Takes the field at a path such as `message_stats.publish`.
-fn take(object: &mut Value, path: &str) -> Option<Value> {
+fn take_field(object: &mut Value, path: &str) -> Option<Value> {
     let found = path
         .split('.')
         .try_fold(object, |parent, key| parent.get_mut(key));
@@ -348,19 +358,19 @@ fn select_paths(value: Value, paths: &[&str]) -> Value {
     let Value::Object(fields) = value else {
         return value;
     };
-    let mut kept = Map::new();
+    let mut selected = Map::new();
     for (key, value) in fields {
         let nested_paths: Vec<_> = paths
             .iter()
             .filter_map(|path| path.strip_prefix(&key)?.strip_prefix('.'))
             .collect();
         if paths.contains(&key.as_str()) {
-            kept.insert(key, value);
+            selected.insert(key, value);
         } else if !nested_paths.is_empty() {
-            kept.insert(key, select_paths(value, &nested_paths));
+            selected.insert(key, select_paths(value, &nested_paths));
         }
     }
-    kept.into()
+    selected.into()
 }
 
 /// Orders numbers before booleans, and booleans before strings. A missing value counts as 0.
@@ -371,8 +381,8 @@ fn compare(a: &Value, b: &Value) -> Ordering {
     by_kind.then_with(|| number(a).total_cmp(&number(b)))
 }
 
-const PAGE_SIZE: usize = 100;
+const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
 const COLUMNS_MAX: usize = 100;
 /// The time limit for matching a pattern against a whole list.
-const MATCHING_MAX: Duration = Duration::from_secs(1);
+const MATCHING_TIME_MAX: Duration = Duration::from_secs(1);

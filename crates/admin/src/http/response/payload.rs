@@ -21,11 +21,11 @@ const OVERHEAD_BYTES: u64 = 128;
 /// size before it chooses base64.
 const ESCAPE_ALLOWANCE_BYTES: u64 = 64 << 10;
 
-/// Bytes that are not encoded yet. Only an [`Answer`](super::answer::Answer) can serialize it.
+/// Bytes that are not encoded yet. Only a [`super::answer::ResponseBody`] can serialize it.
 #[derive(Clone)]
 pub(crate) struct Payload {
     parts: VecDeque<Bytes>,
-    form: Form,
+    format: PayloadFormat,
     /// The memory that the payload keeps allocated, which can be that of the whole message.
     memory_bytes: u64,
     /// The number of bytes that the payload takes in the response.
@@ -33,7 +33,7 @@ pub(crate) struct Payload {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum PayloadFormat {
     Verbatim,
     /// The content of a JSON string.
     Text,
@@ -47,7 +47,7 @@ impl Payload {
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         Self {
             parts,
-            form: Form::Verbatim,
+            format: PayloadFormat::Verbatim,
             memory_bytes: bytes + OVERHEAD_BYTES,
             encoded_bytes: bytes,
         }
@@ -56,7 +56,8 @@ impl Payload {
     /// Returns the first `bytes_max` bytes of a body, as base64.
     pub(crate) fn base64(message: &Message, bytes_max: u64) -> Self {
         // A small part of a message is copied, because a slice would keep all of it in memory.
-        let mut payload = if bytes_max.min(message.body_bytes()) < message.total_bytes() / 2 {
+        let is_small_part = bytes_max.min(message.body_bytes()) < message.total_bytes() / 2;
+        let mut payload = if is_small_part {
             Self::verbatim(
                 body_prefix(message, bytes_max).map(|part| Bytes::copy_from_slice(&part)),
             )
@@ -66,7 +67,8 @@ impl Payload {
                 ..Self::verbatim(body_prefix(message, bytes_max))
             }
         };
-        payload.form = Form::Base64;
+        payload.format = PayloadFormat::Base64;
+        // Base64 encodes each group of 3 bytes as 4 characters.
         payload.encoded_bytes = payload.encoded_bytes.div_ceil(3) * 4;
         payload
     }
@@ -74,10 +76,10 @@ impl Payload {
     /// Returns the first `bytes_max` bytes of a body: as text if they are UTF-8, or else as base64.
     pub(crate) fn text_or_base64(message: &Message, bytes_max: u64) -> Self {
         let mut payload = Self::base64(message, bytes_max);
-        payload.form = Form::Text;
-        match payload.clone().text_bytes() {
+        payload.format = PayloadFormat::Text;
+        match payload.clone().measure_escaped_text() {
             Some(bytes) => payload.encoded_bytes = bytes,
-            None => payload.form = Form::Base64,
+            None => payload.format = PayloadFormat::Base64,
         }
         payload
     }
@@ -86,7 +88,8 @@ impl Payload {
     /// than base64.
     pub(crate) fn compact(message: &Message) -> Self {
         let text = Self::text_or_base64(message, u64::MAX);
-        if text.encoded_bytes > message.body_bytes() * 3 / 2 + ESCAPE_ALLOWANCE_BYTES {
+        let text_bytes_max = message.body_bytes() * 3 / 2 + ESCAPE_ALLOWANCE_BYTES;
+        if text.encoded_bytes > text_bytes_max {
             Self::base64(message, u64::MAX)
         } else {
             text
@@ -94,13 +97,13 @@ impl Payload {
     }
 
     pub(crate) fn is_text(&self) -> bool {
-        self.form == Form::Text
+        self.format == PayloadFormat::Text
     }
 
     /// Returns the size of the string, without escapes.
     pub(crate) fn bytes(&self) -> usize {
         let bytes: usize = self.parts.iter().map(Bytes::len).sum();
-        if self.form == Form::Base64 {
+        if self.format == PayloadFormat::Base64 {
             bytes.div_ceil(3) * 4
         } else {
             bytes
@@ -117,18 +120,18 @@ impl Payload {
 
     /// Appends one encoded step to `output`, and returns whether more bytes remain.
     pub(super) fn encode_next(&mut self, output: &mut Vec<u8>) -> bool {
-        match self.form {
-            Form::Verbatim => output.append(&mut self.take_step()),
-            Form::Base64 => {
+        match self.format {
+            PayloadFormat::Verbatim => output.append(&mut self.take_step()),
+            PayloadFormat::Base64 => {
                 output.extend_from_slice(Base64::encode_string(&self.take_step()).as_bytes());
             }
-            Form::Text => output.append(&mut self.take_escaped().unwrap_or_default()),
+            PayloadFormat::Text => output.append(&mut self.take_escaped().unwrap_or_default()),
         }
         !self.parts.is_empty()
     }
 
     /// Returns the size as text, or `None` if it is not UTF-8.
-    fn text_bytes(mut self) -> Option<u64> {
+    fn measure_escaped_text(mut self) -> Option<u64> {
         let mut bytes = 0;
         while !self.parts.is_empty() {
             bytes += self.take_escaped()?.len() as u64;
@@ -148,7 +151,8 @@ impl Payload {
             self.parts.push_front(incomplete.into());
         }
         let quoted = serde_json::to_vec(std::str::from_utf8(&step).ok()?).ok()?;
-        Some(quoted.get(1..quoted.len() - 1)?.to_vec())
+        let unquoted = quoted.get(1..quoted.len() - 1)?;
+        Some(unquoted.to_vec())
     }
 
     fn take_step(&mut self) -> Vec<u8> {
@@ -168,16 +172,16 @@ impl Payload {
 
 impl Serialize for Payload {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // `Answer` replaces this placeholder with the encoded payload.
+        // `ResponseBody` replaces this placeholder with the encoded payload.
         serializer.serialize_bytes(&[])
     }
 }
 
 fn body_prefix(message: &Message, bytes: u64) -> impl Iterator<Item = Bytes> {
-    let mut left = usize::try_from(bytes).unwrap_or(usize::MAX);
+    let mut remaining_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
     message.body_parts().map_while(move |mut part| {
-        part.truncate(left);
-        left -= part.len();
+        part.truncate(remaining_bytes);
+        remaining_bytes -= part.len();
         (!part.is_empty()).then_some(part)
     })
 }

@@ -1,9 +1,9 @@
 //! Formats counters with their rates: `"ack": 7, "ack_details": {"rate": 0.2}`, with samples
 //! when options such as `lengths_age` and `lengths_incr` request them.
 //!
-//! A reading has the current counters of one object. Each counter, called a figure, belongs to a
-//! group, such as queue lengths or message counts. The history stores past values under the
-//! object's key and the figure's index.
+//! [`ObjectMetrics`] has the current counters of one object. Each counter belongs to a group, such
+//! as queue lengths or message counts. The history stores past values under the object's key and
+//! the counter's index.
 
 use std::cell::Cell;
 
@@ -20,8 +20,7 @@ pub(crate) struct Rates<'a> {
     history: &'a History,
     /// The time of the whole response, by the node's clock.
     node_ms: u64,
-    /// For each group whose samples are requested, their maximum age and their interval in seconds.
-    ranges: Vec<(MetricGroup, (u64, u64))>,
+    ranges: Vec<SampleRange>,
     /// Whether the `_details` objects with rates are included.
     has_details: bool,
     /// Limits the samples in the response. A day of every counter of every queue would take
@@ -29,26 +28,38 @@ pub(crate) struct Rates<'a> {
     samples_left: Cell<usize>,
 }
 
+/// The samples that a request asks for in one group of counters.
+struct SampleRange {
+    group: MetricGroup,
+    age_seconds: u64,
+    step_seconds: u64,
+}
+
 impl<'a> Rates<'a> {
     pub(crate) fn new(node: &Node, history: &'a History, query: &Query) -> Result<Self, ApiError> {
         let mut ranges = Vec::new();
         for (group, option) in OPTIONS {
-            let age = format!("{option}_age");
-            let step = format!("{option}_incr");
+            let age_option = format!("{option}_age");
+            let step_option = format!("{option}_incr");
             let (Some(age_seconds), Some(step_seconds)) =
-                (query.number(&age)?, query.number(&step)?)
+                (query.number(&age_option)?, query.number(&step_option)?)
             else {
                 continue;
             };
             if step_seconds == 0 || age_seconds / step_seconds > SAMPLES_MAX {
-                let reason = format!("{age} must not exceed {SAMPLES_MAX} times {step}");
+                let reason =
+                    format!("{age_option} must not exceed {SAMPLES_MAX} times {step_option}");
                 return Err(ApiError::new(
                     StatusCode::BAD_REQUEST,
                     "invalid_range_parameters",
                     reason,
                 ));
             }
-            ranges.push((group, (age_seconds, step_seconds)));
+            ranges.push(SampleRange {
+                group,
+                age_seconds,
+                step_seconds,
+            });
         }
         Ok(Self {
             history,
@@ -70,26 +81,26 @@ impl<'a> Rates<'a> {
 
     /// Adds counters and rates to an object. As in RabbitMQ, `message_stats` is absent until the
     /// first message.
-    pub(crate) fn add_fields(&self, object: &mut Value, reading: ObjectMetrics) {
-        let has_messages = reading
+    pub(crate) fn add_fields(&self, object: &mut Value, metrics: ObjectMetrics) {
+        let has_messages = metrics
             .values
             .iter()
             .any(|(group, _, value)| *group == MetricGroup::Messages && *value > 0);
         let Some(object) = object.as_object_mut() else {
             return;
         };
-        let readings = [reading];
+        let objects = [metrics];
         for group in [
             MetricGroup::Length,
             MetricGroup::Data,
             MetricGroup::Resources,
         ] {
-            object.extend(self.sum(&readings, group));
+            object.extend(self.sum(&objects, group));
         }
         if has_messages {
             object.insert(
                 "message_stats".to_owned(),
-                self.sum(&readings, MetricGroup::Messages).into(),
+                self.sum(&objects, MetricGroup::Messages).into(),
             );
         }
     }
@@ -103,19 +114,19 @@ impl<'a> Rates<'a> {
     }
 
     /// Sums one group of counters over objects of the same kind.
-    pub(crate) fn sum(&self, readings: &[ObjectMetrics], group: MetricGroup) -> Map<String, Value> {
-        let keys: Vec<_> = readings.iter().map(|reading| reading.key).collect();
+    pub(crate) fn sum(&self, objects: &[ObjectMetrics], group: MetricGroup) -> Map<String, Value> {
+        let keys: Vec<_> = objects.iter().map(|metrics| metrics.key).collect();
         let mut fields = Map::new();
-        let Some(first) = readings.first() else {
+        let Some(first) = objects.first() else {
             return fields;
         };
-        for (index, (figure_group, name, _)) in first.values.iter().enumerate() {
-            if *figure_group != group {
+        for (index, (counter_group, name, _)) in first.values.iter().enumerate() {
+            if *counter_group != group {
                 continue;
             }
-            let values = readings
+            let values = objects
                 .iter()
-                .filter_map(|reading| reading.values.get(index))
+                .filter_map(|metrics| metrics.values.get(index))
                 .map(|(.., value)| *value);
             fields.insert((*name).to_owned(), values.sum::<u64>().into());
             if self.has_details {
@@ -130,56 +141,54 @@ impl<'a> Rates<'a> {
         if !self.has_details {
             return None;
         }
-        let ends = self.history.growth(queue);
-        Some(ends.map_or(0.0, |(before, after)| slope(before, after)))
+        let boundary_samples = self.history.growth(queue);
+        Some(boundary_samples.map_or(0.0, |(before, after)| slope(before, after)))
     }
 
     /// Returns the counter or rate at a path, for sorting.
-    pub(crate) fn field(&self, reading: &ObjectMetrics, path: &str) -> Option<Value> {
+    pub(crate) fn field(&self, metrics: &ObjectMetrics, path: &str) -> Option<Value> {
         let path = path.strip_prefix("message_stats.").unwrap_or(path);
-        let rate_of = path.strip_suffix("_details.rate");
-        let wanted = rate_of.unwrap_or(path);
-        let index = reading
+        let is_rate = path.ends_with("_details.rate");
+        let counter_name = path.strip_suffix("_details.rate").unwrap_or(path);
+        let index = metrics
             .values
             .iter()
-            .position(|(_, name, _)| *name == wanted)?;
-        if rate_of.is_some() {
-            return Some(self.history.rate(&[reading.key], index).into());
+            .position(|(_, name, _)| *name == counter_name)?;
+        if is_rate {
+            return Some(self.history.rate(&[metrics.key], index).into());
         }
-        let (.., value) = reading.values.get(index)?;
+        let (.., value) = metrics.values.get(index)?;
         Some((*value).into())
     }
 
-    /// Returns the `_details` object of the figure at `index`, summed over the objects in `keys`.
+    /// Returns the `_details` object of the counter at `index`, summed over the objects in `keys`.
     /// It has samples only if they were requested and the response's limit is not used up.
     #[expect(clippy::cast_precision_loss, reason = "an average")]
     fn details(&self, keys: &[Key], index: usize, group: MetricGroup) -> Value {
         let history = self.history;
-        let left = self.samples_left.get();
+        let samples_left = self.samples_left.get();
         let rate = history.rate(keys, index);
-        let Some((_, (age, step))) = self
-            .ranges
-            .iter()
-            .find(|(requested, _)| *requested == group && left > 0)
-        else {
-            return json!({ "rate": rate });
+        let range = match self.ranges.iter().find(|range| range.group == group) {
+            Some(range) if samples_left > 0 => range,
+            _ => return json!({ "rate": rate }),
         };
-        let samples = history.samples(keys, index, *age, *step);
-        self.samples_left.set(left.saturating_sub(samples.len()));
+        let samples = history.samples(keys, index, range.age_seconds, range.step_seconds);
+        self.samples_left
+            .set(samples_left.saturating_sub(samples.len()));
 
         let average_rate = match (samples.last(), samples.first()) {
             (Some(oldest), Some(newest)) => slope(*oldest, *newest),
             _ => 0.0,
         };
         let sum: f64 = samples.iter().map(|(_, value)| *value as f64).sum();
-        let shown = samples
+        let sample_objects = samples
             .iter()
             .map(|(second, value)| json!({ "sample": value, "timestamp": second * 1000 }));
         json!({
             "rate": rate,
             "avg": sum / samples.len().max(1) as f64,
             "avg_rate": average_rate,
-            "samples": shown.collect::<Value>(),
+            "samples": sample_objects.collect::<Value>(),
         })
     }
 }

@@ -72,7 +72,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    run_charged(Box::new(move || {
+    run_and_count_cpu_time(Box::new(move || {
         let _ = sender.send(work());
     }))
     .await;
@@ -82,32 +82,32 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     })?
 }
 
-/// Runs the work and charges its processor time to the request. This function is not generic,
-/// because each type of task adds to the build time.
-async fn run_charged(work: Box<dyn FnOnce() + Send>) {
+/// Runs the work and adds its processor time to the request's total. This function is not
+/// generic, because each type of task adds to the build time.
+async fn run_and_count_cpu_time(work: Box<dyn FnOnce() + Send>) {
     let timed = || {
-        let began = thread_cpu_time();
+        let cpu_time_before = thread_cpu_time();
         work();
-        thread_cpu_time().saturating_sub(began)
+        thread_cpu_time().saturating_sub(cpu_time_before)
     };
-    if let Ok(used) = spawn_blocking(budget::current_reader().ok(), timed).await {
-        add_cpu_time(used);
+    if let Ok(cpu_time) = spawn_blocking(budget::current_reader().ok(), timed).await {
+        add_cpu_time(cpu_time);
     }
 }
 
 /// Adds processor time to the total of the enclosing [`measure_cpu_time`] call, if there is one.
-pub(crate) fn add_cpu_time(used: Duration) {
-    let _ = USED.try_with(|sum| sum.set(sum.get() + used));
+pub(crate) fn add_cpu_time(cpu_time: Duration) {
+    let _ = REQUEST_CPU_TIME.try_with(|sum| sum.set(sum.get() + cpu_time));
 }
 
 /// Runs a request, and returns with its result the processor time that it used in [`run_blocking`].
 pub(crate) async fn measure_cpu_time<T>(request: impl Future<Output = T>) -> (T, Duration) {
-    let measured = async { (request.await, USED.with(Cell::get)) };
-    USED.scope(Cell::default(), measured).await
+    let measured = async { (request.await, REQUEST_CPU_TIME.with(Cell::get)) };
+    REQUEST_CPU_TIME.scope(Cell::default(), measured).await
 }
 
 tokio::task_local! {
-    static USED: Cell<Duration>;
+    static REQUEST_CPU_TIME: Cell<Duration>;
 }
 
 /// Returns the processor time that the current thread has used.

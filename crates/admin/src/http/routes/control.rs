@@ -13,7 +13,7 @@ use crate::http::prelude::*;
 
 /// Refuses the options that only another operation reads.
 pub(super) fn check(options: &Options, body: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
-    let obeyed: &[&str] = match options.parameter("question") {
+    let supported: &[&str] = match options.parameter("question") {
         Some("set-policy" | "clear-policy") => &["vhost", "name", "pattern"],
         Some("cancel-delays") => &["vhost", "exchange", "ids"],
         Some("queue" | "explain" | "effective" | "delays") => return check_vhost(options, body),
@@ -21,7 +21,7 @@ pub(super) fn check(options: &Options, body: &BTreeMap<String, &RawValue>) -> Re
     };
     let is_given = |name: &str| body.get(name).is_some_and(|value| value.get() != "null");
     let mut names = CONTROL.iter().map(|field| field.name);
-    match names.find(|name| is_given(name) && !obeyed.contains(name)) {
+    match names.find(|name| is_given(name) && !supported.contains(name)) {
         Some(name) => Err(refusal(name, "remove it")),
         None => check_vhost(options, body),
     }
@@ -30,10 +30,10 @@ pub(super) fn check(options: &Options, body: &BTreeMap<String, &RawValue>) -> Re
 /// Checks that a `vhost` in the URL equals the one in the body. Clients of 0.1.0 send an empty
 /// value.
 fn check_vhost(options: &Options, body: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
-    let named: Option<String> = body
+    let body_vhost: Option<String> = body
         .get("vhost")
         .and_then(|value| serde_json::from_str(value.get()).ok());
-    let vhost = named.as_deref().unwrap_or("/");
+    let vhost = body_vhost.as_deref().unwrap_or("/");
     if options
         .query
         .values("vhost")

@@ -10,7 +10,7 @@ use crate::http::request::body::JSON_BYTES_MAX;
 pub(crate) enum Effect {
     /// Changes nothing but the caller's own login or subscription.
     Reads,
-    /// Hands out data to be kept elsewhere.
+    /// Returns data for storage outside the broker.
     Exports(Action),
     Changes(Action),
     /// Removes messages, documents or objects.
@@ -54,8 +54,8 @@ pub(super) enum RepeatableFields {
     Path,
     /// A body with a `name` is what a `GET` returned for the object.
     Object,
-    /// As [`RepeatableFields::Object`], and the body may also have the topic, exchange or key of an ingest
-    /// rule.
+    /// As [`RepeatableFields::Object`], and the body may also have the topic, exchange or key of an
+    /// ingest rule.
     IngestRule,
     /// `name` is the path's virtual host.
     VhostName,
@@ -78,24 +78,24 @@ pub(crate) enum AuditMode {
 }
 
 impl Action {
-    const fn new(name: &'static str, recording: AuditMode) -> Self {
+    const fn new(name: &'static str, audit_mode: AuditMode) -> Self {
         Self {
             name,
-            audit_mode: recording,
+            audit_mode,
             fields: &[],
             body_bytes_max: JSON_BYTES_MAX,
             repeatable_fields: RepeatableFields::Path,
         }
     }
 
-    /// Sets the options that the handler obeys, and the values that the record keeps.
+    /// Sets the options that the handler supports, and the values that the record keeps.
     pub(super) const fn with_fields(self, fields: &'static [Field]) -> Self {
         Self { fields, ..self }
     }
 
-    pub(super) const fn with_repeatable(self, echo: RepeatableFields) -> Self {
+    pub(super) const fn with_repeatable(self, repeatable_fields: RepeatableFields) -> Self {
         Self {
-            repeatable_fields: echo,
+            repeatable_fields,
             ..self
         }
     }
@@ -108,8 +108,8 @@ impl Action {
         }
     }
 
-    /// Lets the handler read a long body as it arrives. It must limit its memory, and refuse unknown
-    /// fields.
+    /// Lets the handler read a long body as it arrives. It must limit its memory, and refuse
+    /// unknown fields.
     pub(super) const fn with_streamed_body(self) -> Self {
         self.with_body_limit(usize::MAX)
     }

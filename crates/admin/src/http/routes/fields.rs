@@ -1,9 +1,9 @@
 //! The fields of the routes that do more than read.
 //!
 //! Each constant is the list for one or more rows of the route table. It must name the dry run and
-//! every selection (an option that narrows the request) that the handler obeys, because all others
-//! are refused. It also names the values that the audit record keeps. Never record a secret or a
-//! part of a message.
+//! every selection (an option that narrows the request) that the handler supports, because all
+//! others are refused. It also names the values that the audit record keeps. Never record a secret
+//! or a part of a message.
 
 use AuditUsage::{DryRun, Presence, Unrecorded, Value};
 
@@ -16,8 +16,8 @@ pub(crate) struct Field {
     pub(crate) source: Source,
     pub(crate) name: &'static str,
     pub(crate) usage: AuditUsage,
-    /// The feature level that a cluster needs before all of its nodes obey this query option. Every
-    /// release has level 1.
+    /// The feature level that a cluster needs before all of its nodes support this query option.
+    /// Every release has level 1.
     pub(super) feature_level: u32,
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum AuditUsage {
     Value,
     /// Only `true` is recorded, if the field is given and not empty.
     Presence,
-    /// The handler obeys the field, but its value is not recorded.
+    /// The handler supports the field, but its value is not recorded.
     Unrecorded,
     /// If the field is true, the request changes nothing and is not recorded.
     DryRun,

@@ -2,11 +2,12 @@
 //!
 //! A selection is an option that narrows a request, such as `count`. If a deletion ignored a
 //! selection or `dry_run`, it would remove more than the client intended. Each route therefore has
-//! a row in the route table, whose `Action` lists the fields that its handler obeys. The action's
-//! `RepeatableFields` says which description of the object a client may repeat in the body.
+//! a row in the route table, whose `Action` lists the fields that its handler supports. The
+//! action's `RepeatableFields` says which description of the object a client may repeat in the
+//! body.
 //!
-//! Invariant: an option that narrows a request reaches the handler only in the spelling and the place
-//! that its row lists. Other unknown options are harmless, and tools send many.
+//! Invariant: an option that narrows a request reaches the handler only in the spelling and the
+//! place that its row lists. Other unknown options are harmless, and tools send many.
 
 use std::collections::BTreeMap;
 
@@ -67,77 +68,93 @@ impl OptionCheck {
         let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
         match serde_json::from_slice(body) {
             Ok(fields) => self.check_json(&fields)?,
-            Err(error) => self.check_other_body(body, &error)?,
+            Err(error) => self.check_non_json_body(body, &error)?,
         }
         Ok(self.options)
     }
 
-    fn check_json(&mut self, given: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
+    fn check_json(&mut self, body: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
         // The route `/api/control` takes different fields for each of its commands.
-        super::control::check(&self.options, given)?;
-        // A client may delete an object by sending what a `GET` returned for it.
-        let is_object = matches!(
-            self.action.repeatable_fields,
-            RepeatableFields::Object | RepeatableFields::IngestRule
-        ) && given.contains_key("name");
-        for (name, value) in given.iter().filter(|(_, value)| value.get() != "null") {
-            let is_attribute = matches!(Kind::of(name), Some(Kind::Attribute) | None);
-            if is_object && is_attribute && self.options.parameter(name).is_none() {
-                continue;
-            }
-            if self.action.repeatable_fields == RepeatableFields::IngestRule
-                && RULE_SOURCE.contains(&name.as_str())
-            {
+        super::control::check(&self.options, body)?;
+        for (name, value) in body {
+            let json = value.get();
+            if json == "null" || self.only_describes_object(body, name) {
                 continue;
             }
             // A string is compared without its quotes, and any other value as its JSON text.
-            let text: Option<String> =
-                Kind::of(name).and_then(|_| serde_json::from_str(value.get()).ok());
-            self.check_option(
-                Source::Body,
-                name,
-                text.as_deref().unwrap_or_else(|| value.get()),
-            )?;
+            let is_known = OptionKind::from_name(name).is_some();
+            let unquoted: Option<String> = if is_known {
+                serde_json::from_str(json).ok()
+            } else {
+                None
+            };
+            self.check_option(Source::Body, name, unquoted.as_deref().unwrap_or(json))?;
         }
-        // Keep the values that the audit record and the test for a dry run need.
+        self.save_body_fields(body);
+        Ok(())
+    }
+
+    /// Returns whether the field `name` describes the request's object instead of selecting
+    /// objects. A client may delete an object by sending what a `GET` returned for it.
+    fn only_describes_object(&self, body: &BTreeMap<String, &RawValue>, name: &str) -> bool {
+        match self.action.repeatable_fields {
+            RepeatableFields::IngestRule if INGEST_SOURCE_FIELDS.contains(&name) => true,
+            RepeatableFields::Object | RepeatableFields::IngestRule => {
+                let body_is_object = body.contains_key("name");
+                let is_attribute = matches!(
+                    OptionKind::from_name(name),
+                    Some(OptionKind::Attribute) | None
+                );
+                let is_in_path = self.options.parameter(name).is_some();
+                body_is_object && is_attribute && !is_in_path
+            }
+            RepeatableFields::Path | RepeatableFields::VhostName | RepeatableFields::Binding => {
+                false
+            }
+        }
+    }
+
+    /// Saves the values that the audit record and the test for a dry run need.
+    fn save_body_fields(&mut self, body: &BTreeMap<String, &RawValue>) {
         for field in self.action.fields {
-            if field.source == Source::Body
-                && field.usage != AuditUsage::Unrecorded
-                && let Some(value) = given.get(field.name)
+            let is_needed = field.source == Source::Body && field.usage != AuditUsage::Unrecorded;
+            if is_needed
+                && let Some(value) = body.get(field.name)
                 && let Ok(value) = serde_json::from_str(value.get())
             {
                 self.options.body.insert(field.name, value);
             }
         }
-        Ok(())
     }
 
     /// Checks a body that is a form or malformed JSON. A handler that needs no body would not
     /// notice a selection in it, so the body is searched for the names of known options.
-    fn check_other_body(&self, body: &[u8], error: &serde_json::Error) -> Result<(), ApiError> {
+    fn check_non_json_body(&self, body: &[u8], error: &serde_json::Error) -> Result<(), ApiError> {
         let is_upload = self.action.body_bytes_max > JSON_BYTES_MAX;
         let found = if is_upload {
-            part_names(body).find(|name| Kind::of(name).is_some())
+            part_names(body).find(|name| OptionKind::from_name(name).is_some())
         } else {
-            words(body).find(|word| Kind::of(word).is_some())
+            words(body).find(|word| OptionKind::from_name(word).is_some())
         };
         match found {
             Some(name) if is_upload => Err(self.refusal(name)),
             Some(name) => Err(ApiError::bad_request(format_args!(
                 "not_json: the body must be a JSON object, so `{name}` was not read: {error}"
             ))),
-            None if self.destroys_without_body() && is_list(body) => Err(self.refusal("body")),
+            None if self.destroys_without_body() && is_nonempty_array(body) => {
+                Err(self.refusal("body"))
+            }
             None => Ok(()),
         }
     }
 
     fn check_option(&self, source: Source, name: &str, value: &str) -> Result<(), ApiError> {
-        let is_obeyed = self
+        let is_supported = self
             .action
             .fields
             .iter()
             .any(|field| field.source == source && field.name == name);
-        if is_obeyed || self.is_harmless(source, name, value) {
+        if is_supported || self.is_harmless(source, name, value) {
             return Ok(());
         }
         Err(self.refusal(name))
@@ -147,20 +164,20 @@ impl OptionCheck {
     /// intended.
     fn is_harmless(&self, source: Source, name: &str, value: &str) -> bool {
         let destroys = matches!(self.effect, Effect::Destroys(_));
-        match Kind::of(name) {
+        match OptionKind::from_name(name) {
             None if self.selects_by_content(name) => match source {
                 Source::Query => !destroys,
                 Source::Body | Source::Response => !self.destroys_without_body(),
             },
             None => true,
-            Some(Kind::Switch) => value.eq_ignore_ascii_case("false"),
-            Some(Kind::Page) => !destroys,
-            Some(Kind::Condition) => !destroys && value.is_empty(),
-            // In the body of a change, these describe the object, as a `GET` returned it.
-            Some(Kind::Attribute) if !destroys && (source == Source::Body || value.is_empty()) => {
-                true
+            Some(OptionKind::Switch) => value.eq_ignore_ascii_case("false"),
+            Some(OptionKind::Page) => !destroys,
+            Some(OptionKind::Condition) => !destroys && value.is_empty(),
+            // In the body of a change, attributes describe the object, as a `GET` returned it.
+            Some(OptionKind::Attribute) => {
+                let selects_nothing = !destroys && (source == Source::Body || value.is_empty());
+                selects_nothing || self.repeats_path(name, value)
             }
-            Some(Kind::Attribute) => self.repeats_path(name, value),
         }
     }
 
@@ -185,6 +202,7 @@ impl OptionCheck {
 
     /// Returns the path's parameter for which this option is another name.
     fn aliased_parameter(&self, option: &str) -> Option<&'static str> {
+        // The route has the form `/api/RESOURCE/…`.
         let resource = self.route.split('/').nth(2)?;
         Some(match (resource, normalized(option).as_str()) {
             ("queues", "queue" | "stream")
@@ -226,7 +244,7 @@ impl OptionCheck {
             Some((Source::Body, intended)) => {
                 format!("give it as `{intended}` in the body, not in the URL")
             }
-            Some((Source::Response, _)) | None => self.alternatives(),
+            Some((Source::Response, _)) | None => self.describe_supported_options(),
         };
         ApiError::bad_request(format_args!(
             "{name}: this route would ignore the option, so nothing was done; {advice}"
@@ -234,12 +252,14 @@ impl OptionCheck {
     }
 
     /// Describes the dry run and the selections that the route does take.
-    fn alternatives(&self) -> String {
+    fn describe_supported_options(&self) -> String {
         let names: Vec<_> = self
             .action
             .fields
             .iter()
-            .filter(|field| field.source != Source::Response && Kind::of(field.name).is_some())
+            .filter(|field| {
+                field.source != Source::Response && OptionKind::from_name(field.name).is_some()
+            })
             .map(|field| format!("`{}`", field.name))
             .collect();
         if names.is_empty() {
@@ -250,7 +270,7 @@ impl OptionCheck {
 }
 
 /// How an option narrows a request on the routes that take it.
-enum Kind {
+enum OptionKind {
     /// A dry run or a precondition, which asks for nothing if it is false.
     Switch,
     /// Selects or limits messages, documents or other items.
@@ -261,8 +281,8 @@ enum Kind {
     Page,
 }
 
-impl Kind {
-    fn of(name: &str) -> Option<Self> {
+impl OptionKind {
+    fn from_name(name: &str) -> Option<Self> {
         Some(match normalized(name).as_str() {
             "dryrun" | "preview" | "ifempty" | "ifunused" => Self::Switch,
             "after" | "awayseconds" | "before" | "cause" | "connected" | "contains" | "count"
@@ -289,7 +309,7 @@ fn normalized(name: &str) -> String {
 }
 
 /// Returns whether the body is a JSON array with items. PHP encodes an empty object as `[]`.
-fn is_list(body: &[u8]) -> bool {
+fn is_nonempty_array(body: &[u8]) -> bool {
     serde_json::from_slice::<Vec<&RawValue>>(body).is_ok_and(|items| !items.is_empty())
 }
 
@@ -301,9 +321,10 @@ fn words(body: &[u8]) -> impl Iterator<Item = &str> {
 /// Returns the names of the parts of a form (RFC 7578).
 fn part_names(body: &[u8]) -> impl Iterator<Item = &str> {
     const START: &[u8] = b"form-data; name=\"";
-    memmem::find_iter(body, START).filter_map(move |at| words(body.get(at + START.len()..)?).next())
+    memmem::find_iter(body, START)
+        .filter_map(move |offset| words(body.get(offset + START.len()..)?).next())
 }
 
 /// The fields of an ingest rule that say which messages it stores. They do not narrow a request.
-const RULE_SOURCE: [&str; 3] = ["topic", "exchange", "routing_key"];
+const INGEST_SOURCE_FIELDS: [&str; 3] = ["topic", "exchange", "routing_key"];
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

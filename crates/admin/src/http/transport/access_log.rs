@@ -26,21 +26,23 @@ impl AccessEntry {
         }
         let user = LoggedUser::default();
         request.extensions_mut().insert(user.clone());
-        let value = |name| {
+        let header_bytes = |name| {
             request
                 .headers()
                 .get(name)
                 .map_or(&[][..], HeaderValue::as_bytes)
         };
         // The query strings of the referrer and of the request are left out.
-        let referer = value(header::REFERER).split(|byte| *byte == b'?').next();
+        let referer = header_bytes(header::REFERER)
+            .split(|byte| *byte == b'?')
+            .next();
         let method = request.method();
         let path = request.uri().path();
         let request = http::Request {
             peer,
             line: format!("{method} {path} {:?}", request.version()),
             referer: referer.unwrap_or_default().to_vec(),
-            agent: value(header::USER_AGENT).to_vec(),
+            agent: header_bytes(header::USER_AGENT).to_vec(),
         };
         Some(Box::new(Self { request, user }))
     }

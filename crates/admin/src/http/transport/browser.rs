@@ -21,11 +21,14 @@ pub(crate) fn refuse_cross_origin_change(
 
 /// Returns whether the request comes from one of the server's own pages, or from no page.
 pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
-    match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
+    match (
+        header_text(headers, "sec-fetch-site"),
+        header_text(headers, "origin"),
+    ) {
         (Some(site), _) => matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => origin
             .split_once("://")
-            .is_some_and(|(_, host)| Some(host) == text(headers, "host")),
+            .is_some_and(|(_, host)| Some(host) == header_text(headers, "host")),
         (None, None) => true,
     }
 }
@@ -34,7 +37,7 @@ pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
 /// 127.0.0.1 (DNS rebinding). A loopback address then does not identify the sender.
 pub(crate) fn is_proxied_or_foreign_host(headers: &HeaderMap) -> bool {
     PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
-        || text(headers, "host").is_some_and(|host| !host::is_own_host(host))
+        || header_text(headers, "host").is_some_and(|host| !host::is_own_host(host))
 }
 
 /// Forbids framing, type sniffing, caching and scripts of other origins, unless the response has
@@ -56,6 +59,6 @@ pub(crate) fn add_security_headers(headers: &mut HeaderMap) {
     }
 }
 
-fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     Some(headers.get(name)?.to_str().unwrap_or_default())
 }

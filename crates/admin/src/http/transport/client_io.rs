@@ -1,8 +1,9 @@
 //! Wraps a client's socket for hyper, and times out writes to a client that has stopped reading.
 //!
 //! HTTP lets a client close its sending side and still read the response, and only a write shows
-//! whether it has gone. A query may write nothing for a long time, so the connection of a query ends
-//! once its client has closed that side and nothing was written for [`HALF_CLOSED_MAX`].
+//! whether it has gone. A document query may write nothing for a long time, so the connection of a
+//! query ends once its client has closed that side and nothing was written for
+//! [`HALF_CLOSE_TIMEOUT`].
 
 use std::io;
 use std::pin::Pin;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-const HALF_CLOSED_MAX: Duration = Duration::from_secs(2);
+const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Erases the socket's type, so that hyper is compiled only once.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -25,13 +26,13 @@ pub(crate) struct ClientIo<'s> {
     inner: &'s mut dyn Duplex,
     write_timeout: Duration,
     /// The timer that runs while writes are blocked.
-    stalled: Option<Pin<Box<Sleep>>>,
+    write_timer: Option<Pin<Box<Sleep>>>,
     /// Whether the latest request is a query on a collection of documents.
     is_query: &'s AtomicBool,
     /// The byte that was read while checking for the end of the input.
     read_ahead: Option<u8>,
     /// The timer that starts at the end of the input, and restarts with each later write.
-    half_closed: Option<Pin<Box<Sleep>>>,
+    half_close_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<'s> ClientIo<'s> {
@@ -43,10 +44,10 @@ impl<'s> ClientIo<'s> {
         Self {
             inner,
             write_timeout,
-            stalled: None,
+            write_timer: None,
             is_query,
             read_ahead: None,
-            half_closed: None,
+            half_close_timer: None,
         }
     }
 
@@ -56,7 +57,8 @@ impl<'s> ClientIo<'s> {
         if !self.is_query.load(Ordering::Relaxed) || self.read_ahead.is_some() {
             return false;
         }
-        if self.half_closed.is_none() {
+        let has_input_ended = self.half_close_timer.is_some();
+        if !has_input_ended {
             let mut byte = [0];
             let mut buffer = ReadBuf::new(&mut byte);
             let read = Pin::new(&mut self.inner).poll_read(cx, &mut buffer);
@@ -70,8 +72,8 @@ impl<'s> ClientIo<'s> {
                 return false;
             }
         }
-        let sleep = || Box::pin(tokio::time::sleep(HALF_CLOSED_MAX));
-        let sleep = self.half_closed.get_or_insert_with(sleep);
+        let sleep = || Box::pin(tokio::time::sleep(HALF_CLOSE_TIMEOUT));
+        let sleep = self.half_close_timer.get_or_insert_with(sleep);
         sleep.as_mut().poll(cx).is_ready()
     }
 
@@ -82,11 +84,11 @@ impl<'s> ClientIo<'s> {
         poll: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if poll.is_ready() {
-            self.stalled = None;
+            self.write_timer = None;
             return poll;
         }
         let sleep = || Box::pin(tokio::time::sleep(self.write_timeout));
-        ready!(self.stalled.get_or_insert_with(sleep).as_mut().poll(cx));
+        ready!(self.write_timer.get_or_insert_with(sleep).as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
@@ -97,7 +99,9 @@ impl AsyncRead for ClientIo<'_> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(byte) = self.read_ahead.take_if(|_| buffer.remaining() > 0) {
+        if buffer.remaining() > 0
+            && let Some(byte) = self.read_ahead.take()
+        {
             buffer.put_slice(&[byte]);
             return Poll::Ready(Ok(()));
         }
@@ -111,7 +115,7 @@ impl AsyncWrite for ClientIo<'_> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.half_closed = None;
+        self.half_close_timer = None;
         let poll = Pin::new(&mut self.inner).poll_write(cx, bytes);
         self.with_timeout(cx, poll)
     }

@@ -32,7 +32,7 @@ pub(crate) enum QuotaKey {
     Scrapers,
 }
 
-/// The limits of one party. A quota exists while a request refers to it.
+/// The limits of one [`QuotaKey`]. A quota exists while a request refers to it.
 pub(crate) struct Quota {
     /// Limits the requests with a safe method, such as `GET`.
     reads: Arc<RequestLimiter>,
@@ -51,22 +51,22 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    /// Returns the party's quota, and creates it if necessary.
-    pub(crate) fn get_or_create(node: &Node, party: QuotaKey) -> Arc<Self> {
+    /// Returns the quota for `key`, and creates it if necessary.
+    pub(crate) fn get_or_create(node: &Node, key: QuotaKey) -> Arc<Self> {
         static QUOTAS: Mutex<BTreeMap<QuotaKey, Arc<Quota>>> = Mutex::new(BTreeMap::new());
         let permits = |count| Arc::new(Semaphore::new(count));
-        let stall_max = if party == QuotaKey::Scrapers {
-            SCRAPER_STALL_MAX
+        let stall_timeout = if key == QuotaKey::Scrapers {
+            SCRAPER_STALL_TIMEOUT
         } else {
-            Duration::from_secs(node.settings.handshake_timeout_seconds) / 3
+            Duration::from_secs(node.settings.handshake_timeout_seconds) / STALL_TIMEOUT_DIVISOR
         };
         let mut quotas = QUOTAS.lock();
         // Remove the quotas that only this map still refers to.
         quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
-        Arc::clone(quotas.entry(party).or_insert_with(|| {
+        Arc::clone(quotas.entry(key).or_insert_with(|| {
             Arc::new(Self {
-                reads: RequestLimiter::new(stall_max),
-                changes: RequestLimiter::new(stall_max),
+                reads: RequestLimiter::new(stall_timeout),
+                changes: RequestLimiter::new(stall_timeout),
                 read_requests: permits(1),
                 streams: permits(STREAMS_MAX),
                 queries: permits(QUERIES_MAX),
@@ -80,25 +80,25 @@ impl Quota {
 /// Limits the number of concurrent requests of one kind.
 struct RequestLimiter {
     permits: Arc<Semaphore>,
-    /// The clients to which large responses are being sent.
-    readers: Mutex<Vec<Weak<Reader>>>,
+    /// The large responses that are being sent.
+    downloads: Mutex<Vec<Weak<Download>>>,
     /// How long a client may read nothing while another request waits for a permit.
-    stall_max: Duration,
+    stall_timeout: Duration,
 }
 
-/// A client that is receiving a large response.
-struct Reader {
+/// The transfer of a large response to a client.
+struct Download {
     /// The connection's place among those of its listener. Evicting it closes the connection.
     slot: Arc<Slot>,
-    last_read: Mutex<Instant>,
+    last_read_at: Mutex<Instant>,
 }
 
 impl RequestLimiter {
-    fn new(stall_max: Duration) -> Arc<Self> {
+    fn new(stall_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            readers: Mutex::default(),
-            stall_max,
+            downloads: Mutex::default(),
+            stall_timeout,
         })
     }
 
@@ -116,27 +116,27 @@ impl RequestLimiter {
 
     /// Closes one connection whose client has stopped reading, if there is one.
     fn evict_stalled(&self) {
-        let mut readers = self.readers.lock();
-        let stalled = readers.iter().enumerate().find_map(|(index, reader)| {
-            let reader = reader.upgrade()?;
-            let has_stalled = reader.last_read.lock().elapsed() >= self.stall_max;
-            has_stalled.then_some((index, reader))
+        let mut downloads = self.downloads.lock();
+        let stalled = downloads.iter().enumerate().find_map(|(index, download)| {
+            let download = download.upgrade()?;
+            let has_stalled = download.last_read_at.lock().elapsed() >= self.stall_timeout;
+            has_stalled.then_some((index, download))
         });
-        if let Some((index, reader)) = stalled {
-            readers.remove(index);
-            reader.slot.evict();
+        if let Some((index, download)) = stalled {
+            downloads.remove(index);
+            download.slot.evict();
         }
     }
 
-    /// Registers a client that receives a large response, so that it can be evicted if it stalls.
-    fn watch(&self, reader: &Arc<Reader>) {
-        let mut readers = self.readers.lock();
-        readers.retain(|other| other.strong_count() > 0);
-        readers.push(Arc::downgrade(reader));
+    /// Registers a download, so that its connection can be evicted if it stalls.
+    fn register(&self, download: &Arc<Download>) {
+        let mut downloads = self.downloads.lock();
+        downloads.retain(|other| other.strong_count() > 0);
+        downloads.push(Arc::downgrade(download));
     }
 }
 
-/// A request's share of its party's quota. It is acquired once the client is identified.
+/// A request's share of its client's quota. It is acquired once the client is identified.
 #[derive(Clone)]
 pub(crate) struct RequestPermit {
     pub(crate) slot: Arc<Slot>,
@@ -177,35 +177,35 @@ impl RequestPermit {
 
     /// Holds the permit until the client has read the body, if the body is large and in memory.
     pub(crate) fn hold_until_sent(self, body: Body) -> Body {
-        if body.size_hint().lower() <= PIECE_BYTES as u64 {
+        if body.size_hint().lower() <= CHUNK_BYTES as u64 {
             return body;
         }
-        let reader = Arc::new(Reader {
+        let download = Arc::new(Download {
             slot: Arc::clone(&self.slot),
-            last_read: Mutex::new(Instant::now()),
+            last_read_at: Mutex::new(Instant::now()),
         });
         if let Some(admission) = self.admission.get() {
-            admission.limiter.watch(&reader);
+            admission.limiter.register(&download);
         }
-        Body::new(PacedBody {
+        Body::new(ChunkedBody {
             body,
-            rest: Bytes::new(),
-            reader,
+            unsent: Bytes::new(),
+            download,
             _permit: self,
         })
     }
 }
 
-/// Passes a body to hyper in pieces. Otherwise hyper would copy all of it at once and drop the
+/// Passes a body to hyper in chunks. Otherwise hyper would copy all of it at once and drop the
 /// permit.
-struct PacedBody {
+struct ChunkedBody {
     body: Body,
-    rest: Bytes,
-    reader: Arc<Reader>,
+    unsent: Bytes,
+    download: Arc<Download>,
     _permit: RequestPermit,
 }
 
-impl HttpBody for PacedBody {
+impl HttpBody for ChunkedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -213,19 +213,19 @@ impl HttpBody for PacedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        *self.reader.last_read.lock() = Instant::now();
-        if self.rest.is_empty() {
+        *self.download.last_read_at.lock() = Instant::now();
+        if self.unsent.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) => self.unsent = frame.into_data().unwrap_or_default(),
                 end => return Poll::Ready(end),
             }
         }
-        let count = self.rest.len().min(PIECE_BYTES);
-        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(count)))))
+        let count = self.unsent.len().min(CHUNK_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(self.unsent.split_to(count)))))
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.body.size_hint().lower() + self.rest.len() as u64)
+        SizeHint::with_exact(self.body.size_hint().lower() + self.unsent.len() as u64)
     }
 }
 
@@ -233,6 +233,8 @@ const REQUESTS_MAX: usize = 16;
 const STREAMS_MAX: usize = 64;
 const QUERIES_MAX: usize = 4;
 const EXPORTS_MAX: usize = 2;
-const SCRAPER_STALL_MAX: Duration = Duration::from_millis(500);
+/// A download counts as stalled after the handshake timeout divided by this number.
+const STALL_TIMEOUT_DIVISOR: u32 = 3;
+const SCRAPER_STALL_TIMEOUT: Duration = Duration::from_millis(500);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;

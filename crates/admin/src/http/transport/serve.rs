@@ -95,18 +95,49 @@ impl Service {
         has_mqtt: bool,
     ) -> Option<Vec<u8>> {
         let is_query = AtomicBool::new(false);
-        let client_io = ClientIo::new(stream, 3 * handshake_timeout(node), &is_query);
+        let write_timeout = 3 * handshake_timeout(node);
+        let client_io = ClientIo::new(stream, write_timeout, &is_query);
         let upgrade = self
             .serve_requests(node, client_io, peer, Arc::clone(slot), has_mqtt, &is_query)
             .await;
         if upgrade.is_none() {
             // Closing with unread input resets the connection, and the client could lose the error
             // response.
-            let _ = timeout(DISCARD_MAX, tokio::io::copy(stream, &mut tokio::io::sink())).await;
+            let _ = timeout(
+                DISCARD_TIME_MAX,
+                tokio::io::copy(stream, &mut tokio::io::sink()),
+            )
+            .await;
         }
         upgrade
     }
 
+    /// Starts the request's entry in the access log, attaches the system user, and removes the path
+    /// prefix.
+    fn prepare_request(
+        &self,
+        peer: Peer,
+        slot: &Arc<Slot>,
+        request: &mut Request<Incoming>,
+    ) -> RequestContext {
+        let log_entry = match peer {
+            Peer::Tcp(address) => AccessEntry::start(address.ip(), request),
+            Peer::ControlSocket => None,
+        };
+        if let Some(user) = &self.system_user {
+            request.extensions_mut().insert(Arc::clone(user));
+        }
+        RequestContext {
+            site: Arc::clone(&self.site),
+            request_info: self.site.prepare_request(request),
+            router: self.router.clone(),
+            permit: RequestPermit::new(slot),
+            peer,
+            log_entry,
+        }
+    }
+
+    /// Runs hyper on the connection. The result is that of [`Service::serve`].
     async fn serve_requests(
         &self,
         node: &Node,
@@ -117,47 +148,30 @@ impl Service {
         is_query: &AtomicBool,
     ) -> Option<Vec<u8>> {
         // This subscription counts the connection as open until it is dropped.
-        let _serving = node.http_connections.subscribe();
-        let router = self.router.clone();
-        let (upgrade, mut upgrades) = mpsc::channel(1);
+        let _open_connection = node.http_connections.subscribe();
+        let (upgrade_sender, mut upgrades) = mpsc::channel(1);
         let has_request = &AtomicBool::new(false);
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
             has_request.store(true, Ordering::Relaxed);
-            let log_entry = match peer {
-                Peer::Tcp(address) => AccessEntry::start(address.ip(), &mut request),
-                Peer::ControlSocket => None,
-            };
-            if let Some(user) = &self.system_user {
-                request.extensions_mut().insert(Arc::clone(user));
-            }
-            let site = Arc::clone(&self.site);
-            // Remove the path prefix, and note what the headers of the response will need.
-            let visit = self.site.prepare_request(&mut request);
-            let router = router.clone();
-            let permit = RequestPermit::new(&slot);
+            let context = self.prepare_request(peer, &slot, &mut request);
             is_query.store(queries_documents(&request), Ordering::Relaxed);
-            let is_upgrade =
-                has_mqtt && is_mqtt(&request) && upgrade.try_send(head_of(&request)).is_ok();
+            let wants_upgrade = has_mqtt && is_mqtt_upgrade(&request);
+            let is_upgrade = wants_upgrade
+                && upgrade_sender
+                    .try_send(encode_request_head(&request))
+                    .is_ok();
 
             async move {
                 if is_upgrade {
                     // The `select!` below takes over the socket, so this request gets no response.
                     std::future::pending::<()>().await;
                 }
-                let answered = answer(router, &site, visit, peer, permit, request).await;
-                if let (Some(log_entry), Ok(response)) = (&log_entry, &answered) {
-                    log_entry.finish(response);
-                }
-                answered
+                answer(context, request).await
             }
         });
 
-        let mut connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(handshake_timeout(node))
-            .max_buf_size(HEAD_BYTES_MAX)
-            .half_close(true)
-            .serve_connection(TokioIo::new(stream), service);
+        let mut connection =
+            connection_builder(node).serve_connection(TokioIo::new(stream), service);
         let mut stopping = node.stopping.subscribe();
         // Connection errors are caused by the client, and hyper reports them to it where possible.
         tokio::select! {
@@ -183,16 +197,43 @@ impl Service {
     }
 }
 
-/// Normalizes a request's path, routes the request, and completes the headers of its response.
-async fn answer(
-    mut router: Router,
-    site: &SiteConfig,
-    visit: RequestInfo,
+/// The state that is needed to answer one request.
+struct RequestContext {
+    router: Router,
+    site: Arc<SiteConfig>,
+    request_info: RequestInfo,
     peer: Peer,
     permit: RequestPermit,
+    log_entry: Option<Box<AccessEntry>>,
+}
+
+/// Answers a request, and writes its entry in the access log.
+async fn answer(
+    mut context: RequestContext,
+    request: Request<Incoming>,
+) -> Result<Response, Infallible> {
+    let log_entry = context.log_entry.take();
+    let response = route(context, request).await?;
+    if let Some(log_entry) = log_entry {
+        log_entry.finish(&response);
+    }
+    Ok(response)
+}
+
+/// Normalizes a request's path, routes the request, and completes the headers of its response.
+async fn route(
+    context: RequestContext,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
-    let intercepted = site.intercept(&visit, &request);
+    let RequestContext {
+        mut router,
+        site,
+        request_info,
+        peer,
+        permit,
+        ..
+    } = context;
+    let intercepted = site.intercept(&request_info, &request);
     request.extensions_mut().insert(peer);
     // This handle keeps the body's memory reserved until the response is ready.
     let cached_body = CachedBody::default();
@@ -208,7 +249,7 @@ async fn answer(
         Some(response) => response,
         None => router.call(request).await?,
     };
-    site.add_response_headers(visit, response.headers_mut());
+    site.add_response_headers(request_info, response.headers_mut());
     Ok(response.map(|body| permit.hold_until_sent(body)))
 }
 
@@ -243,24 +284,36 @@ fn without_double_escaping(uri: &Uri) -> Option<Uri> {
 /// cancelled when its client disconnects.
 fn queries_documents(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
-    request.method() == Method::POST
-        && (path.starts_with("/api/collections/") || path.starts_with("/api/sql/"))
-        || path.starts_with("/api/series/")
+    if path.starts_with("/api/series/") {
+        return true;
+    }
+    let is_query_path = path.starts_with("/api/collections/") || path.starts_with("/api/sql/");
+    is_query_path && request.method() == Method::POST
 }
 
-fn is_mqtt(request: &Request<Incoming>) -> bool {
+fn is_mqtt_upgrade(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
     request.method() == Method::GET && MQTT_PATHS.contains(&path.strip_suffix('/').unwrap_or(path))
 }
 
 /// Returns the request line and headers, for the WebSocket handshake to parse.
-fn head_of(request: &Request<Incoming>) -> Vec<u8> {
+fn encode_request_head(request: &Request<Incoming>) -> Vec<u8> {
     let mut head = format!("GET {} {:?}\r\n", request.uri().path(), request.version()).into_bytes();
     for (name, value) in request.headers() {
         head.extend([name.as_str().as_bytes(), b":", value.as_bytes(), b"\r\n"].concat());
     }
     head.extend_from_slice(b"\r\n");
     head
+}
+
+fn connection_builder(node: &Node) -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(handshake_timeout(node))
+        .max_buf_size(HEAD_BYTES_MAX)
+        .half_close(true);
+    builder
 }
 
 fn handshake_timeout(node: &Node) -> Duration {
@@ -271,4 +324,4 @@ fn handshake_timeout(node: &Node) -> Duration {
 const MQTT_PATHS: [&str; 2] = ["/mqtt", "/ws"];
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// How long unread input is discarded before a connection is closed.
-const DISCARD_MAX: Duration = Duration::from_secs(1);
+const DISCARD_TIME_MAX: Duration = Duration::from_secs(1);

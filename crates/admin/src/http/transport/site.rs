@@ -1,15 +1,16 @@
 //! How the API is published on its listeners: the path prefix, added headers, and CORS.
 //!
-//! A request passes through [`SiteConfig::prepare_request`] and [`SiteConfig::intercept`] before it is routed, and its
-//! response through [`SiteConfig::add_response_headers`].
+//! A request passes through [`SiteConfig::prepare_request`] and [`SiteConfig::intercept`] before it
+//! is routed, and its response through [`SiteConfig::add_response_headers`].
 
 use axum::http::header::{self, HeaderName};
-use axum::http::uri::PathAndQuery;
-use axum::http::{HeaderMap, HeaderValue, Method, Request};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use menzil_base::config::{Settings, name_value_pairs, normalize_url_path};
 
 use super::browser;
+
+const PREFLIGHT_CACHE_SECONDS: &str = "1800";
 
 /// The settings of an API listener. The default has no prefix, adds no header, and allows no other
 /// origin.
@@ -24,7 +25,7 @@ pub(super) struct SiteConfig {
 pub(super) struct RequestInfo {
     has_prefix: bool,
     /// The value of `Access-Control-Allow-Origin`.
-    origin: Option<HeaderValue>,
+    allowed_origin: Option<HeaderValue>,
 }
 
 /// Marks a request from a page that only the origin `*` admits. Any site can send such requests
@@ -51,11 +52,7 @@ impl SiteConfig {
 
     /// Removes the prefix from the request's path, and looks its origin up.
     pub(super) fn prepare_request<B>(&self, request: &mut Request<B>) -> RequestInfo {
-        let target = request.uri().path_and_query().map(PathAndQuery::as_str);
-        let uri = target
-            .and_then(|target| target.strip_prefix(&self.prefix))
-            .filter(|rest| !self.prefix.is_empty() && rest.starts_with('/'))
-            .and_then(|rest| rest.parse().ok());
+        let uri = self.without_prefix(request.uri());
         let has_prefix = uri.is_some();
         if let Some(uri) = uri {
             *request.uri_mut() = uri;
@@ -64,7 +61,19 @@ impl SiteConfig {
         if origin.as_ref().is_some_and(|origin| origin == "*") {
             request.extensions_mut().insert(WildcardOrigin);
         }
-        RequestInfo { has_prefix, origin }
+        RequestInfo {
+            has_prefix,
+            allowed_origin: origin,
+        }
+    }
+
+    /// Returns `None` if no prefix is configured or the URI is not below it.
+    fn without_prefix(&self, uri: &Uri) -> Option<Uri> {
+        let rest = uri.path_and_query()?.as_str().strip_prefix(&self.prefix)?;
+        if self.prefix.is_empty() || !rest.starts_with('/') {
+            return None;
+        }
+        rest.parse().ok()
     }
 
     /// Returns the value of `Access-Control-Allow-Origin`, or `None` if the request is not
@@ -86,16 +95,16 @@ impl SiteConfig {
     /// answered, and a cross-site request forgery is refused.
     pub(super) fn intercept<B>(
         &self,
-        visit: &RequestInfo,
+        info: &RequestInfo,
         request: &Request<B>,
     ) -> Option<Response> {
         let method = request.method();
         let headers = request.headers();
-        if !visit.has_prefix && request.uri().path() == self.prefix {
+        if !info.has_prefix && request.uri().path() == self.prefix {
             return Some(Redirect::temporary(&format!("{}/", self.prefix)).into_response());
         }
-        if visit.origin.is_some() && method == Method::OPTIONS {
-            return Some(preflight(headers));
+        if info.allowed_origin.is_some() && method == Method::OPTIONS {
+            return Some(preflight_response(headers));
         }
         // A single sign-on portal posts a token to this route from its own origin. That is safe,
         // because the route uses no credentials that the browser remembers.
@@ -104,14 +113,16 @@ impl SiteConfig {
         }
         // A browser sends a form without a preflight, and adds the password that it remembers. The
         // origin `*` therefore does not exempt a possible form from the forgery check.
-        let kind = headers.get(header::CONTENT_TYPE);
-        let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
+        let content_type = headers.get(header::CONTENT_TYPE);
+        let is_json = content_type
+            .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/json"));
         let may_be_form = method == Method::POST && !is_json;
-        if visit
-            .origin
-            .as_ref()
-            .is_some_and(|origin| origin != "*" || !may_be_form)
-        {
+        let is_exempt = match &info.allowed_origin {
+            Some(origin) if origin == "*" => !may_be_form,
+            Some(_) => true,
+            None => false,
+        };
+        if is_exempt {
             return None;
         }
         let refused = browser::refuse_cross_origin_change(method, headers).err()?;
@@ -119,8 +130,8 @@ impl SiteConfig {
     }
 
     /// Completes the headers of a response.
-    pub(super) fn add_response_headers(&self, visit: RequestInfo, headers: &mut HeaderMap) {
-        if visit.has_prefix
+    pub(super) fn add_response_headers(&self, info: RequestInfo, headers: &mut HeaderMap) {
+        if info.has_prefix
             && let Some(location) = headers.get(header::LOCATION)
             && let Ok(path) = location.to_str()
             && path.starts_with('/')
@@ -131,7 +142,7 @@ impl SiteConfig {
         if !self.origins.is_empty() {
             headers.append(header::VARY, HeaderValue::from_static("origin"));
         }
-        if let Some(origin) = visit.origin {
+        if let Some(origin) = info.allowed_origin {
             if origin != "*" {
                 let allowed = HeaderValue::from_static("true");
                 headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, allowed);
@@ -143,11 +154,11 @@ impl SiteConfig {
     }
 }
 
-fn preflight(request: &HeaderMap) -> Response {
+fn preflight_response(request: &HeaderMap) -> Response {
     let methods = "HEAD, GET, POST, PUT, PATCH, DELETE, OPTIONS";
     let mut response = [
         (header::ACCESS_CONTROL_ALLOW_METHODS, methods),
-        (header::ACCESS_CONTROL_MAX_AGE, "1800"),
+        (header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_CACHE_SECONDS),
     ]
     .into_response();
     if let Some(requested) = request.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {

@@ -33,26 +33,29 @@ impl Slots {
     pub(crate) fn reserve(self: &Arc<Self>, peer: IpAddr) -> Option<Arc<Slot>> {
         let mut table = self.0.lock();
         if table.addresses.len() >= CONNECTIONS_MAX {
-            table.evict_unauthenticated()?;
+            let candidate = table.eviction_candidate()?;
+            table.remove_unauthenticated(candidate)?.notify_one();
+            table.addresses.remove(&candidate);
         }
         table.last_number += 1;
         let number = table.last_number;
         let address = address_group(peer);
-        let evicted = Arc::<Notify>::default();
+        let eviction_signal = Arc::<Notify>::default();
         table.addresses.insert(number, address);
         let unauthenticated = table.unauthenticated.entry(address).or_default();
-        unauthenticated.insert(number, Arc::clone(&evicted));
+        unauthenticated.insert(number, Arc::clone(&eviction_signal));
         Some(Arc::new(Slot {
             slots: Arc::clone(self),
             number,
-            evicted,
+            eviction_signal,
         }))
     }
 }
 
 impl Table {
-    /// Closes one unauthenticated connection. Returns `None` if there is none.
-    fn evict_unauthenticated(&mut self) -> Option<()> {
+    /// Returns the number of the oldest unauthenticated connection of the address that has the
+    /// most.
+    fn eviction_candidate(&self) -> Option<u64> {
         let (_, Reverse(number)) = self
             .unauthenticated
             .values()
@@ -61,19 +64,18 @@ impl Table {
                 Some((connections.len(), Reverse(*number)))
             })
             .max()?;
-        self.remove_unauthenticated(number)?.notify_one();
-        self.addresses.remove(&number).map(drop)
+        Some(number)
     }
 
     /// Removes a connection from the candidates for eviction, and returns its eviction signal.
     fn remove_unauthenticated(&mut self, number: u64) -> Option<Arc<Notify>> {
         let address = self.addresses.get(&number)?;
         let connections = self.unauthenticated.get_mut(address)?;
-        let evicted = connections.remove(&number);
+        let eviction_signal = connections.remove(&number);
         if connections.is_empty() {
             self.unauthenticated.remove(address);
         }
-        evicted
+        eviction_signal
     }
 }
 
@@ -81,7 +83,7 @@ impl Table {
 pub struct Slot {
     slots: Arc<Slots>,
     number: u64,
-    evicted: Arc<Notify>,
+    eviction_signal: Arc<Notify>,
 }
 
 impl Slot {
@@ -89,7 +91,7 @@ impl Slot {
     pub async fn run_until_evicted(&self, work: impl Future<Output = ()>) {
         tokio::select! {
             () = work => {}
-            () = self.evicted.notified() => {}
+            () = self.eviction_signal.notified() => {}
         }
     }
 
@@ -100,7 +102,7 @@ impl Slot {
 
     /// Closes the connection.
     pub(crate) fn evict(&self) {
-        self.evicted.notify_one();
+        self.eviction_signal.notify_one();
     }
 }
 

@@ -52,7 +52,8 @@ impl Socket {
         }
     }
 
-    /// Removes the socket at `path`, if there is one. Any other kind of file is not ours and stays.
+    /// Removes the socket at `path`, if there is one. Any other kind of file stays and causes an
+    /// error.
     pub fn remove(path: &Path) -> io::Result<()> {
         match std::fs::symlink_metadata(path) {
             Ok(metadata) if metadata.file_type().is_socket() => std::fs::remove_file(path),
@@ -90,8 +91,8 @@ impl Socket {
             let api = api.clone();
             tokio::spawn(async move {
                 let api = api.for_system_user(system_user::from_socket(&stream).await);
-                // The last argument is `has_mqtt`: this socket does not serve MQTT over WebSocket.
-                let served = api.serve(&node, &mut stream, Peer::ControlSocket, &slot, false);
+                let has_mqtt = false;
+                let served = api.serve(&node, &mut stream, Peer::ControlSocket, &slot, has_mqtt);
                 slot.run_until_evicted(async {
                     served.await;
                 })
@@ -104,28 +105,28 @@ impl Socket {
 fn listen(path: &Path) -> io::Result<UnixListener> {
     Socket::remove(path)?;
     // The socket gets its final name only after its permissions are set.
-    let unfinished = path.with_extension("tmp");
-    Socket::remove(&unfinished)?;
-    let listener = by_short_path(&unfinished, |path| net::UnixListener::bind(path))?;
-    std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
+    let temporary_path = path.with_extension("tmp");
+    Socket::remove(&temporary_path)?;
+    let listener = open_with_short_path(&temporary_path, |path| net::UnixListener::bind(path))?;
+    std::fs::set_permissions(&temporary_path, std::fs::Permissions::from_mode(0o600))?;
     // Until the permissions were set, a permissive umask could let anybody connect. Those
     // connections are dropped, because they would be treated as the owner's.
     listener.set_nonblocking(true)?;
     while listener.accept().is_ok() {}
-    std::fs::rename(&unfinished, path)?;
+    std::fs::rename(&temporary_path, path)?;
     UnixListener::from_std(listener)
 }
 
 /// Creates the symbolic link. An existing link is replaced only if its server has stopped.
 fn create_link(socket: &Path, link: &Path) -> io::Result<()> {
     let socket = socket.canonicalize()?;
-    if let Ok(old) = link.read_link()
-        && old.file_name() == socket.file_name()
+    if let Ok(old_target) = link.read_link()
+        && old_target.file_name() == socket.file_name()
     {
-        if old == socket {
+        if old_target == socket {
             return Ok(());
         }
-        if by_short_path(&old, |path| UnixStream::connect(path)).is_ok() {
+        if open_with_short_path(&old_target, |path| UnixStream::connect(path)).is_ok() {
             return Err(io::Error::other("another server uses it"));
         }
         std::fs::remove_file(link)?;
@@ -136,7 +137,10 @@ fn create_link(socket: &Path, link: &Path) -> io::Result<()> {
 /// Calls `open` with an equivalent path that fits in a socket address.
 ///
 /// A socket address holds about 100 bytes. Linux reaches a longer path through its open directory.
-fn by_short_path<T>(path: &Path, open: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+fn open_with_short_path<T>(
+    path: &Path,
+    open: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
     if cfg!(target_os = "linux")
         && SocketAddr::from_pathname(path).is_err()
         && let Some(directory) = path.parent()

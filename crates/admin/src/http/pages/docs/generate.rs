@@ -11,6 +11,9 @@ use super::{GENERATED, VERSION_PLACEHOLDER};
 use crate::http::response::error::ErrorBody;
 use crate::http::routes::ROUTES;
 
+/// The depth at which the document has its operations and schemas.
+const MULTILINE_LEVELS: usize = 3;
+
 #[test]
 fn openapi_document_is_current() {
     let generated = generate();
@@ -19,7 +22,7 @@ fn openapi_document_is_current() {
             env!("CARGO_MANIFEST_DIR"),
             "/src/http/pages/docs/openapi.json"
         );
-        std::fs::write(path, format(&generated, 3) + "\n").unwrap();
+        std::fs::write(path, format_json(&generated, MULTILINE_LEVELS) + "\n").unwrap();
         return;
     }
     assert!(
@@ -74,14 +77,14 @@ fn operations(api: &OpenApi) -> Vec<(MethodFilter, &str)> {
 }
 
 /// Breaks lines in the outer `levels` of objects, so that each operation and schema has one line.
-fn format(value: &Value, levels: usize) -> String {
+fn format_json(value: &Value, levels: usize) -> String {
     let fields = match value.as_object() {
         Some(fields) if levels > 0 => fields,
         _ => return value.to_string(),
     };
     let lines = fields
         .iter()
-        .map(|(key, value)| format!("{}:{}", json!(key), format(value, levels - 1)));
+        .map(|(key, value)| format!("{}:{}", json!(key), format_json(value, levels - 1)));
     format!("{{\n{}\n}}", lines.collect::<Vec<_>>().join(",\n"))
 }
 
@@ -109,9 +112,9 @@ fn with_shared_parts(mut api: OpenApi) -> OpenApi {
     ] {
         let components = api.components.get_or_insert_default();
         components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
-        // The empty array says that the scheme needs no scopes.
-        let needed = SecurityRequirement::new(name, [""; 0]);
-        api.security.get_or_insert_default().push(needed);
+        let scopes: [&str; 0] = [];
+        let requirement = SecurityRequirement::new(name, scopes);
+        api.security.get_or_insert_default().push(requirement);
     }
     let schemas = &mut api.components.get_or_insert_default().schemas;
     schemas.insert(ErrorBody::name().into(), ErrorBody::schema());
@@ -127,26 +130,24 @@ fn with_shared_parts(mut api: OpenApi) -> OpenApi {
             (&mut item.delete, &[("204", "Deleted")]),
         ] {
             if let Some(operation) = operation {
-                complete(operation, path, default_responses);
+                // The generated IDs are the handlers' names, which are not unique.
+                operation.operation_id = None;
+                add_responses(operation, default_responses);
+                super::parameters::add_common(operation);
+                add_path_parameters(operation, path);
             }
         }
     }
     api
 }
 
-/// Adds the shared responses and parameters to one operation. `default_responses` applies only if
-/// the operation describes none.
-fn complete(operation: &mut Operation, path: &str, default_responses: &[(&str, &str)]) {
-    // The generated IDs are the handlers' names, which are not unique.
-    operation.operation_id = None;
+/// Adds the error response, and the `default_responses` if the operation describes none.
+fn add_responses(operation: &mut Operation, default_responses: &[(&str, &str)]) {
     let responses = &mut operation.responses.responses;
-    let default_responses = if responses.is_empty() {
-        default_responses
-    } else {
-        &[]
-    };
-    for (status, text) in default_responses {
-        responses.insert((*status).to_owned(), Response::new(*text).into());
+    if responses.is_empty() {
+        for (status, text) in default_responses {
+            responses.insert((*status).to_owned(), Response::new(*text).into());
+        }
     }
     for (status, response) in responses.iter_mut() {
         if let RefOr::T(response) = response
@@ -164,7 +165,9 @@ fn complete(operation: &mut Operation, path: &str, default_responses: &[(&str, &
         .content
         .insert("application/json".to_owned(), body.into());
     responses.insert("4XX".to_owned(), rejected.into());
-    super::parameters::add_common(operation);
+}
+
+fn add_path_parameters(operation: &mut Operation, path: &str) {
     let names = path
         .split('/')
         .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));

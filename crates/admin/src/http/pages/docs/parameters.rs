@@ -1,43 +1,40 @@
 //! The query parameters that many routes share. A route's response schema decides which it takes.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use utoipa::PartialSchema as _;
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::{RefOr, Required, Schema};
 
 /// Adds the list and history parameters that the operation does not describe itself.
 pub(super) fn add_common(operation: &mut Operation) {
-    let responses = json!(operation.responses);
-    let schema = responses.pointer("/200/content/application~1json/schema/$ref");
-    let Some((_, schema)) = schema
-        .and_then(Value::as_str)
-        .and_then(|path| path.rsplit_once('/'))
-    else {
+    let Some(schema) = response_schema_name(operation) else {
         return;
     };
-    let item = schema.strip_prefix("Listing_");
-    let history = HISTORY
+    let is_list = schema.starts_with("Listing_");
+    let object_schema = schema.strip_prefix("Listing_").unwrap_or(&schema);
+    let history = SCHEMAS_WITH_HISTORY
         .iter()
-        .find(|(name, _)| *name == item.unwrap_or(schema));
-    if item.is_some() {
-        for (name, schema, description) in LIST {
-            add(operation, name, schema(), description);
+        .find(|(name, _)| *name == object_schema);
+
+    if is_list {
+        for (name, schema, description) in LIST_PARAMETERS {
+            add_if_missing(operation, name, schema(), description);
         }
     }
-    if item.is_some() || history.is_some() {
+    if is_list || history.is_some() {
         let description = "Comma-separated fields to return, such as `name,message_stats.publish`; all others are omitted";
-        add(operation, "columns", String::schema(), description);
+        add_if_missing(operation, "columns", String::schema(), description);
     }
     if let Some((_, series)) = history {
         for (name, subject) in *series {
             let age = format!("{name}_age");
             let step = format!("{name}_incr");
             let description = format!("Seconds of {subject} history to return; needs `{step}`");
-            add(operation, &age, u64::schema(), &description);
+            add_if_missing(operation, &age, u64::schema(), &description);
             let description = format!("Seconds between {subject} samples");
-            add(operation, &step, u64::schema(), &description);
+            add_if_missing(operation, &step, u64::schema(), &description);
         }
-        add(
+        add_if_missing(
             operation,
             "disable_stats",
             bool::schema(),
@@ -46,7 +43,15 @@ pub(super) fn add_common(operation: &mut Operation) {
     }
 }
 
-fn add(operation: &mut Operation, name: &str, schema: RefOr<Schema>, description: &str) {
+fn response_schema_name(operation: &Operation) -> Option<String> {
+    let responses = json!(operation.responses);
+    // In a JSON pointer, `~1` stands for a slash.
+    let reference = responses.pointer("/200/content/application~1json/schema/$ref")?;
+    let (_, name) = reference.as_str()?.rsplit_once('/')?;
+    Some(name.to_owned())
+}
+
+fn add_if_missing(operation: &mut Operation, name: &str, schema: RefOr<Schema>, description: &str) {
     let parameters = operation.parameters.get_or_insert_default();
     if !parameters
         .iter()
@@ -65,7 +70,7 @@ fn add(operation: &mut Operation, name: &str, schema: RefOr<Schema>, description
 /// The name, schema and description of a parameter.
 type ListParameter = (&'static str, fn() -> RefOr<Schema>, &'static str);
 
-const LIST: [ListParameter; 7] = [
+const LIST_PARAMETERS: [ListParameter; 7] = [
     (
         "page",
         u64::schema,
@@ -102,7 +107,7 @@ const LENGTHS: Series = ("lengths", "queue length");
 const MESSAGES: Series = ("msg_rates", "message rate");
 
 /// The schemas that have history.
-const HISTORY: [(&str, &[Series]); 7] = [
+const SCHEMAS_WITH_HISTORY: [(&str, &[Series]); 7] = [
     ("Overview", &[LENGTHS, MESSAGES]),
     ("VirtualHost", &[LENGTHS, MESSAGES]),
     ("Queue", &[LENGTHS, MESSAGES]),

@@ -1,7 +1,7 @@
 //! A list whose items are on several nodes.
 //!
 //! Each node filters and sorts its own items, and sends those up to the end of the requested page,
-//! with the keys that order them. The page is then cut from the merged parts.
+//! with the keys that order them. The page is then selected from the merged parts.
 
 use std::cmp::Ordering;
 
@@ -33,15 +33,15 @@ struct Rows {
 }
 
 impl ListPart {
-    /// Returns an item's sort keys: the key for the `sort` option, then the keys of the default
-    /// order.
-    pub(super) fn sort_keys(&self, query: &Query, key: &dyn Fn(&str) -> Value) -> Vec<Value> {
+    /// Returns an item's sort keys: the key for the `sort` option, then the keys of the
+    /// default order.
+    pub(super) fn sort_keys(&self, query: &Query, value_at: &dyn Fn(&str) -> Value) -> Vec<Value> {
         let order = self
             .order
             .iter()
-            .map(|path| key(path.trim_start_matches('-')));
-        let sort = query.text("sort").map_or(Value::Null, key);
-        [sort].into_iter().chain(order).collect()
+            .map(|path| value_at(path.trim_start_matches('-')));
+        let requested_key = query.text("sort").map_or(Value::Null, value_at);
+        [requested_key].into_iter().chain(order).collect()
     }
 }
 
@@ -63,7 +63,8 @@ pub(super) fn reply(
 }
 
 impl Query {
-    /// Merges the parts into the response that [`Query::list_response`] would give on a single node.
+    /// Merges the parts into the response that [`Query::list_response`] would give on a single
+    /// node.
     pub(crate) fn merge_lists(&self, order: &[&str], parts: &[Bytes]) -> Reply {
         let mut merged = Rows::default();
         for part in parts {
@@ -83,12 +84,12 @@ impl Query {
                 .sort_by(|(a, _), (b, _)| compare_keys(order, a, b));
         }
 
-        let wanted = self.page_range()?;
+        let page_range = self.page_range()?;
         let page: Vec<&RawValue> = merged
             .rows
             .iter()
-            .take(wanted.end)
-            .skip(wanted.start)
+            .take(page_range.end)
+            .skip(page_range.start)
             .map(|(_, item)| &**item)
             .collect();
         self.reply(merged.total_count, merged.filtered_count, page.len(), &page)
