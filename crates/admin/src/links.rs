@@ -86,8 +86,8 @@ impl LinkSummary {
                 status.state.into()
             },
             lag: lag(link, status),
-            source: LinkEnd::of(&ends.source, &status.source_uri),
-            destination: LinkEnd::of(&ends.destination, &status.destination_uri),
+            source: LinkEnd::from_endpoint(&ends.source, &status.source_uri),
+            destination: LinkEnd::from_endpoint(&ends.destination, &status.destination_uri),
         }
     }
 }
@@ -96,9 +96,9 @@ impl LinkSummary {
 /// outgoing messages. If it also receives messages and is not running, a count of 0 is treated as
 /// unknown, because messages may wait on the other broker.
 pub(crate) fn lag(link: &Link, status: &Status) -> Option<u64> {
-    let receives = !link.endpoints().destination.topics.is_empty();
-    let is_partial = receives && status.state != State::Running;
-    status.lag().filter(|lag| *lag > 0 || !is_partial)
+    let receives_messages = !link.endpoints().destination.topics.is_empty();
+    let may_be_incomplete = receives_messages && status.state != State::Running;
+    status.lag().filter(|lag| *lag > 0 || !may_be_incomplete)
 }
 
 impl From<State> for LinkState {
@@ -113,7 +113,7 @@ impl From<State> for LinkState {
 }
 
 impl LinkEnd {
-    fn of(end: &Endpoint, last_uri: &str) -> Self {
+    fn from_endpoint(end: &Endpoint, last_uri: &str) -> Self {
         let uri: &str = if last_uri.is_empty() {
             &end.uri
         } else {

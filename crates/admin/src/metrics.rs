@@ -46,19 +46,19 @@ pub(crate) async fn scrape(
             .filter(|shard| scope.includes_vhost(&shard.name))
             .collect();
         let totals = node.shards.totals();
-        let mut page = MetricsWriter::new(&scope);
-        process::write(&mut page, &node);
-        vhosts::write(&mut page, &node, &totals);
-        journal::write(&mut page, &node);
-        backup::write(&mut page, &monitor);
-        cluster::write(&mut page, &node);
-        queues::write(&mut page, &shards, &totals.traffic, &node);
-        exchanges::write(&mut page, &shards, &totals.traffic);
-        clients::write(&mut page, &node, &shards, &totals.traffic);
-        collections::write(&mut page, &ingest, &shards);
-        links::write(&mut page, &links);
+        let mut writer = MetricsWriter::new(&scope);
+        process::write(&mut writer, &node);
+        vhosts::write(&mut writer, &node, &totals);
+        journal::write(&mut writer, &node);
+        backup::write(&mut writer, &monitor);
+        cluster::write(&mut writer, &node);
+        queues::write(&mut writer, &shards, &totals.traffic, &node);
+        exchanges::write(&mut writer, &shards, &totals.traffic);
+        clients::write(&mut writer, &node, &shards, &totals.traffic);
+        collections::write(&mut writer, &ingest, &shards);
+        links::write(&mut writer, &links);
         drop(guard);
-        page.finish()
+        writer.finish()
     };
     tokio::task::spawn_blocking(write).await
 }

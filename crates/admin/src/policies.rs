@@ -34,7 +34,7 @@ pub(crate) fn set(
     if let Err(refusal) = result {
         return Ok(Err(vec![policy_error(&refusal, shard)]));
     }
-    finish(node, shard, "policy set", name, is_operator)?;
+    wait_and_log(node, shard, "policy set", name, is_operator)?;
     Ok(Ok(policy))
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn clear(
     });
     node.flush(&mut flush_list);
     if existed {
-        finish(node, shard, "policy cleared", name, is_operator)?;
+        wait_and_log(node, shard, "policy cleared", name, is_operator)?;
     }
     Ok(existed)
 }
@@ -113,7 +113,7 @@ pub(crate) fn json_with_usage(
 }
 
 /// Waits until the change is on disk and applies to every object, and then logs `message`.
-fn finish(
+fn wait_and_log(
     node: &Node,
     shard: &ShardDriver,
     message: &str,

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
+use std::ops::RangeInclusive;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -45,11 +46,50 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
     }
     // The first pass finds the queues' names and the settled entries. The second exports messages.
     let recovered = RecoveredState::read(lost)?;
-    let (path, file) = create(data_dir, lost.shard)?;
-    let mut out = BufWriter::new(&file);
-    let mut exported = 0_u64;
-    let mut settled = 0_u64;
-    let mut incomplete = 0_u64;
+    let (path, file) = create_export_file(data_dir, lost.shard)?;
+    let ExportCounts {
+        exported,
+        settled,
+        incomplete,
+    } = export_messages(lost, &recovered, &file)?;
+
+    let vhost = recovered.name.map_or_else(
+        || format!("the virtual host in shard {} (name unknown)", lost.shard),
+        |name| format!("virtual host {:?}", text_of(name.as_bytes())),
+    );
+    // The replacement state says only that the virtual host was deleted.
+    let mut checkpoint = Vec::new();
+    write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut checkpoint);
+    let summary = format!(
+        "{vhost} has lost its exchanges, queues, bindings, policies and sessions, and starts \
+         empty; if `menzil ctl list_vhosts` does not show it, create it again. \
+         {exported} messages were exported to {} ({settled} of them are known to be \
+         settled); {incomplete} could not be exported because part of the body is missing",
+        path.display()
+    );
+    Ok(Salvaged {
+        checkpoint,
+        summary,
+    })
+}
+
+#[derive(Default)]
+struct ExportCounts {
+    exported: u64,
+    /// The exported messages that had already left all of their queues.
+    settled: u64,
+    /// The messages that were not exported because part of the body is missing.
+    incomplete: u64,
+}
+
+/// Writes a JSON line for each readable message, and syncs the file.
+fn export_messages(
+    lost: &LostShard<'_>,
+    recovered: &RecoveredState,
+    file: &File,
+) -> io::Result<ExportCounts> {
+    let mut out = BufWriter::new(file);
+    let mut counts = ExportCounts::default();
     for index in lost.records {
         let Ok(fact) = Fact::decode(&(lost.read)(*index)?, Content::Keep) else {
             continue;
@@ -63,38 +103,21 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
                 index: *index,
                 part,
             };
-            match recovered.line(lost, origin, published)? {
+            match recovered.message_line(lost, origin, published)? {
                 Some(line) => {
-                    exported += 1;
+                    counts.exported += 1;
                     if recovered.is_settled(origin, published) {
-                        settled += 1;
+                        counts.settled += 1;
                     }
                     writeln!(out, "{line}")?;
                 }
-                None => incomplete += 1,
+                None => counts.incomplete += 1,
             }
         }
     }
     out.flush()?;
     file.sync_all()?;
-
-    let host = recovered.name.map_or_else(
-        || format!("the virtual host in shard {} (name unknown)", lost.shard),
-        |name| format!("virtual host {:?}", text_of(name.as_bytes())),
-    );
-    // The replacement state says only that the virtual host was deleted.
-    let mut checkpoint = Vec::new();
-    write_checkpoint_fact(&Fact::VirtualHostDeleted, &mut checkpoint);
-    let summary = format!(
-        "{host} has lost its exchanges, queues, bindings, policies and sessions, and starts \
-         empty; if `menzil ctl list_vhosts` does not show it, create it again. {exported} messages were exported to {} ({settled} of them are known to be \
-         settled); {incomplete} could not be exported because part of the body is missing",
-        path.display()
-    );
-    Ok(Salvaged {
-        checkpoint,
-        summary,
-    })
+    Ok(counts)
 }
 
 fn empty_catalog() -> Salvaged {
@@ -119,8 +142,8 @@ fn empty_catalog() -> Salvaged {
     }
 }
 
-/// Creates the export file under a name that nothing has yet.
-fn create(data_dir: &Path, shard: ShardId) -> io::Result<(PathBuf, File)> {
+/// Creates the export file under an unused name.
+fn create_export_file(data_dir: &Path, shard: ShardId) -> io::Result<(PathBuf, File)> {
     let mut number = 1_u64;
     loop {
         let path = data_dir.join(format!("quarantine-messages-{shard}-{number}.jsonl"));
@@ -148,7 +171,7 @@ impl RecoveredState {
         let mut reader = Reader::new(lost.damaged_checkpoint);
         while let Ok(bytes) = reader.long_string() {
             if let Ok(fact) = Fact::decode(bytes, Content::Skip) {
-                recovered.learn_name(&fact);
+                recovered.recover_name(&fact);
             }
         }
         for index in lost.records {
@@ -157,14 +180,14 @@ impl RecoveredState {
             };
             for (part, fact) in (0..).zip(fact.parts()) {
                 let index = *index;
-                recovered.learn_name(fact);
-                recovered.learn_entries(Origin { index, part }, fact);
+                recovered.recover_name(fact);
+                recovered.recover_entries(Origin { index, part }, fact);
             }
         }
         Ok(recovered)
     }
 
-    fn learn_name(&mut self, fact: &Fact) {
+    fn recover_name(&mut self, fact: &Fact) {
         if let Fact::VirtualHostCreated { name } = fact {
             self.name = Some(name.clone());
         } else if let Fact::QueueDeclared(queue) = fact {
@@ -172,29 +195,32 @@ impl RecoveredState {
         }
     }
 
-    fn learn_entries(&mut self, origin: Origin, fact: &Fact) {
+    fn recover_entries(&mut self, origin: Origin, fact: &Fact) {
         if let Fact::Published(published) = fact {
             let entries = published.entries.iter();
             self.unsettled
                 .extend(entries.map(|entry| ((entry.queue, entry.sequence), origin)));
         } else if let Fact::Settled { queue, ranges, .. } = fact {
             for range in ranges.iter().filter(|range| range.first <= range.last) {
-                let range = (*queue, range.first)..=(*queue, range.last);
-                // This removes all entries in the range from the map.
-                self.unsettled.extract_if(range, |_, _| true).for_each(drop);
+                self.settle(*queue, range.first..=range.last);
             }
         } else if let Fact::QueueDeleted { id } = fact {
-            let entries = (*id, Sequence(0))..=(*id, Sequence(u64::MAX));
-            self.unsettled
-                .extract_if(entries, |_, _| true)
-                .for_each(drop);
+            self.settle(*id, Sequence(0)..=Sequence(u64::MAX));
         } else if matches!(fact, Fact::VirtualHostDeleted) {
             *self = Self::default();
         }
     }
 
-    /// The queues that may still have had the message.
-    fn queues_of(&self, origin: Origin, published: &Published) -> Vec<QueueId> {
+    fn settle(&mut self, queue: QueueId, sequences: RangeInclusive<Sequence>) {
+        let (first, last) = sequences.into_inner();
+        let removed = self
+            .unsettled
+            .extract_if((queue, first)..=(queue, last), |_, _| true);
+        removed.for_each(drop);
+    }
+
+    /// Returns the queues that may still have had the message.
+    fn unsettled_queues(&self, origin: Origin, published: &Published) -> Vec<QueueId> {
         published
             .entries
             .iter()
@@ -205,11 +231,11 @@ impl RecoveredState {
 
     /// Whether every entry of the message is settled. False for a retained message, which has none.
     fn is_settled(&self, origin: Origin, published: &Published) -> bool {
-        !published.entries.is_empty() && self.queues_of(origin, published).is_empty()
+        !published.entries.is_empty() && self.unsettled_queues(origin, published).is_empty()
     }
 
     /// Builds the JSON line of a message. Returns `None` if a part of its body is lost.
-    fn line(
+    fn message_line(
         &self,
         lost: &LostShard<'_>,
         origin: Origin,
@@ -233,7 +259,10 @@ impl RecoveredState {
             let name = self.queues.get(&id);
             name.map_or_else(|| json!(id.0), |name| json!(text_of(name.as_bytes())))
         };
-        let queues = self.queues_of(origin, published).into_iter().map(name);
+        let queues = self
+            .unsettled_queues(origin, published)
+            .into_iter()
+            .map(name);
         Ok(Some(json!({
             "record": format!("{}:{}", lost.shard, origin.index),
             "settled": self.is_settled(origin, published),

@@ -28,9 +28,9 @@ use crate::http::{Socket, system_user};
 
 const CONNECTIONS_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 64 << 10;
-const TIMEOUT: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
-const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
+const METRICS_HEADERS: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
 
 /// A request for a promotion.
 pub struct PromotionRequest {
@@ -55,46 +55,41 @@ pub async fn serve_socket(
 ) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-        let stream = socket
-            .listener
-            .accept()
-            .await
-            .ok()
-            .map(|(stream, _)| stream);
-        let user = match &stream {
-            Some(stream) => system_user::from_socket(stream).await,
-            None => None,
+        let Ok((stream, _)) = socket.listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
+            continue;
         };
+        let user = system_user::from_socket(&stream).await;
         let access = Access::Owner(promotions.clone(), user);
-        spawn(stream, slot, &standby, access).await;
+        spawn_connection(stream, slot, &standby, access);
     }
 }
 
 /// Answers scrapes at `path` until the future is dropped, which frees the port.
-pub async fn serve_metrics(port: TcpListener, standby: Arc<Standby>, path: Arc<str>) {
+pub async fn serve_metrics(listener: TcpListener, standby: Arc<Standby>, path: Arc<str>) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-        let stream = port.accept().await.ok().map(|(stream, _)| stream);
-        spawn(stream, slot, &standby, Access::Metrics(Arc::clone(&path))).await;
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
+            continue;
+        };
+        spawn_connection(stream, slot, &standby, Access::Metrics(Arc::clone(&path)));
     }
 }
 
 /// Spawns a task that serves one request and closes the connection, so that no connection outlives
-/// the standby. If accepting has failed, `stream` is `None`, and this only pauses.
-async fn spawn<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
-    stream: Option<S>,
+/// the standby.
+fn spawn_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    stream: S,
     slot: OwnedSemaphorePermit,
     standby: &Arc<Standby>,
     access: Access,
 ) {
-    let Some(stream) = stream else {
-        return tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
-    };
     let standby = Arc::clone(standby);
     let service = service_fn(move |request| answer(request, Arc::clone(&standby), access.clone()));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(TIMEOUT)
+        .header_read_timeout(HEADER_TIMEOUT)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     tokio::spawn(async move {
@@ -121,19 +116,11 @@ async fn answer(
         (Access::Metrics(metrics_path), Method::GET, _)
             if *metrics_path == *path || path == "/metrics" =>
         {
-            let text = format!(
-                "# HELP menzil_standby_lag_seconds Time since the standby last had everything in the backup\n\
-                 # TYPE menzil_standby_lag_seconds gauge\nmenzil_standby_lag_seconds {:.3}\n\
-                 # HELP menzil_standby_ready Whether the standby can be promoted\n\
-                 # TYPE menzil_standby_ready gauge\nmenzil_standby_ready {}\n",
-                status.lag.as_secs_f64(),
-                u8::from(status.is_ready)
-            );
-            (METRICS_TYPE, text).into_response()
+            metrics_response(status.lag, status.is_ready)
         }
         // A standby has no detailed metrics, but an error would make Prometheus report it as down.
         (Access::Metrics(_), Method::GET, _) if path.ends_with("/detailed") => {
-            (METRICS_TYPE, "").into_response()
+            (METRICS_HEADERS, "").into_response()
         }
         (Access::Owner(..), Method::GET, "/api/standby") => axum::Json(json!({
             "url": status.url,
@@ -145,8 +132,9 @@ async fn answer(
         }))
         .into_response(),
         (Access::Owner(promotions, user), Method::POST, "/api/standby/promote") => {
-            let has_fields = !parse::<Map<_, _>>(&body).is_ok_and(|fields| fields.is_empty());
-            if has_fields || head.uri.query().is_some_and(|query| !query.is_empty()) {
+            let is_body_empty = parse::<Map<_, _>>(&body).is_ok_and(|fields| fields.is_empty());
+            let is_query_empty = head.uri.query().is_none_or(str::is_empty);
+            if !is_body_empty || !is_query_empty {
                 let reason = "a promotion has no options: send no query, and no body or {}";
                 return Ok(refusal(StatusCode::BAD_REQUEST, reason));
             }
@@ -159,11 +147,23 @@ async fn answer(
     })
 }
 
+fn metrics_response(lag: Duration, is_ready: bool) -> Response {
+    let text = format!(
+        "# HELP menzil_standby_lag_seconds Time since the standby last had everything in the backup\n\
+         # TYPE menzil_standby_lag_seconds gauge\nmenzil_standby_lag_seconds {:.3}\n\
+         # HELP menzil_standby_ready Whether the standby can be promoted\n\
+         # TYPE menzil_standby_ready gauge\nmenzil_standby_ready {}\n",
+        lag.as_secs_f64(),
+        u8::from(is_ready)
+    );
+    (METRICS_HEADERS, text).into_response()
+}
+
 async fn promote(
     promotions: &mpsc::Sender<PromotionRequest>,
     system_user: Option<SystemUser>,
 ) -> Response {
-    let by = Actor {
+    let requested_by = Actor {
         user: Identity::data_dir_owner().name,
         protocol: Some(LOCAL_SOCKET),
         address: None,
@@ -171,7 +171,7 @@ async fn promote(
     };
     let (sender, outcome) = oneshot::channel();
     let promotion = PromotionRequest {
-        requested_by: by,
+        requested_by,
         outcome: sender,
     };
     // If sending fails, `sender` is dropped, which the last arm below reports.

@@ -44,14 +44,15 @@ impl ParsedLine {
         })
     }
 
-    /// Validates the line, and passes its [`ImportedMessage`], which borrows local buffers, to `encode`.
+    /// Validates the line, and passes its [`ImportedMessage`], which borrows local buffers, to
+    /// `encode`.
     fn with_import<T>(
         &self,
         id: Option<LineId>,
         encode: impl FnOnce(ImportedMessage<'_>) -> T,
     ) -> Result<T, EncodeError> {
-        let unknown = Mark::UNKNOWN;
-        let mark = self.metadata.as_ref().unwrap_or(&unknown);
+        let default_metadata = Mark::UNKNOWN;
+        let metadata = self.metadata.as_ref().unwrap_or(&default_metadata);
         let exchange = match self.message.exchange.as_bytes() {
             b"amq.default" => &[],
             name => name,
@@ -62,11 +63,11 @@ impl ParsedLine {
         }
         // Stored properties are the AMQP 1.0 extension followed by the AMQP 0-9-1 properties. The
         // field `amqp1` must contain only the extension.
-        let (_, after_extension) = Properties::split(&mark.amqp1);
+        let (_, after_extension) = Properties::split(&metadata.amqp1);
         if !after_extension.is_empty() {
             return Err(EncodeError::Extension);
         }
-        let mut properties = mark.amqp1.clone();
+        let mut properties = metadata.amqp1.clone();
         self.message
             .properties
             .encode(&mut properties)
@@ -76,8 +77,8 @@ impl ParsedLine {
             exchange,
             routing_key,
             properties: &properties,
-            notes: &mark.notes,
-            is_durable: mark.durable,
+            notes: &metadata.notes,
+            is_durable: metadata.durable,
             // The target need not store the message durably, because the export file still has it.
             allows_transient: true,
             id,

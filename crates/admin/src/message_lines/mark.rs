@@ -45,10 +45,10 @@ impl Mark {
     }
 }
 
-fn write_base64<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&Base64::encode_string(bytes))
+fn write_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&Base64::encode_string(bytes))
 }
 
-fn read_base64<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<u8>, D::Error> {
-    Base64::decode_vec(&String::deserialize(from)?).map_err(D::Error::custom)
+fn read_base64<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    Base64::decode_vec(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }

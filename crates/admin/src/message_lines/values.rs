@@ -12,7 +12,9 @@ use menzil_model::table::NESTING_MAX;
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-const TAGS: &str = "$i8, $u8, $i16, $u16, $i32, $u32, $f32, $f64, $decimal, $timestamp, $binary, $base64 or $table";
+/// Error messages truncate a name or tag to this length.
+const NAME_CHARACTERS_MAX: usize = 60;
+const EXPECTED_TAGS: &str = "$i8, $u8, $i16, $u16, $i32, $u32, $f32, $f64, $decimal, $timestamp, $binary, $base64 or $table";
 
 /// The members of an object, in their order.
 pub(super) struct Object<'a>(Vec<(String, &'a RawValue)>);
@@ -28,7 +30,7 @@ impl Object<'_> {
         mut read: impl FnMut(&str, &RawValue) -> Result<(), String>,
     ) -> Result<(), String> {
         self.0.iter().try_for_each(|(name, value)| {
-            read(name, value).map_err(|reason| format!("{name:.60}: {reason}"))
+            read(name, value).map_err(|reason| format!("{name:.NAME_CHARACTERS_MAX$}: {reason}"))
         })
     }
 }
@@ -70,7 +72,7 @@ pub(super) fn parse_number<T: DeserializeOwned>(value: &RawValue) -> Result<T, S
 }
 
 pub(super) fn parse_table(value: &RawValue) -> Result<Table, String> {
-    if let FieldValue::Table(table) = field(value, 0)? {
+    if let FieldValue::Table(table) = parse_field(value, 0)? {
         Ok(table)
     } else {
         Err("expected an object".into())
@@ -78,7 +80,7 @@ pub(super) fn parse_table(value: &RawValue) -> Result<Table, String> {
 }
 
 /// Converts a JSON value to a field value. `depth` counts the arrays and tables around it.
-fn field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
+fn parse_field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
     if depth > NESTING_MAX {
         return Err(format!("nest fewer than {NESTING_MAX} levels"));
     }
@@ -90,10 +92,10 @@ fn field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
         [b'[', ..] => {
             let items = parse::<Vec<&RawValue>>(value, "an array")?
                 .into_iter()
-                .map(|item| field(item, depth + 1));
+                .map(|item| parse_field(item, depth + 1));
             FieldValue::Array(items.collect::<Result<_, _>>()?)
         }
-        [b'{', ..] => object_field(&parse_object(value)?, depth)?,
+        [b'{', ..] => parse_object_field(&parse_object(value)?, depth)?,
         _ if value.get().contains(['.', 'e', 'E']) => {
             FieldValue::F64(parse(value, "a number in the range of f64")?)
         }
@@ -101,22 +103,23 @@ fn field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
     })
 }
 
-fn object_field(object: &Object<'_>, depth: usize) -> Result<FieldValue, String> {
+fn parse_object_field(object: &Object<'_>, depth: usize) -> Result<FieldValue, String> {
     if let [(tag, value)] = &*object.0
         && tag.starts_with('$')
     {
-        return tagged(tag, value, depth).map_err(|reason| format!("{tag:.60}: {reason}"));
+        return parse_tagged(tag, value, depth)
+            .map_err(|reason| format!("{tag:.NAME_CHARACTERS_MAX$}: {reason}"));
     }
     let mut table = Table::new();
     object.for_each_member(|name, value| {
-        table.extend([(name.into(), field(value, depth + 1)?)]);
+        table.extend([(name.into(), parse_field(value, depth + 1)?)]);
         Ok(())
     })?;
     Ok(table.into())
 }
 
-fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, String> {
-    const FLOAT: &str = r#"a number in range, or its bits as "0x...""#;
+fn parse_tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, String> {
+    const EXPECTED_FLOAT: &str = r#"a number in range, or its bits as "0x...""#;
     // A float may be given as its bits in hexadecimal, since JSON has no NaN or infinity.
     let bits = value
         .get()
@@ -131,11 +134,11 @@ fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, Strin
         "$u32" => FieldValue::U32(parse_number(value)?),
         "$f32" => FieldValue::F32(match bits.map(|bits| u32::from_str_radix(bits, 16)) {
             Some(Ok(bits)) => f32::from_bits(bits),
-            _ => parse(value, FLOAT)?,
+            _ => parse(value, EXPECTED_FLOAT)?,
         }),
         "$f64" => FieldValue::F64(match bits.map(|bits| u64::from_str_radix(bits, 16)) {
             Some(Ok(bits)) => f64::from_bits(bits),
-            _ => parse(value, FLOAT)?,
+            _ => parse(value, EXPECTED_FLOAT)?,
         }),
         "$decimal" => {
             let (places, number) = parse(value, "[PLACES, VALUE], such as [2, 1999] for 19.99")?;
@@ -149,12 +152,12 @@ fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, Strin
             for (name, value) in parse::<Vec<_>>(value, "[[NAME, VALUE], ...]")? {
                 table.extend([(
                     ShortString::from(parse_bytes(name)?),
-                    field(value, depth + 1)?,
+                    parse_field(value, depth + 1)?,
                 )]);
             }
             table.into()
         }
-        _ => return Err(format!("unknown type; use {TAGS}")),
+        _ => return Err(format!("unknown type; use {EXPECTED_TAGS}")),
     })
 }
 

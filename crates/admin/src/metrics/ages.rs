@@ -5,6 +5,7 @@ use menzil_core::{Arrival, OldestArrivals, QueueView};
 
 use super::page::{Labels, MetricsWriter, UNLABELLED};
 
+/// A metric's name, the function that selects its message's arrival time, and its help text.
 type AgeFamily = (
     &'static str,
     fn(&OldestArrivals) -> Option<Arrival>,
@@ -20,8 +21,8 @@ const AGES: [AgeFamily; 2] = [
 ];
 
 /// Writes the ages. `times` has the current time of each queue's virtual host, in milliseconds.
-pub(super) fn write(page: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
-    page.begin_group(&["menzil_queues"]);
+pub(super) fn write(writer: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
+    writer.begin_group(&["menzil_queues"]);
     let backlogs: Vec<_> = queues
         .iter()
         .zip(times)
@@ -35,19 +36,19 @@ pub(super) fn write(page: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)]
         })
         .collect();
     for (name, arrival, help) in AGES {
-        page.begin_family(name, help);
+        writer.begin_family(name, help);
         let ages = backlogs.iter().map(|(labels, oldest, now_ms)| {
             (
                 *labels,
                 arrival(oldest).map_or(0, |arrival| arrival.age_seconds(*now_ms)),
             )
         });
-        if page.scope.is_per_object() {
+        if writer.scope.is_per_object() {
             for (labels, age) in ages {
-                page.write_sample(labels, age);
+                writer.write_sample(labels, age);
             }
         } else {
-            page.write_sample(UNLABELLED, ages.map(|(_, age)| age).max().unwrap_or(0));
+            writer.write_sample(UNLABELLED, ages.map(|(_, age)| age).max().unwrap_or(0));
         }
     }
 }

@@ -4,17 +4,17 @@ use menzil_backup::{Monitor, Status};
 
 use super::page::{Family, MetricsWriter};
 
-pub(super) fn write(page: &mut MetricsWriter<'_>, monitor: &Monitor) {
+pub(super) fn write(writer: &mut MetricsWriter<'_>, monitor: &Monitor) {
     let Some(status) = monitor.status() else {
         return;
     };
     // These metrics belong to no group, so a detailed scrape omits them.
-    page.begin_group(&[]).write_scalar(
+    writer.begin_group(&[]).write_scalar(
         "menzil_backup_lag_seconds",
         status.lag_seconds(),
         "Age of the oldest record that is not yet in the backup.",
     );
-    page.write_scalars(COUNTERS, &status);
+    writer.write_scalars(COUNTERS, &status);
 }
 
 #[rustfmt::skip]

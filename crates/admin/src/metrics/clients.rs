@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use menzil_base::config::Protocol;
 use menzil_core::{ChannelView, Traffic};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
@@ -14,6 +15,7 @@ use menzil_node::monitoring::views;
 
 use super::page::{Family, Labels, MetricsWriter};
 use super::traffic::{DELIVERIES, PUBLISHES};
+use super::vhosts::protocol_label;
 
 struct Client {
     view: ConnectionView,
@@ -21,15 +23,16 @@ struct Client {
 }
 
 /// Writes the metrics. `total` has the counters for an aggregated scrape, which include closed
-/// channels. Each `group` call names the group by which a detailed scrape selects what follows.
+/// channels. Each `begin_group` call names the group by which a detailed scrape selects what
+/// follows.
 pub(super) fn write(
-    page: &mut MetricsWriter<'_>,
+    writer: &mut MetricsWriter<'_>,
     node: &Node,
     shards: &[Arc<ShardDriver>],
     total: &Traffic,
 ) {
     let mut clients: HashMap<_, _> = views::connections(node)
-        .filter(|view| page.scope.includes_vhost(&view.shard.name))
+        .filter(|view| writer.scope.includes_vhost(&view.shard.name))
         .map(|view| (view.handle.id, Client { view, channels: 0 }))
         .collect();
     let mut channels = Vec::new();
@@ -47,81 +50,102 @@ pub(super) fn write(
     let labelled = |client: Client| (client.labels(&client.view.name()), client);
     let clients: Vec<_> = clients.into_values().map(labelled).collect();
 
-    page.begin_group(&["connection_churn_metrics"])
+    write_connections(writer, node, &clients);
+    writer
+        .begin_group(&["channel_metrics"])
+        .write_per_object(CHANNEL_GAUGES, &channels);
+    writer.write_per_object(UNCONFIRMED, &unconfirmed);
+    write_channel_traffic(writer, &channels, total);
+    write_totals(writer, node, &clients, &channels);
+}
+
+fn write_connections(writer: &mut MetricsWriter<'_>, node: &Node, clients: &[(Labels, Client)]) {
+    writer
+        .begin_group(&["connection_churn_metrics"])
         .write_scalars(CHURN, node);
-    page.begin_group(&["connection_coarse_metrics"])
+    writer
+        .begin_group(&["connection_coarse_metrics"])
         .write_counters(
             "rabbitmq_connection_",
             BYTES,
-            &clients,
+            clients,
             Client::bytes,
             &node.socket_bytes(),
         );
-    page.begin_group(&["connection_metrics"])
-        .write_per_object(CHANNELS, &clients);
-    page.begin_group(&["channel_metrics"])
-        .write_per_object(STATES, &channels);
-    page.write_per_object(UNCONFIRMED, &unconfirmed);
-    page.begin_group(&["channel_exchange_metrics"])
+    writer
+        .begin_group(&["connection_metrics"])
+        .write_per_object(CHANNEL_COUNTS, clients);
+}
+
+fn write_channel_traffic(
+    writer: &mut MetricsWriter<'_>,
+    channels: &[(Labels, ChannelView)],
+    total: &Traffic,
+) {
+    writer
+        .begin_group(&["channel_exchange_metrics"])
         .write_counters(
-            CHANNEL,
+            CHANNEL_PREFIX,
             PUBLISHES,
-            &channels,
+            channels,
             |channel| channel.publishes,
             &total.channel_publishes,
         );
-    page.begin_group(&["channel_queue_metrics"]).write_counters(
-        CHANNEL,
-        DELIVERIES,
-        &channels,
-        |channel| channel.consumed,
-        &total.channel_deliveries,
-    );
-
-    write_totals(page, node, &clients, &channels);
+    writer
+        .begin_group(&["channel_queue_metrics"])
+        .write_counters(
+            CHANNEL_PREFIX,
+            DELIVERIES,
+            channels,
+            |channel| channel.consumed,
+            &total.channel_deliveries,
+        );
 }
 
 fn write_totals(
-    page: &mut MetricsWriter<'_>,
+    writer: &mut MetricsWriter<'_>,
     node: &Node,
     clients: &[(Labels, Client)],
     channels: &[(Labels, ChannelView)],
 ) {
     let connections = || clients.iter().map(|(_, client)| &client.view.handle);
-    let in_state = |state| {
+    let count_in_state = |state| {
         connections()
             .filter(|connection| node.alarms.connection_state(&connection.flow) == state)
             .count()
     };
     // These metrics belong to no group, so a detailed scrape omits them.
-    page.begin_group(&[]).write_scalar(
+    writer.begin_group(&[]).write_scalar(
         "rabbitmq_connections",
         clients.len(),
         "Open connections of all protocols.",
     );
-    page.write_scalar(
+    writer.write_scalar(
         "menzil_connections_blocked",
-        in_state("blocked"),
+        count_in_state("blocked"),
         "Connections blocked by an alarm.",
     );
-    page.write_scalar(
+    writer.write_scalar(
         "menzil_connections_slowed",
-        in_state("flow"),
+        count_in_state("flow"),
         "Connections throttled because their queues are growing or the journal is behind.",
     );
-    let [amqp, mqtt] = &super::vhosts::protocol_labels();
+
+    let amqp = &protocol_label(Protocol::Amqp);
+    let mqtt = &protocol_label(Protocol::Mqtt);
     let amqp_publishers = channels
         .iter()
         .filter(|(_, channel)| channel.publishes.published > 0);
     let mqtt_publishers = connections().filter(|connection| {
         connection.protocol.is_mqtt() && connection.flow.is_publisher.load(Ordering::Relaxed)
     });
-    page.begin_family(
-        "rabbitmq_global_publishers",
-        "AMQP channels and MQTT connections that have published.",
-    )
-    .write_sample(amqp, amqp_publishers.count())
-    .write_sample(mqtt, mqtt_publishers.count());
+    writer
+        .begin_family(
+            "rabbitmq_global_publishers",
+            "AMQP channels and MQTT connections that have published.",
+        )
+        .write_sample(amqp, amqp_publishers.count())
+        .write_sample(mqtt, mqtt_publishers.count());
 }
 
 impl Client {
@@ -139,7 +163,7 @@ impl Client {
     }
 }
 
-const CHANNEL: &str = "rabbitmq_channel_";
+const CHANNEL_PREFIX: &str = "rabbitmq_channel_";
 
 #[rustfmt::skip]
 const CHURN: &[Family<Node>] = &[
@@ -160,7 +184,7 @@ const BYTES: &[Family<(u64, u64)>] = &[
 ];
 
 #[rustfmt::skip]
-const CHANNELS: &[Family<Client>] = &[
+const CHANNEL_COUNTS: &[Family<Client>] = &[
     ("rabbitmq_connection_channels", |client| client.channels,
         "Open channels."),
 ];
@@ -172,7 +196,7 @@ const UNCONFIRMED: &[Family<u64>] = &[
 ];
 
 #[rustfmt::skip]
-const STATES: &[Family<ChannelView>] = &[
+const CHANNEL_GAUGES: &[Family<ChannelView>] = &[
     ("rabbitmq_channel_consumers", |channel| channel.consumers,
         "Consumers."),
     ("rabbitmq_channel_messages_unacked", |channel| channel.unsettled,

@@ -1,4 +1,7 @@
 //! Metrics of a cluster member. Only the per-object metrics have a series for each virtual host.
+//!
+//! Each virtual host is replicated by one Raft group. A move hands a virtual host to a new leader,
+//! and a relay forwards the connection of a client to the leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,8 +16,8 @@ use crate::cluster_status::{ClusterStatus, GroupState, GroupStatus, Report, Repo
 
 const METRIC_GROUPS: &[&str] = &["menzil_cluster"];
 
-pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node) {
-    if !page.scope.includes_any_group(METRIC_GROUPS) {
+pub(super) fn write(writer: &mut MetricsWriter<'_>, node: &Node) {
+    if !writer.scope.includes_any_group(METRIC_GROUPS) {
         return;
     }
     let Some(cluster) = &node.cluster else {
@@ -28,83 +31,84 @@ pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node) {
     let status = ClusterStatus::build(node, cluster, &reports);
     let counters = cluster.engine().counters();
     let uncommitted = cluster.engine().uncommitted_gauge();
-    page.begin_group(METRIC_GROUPS)
+    writer
+        .begin_group(METRIC_GROUPS)
         .write_scalars(GAUGES, &status);
-    page.write_scalars(COUNTERS, &counters);
-    page.write_scalar(
+    writer.write_scalars(COUNTERS, &counters);
+    writer.write_scalar(
         "menzil_cluster_uncommitted_bytes",
         uncommitted.bytes(),
         "Data of the groups that this node leads that a majority does not have on disk yet.",
     );
     let moves = *node.moves.counters.lock();
-    page.write_scalars(MOVES, &moves);
-    page.write_scalars(RELAYS, &*cluster.relays);
-    write_losses(page, node, moves.transient_losses);
-    write_peers(page, &status);
+    writer.write_scalars(MOVES, &moves);
+    writer.write_scalars(RELAYS, &*cluster.relays);
+    write_transient_losses(writer, node, moves.transient_losses);
+    write_peers(writer, &status);
 }
 
-fn write_losses(page: &mut MetricsWriter<'_>, node: &Node, total: u64) {
-    page.begin_family(
+fn write_transient_losses(writer: &mut MetricsWriter<'_>, node: &Node, total: u64) {
+    writer.begin_family(
         "menzil_cluster_transient_losses_total",
         "Times that this node took over a virtual host whose transient messages may have been lost.",
     );
-    if !page.scope.is_per_object() {
-        page.write_sample(UNLABELLED, total);
+    if !writer.scope.is_per_object() {
+        writer.write_sample(UNLABELLED, total);
         return;
     }
     let losses = node.moves.transient_losses.lock().clone();
     for name in node.vhost_names() {
-        if page.scope.includes_vhost(&name) {
+        if writer.scope.includes_vhost(&name) {
             let count = losses.get(&name).copied().unwrap_or(0);
-            page.write_sample(&Labels::new("vhost", name.as_bytes()), count);
+            writer.write_sample(&Labels::new("vhost", name.as_bytes()), count);
         }
     }
 }
 
-fn write_peers(page: &mut MetricsWriter<'_>, status: &ClusterStatus) {
+fn write_peers(writer: &mut MetricsWriter<'_>, status: &ClusterStatus) {
     let peers: Vec<_> = status
         .nodes
         .iter()
         .filter(|peer| peer.name != status.node)
         .map(|peer| (Labels::new("peer", &peer.name), peer))
         .collect();
-    page.begin_family(
+    writer.begin_family(
         "menzil_cluster_peer_reachable",
         "1 if this node has heard from the peer in the last second.",
     );
     for (labels, peer) in &peers {
-        page.write_sample(labels, u8::from(peer.running));
+        writer.write_sample(labels, u8::from(peer.running));
     }
-    page.begin_family(
+    writer.begin_family(
         "menzil_cluster_peer_lag_entries",
         "The most committed entries that the peer lacks in a group that this node leads.",
     );
     for (labels, peer) in &peers {
-        page.write_sample(labels, peer.lag_entries);
+        writer.write_sample(labels, peer.lag_entries);
     }
-    page.begin_family(
+    writer.begin_family(
         "menzil_cluster_peer_replicas_behind",
         "Groups that this node leads in which the peer votes, and is offline or catching up.",
     );
     for (labels, peer) in &peers {
         let is_behind =
             |group: &GroupStatus| group.is_led_by(&status.node) && group.is_behind_on(&peer.name);
-        page.write_sample(labels, count(status, &is_behind));
+        writer.write_sample(labels, count_groups(status, &is_behind));
     }
-    page.begin_family(
+    writer.begin_family(
         "menzil_cluster_peer_clock_offset_seconds",
         "A reachable peer's clock minus this node's.",
     );
     for (labels, peer) in &peers {
-        if let Some(ms) = peer.clock_offset_ms {
-            let seconds = ratio(ms.unsigned_abs(), 1000);
-            page.write_sample(labels, if ms < 0 { -seconds } else { seconds });
+        if let Some(offset_ms) = peer.clock_offset_ms {
+            let seconds = ratio(offset_ms.unsigned_abs(), 1000);
+            writer.write_sample(labels, if offset_ms < 0 { -seconds } else { seconds });
         }
     }
 }
 
 /// Counts the Raft groups that satisfy `condition`.
-fn count(status: &ClusterStatus, condition: &dyn Fn(&GroupStatus) -> bool) -> u64 {
+fn count_groups(status: &ClusterStatus, condition: &dyn Fn(&GroupStatus) -> bool) -> u64 {
     status.groups().filter(|group| condition(group)).count() as u64
 }
 
@@ -119,15 +123,15 @@ const GAUGES: &[Family<ClusterStatus>] = &[
         "1 if this node has a quorum and the current catalog."),
     ("menzil_cluster_groups", |status| status.groups().count() as u64,
         "Replication groups: one for each virtual host, and one for the catalog."),
-    ("menzil_cluster_groups_led", |status| count(status, &|group| group.is_led_by(&status.node)),
+    ("menzil_cluster_groups_led", |status| count_groups(status, &|group| group.is_led_by(&status.node)),
         "Groups that this node leads."),
-    ("menzil_cluster_groups_without_leader", |status| count(status, &|group| group.leader.is_none()),
+    ("menzil_cluster_groups_without_leader", |status| count_groups(status, &|group| group.leader.is_none()),
         "Groups of which this node reaches no leader."),
     ("menzil_cluster_groups_under_replicated",
-        |status| count(status, &|group| group.leader.is_some() && group.state != GroupState::Healthy),
+        |status| count_groups(status, &|group| group.leader.is_some() && group.state != GroupState::Healthy),
         "Groups with a leader in which a replica is offline or still to be added."),
     ("menzil_cluster_groups_quorum_critical",
-        |status| count(status, &|group| group.state == GroupState::QuorumCritical),
+        |status| count_groups(status, &|group| group.state == GroupState::QuorumCritical),
         "Under-replicated groups that would stop if one more replica failed."),
 ];
 

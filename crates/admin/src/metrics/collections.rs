@@ -9,7 +9,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::page::{Family, Labels, MetricsWriter};
 
-pub(super) fn write(page: &mut MetricsWriter<'_>, ingest: &Ingest, shards: &[Arc<ShardDriver>]) {
+pub(super) fn write(writer: &mut MetricsWriter<'_>, ingest: &Ingest, shards: &[Arc<ShardDriver>]) {
     let mut backlogs = Vec::new();
     let mut flaws = Vec::new();
     for shard in shards {
@@ -24,12 +24,13 @@ pub(super) fn write(page: &mut MetricsWriter<'_>, ingest: &Ingest, shards: &[Arc
             backlogs.push((labels, backlog));
         }
     }
-    page.begin_group(&["menzil_collections"])
+    writer
+        .begin_group(&["menzil_collections"])
         .write_per_object(BACKLOGS, &backlogs);
     // Counters have no aggregated form, because their sum would fall when a collection is deleted.
-    if page.scope.is_per_object() {
-        page.write_per_object(COUNTERS, &backlogs);
-        page.write_per_object(FLAWS, &flaws);
+    if writer.scope.is_per_object() {
+        writer.write_per_object(COUNTERS, &backlogs);
+        writer.write_per_object(FLAWS, &flaws);
     }
 }
 

@@ -21,74 +21,90 @@ struct Exchange {
 
 /// Writes the metrics of exchanges and the status of their virtual hosts. `total` has the counters
 /// for an aggregated scrape, which include deleted exchanges.
-pub(super) fn write(page: &mut MetricsWriter<'_>, shards: &[Arc<ShardDriver>], total: &Traffic) {
-    let mut exchanges = Vec::new();
-    for shard in shards {
-        exchanges.extend(
-            views::exchanges_with_routing_cost(shard).map(|(view, cost)| {
-                let name = view.definition.name.as_bytes();
-                let labels = Labels::new("vhost", shard.name.as_bytes()).with("exchange", name);
-                let exchange = Exchange {
-                    shard: Arc::clone(shard),
-                    definition: view.definition,
-                    bindings: view.bindings,
-                    publishes: view.publishes,
-                    cost,
-                };
-                (labels, exchange)
-            }),
-        );
-    }
-    page.begin_group(&["exchange_metrics"]).write_counters(
+pub(super) fn write(writer: &mut MetricsWriter<'_>, shards: &[Arc<ShardDriver>], total: &Traffic) {
+    let exchanges = collect_exchanges(shards);
+    writer.begin_group(&["exchange_metrics"]).write_counters(
         "rabbitmq_exchange_",
         PUBLISHES,
         &exchanges,
         |exchange| exchange.publishes,
         &total.exchange_publishes,
     );
-    if page.scope.is_per_object() {
-        write_routing(page.begin_group(&["menzil_exchanges"]), &exchanges);
+    if writer.scope.is_per_object() {
+        write_routing(writer.begin_group(&["menzil_exchanges"]), &exchanges);
     }
-    page.begin_group(&["vhost_status"]).begin_family(
+    writer.begin_group(&["vhost_status"]).begin_family(
         "menzil_vhost_lock_hold_max_seconds",
         "The longest time for which the virtual host was locked, in the last one to two minutes.",
     );
     for shard in shards {
         let labels = Labels::new("vhost", shard.name.as_bytes());
-        page.write_sample(&labels, shard.longest_lock_time().as_secs_f64());
+        writer.write_sample(&labels, shard.longest_lock_time().as_secs_f64());
     }
-    if page.scope.detail().is_some() {
-        page.begin_group(&["vhost_status"])
-            .begin_family("rabbitmq_cluster_vhost_status", "1 for each virtual host.");
-        for shard in shards {
-            page.write_sample(&Labels::new("vhost", shard.name.as_bytes()), 1);
-        }
-        let typed: Vec<_> = exchanges
-            .into_iter()
-            .map(|(labels, exchange)| {
-                (
-                    labels.with("type", exchange.definition.kind.name()),
-                    exchange,
-                )
-            })
-            .collect();
-        page.begin_group(&["exchange_bindings"])
-            .write_per_object(BINDINGS, &typed);
-        page.begin_group(&["exchange_names"])
-            .write_per_object(NAMES, &typed);
+    if writer.scope.detail().is_some() {
+        write_detailed(writer, shards, exchanges);
     }
 }
 
-fn write_routing(page: &mut MetricsWriter<'_>, exchanges: &[(Labels, Exchange)]) {
-    page.write_per_object(ROUTING, exchanges);
-    page.begin_family(
+fn collect_exchanges(shards: &[Arc<ShardDriver>]) -> Vec<(Labels, Exchange)> {
+    let mut exchanges = Vec::new();
+    for shard in shards {
+        for (view, cost) in views::exchanges_with_routing_cost(shard) {
+            let name = view.definition.name.as_bytes();
+            let labels = Labels::new("vhost", shard.name.as_bytes()).with("exchange", name);
+            let exchange = Exchange {
+                shard: Arc::clone(shard),
+                definition: view.definition,
+                bindings: view.bindings,
+                publishes: view.publishes,
+                cost,
+            };
+            exchanges.push((labels, exchange));
+        }
+    }
+    exchanges
+}
+
+/// Writes the metrics that only a detailed scrape has.
+fn write_detailed(
+    writer: &mut MetricsWriter<'_>,
+    shards: &[Arc<ShardDriver>],
+    exchanges: Vec<(Labels, Exchange)>,
+) {
+    writer
+        .begin_group(&["vhost_status"])
+        .begin_family("rabbitmq_cluster_vhost_status", "1 for each virtual host.");
+    for shard in shards {
+        writer.write_sample(&Labels::new("vhost", shard.name.as_bytes()), 1);
+    }
+    let with_type_label: Vec<_> = exchanges
+        .into_iter()
+        .map(|(labels, exchange)| {
+            (
+                labels.with("type", exchange.definition.kind.name()),
+                exchange,
+            )
+        })
+        .collect();
+    writer
+        .begin_group(&["exchange_bindings"])
+        .write_per_object(BINDINGS, &with_type_label);
+    writer
+        .begin_group(&["exchange_names"])
+        .write_per_object(NAMES, &with_type_label);
+}
+
+fn write_routing(writer: &mut MetricsWriter<'_>, exchanges: &[(Labels, Exchange)]) {
+    writer.write_per_object(ROUTING, exchanges);
+    writer.begin_family(
         "menzil_exchange_routing_seconds_total",
         "Time spent computing routes from the exchange, estimated from a sample.",
     );
     for (labels, exchange) in exchanges {
-        page.write_sample(labels, ratio(exchange.cost.nanoseconds, 1_000_000_000));
+        writer.write_sample(labels, ratio(exchange.cost.nanoseconds, 1_000_000_000));
     }
-    page.begin_family(
+
+    writer.begin_family(
         "menzil_hash_binding_info",
         "1 for each queue bound to a hash exchange.",
     );
@@ -108,7 +124,7 @@ fn write_routing(page: &mut MetricsWriter<'_>, exchanges: &[(Labels, Exchange)])
             if let Object::Queue(queue) = binding.destination
                 && seen.insert(queue.clone())
             {
-                page.write_sample(&labels.clone().with("queue", queue.as_bytes()), 1);
+                writer.write_sample(&labels.clone().with("queue", queue.as_bytes()), 1);
             }
         }
     }

@@ -7,39 +7,41 @@ use menzil_node::storage::pager::Usage;
 
 use super::page::{Family, Labels, MetricsWriter, UNLABELLED};
 
-pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node) {
+pub(super) fn write(writer: &mut MetricsWriter<'_>, node: &Node) {
     let counters = node.journal.counters();
     // These metrics belong to no group, so a detailed scrape omits them.
-    page.begin_group(&[]).write_scalars(COUNTERS, &counters);
-    page.write_scalars(GAUGES, node);
-    page.write_scalars(PAGING, &node.pager.usage());
-    page.begin_family(
+    writer.begin_group(&[]).write_scalars(COUNTERS, &counters);
+    writer.write_scalars(GAUGES, node);
+    writer.write_scalars(PAGING, &node.pager.usage());
+    writer.begin_family(
         "menzil_journal_written_bytes_total",
         "Bytes written to disk by the journal, by purpose.",
     );
     for (purpose, bytes) in bytes_written(&counters) {
-        page.write_sample(&Labels::new("purpose", purpose), bytes);
+        writer.write_sample(&Labels::new("purpose", purpose), bytes);
     }
-    page.begin_histogram_family(
-        "menzil_journal_batch_records",
-        "Journal records written per sync.",
-    )
-    .write_histogram(
-        UNLABELLED,
-        &RECORDS,
-        &counters.batch_records,
-        counters.records,
-    );
-    page.begin_histogram_family(
-        "menzil_journal_commit_seconds",
-        "Time to write and sync one batch of journal records.",
-    )
-    .write_histogram(
-        UNLABELLED,
-        &COMMIT,
-        &counters.commit_time,
-        counters.commit_us,
-    );
+    writer
+        .begin_histogram_family(
+            "menzil_journal_batch_records",
+            "Journal records written per sync.",
+        )
+        .write_histogram(
+            UNLABELLED,
+            &BATCH_RECORDS_SCALE,
+            &counters.batch_records,
+            counters.records,
+        );
+    writer
+        .begin_histogram_family(
+            "menzil_journal_commit_seconds",
+            "Time to write and sync one batch of journal records.",
+        )
+        .write_histogram(
+            UNLABELLED,
+            &COMMIT_TIME_SCALE,
+            &counters.commit_time,
+            counters.commit_us,
+        );
 }
 
 /// Returns the bytes that the journal has written, by purpose. *Evacuation* copies live records out
@@ -53,11 +55,11 @@ pub(super) fn bytes_written(counters: &Counters) -> [(&'static str, u64); 4] {
     ]
 }
 
-const RECORDS: Scale = Scale {
+const BATCH_RECORDS_SCALE: Scale = Scale {
     bounds: &BATCH_RECORDS_BOUNDS,
     per_unit: 1,
 };
-const COMMIT: Scale = Scale {
+const COMMIT_TIME_SCALE: Scale = Scale {
     bounds: &COMMIT_BOUNDS_US,
     per_unit: 1_000_000,
 };

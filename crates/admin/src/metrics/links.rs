@@ -4,9 +4,9 @@ use menzil_links::{Kind, Links, State, Status};
 
 use super::page::{Family, Labels, MetricsWriter};
 
-pub(super) fn write(page: &mut MetricsWriter<'_>, links: &Links) {
+pub(super) fn write(writer: &mut MetricsWriter<'_>, links: &Links) {
     let mut links = links.list();
-    links.retain(|link| page.scope.includes_vhost(&link.key.vhost));
+    links.retain(|link| writer.scope.includes_vhost(&link.key.vhost));
     if links.is_empty() {
         return;
     }
@@ -14,15 +14,15 @@ pub(super) fn write(page: &mut MetricsWriter<'_>, links: &Links) {
         .iter()
         .map(|link| (&link.key, link.status()))
         .collect();
-    page.begin_group(&["menzil_links"]);
-    for (name, kinds, states, help) in COUNTS {
-        page.begin_family(name, help);
-        for (state, label) in STATES.iter().zip(states) {
+    writer.begin_group(&["menzil_links"]);
+    for (name, kinds, state_labels, help) in COUNTS_BY_STATE {
+        writer.begin_family(name, help);
+        for (state, label) in STATES.iter().zip(state_labels) {
             let count = statuses
                 .iter()
                 .filter(|(key, status)| kinds.contains(&key.kind) && status.state == *state)
                 .count();
-            page.write_sample(&Labels::new("status", label), count);
+            writer.write_sample(&Labels::new("status", label), count);
         }
     }
     let labelled: Vec<_> = statuses
@@ -37,9 +37,9 @@ pub(super) fn write(page: &mut MetricsWriter<'_>, links: &Links) {
             )
         })
         .collect();
-    page.write_per_object(PER_LINK, &labelled);
-    if page.scope.is_per_object() {
-        page.write_per_object(LAST_ERROR, &labelled);
+    writer.write_per_object(PER_LINK, &labelled);
+    if writer.scope.is_per_object() {
+        writer.write_per_object(LAST_ERROR, &labelled);
     }
 }
 
@@ -49,13 +49,13 @@ const STATES: [State; 4] = [
     State::Failed,
     State::Paused,
 ];
-const SHOVEL_STATES: [&str; 4] = ["starting", "running", "terminated", "paused"];
+const SHOVEL_STATE_LABELS: [&str; 4] = ["starting", "running", "terminated", "paused"];
 
 /// Each row has a name, the kinds of link that it counts, labels for [`STATES`], and a help text.
 #[rustfmt::skip]
-const COUNTS: [(&str, &[Kind], [&str; 4], &str); 3] = [
-    ("rabbitmq_shovel_dynamic", &[Kind::DynamicShovel], SHOVEL_STATES, "Dynamic shovels."),
-    ("rabbitmq_shovel_static", &[Kind::StaticShovel], SHOVEL_STATES, "Shovels of the settings."),
+const COUNTS_BY_STATE: [(&str, &[Kind], [&str; 4], &str); 3] = [
+    ("rabbitmq_shovel_dynamic", &[Kind::DynamicShovel], SHOVEL_STATE_LABELS, "Dynamic shovels."),
+    ("rabbitmq_shovel_static", &[Kind::StaticShovel], SHOVEL_STATE_LABELS, "Shovels of the settings."),
     ("rabbitmq_federation_links", &[Kind::Exchange, Kind::Queue], ["starting", "running", "error", "paused"],
         "Federation links."),
 ];

@@ -97,13 +97,13 @@ impl Labels {
     pub(crate) fn with(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
         let comma = if self.0.is_empty() { "" } else { "," };
         self.0.extend([comma, name, "=\""]);
-        for letter in text_of(value.as_ref()).chars() {
-            match letter {
-                '\\' | '"' => self.0.extend(['\\', letter]),
+        for character in text_of(value.as_ref()).chars() {
+            match character {
+                '\\' | '"' => self.0.extend(['\\', character]),
                 '\n' => self.0.push_str("\\n"),
                 // The format has no escape for NUL, which Prometheus reads as the end of the input.
                 '\0' => self.0.push_str("\\\\0"),
-                _ => self.0.push(letter),
+                _ => self.0.push(character),
             }
         }
         self.0.push('"');
@@ -157,14 +157,14 @@ impl<'a> MetricsWriter<'a> {
     /// Begins a family of counters or gauges; see [`Family`].
     pub(super) fn begin_family(&mut self, name: &str, help: &str) -> &mut Self {
         let is_counter = name.ends_with("_total");
-        self.begin(name, if is_counter { "counter" } else { "gauge" }, help)
+        self.write_family_header(name, if is_counter { "counter" } else { "gauge" }, help)
     }
 
     pub(super) fn begin_histogram_family(&mut self, name: &str, help: &str) -> &mut Self {
-        self.begin(name, "histogram", help)
+        self.write_family_header(name, "histogram", help)
     }
 
-    fn begin(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
+    fn write_family_header(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
         // As in RabbitMQ, names that begin with `rabbitmq_cluster_` are the same in every scrape.
         self.name = match name.strip_prefix("rabbitmq_") {
             Some(rest) if !rest.starts_with("cluster_") => format!("{}{rest}", self.prefix),
@@ -177,7 +177,7 @@ impl<'a> MetricsWriter<'a> {
     }
 
     pub(super) fn write_sample(&mut self, labels: &Labels, value: impl Display) -> &mut Self {
-        self.line("", labels, value);
+        self.write_line("", labels, value);
         self
     }
 
@@ -195,7 +195,8 @@ impl<'a> MetricsWriter<'a> {
     }
 
     /// Writes families with a series for each object, or with their sum in an aggregated scrape. A
-    /// sum falls when an object is deleted, so aggregated counters need [`MetricsWriter::write_counters`].
+    /// sum falls when an object is deleted, so aggregated counters need
+    /// [`MetricsWriter::write_counters`].
     pub(super) fn write_per_object<T>(&mut self, families: &[Family<T>], objects: &[(Labels, T)]) {
         if !self.is_requested {
             return;
@@ -213,8 +214,8 @@ impl<'a> MetricsWriter<'a> {
         }
     }
 
-    /// Counter families with a series for each object, or with `total`, which includes deleted
-    /// objects. Each name is `prefix` followed by the name in `families`.
+    /// Writes counter families with a series for each object, or with `total`, which includes
+    /// deleted objects. Each name is `prefix` followed by the name in `families`.
     pub(super) fn write_counters<T, C>(
         &mut self,
         prefix: &str,
@@ -250,13 +251,13 @@ impl<'a> MetricsWriter<'a> {
         let mut cumulative = 0;
         for (bound, count) in bounds.chain(["+Inf".to_owned()]).zip(counts) {
             cumulative += count;
-            self.line("_bucket", &labels.clone().with("le", bound), cumulative);
+            self.write_line("_bucket", &labels.clone().with("le", bound), cumulative);
         }
-        self.line("_sum", labels, ratio(sum, scale.per_unit));
-        self.line("_count", labels, cumulative);
+        self.write_line("_sum", labels, ratio(sum, scale.per_unit));
+        self.write_line("_count", labels, cumulative);
     }
 
-    fn line(&mut self, suffix: &str, labels: &Labels, value: impl Display) {
+    fn write_line(&mut self, suffix: &str, labels: &Labels, value: impl Display) {
         if !self.is_requested {
             return;
         }
@@ -272,11 +273,12 @@ impl<'a> MetricsWriter<'a> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "Prometheus keeps no more")]
-pub(super) fn ratio(count: u64, per: u64) -> f64 {
-    count as f64 / per as f64
+pub(super) fn ratio(count: u64, divisor: u64) -> f64 {
+    count as f64 / divisor as f64
 }
 
-/// Formats a bucket's bound as Prometheus 3 normalizes it, so that dashboards also work with version 2.
+/// Formats a bucket's bound as Prometheus 3 normalizes it, so that dashboards also work with
+/// version 2.
 fn bound_text(bound: f64) -> String {
     if bound < 1e6 {
         format!("{bound:?}")

@@ -10,64 +10,68 @@ use rustix::process::{Resource, getrlimit};
 
 use super::page::{Family, Labels, MetricsWriter, ratio};
 
-pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node) {
-    write_identity(page, node);
-    write_resources(page, node);
-    write_logins(page, node);
-    write_problems(page, node);
+pub(super) fn write(writer: &mut MetricsWriter<'_>, node: &Node) {
+    write_identity(writer, node);
+    write_resources(writer, node);
+    write_logins(writer, node);
+    write_problems(writer, node);
 }
 
-fn write_identity(page: &mut MetricsWriter<'_>, node: &Node) {
+fn write_identity(writer: &mut MetricsWriter<'_>, node: &Node) {
     let identity = Labels::new("rabbitmq_node", host::node_name())
         .with("rabbitmq_cluster", node.catalog.read().cluster_name())
-        .with("rabbitmq_endpoint", page.scope.name());
-    page.begin_family(
-        "rabbitmq_identity_info",
-        "Node and cluster names, and the endpoint that was scraped.",
-    )
-    .write_sample(&identity, 1);
+        .with("rabbitmq_endpoint", writer.scope.name());
+    writer
+        .begin_family(
+            "rabbitmq_identity_info",
+            "Node and cluster names, and the endpoint that was scraped.",
+        )
+        .write_sample(&identity, 1);
     let build = Labels::new("menzil_version", env!("CARGO_PKG_VERSION"))
         .with("rabbitmq_version", host::RABBITMQ_VERSION);
-    page.begin_family(
-        "rabbitmq_build_info",
-        "Menzil version, and the RabbitMQ version that it reports.",
-    )
-    .write_sample(&build, 1);
+    writer
+        .begin_family(
+            "rabbitmq_build_info",
+            "Menzil version, and the RabbitMQ version that it reports.",
+        )
+        .write_sample(&build, 1);
 }
 
-fn write_resources(page: &mut MetricsWriter<'_>, node: &Node) {
-    page.begin_group(&["node_coarse_metrics"])
+fn write_resources(writer: &mut MetricsWriter<'_>, node: &Node) {
+    writer
+        .begin_group(&["node_coarse_metrics"])
         .write_scalars(USAGE, node);
     if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
-        page.write_scalar(
+        writer.write_scalar(
             "rabbitmq_process_open_fds",
             files.count(),
             "Open file descriptors.",
         );
     }
-    page.begin_group(&["node_metrics"])
+    writer
+        .begin_group(&["node_metrics"])
         .write_scalars(LIMITS, node);
     if let Some(limit) = getrlimit(Resource::Nofile).current {
-        page.write_scalar(
+        writer.write_scalar(
             "rabbitmq_process_max_fds",
             limit,
             "Limit on open file descriptors.",
         );
     }
     let uptime = ratio(node.clock.uptime_ms(), 1000);
-    page.write_scalar(
+    writer.write_scalar(
         "rabbitmq_erlang_uptime_seconds",
         uptime,
         "Node uptime; named for compatibility with RabbitMQ dashboards.",
     );
 }
 
-fn write_logins(page: &mut MetricsWriter<'_>, node: &Node) {
-    page.begin_group(&["auth_attempt_metrics"]);
+fn write_logins(writer: &mut MetricsWriter<'_>, node: &Node) {
+    writer.begin_group(&["auth_attempt_metrics"]);
     for (name, value, help) in LOGINS {
-        page.begin_family(name, help);
+        writer.begin_family(name, help);
         for (protocol, succeeded, failed) in node.logins.counts() {
-            page.write_sample(
+            writer.write_sample(
                 &Labels::new("protocol", protocol),
                 value(&(succeeded, failed)),
             );
@@ -75,44 +79,47 @@ fn write_logins(page: &mut MetricsWriter<'_>, node: &Node) {
     }
 }
 
-fn write_problems(page: &mut MetricsWriter<'_>, node: &Node) {
+fn write_problems(writer: &mut MetricsWriter<'_>, node: &Node) {
     // These metrics belong to no group, so a detailed scrape omits them.
-    page.begin_group(&[]).write_scalars(PROBLEMS, node);
-    if let Some(earliest) = node
-        .tls
-        .certificates()
-        .iter()
-        .map(|certificate| certificate.not_after)
-        .min()
-    {
-        page.write_scalar(
+    writer.begin_group(&[]).write_scalars(PROBLEMS, node);
+    let certificates = node.tls.certificates();
+    let expiry_times = certificates.iter().map(|certificate| certificate.not_after);
+    if let Some(earliest) = expiry_times.min() {
+        writer.write_scalar(
             "menzil_certificate_expiry_timestamp_seconds",
             earliest,
             "Earliest expiry time in the server's certificate chain and the client CA certificates.",
         );
     }
-    page.begin_family(
+    writer.begin_family(
         "menzil_alarm",
         "1 if the alarm is active and blocks publishers.",
     );
     for alarm in Alarm::ALL {
-        page.write_sample(
+        writer.write_sample(
             &Labels::new("alarm", alarm.name()),
             u8::from(node.alarms.is_raised(alarm)),
         );
     }
-    page.begin_family(
+    write_mqtt_reasons(writer, node);
+}
+
+fn write_mqtt_reasons(writer: &mut MetricsWriter<'_>, node: &Node) {
+    writer.begin_family(
         "menzil_mqtt_reason_codes_total",
         "Reason codes other than success sent to MQTT clients.",
     );
     let reasons = node.metrics.mqtt_reasons.lock().clone();
     for ((packet, code), count) in reasons.counts() {
         let labels = Labels::new("packet", packet.name()).with("code", format!("{code:#04x}"));
-        page.write_sample(&labels.with("reason", reason_of(*packet, *code)), count);
+        writer.write_sample(
+            &labels.with("reason", mqtt_reason_name(*packet, *code)),
+            count,
+        );
     }
 }
 
-fn reason_of(packet: PacketType, code: u8) -> &'static str {
+fn mqtt_reason_name(packet: PacketType, code: u8) -> &'static str {
     // Return codes of MQTT 3.1.1 §3.2.2.3.
     let reason = match (packet, code) {
         (PacketType::ConnAck, 1) => Some(ReasonCode::UnsupportedVersion),

@@ -10,7 +10,7 @@ use super::page::{Family, Labels, MetricsWriter};
 use super::traffic::DELIVERIES;
 
 pub(super) fn write(
-    page: &mut MetricsWriter<'_>,
+    writer: &mut MetricsWriter<'_>,
     shards: &[Arc<ShardDriver>],
     total: &Traffic,
     node: &menzil_node::driver::Node,
@@ -19,91 +19,105 @@ pub(super) fn write(
     // host, and that virtual host.
     let mut queues = Vec::new();
     let mut times = Vec::new();
-    let mut hosts = Vec::new();
+    let mut queue_shards = Vec::new();
     for shard in shards {
-        let selected =
-            views::queues(shard).filter(|queue| page.scope.includes_queue(&queue.definition.name));
-        queues.extend(selected.map(|queue| {
-            let name = queue.definition.name.as_bytes();
-            (
-                Labels::new("vhost", shard.name.as_bytes()).with("queue", name),
-                queue,
-            )
-        }));
+        for queue in views::queues(shard) {
+            let name = &queue.definition.name;
+            if writer.scope.includes_queue(name) {
+                let labels =
+                    Labels::new("vhost", shard.name.as_bytes()).with("queue", name.as_bytes());
+                queues.push((labels, queue));
+            }
+        }
         times.resize(queues.len(), shard.now_ms(node));
-        hosts.resize(queues.len(), shard);
+        queue_shards.resize(queues.len(), shard);
     }
 
-    super::streams::write(page, hosts.into_iter().zip(&queues));
-    super::ages::write(page, &queues, &times);
-    // This metric belongs to no group, so a detailed scrape omits it.
-    page.begin_group(&[])
-        .write_scalar("rabbitmq_queues", queues.len(), "Queues.");
-    page.begin_group(&["queue_coarse_metrics"])
-        .write_per_object(LENGTHS, &queues);
-    page.begin_group(&["queue_consumer_count", "queue_metrics"])
-        .write_per_object(CONSUMERS, &queues);
-    page.begin_group(&["queue_metrics"])
-        .write_per_object(BYTES, &queues);
-    page.begin_group(&["queue_delivery_metrics"])
-        .write_counters(
-            PREFIX,
-            DELIVERIES,
-            &queues,
-            |queue| queue.consumed,
-            &total.queue_deliveries,
-        );
-    page.begin_group(&["channel_queue_exchange_metrics"])
-        .write_counters(
-            PREFIX,
-            ENQUEUED,
-            &queues,
-            |queue| queue.counters.entered,
-            &total.enqueued,
-        );
-    if page.scope.is_per_object() {
-        write_per_queue(page, &queues, &times);
+    super::streams::write(writer, queue_shards.into_iter().zip(&queues));
+    super::ages::write(writer, &queues, &times);
+    write_counts(writer, &queues, total);
+    if writer.scope.is_per_object() {
+        write_per_queue(writer, &queues, &times);
     }
 }
 
+/// Writes the families that also have a total. The counters in `total` include deleted queues.
+fn write_counts(writer: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], total: &Traffic) {
+    // This metric belongs to no group, so a detailed scrape omits it.
+    writer
+        .begin_group(&[])
+        .write_scalar("rabbitmq_queues", queues.len(), "Queues.");
+    writer
+        .begin_group(&["queue_coarse_metrics"])
+        .write_per_object(LENGTHS, queues);
+    writer
+        .begin_group(&["queue_consumer_count", "queue_metrics"])
+        .write_per_object(CONSUMERS, queues);
+    writer
+        .begin_group(&["queue_metrics"])
+        .write_per_object(BYTES, queues);
+    writer
+        .begin_group(&["queue_delivery_metrics"])
+        .write_counters(
+            PREFIX,
+            DELIVERIES,
+            queues,
+            |queue| queue.consumed,
+            &total.queue_deliveries,
+        );
+    writer
+        .begin_group(&["channel_queue_exchange_metrics"])
+        .write_counters(
+            PREFIX,
+            ENQUEUED,
+            queues,
+            |queue| queue.counters.entered,
+            &total.enqueued,
+        );
+}
+
 /// Writes the families that have no total. `times` has the time of each queue's virtual host.
-fn write_per_queue(page: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
-    page.begin_group(&["queue_metrics"]);
+fn write_per_queue(writer: &mut MetricsWriter<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
+    writer.begin_group(&["queue_metrics"]);
     for name in [
         "rabbitmq_queue_consumer_capacity",
         "rabbitmq_queue_consumer_utilisation",
     ] {
-        page.begin_family(
+        writer.begin_family(
             name,
             "Fraction of recent time in which no message waited for a consumer.",
         );
         for ((labels, queue), now_ms) in queues.iter().zip(times) {
-            page.write_sample(labels, queue.consumer_capacity(*now_ms));
+            writer.write_sample(labels, queue.consumer_capacity(*now_ms));
         }
     }
-    page.begin_group(&[
+    writer.begin_group(&[
         "queue_coarse_metrics",
         "queue_consumer_count",
         "queue_metrics",
     ]);
-    page.begin_family("rabbitmq_queue_info", "The declared type of each queue.");
+    writer.begin_family("rabbitmq_queue_info", "The declared type of each queue.");
     for (labels, queue) in queues {
         let labels = labels
             .clone()
             .with("queue_type", format!("rabbit_{}_queue", queue.kind));
         // RabbitMQ's label `membership` is constant here, because only a leader reports its queues.
-        page.write_sample(&labels.with("membership", "leader"), 1);
+        writer.write_sample(&labels.with("membership", "leader"), 1);
     }
-    page.begin_group(&["menzil_queues"])
+    writer
+        .begin_group(&["menzil_queues"])
         .write_per_object(GROWTH, queues);
-    page.begin_family(
+    writer.begin_family(
         "menzil_queue_nacks_total",
         "Messages refused by the queue, by reason.",
     );
     for (labels, QueueView { counters, .. }) in queues {
-        let for_length = counters.refused - counters.refused_for_disk;
-        page.write_sample(&labels.clone().with("reason", "max_length"), for_length);
-        page.write_sample(
+        let refused_for_length = counters.refused - counters.refused_for_disk;
+        writer.write_sample(
+            &labels.clone().with("reason", "max_length"),
+            refused_for_length,
+        );
+        writer.write_sample(
             &labels.clone().with("reason", "disk_full"),
             counters.refused_for_disk,
         );

@@ -15,7 +15,7 @@ const LAG_HELP: &str = "Messages that the slowest connected reader has not been 
 
 /// Writes the metrics of the streams among `queues`, each of which comes with its virtual host.
 pub(super) fn write<'a>(
-    page: &mut MetricsWriter<'_>,
+    writer: &mut MetricsWriter<'_>,
     queues: impl Iterator<Item = (&'a Arc<ShardDriver>, &'a (Labels, QueueView))>,
 ) {
     let mut streams = Vec::new();
@@ -26,14 +26,14 @@ pub(super) fn write<'a>(
             names.push((shard, &queue.definition.name));
         }
     }
-    page.begin_group(&[GROUP]);
-    if !page.scope.is_per_object() {
+    writer.begin_group(&[GROUP]);
+    if !writer.scope.is_per_object() {
         let lags = streams.iter().map(|(_, stream)| stream.lag_max);
-        return page.write_scalar(LAG_NAME, lags.max().unwrap_or(0), LAG_HELP);
+        return writer.write_scalar(LAG_NAME, lags.max().unwrap_or(0), LAG_HELP);
     }
-    page.write_per_object(FAMILIES, &streams);
+    writer.write_per_object(FAMILIES, &streams);
     // The consumers' lags need reads of the stream's index, so they are computed only on request.
-    if !page.scope.includes_any_group(&[GROUP]) {
+    if !writer.scope.includes_any_group(&[GROUP]) {
         return;
     }
     let mut consumers = Vec::new();
@@ -42,14 +42,14 @@ pub(super) fn write<'a>(
             consumers.push((labels.clone().with("consumer", lag.name.as_bytes()), lag));
         }
     }
-    page.write_per_object(CONSUMER_FAMILIES, &consumers);
-    page.begin_family(
+    writer.write_per_object(CONSUMER_FAMILIES, &consumers);
+    writer.begin_family(
         "menzil_stream_consumer_lag_seconds",
         "Age of the oldest retained message that a named consumer has not processed.",
     );
     for (labels, lag) in &consumers {
         if let Some(seconds) = lag.seconds {
-            page.write_sample(labels, seconds);
+            writer.write_sample(labels, seconds);
         }
     }
 }

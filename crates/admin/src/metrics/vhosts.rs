@@ -8,30 +8,48 @@ use menzil_node::monitoring::meters::{PublishCounters, Totals};
 
 use super::page::{Family, Labels, MetricsWriter, UNLABELLED, ratio};
 
-pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node, totals: &Totals) {
-    page.begin_group(&["connection_churn_metrics"])
+pub(super) fn write(writer: &mut MetricsWriter<'_>, node: &Node, totals: &Totals) {
+    writer
+        .begin_group(&["connection_churn_metrics"])
         .write_scalars(CHURN, totals);
     // The remaining metrics belong to no group, so a detailed scrape omits them.
-    page.begin_group(&[]).write_scalars(COUNTERS, totals);
+    writer.begin_group(&[]).write_scalars(COUNTERS, totals);
     let shards = node.shards.all();
-    let hosts: Vec<_> = shards
+    let summaries: Vec<_> = shards
         .map(|shard| shard.inspect(Shard::summary_of_objects))
         .collect();
-    let gauge = |value: fn(&Summary) -> u64| hosts.iter().map(value).sum::<u64>();
+    let sum_over_vhosts = |value: fn(&Summary) -> u64| summaries.iter().map(value).sum::<u64>();
     for (name, value, help) in GAUGES {
-        page.write_scalar(name, gauge(*value), help);
+        writer.write_scalar(name, sum_over_vhosts(*value), help);
     }
-    page.write_scalar(
+    writer.write_scalar(
         "menzil_routing_seconds_total",
         ratio(totals.routing.nanoseconds, 1_000_000_000),
         "Time spent computing routes, estimated from a sample.",
     );
 
+    write_published_bytes(writer, node, totals);
+
+    write_publishes(writer, totals);
+
+    let amqp = &protocol_label(Protocol::Amqp);
+    let mqtt = &protocol_label(Protocol::Mqtt);
+    writer
+        .begin_family(
+            "rabbitmq_global_consumers",
+            "AMQP consumers and MQTT subscriptions.",
+        )
+        .write_sample(amqp, sum_over_vhosts(|vhost| vhost.consumers))
+        .write_sample(mqtt, sum_over_vhosts(|vhost| vhost.subscriptions));
+
+    write_histograms(writer, totals);
+}
+
+fn write_published_bytes(writer: &mut MetricsWriter<'_>, node: &Node, totals: &Totals) {
     let sizes = &totals.meters;
-    let times = &totals.latencies;
     let published =
         sizes.amqp_sizes.sum + sizes.amqp1_sizes.sum + sizes.mqtt_sizes.sum + sizes.stomp_sizes.sum;
-    page.write_scalar(
+    writer.write_scalar(
         "menzil_published_bytes_total",
         published,
         "Bytes of message bodies published by clients.",
@@ -42,34 +60,45 @@ pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node, totals: &Totals) 
     } else {
         ratio(written.iter().sum(), published)
     };
-    page.write_scalar(
+    writer.write_scalar(
         "menzil_write_amplification_ratio",
         amplification,
         "Bytes written to disk per byte published, since the node started.",
     );
+}
 
-    let [amqp, mqtt] = &protocol_labels();
-    let [amqp1, stomp, stream] = &[Protocol::Amqp1, Protocol::Stomp, Protocol::Stream]
-        .map(|protocol| Labels::new("protocol", protocol.names().label));
+fn write_publishes(writer: &mut MetricsWriter<'_>, totals: &Totals) {
+    let amqp = &protocol_label(Protocol::Amqp);
+    let amqp1 = &protocol_label(Protocol::Amqp1);
+    let mqtt = &protocol_label(Protocol::Mqtt);
+    let stomp = &protocol_label(Protocol::Stomp);
+    let stream = &protocol_label(Protocol::Stream);
+
     for (name, value, help) in PUBLISHES {
-        page.begin_family(name, help)
+        writer
+            .begin_family(name, help)
             .write_sample(amqp, value(&totals.amqp()))
             .write_sample(amqp1, value(&totals.meters.amqp1))
             .write_sample(mqtt, value(&totals.mqtt()))
             .write_sample(stomp, value(&totals.meters.stomp))
             .write_sample(stream, value(&totals.meters.stream));
     }
-    page.begin_family(
-        "rabbitmq_global_messages_unroutable_returned_total",
-        "Unroutable messages returned to the publisher.",
-    )
-    .write_sample(amqp, totals.counters.unroutable_returned);
-    page.begin_family(
-        "rabbitmq_global_consumers",
-        "AMQP consumers and MQTT subscriptions.",
-    )
-    .write_sample(amqp, gauge(|host| host.consumers))
-    .write_sample(mqtt, gauge(|host| host.subscriptions));
+    writer
+        .begin_family(
+            "rabbitmq_global_messages_unroutable_returned_total",
+            "Unroutable messages returned to the publisher.",
+        )
+        .write_sample(amqp, totals.counters.unroutable_returned);
+}
+
+fn write_histograms(writer: &mut MetricsWriter<'_>, totals: &Totals) {
+    let sizes = &totals.meters;
+    let times = &totals.latencies;
+    let amqp = &protocol_label(Protocol::Amqp);
+    let amqp1 = &protocol_label(Protocol::Amqp1);
+    let mqtt = &protocol_label(Protocol::Mqtt);
+    let stomp = &protocol_label(Protocol::Stomp);
+    let stream = &protocol_label(Protocol::Stream);
 
     // The series of each histogram, in the order of `HISTOGRAMS`.
     let series: [&[_]; 4] = [
@@ -90,16 +119,15 @@ pub(super) fn write(page: &mut MetricsWriter<'_>, node: &Node, totals: &Totals) 
         &[(UNLABELLED, &times.bind)],
     ];
     for ((name, scale, help), series) in HISTOGRAMS.iter().zip(series) {
-        page.begin_histogram_family(name, help);
+        writer.begin_histogram_family(name, help);
         for (labels, histogram) in series {
-            page.write_histogram(labels, scale, &histogram.counts, histogram.sum);
+            writer.write_histogram(labels, scale, &histogram.counts, histogram.sum);
         }
     }
 }
 
-/// Returns the `protocol` labels of AMQP 0-9-1 and MQTT, in that order.
-pub(super) fn protocol_labels() -> [Labels; 2] {
-    [Protocol::Amqp, Protocol::Mqtt].map(|protocol| Labels::new("protocol", protocol.names().label))
+pub(super) fn protocol_label(protocol: Protocol) -> Labels {
+    Labels::new("protocol", protocol.names().label)
 }
 
 #[rustfmt::skip]
@@ -198,20 +226,20 @@ const COUNTERS: &[Family<Totals>] = &[
 
 #[rustfmt::skip]
 const GAUGES: &[Family<Summary>] = &[
-    ("rabbitmq_channels", |host| host.channels,
+    ("rabbitmq_channels", |vhost| vhost.channels,
         "Open channels."),
-    ("rabbitmq_consumers", |host| host.consumers,
+    ("rabbitmq_consumers", |vhost| vhost.consumers,
         "Consumers of queues."),
-    ("menzil_exchanges", |host| host.exchanges,
+    ("menzil_exchanges", |vhost| vhost.exchanges,
         "Exchanges."),
-    ("menzil_bindings", |host| host.bindings,
+    ("menzil_bindings", |vhost| vhost.bindings,
         "Bindings, excluding those of the default exchange."),
-    ("menzil_mqtt_retained_topics", |host| host.retained_topics,
+    ("menzil_mqtt_retained_topics", |vhost| vhost.retained_topics,
         "Topics with a retained message."),
-    ("menzil_body_cache_bytes", |host| host.content_bytes,
+    ("menzil_body_cache_bytes", |vhost| vhost.content_bytes,
         "Memory used by queued messages that counts towards body_cache_bytes."),
-    ("menzil_index_memory_bytes", |host| host.index_bytes,
+    ("menzil_index_memory_bytes", |vhost| vhost.index_bytes,
         "Size of the packed queue index pages in memory."),
-    ("menzil_index_scratch_bytes", |host| host.index_scratch_bytes,
+    ("menzil_index_scratch_bytes", |vhost| vhost.index_scratch_bytes,
         "Size of the packed queue index pages in the scratch file."),
 ];
