@@ -15,6 +15,7 @@ mod handoff;
 mod idle;
 mod import;
 mod manage;
+mod message;
 mod open;
 mod overtake;
 mod patterns;
@@ -55,7 +56,7 @@ pub(crate) use bridge::{
     Subscribers, has_retain_header, may_amqp_publish_to_topic, with_mqtt_metadata,
 };
 pub use manage::{RetainedLevel, RetainedSlice, RetainedView, SessionSummary};
-pub(crate) use publish::message_with_amqp_fields;
+pub(crate) use message::message_with_amqp_fields;
 pub use replay::ReceiveLimits;
 pub use restrict::{Permitted, SessionClient};
 pub use resume::ResumedSessionClient;

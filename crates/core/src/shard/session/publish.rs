@@ -12,8 +12,8 @@ use std::sync::Arc;
 use menzil_model::fact::SessionChange;
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
-use super::bridge::to_amqp_properties;
 use super::fast_path::{DirectPublish, NO_PACKET_ID};
+use super::message::build_stored_message;
 use super::progress::DeferredEffects;
 use super::{NO_WAIT, WillAction};
 use crate::api::{Context, Effects, Log};
@@ -24,9 +24,9 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
+use crate::shard::Shard;
 use crate::shard::publish::{AdmissionResult, PendingEntries, SourceChanges};
 use crate::shard::queues::{QueueRef, Queues};
-use crate::shard::{Shard, ShardSettings};
 
 /// The publisher of a message.
 #[derive(Clone, Copy)]
@@ -540,66 +540,6 @@ impl Queues {
         self.counters.session_offline_dropped += 1;
         if let Some(session) = self.session_mut(session_ref) {
             session.dropped_offline += 1;
-        }
-    }
-}
-
-/// Builds the message that sessions and queues store.
-pub(super) fn build_stored_message(
-    queues: &Queues,
-    settings: &ShardSettings,
-    publisher: QueueId,
-    publish: &TopicPublish<'_>,
-    route: &TopicRoute,
-) -> Message {
-    let chunk_bytes = settings.chunk_bytes;
-    if !route.has_amqp_binding && route.shared_queues.is_empty() {
-        return publish.message(chunk_bytes);
-    }
-    message_with_amqp_fields(queues, settings, publisher, publish)
-}
-
-/// Builds the message with its AMQP exchange, routing key and properties.
-pub(crate) fn message_with_amqp_fields(
-    queues: &Queues,
-    settings: &ShardSettings,
-    publisher: QueueId,
-    publish: &TopicPublish<'_>,
-) -> Message {
-    let chunk_bytes = settings.chunk_bytes;
-    let key = settings
-        .sessions
-        .translation
-        .key_of(publish.topic)
-        .unwrap_or_default();
-    let properties = to_amqp_properties(queues, &settings.sessions, publish, Some(publisher));
-    let exchange = settings.sessions.exchange_name_for(queues, publisher);
-    publish.message_as((exchange, &key, &properties), chunk_bytes)
-}
-
-impl RoutedPublish {
-    /// Builds a routed but not yet enqueued message from a PUBLISH, addressed to these sessions and
-    /// to the queues and shared subscriptions of its route.
-    pub(super) fn from_mqtt_publish(
-        message: Arc<Message>,
-        publish: &TopicPublish<'_>,
-        sessions: Vec<SessionTarget>,
-        route: &TopicRoute,
-    ) -> Self {
-        Self {
-            message,
-            persistent: publish.qos > 0,
-            ttl: publish.ttl(),
-            priority: 0,
-            delay: 0,
-            targets: route.queues.clone(),
-            sessions,
-            shared_queues: route.shared_queues.clone(),
-            retain: publish.retain,
-            has_viewers: false,
-            reply_addresses: Vec::new(),
-            unroutable: false,
-            is_moved: false,
         }
     }
 }

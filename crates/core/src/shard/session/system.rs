@@ -8,7 +8,7 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use super::Sessions;
-use super::publish::build_stored_message;
+use super::message::build_stored_message;
 use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::mqtt::{Options, SessionTarget, Subscriptions, TopicPublish, TopicRoute, matches};
