@@ -8,8 +8,8 @@ use super::{MessageLoadState, Queue};
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ConsumerLag {
     is_waiting: bool,
-    since: u64,
-    /// The fraction of time that messages waited for consumers, as of the time `since`.
+    changed_at: u64,
+    /// The fraction of time that messages waited for consumers, as of the time `changed_at`.
     fraction: f64,
 }
 
@@ -17,7 +17,7 @@ impl ConsumerLag {
     /// Returns the fraction of time during which messages waited for consumers, from 0 to 1. Recent
     /// time has more weight.
     pub(crate) fn waiting_time_fraction_at(&self, now: u64) -> f64 {
-        let elapsed = u32::try_from(now.saturating_sub(self.since)).unwrap_or(u32::MAX);
+        let elapsed = u32::try_from(now.saturating_sub(self.changed_at)).unwrap_or(u32::MAX);
         if elapsed == 0 {
             return self.fraction;
         }
@@ -29,7 +29,7 @@ impl ConsumerLag {
     fn toggle_waiting_state(&mut self, now: u64) {
         *self = Self {
             is_waiting: !self.is_waiting,
-            since: now,
+            changed_at: now,
             fraction: self.waiting_time_fraction_at(now),
         };
     }
@@ -45,7 +45,8 @@ impl Queue {
                 self.index.head_with_load_state(),
                 Some((_, MessageLoadState::InMemory | MessageLoadState::OnDisk))
             );
-        if is_waiting != self.lag.as_deref().is_some_and(|lag| lag.is_waiting) {
+        let was_waiting = self.lag.as_deref().is_some_and(|lag| lag.is_waiting);
+        if is_waiting != was_waiting {
             self.lag.get_or_insert_default().toggle_waiting_state(now);
         }
     }

@@ -44,6 +44,11 @@ impl Queue {
         self.size_for_byte_limit(self.index.ready_bytes(), self.index.ready_total_bytes())
     }
 
+    #[inline]
+    pub(crate) fn is_over_length_limit(&self) -> bool {
+        self.would_exceed_length_limit(0, 0)
+    }
+
     /// Whether `pending` more entries with a total of `pending_bytes` would exceed a length limit.
     #[inline]
     pub(crate) fn would_exceed_length_limit(&self, pending: u64, pending_bytes: u64) -> bool {

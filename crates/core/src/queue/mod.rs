@@ -334,8 +334,8 @@ impl Queue {
 
     /// Sets whether new messages are ordered by priority, if this is a quorum queue.
     pub(crate) fn set_quorum_priorities(&mut self, is_enabled: bool) {
-        let applies = is_enabled && matches!(self.order, DeliveryOrder::Quorum { .. });
-        self.default_class = if applies {
+        let uses_priorities = is_enabled && matches!(self.order, DeliveryOrder::Quorum { .. });
+        self.default_class = if uses_priorities {
             order::QUORUM_DEFAULT_PRIORITY_BITS
         } else {
             0
@@ -399,7 +399,8 @@ impl Queue {
     /// Returns how many counter values an exchange skips before its first delayed message. The
     /// number is a hash of the time, so that a recreated exchange is unlikely to repeat an ID.
     pub(crate) fn delay_counter_offset(&self, now: u64) -> u64 {
-        if self.next_sequence == 1 {
+        let is_first_message = self.next_sequence == 1;
+        if is_first_message {
             now.wrapping_mul(FIBONACCI_HASH_FACTOR) >> (u64::BITS - DELAY_OFFSET_BITS)
         } else {
             0
@@ -411,9 +412,9 @@ impl Queue {
     fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
         let mut candidates = order::candidate_sequences_for_time(due_at, counter);
-        let free = candidates
+        let unused = candidates
             .find(|sequence| !may_be_taken || !self.index.has_ready_or_unacked(*sequence));
-        free.unwrap_or_else(|| first_sequence_at_time(due_at))
+        unused.unwrap_or_else(|| first_sequence_at_time(due_at))
     }
 
     /// Returns the memory allowance for a delayed message. Only the message that is due next stays
@@ -521,9 +522,8 @@ impl Queue {
 
     /// Removes settled entries from the pending dead letters, once they are the majority.
     pub(crate) fn prune_settled_dead_letters(&mut self) {
-        if self.pending_dead_letter_count() > 2 * self.index.unsettled_count()
-            && let Some(pending) = &mut self.pending_dead_letters
-        {
+        let are_most_settled = self.pending_dead_letter_count() > 2 * self.index.unsettled_count();
+        if are_most_settled && let Some(pending) = &mut self.pending_dead_letters {
             pending.retain(|sequence| self.index.is_unacked(sequence));
         }
     }
@@ -532,12 +532,12 @@ impl Queue {
     /// the delivery is sent, or 0 if there is none.
     #[inline]
     pub(crate) fn record_delivery(&mut self, item: &QueueItem) -> u64 {
-        let marked = if item.durable {
+        let watermark_index = if item.durable {
             self.watermarks.record_delivery(item.sequence)
         } else {
             0
         };
-        marked.max(self.commit_wait.commit_index_for_delivery(item))
+        watermark_index.max(self.commit_wait.commit_index_for_delivery(item))
     }
 
     pub(crate) fn has_dead_letter_exchange(&self) -> bool {
@@ -552,7 +552,7 @@ impl Queue {
 
     /// Returns the pending dead letters in order, for a checkpoint.
     pub(crate) fn snapshot_pending_dead_letters(&self) -> Vec<(RemovalReason, Ranges)> {
-        let mut runs = Vec::new();
+        let mut ranges_by_reason = Vec::new();
         let journaled = self
             .pending_dead_letters
             .as_deref()
@@ -560,10 +560,14 @@ impl Queue {
             .flat_map(PendingDeadLetters::journaled_entries);
         for (sequence, reason) in journaled {
             if self.index.is_unacked_and_durable(sequence) {
-                append_to_ranges_by_key(&mut runs, reason.to_removal_reason(), sequence);
+                append_to_ranges_by_key(
+                    &mut ranges_by_reason,
+                    reason.to_removal_reason(),
+                    sequence,
+                );
             }
         }
-        runs
+        ranges_by_reason
     }
 
     /// Returns how many more entries may be marked for dead-lettering.
@@ -593,7 +597,11 @@ impl Queue {
         if let Some(groups) = &self.message_groups {
             let ready = self.index.ready_items().map(|item| item.sequence);
             let index = &self.index;
-            groups.check_invariants(ready, |at| index.is_unacked(at), |at| index.is_delayed(at));
+            groups.check_invariants(
+                ready,
+                |sequence| index.is_unacked(sequence),
+                |sequence| index.is_delayed(sequence),
+            );
         }
         for item in self.index.all_items() {
             let counter = self.order.arrival_counter_of(item.sequence);

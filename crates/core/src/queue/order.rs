@@ -5,7 +5,7 @@
 //! priority   255 - priority : 8 bits | counter : 56 bits
 //! quorum     32 - priority : 8 bits | counter : 56 bits
 //! time       milliseconds since 1970 : 42 bits | counter : 22 bits
-//! session    counter | how it is delivered : 5 bits
+//! session    counter | MQTT delivery flags : 5 bits
 //! ```
 //!
 //! The lowest sequence is delivered first. Entries with the same priority or time in the upper bits
@@ -54,12 +54,15 @@ const QUORUM_PRIORITY_DEFAULT: u8 = 4;
 pub(super) const QUORUM_DEFAULT_PRIORITY_BITS: u8 = quorum_priority_bits(QUORUM_PRIORITY_DEFAULT);
 
 /// The flag bit in the sequence of an MQTT session entry that was sent immediately on arrival.
-const SENT_ON_ARRIVAL: u64 = 8;
+const SENT_ON_ARRIVAL: u64 = 1 << 3;
 
 /// The number of low bits that hold the counter in a time-based sequence. The counter distinguishes
 /// sequences within a millisecond.
 const TIME_COUNTER_BITS: u32 = 22;
 pub(crate) const TIME_COUNTER_MASK: u64 = (1 << TIME_COUNTER_BITS) - 1;
+
+/// The latest time that a sequence encodes. It leaves the highest bit of the sequence clear.
+const TIME_MAX: u64 = u64::MAX >> (TIME_COUNTER_BITS + 1);
 
 /// How many sequence numbers within one millisecond are tried to find an unused one for a delayed
 /// message.
@@ -150,10 +153,11 @@ impl DeliveryOrder {
             // A sequence number holds only the low bits of the arrival counter. One that seems far
             // ahead is old: a delayed message reuses it when only some of its target queues
             // accepted it.
-            Self::DueTime => match (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK {
-                ahead if ahead > TIME_COUNTER_MASK / 2 => next,
-                ahead => next + ahead,
-            },
+            Self::DueTime => {
+                let distance = (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK;
+                let is_reused = distance > TIME_COUNTER_MASK / 2;
+                if is_reused { next } else { next + distance }
+            }
         }
     }
 
@@ -197,8 +201,8 @@ pub(crate) fn candidate_sequences_for_time(
 ) -> impl Iterator<Item = Sequence> {
     (0..).flat_map(move |delay_ms: u64| {
         let first = first_sequence_at_time(time.saturating_add(delay_ms)).0;
-        (0..CANDIDATES_PER_MILLISECOND).map(move |nth| {
-            let low_bits = counter.wrapping_add(nth * CANDIDATE_STEP) & TIME_COUNTER_MASK;
+        (0..CANDIDATES_PER_MILLISECOND).map(move |attempt| {
+            let low_bits = counter.wrapping_add(attempt * CANDIDATE_STEP) & TIME_COUNTER_MASK;
             Sequence(first | low_bits)
         })
     })
@@ -229,7 +233,7 @@ fn class_of(sequence: Sequence) -> u8 {
 
 /// Returns the first sequence of a millisecond.
 pub(crate) fn first_sequence_at_time(time: u64) -> Sequence {
-    let time = time.min(u64::MAX >> (TIME_COUNTER_BITS + 1));
+    let time = time.min(TIME_MAX);
     Sequence(time << TIME_COUNTER_BITS)
 }
 

@@ -26,7 +26,7 @@ const PAGE_OVERHEAD_BYTES: u64 = 16;
 pub(crate) struct EncodedIndexPage {
     page: StoredIndexPage,
     /// Entries inserted since the page was encoded, in insertion order. Shared with checkpoints.
-    added: Option<Arc<Packing>>,
+    buffered: Option<Arc<Packing>>,
     history: Option<Arc<DeliveryHistory>>,
 }
 
@@ -38,7 +38,7 @@ impl EncodedIndexPage {
     ) -> Self {
         Self {
             page: page_budget.store_index_page(packed),
-            added: None,
+            buffered: None,
             history: history.map(Arc::new),
         }
     }
@@ -58,51 +58,67 @@ impl EncodedIndexPage {
 
     /// Buffers an inserted queue entry, so that the page need not be encoded again.
     pub(crate) fn buffer_insertion(&mut self, entry: &StoredEntry) {
-        Arc::make_mut(self.added.get_or_insert_default()).add(entry);
+        Arc::make_mut(self.buffered.get_or_insert_default()).add(entry);
     }
 
     /// Returns the number of queue entries inserted since the page was encoded.
     pub(crate) fn buffered_insertion_count(&self) -> usize {
-        self.added.as_ref().map_or(0, |added| added.len())
+        self.buffered.as_ref().map_or(0, |buffered| buffered.len())
     }
 
     fn buffered_insertions(&self) -> impl Iterator<Item = StoredEntry> {
-        self.added.iter().flat_map(|added| added.entries())
+        self.buffered.iter().flat_map(|buffered| buffered.entries())
     }
 
     /// Calls `visit` with all entries, in order.
     pub(crate) fn for_each_entry(&self, mut visit: impl FnMut(StoredEntry)) {
-        let mut added: Vec<StoredEntry> = self.buffered_insertions().collect();
-        added.sort_unstable_by_key(|entry| entry.sequence);
-        let mut added = added.into_iter().peekable();
+        let mut buffered: Vec<StoredEntry> = self.buffered_insertions().collect();
+        buffered.sort_unstable_by_key(|entry| entry.sequence);
+        let mut buffered = buffered.into_iter().peekable();
         for entry in self.page.load_encoded_entries().entries() {
-            while let Some(before) = added.next_if(|added| added.sequence < entry.sequence) {
-                visit(before);
+            while let Some(earlier) =
+                buffered.next_if(|buffered| buffered.sequence < entry.sequence)
+            {
+                visit(earlier);
             }
             visit(entry);
         }
-        added.for_each(visit);
+        buffered.for_each(visit);
     }
 
     /// Like [`EncodedIndexPage::for_each_entry`], with each entry's redelivered flag and delivery
-    /// counts. `durable` says whether the queue is durable.
-    pub(crate) fn for_each_item(&self, durable: bool, mut visit: impl FnMut(QueueItem)) {
+    /// counts.
+    pub(crate) fn for_each_item(&self, is_queue_durable: bool, mut visit: impl FnMut(QueueItem)) {
         let Some(history) = &self.history else {
-            return self
-                .for_each_entry(|entry| visit(QueueItem::from_stored_entry(entry, durable)));
+            self.for_each_entry(|entry| {
+                visit(QueueItem::from_stored_entry(entry, is_queue_durable));
+            });
+            return;
         };
         let mut restore = history.delivery_count_restorer();
-        self.for_each_entry(|entry| visit(restore(QueueItem::from_stored_entry(entry, durable))));
+        self.for_each_entry(|entry| {
+            visit(restore(QueueItem::from_stored_entry(
+                entry,
+                is_queue_durable,
+            )));
+        });
     }
 
     /// Appends all entries to `list`, without their messages.
-    pub(crate) fn append_entries_to(&self, list: &mut VecDeque<LoadedItem>, durable: bool) {
-        if self.added.is_some() || self.history.is_some() {
-            return self.for_each_item(durable, |item| list.push_back(LoadedItem::new(item, None)));
+    pub(crate) fn append_entries_to(
+        &self,
+        list: &mut VecDeque<LoadedItem>,
+        is_queue_durable: bool,
+    ) {
+        if self.buffered.is_some() || self.history.is_some() {
+            self.for_each_item(is_queue_durable, |item| {
+                list.push_back(LoadedItem::new(item, None));
+            });
+            return;
         }
         for entry in self.page.load_encoded_entries().entries() {
             list.push_back(LoadedItem::new(
-                QueueItem::from_stored_entry(entry, durable),
+                QueueItem::from_stored_entry(entry, is_queue_durable),
                 None,
             ));
         }
@@ -110,7 +126,7 @@ impl EncodedIndexPage {
 
     /// Encodes all queue entries of the page together, including the buffered insertions.
     pub(crate) fn encode_all_entries(&self) -> Option<Packed> {
-        if self.added.is_none() {
+        if self.buffered.is_none() {
             return Some(self.page.load_encoded_entries());
         }
         let mut entries = Vec::new();
@@ -121,30 +137,29 @@ impl EncodedIndexPage {
     /// Calls `visit` with the first index and the count of the journal records that the entries
     /// reference, in no particular order. Returns whether any entry's message is paged out instead.
     pub(crate) fn for_each_journal_reference(&self, visit: &mut dyn FnMut(u64, u64)) -> bool {
-        let mut has_paged = false;
-        // `needs` visits the ranges of record indexes that the encoded entries refer to.
+        let mut has_paged_out = false;
         self.page
             .load_encoded_entries()
             .for_each_reference(&mut |first, count| {
                 if is_paged(first) {
-                    has_paged = true;
+                    has_paged_out = true;
                 } else {
                     visit(first, count);
                 }
             });
         for entry in self.buffered_insertions() {
-            has_paged |= is_paged(entry.origin.index);
+            has_paged_out |= is_paged(entry.origin.index);
             // The durability flag (`true`) does not affect which records an entry refers to.
             for_each_journal_record_of(&QueueItem::from_stored_entry(entry, true), visit);
         }
-        has_paged
+        has_paged_out
     }
 
     /// Returns the approximate size of the encoded entries in bytes, including buffered insertions,
     /// whether in memory or on disk.
     pub(crate) fn size_bytes(&self) -> u64 {
-        let added = self.buffered_insertion_count() as u64;
-        self.page.size_bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES
+        let buffered = self.buffered_insertion_count() as u64;
+        self.page.size_bytes() + PAGE_OVERHEAD_BYTES + buffered * ENTRY_PACKED_BYTES
     }
 
     /// Returns the approximate number of bytes in memory.

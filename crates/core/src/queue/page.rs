@@ -133,38 +133,40 @@ impl IndexPage {
         }
     }
 
-    /// Decodes the page's queue entries. `durable` says whether their queue is durable.
-    pub(crate) fn into_entries(mut self, durable: bool) -> Vec<LoadedItem> {
-        self.take_entries(durable)
+    /// Decodes the page's queue entries.
+    pub(crate) fn into_entries(mut self, is_queue_durable: bool) -> Vec<LoadedItem> {
+        self.take_entries(is_queue_durable)
     }
 
     /// Takes the queue entries out of the index page. The caller must rebuild or discard the page.
-    pub(crate) fn take_entries(&mut self, durable: bool) -> Vec<LoadedItem> {
+    pub(crate) fn take_entries(&mut self, is_queue_durable: bool) -> Vec<LoadedItem> {
         let count = usize::try_from(self.count).unwrap_or_default();
         match &mut self.content {
             IndexPageContent::Encoded(page) => {
                 let mut entries = Vec::with_capacity(count);
-                page.for_each_item(durable, |item| entries.push(LoadedItem::new(item, None)));
+                page.for_each_item(is_queue_durable, |item| {
+                    entries.push(LoadedItem::new(item, None));
+                });
                 entries
             }
             IndexPageContent::Decoded(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
         }
     }
 
-    pub(crate) fn append_entries_to(self, list: &mut VecDeque<LoadedItem>, durable: bool) {
+    pub(crate) fn append_entries_to(self, list: &mut VecDeque<LoadedItem>, is_queue_durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.content {
-            IndexPageContent::Encoded(page) => page.append_entries_to(list, durable),
+            IndexPageContent::Encoded(page) => page.append_entries_to(list, is_queue_durable),
             IndexPageContent::Decoded(entries) => list.extend(Arc::unwrap_or_clone(entries)),
         }
     }
 
     /// Iterates over copies of the entries.
-    pub(crate) fn items(&self, durable: bool) -> Box<dyn Iterator<Item = QueueItem> + '_> {
+    pub(crate) fn items(&self, is_queue_durable: bool) -> Box<dyn Iterator<Item = QueueItem> + '_> {
         match &self.content {
             IndexPageContent::Encoded(page) => {
                 let mut items = Vec::new();
-                page.for_each_item(durable, |item| items.push(item));
+                page.for_each_item(is_queue_durable, |item| items.push(item));
                 Box::new(items.into_iter())
             }
             IndexPageContent::Decoded(entries) => {

@@ -33,7 +33,7 @@ pub(crate) struct JournalReferencesToRelease {
     is_release_enabled: bool,
     /// Ranges of journal records whose reference counts are each to be decremented by one: the
     /// first index and the count.
-    runs: Vec<(u64, u64)>,
+    record_ranges: Vec<(u64, u64)>,
     /// Removed index pages whose entries have not been examined yet.
     pages: VecDeque<EncodedIndexPage>,
     /// Paged-out messages whose reference counts are each to be decremented by one.
@@ -50,9 +50,11 @@ impl JournalReferencesToRelease {
     /// index `first`.
     #[inline]
     fn add_journal_record_range(&mut self, first: u64, count: u64) {
-        match self.runs.last_mut() {
-            Some((run_first, run_count)) if *run_first + *run_count == first => *run_count += count,
-            _ => self.runs.push((first, count)),
+        match self.record_ranges.last_mut() {
+            Some((last_start, last_count)) if *last_start + *last_count == first => {
+                *last_count += count;
+            }
+            _ => self.record_ranges.push((first, count)),
         }
     }
 
@@ -78,7 +80,7 @@ impl JournalReferencesToRelease {
     fn add_removed_index_page(&mut self, page: IndexPage) {
         match page.content {
             IndexPageContent::Encoded(page) if self.is_release_enabled => {
-                self.pages.push_back(page)
+                self.pages.push_back(page);
             }
             IndexPageContent::Encoded(_) => {}
             IndexPageContent::Decoded(entries) => entries
@@ -103,7 +105,7 @@ impl JournalReferencesToRelease {
             1 => log.release(first, 1),
             _ => log.release_run(first, count),
         };
-        for (first, count) in self.runs.drain(..) {
+        for (first, count) in self.record_ranges.drain(..) {
             release(first, count);
         }
 

@@ -6,6 +6,9 @@
 //! written before it, unless a publisher confirm would show that the journal has passed that point.
 //! Otherwise every message that goes straight to a consumer would need a separate record for its
 //! settlement.
+//!
+//! A *settlement* removes a delivered entry from its queue, as an acknowledgement or a rejection
+//! does. A *fact* is the content of a journal record.
 
 use menzil_model::fact::{Range, Ranges, RemovalReason, Returned};
 use menzil_model::{Fact, QueueId, Sequence};
@@ -17,7 +20,7 @@ use crate::api::Log;
 pub(crate) struct SettleBatch {
     /// The journal index of the last record that this batch wrote.
     pub(crate) last_written_index: u64,
-    runs: Vec<Settlements>,
+    groups: Vec<SettlementGroup>,
     /// Requeued entries, which are written to the journal before the settlements.
     requeued: Vec<(QueueId, Vec<Returned>)>,
     /// Entries that wait to be dead-lettered, in order.
@@ -29,16 +32,16 @@ pub(crate) struct SettleBatch {
 
 /// Entries of one queue that were settled for the same reason. They become one journal record.
 #[derive(Debug)]
-struct Settlements {
+struct SettlementGroup {
     queue: QueueId,
     reason: RemovalReason,
     ranges: Ranges,
 }
 
-/// How many of the latest settlement ranges are searched for one with the same queue and outcome to
+/// How many of the latest settlement groups are searched for one with the same queue and reason to
 /// extend. A consumer that alternates between acknowledging and rejecting, on several queues, thus
 /// still produces few journal records.
-const RUNS_SEARCHED_MAX: usize = 8;
+const GROUPS_SEARCHED_MAX: usize = 8;
 
 /// The maximum number of sequence ranges in one journal record, which keeps the record small.
 const RANGES_MAX: usize = 1024;
@@ -58,14 +61,14 @@ impl SettleBatch {
         reason: RemovalReason,
     ) {
         self.has_client_request = true;
-        if let Some(last) = self.runs.last_mut()
+        if let Some(last) = self.groups.last_mut()
             && last.queue == queue
             && last.reason == reason
             && try_append_range(&mut last.ranges, range)
         {
             return;
         }
-        self.runs.push(Settlements {
+        self.groups.push(SettlementGroup {
             queue,
             reason,
             ranges: Ranges::from_slice(&[range]),
@@ -78,18 +81,23 @@ impl SettleBatch {
     }
 
     /// Records the acknowledgement of each entry in the range, by a client or automatically.
-    pub(crate) fn add_acknowledged_run(&mut self, queue: QueueId, run: Range, is_automatic: bool) {
+    pub(crate) fn add_acknowledged_run(
+        &mut self,
+        queue: QueueId,
+        range: Range,
+        is_automatic: bool,
+    ) {
         self.has_client_request |= !is_automatic;
-        self.add_settlement(queue, run, RemovalReason::Acknowledged);
+        self.add_settlement(queue, range, RemovalReason::Acknowledged);
     }
 
-    pub(crate) fn add_requeued_entry(&mut self, queue: QueueId, returned: Returned) {
+    pub(crate) fn add_requeued_entry(&mut self, queue: QueueId, requeue: Returned) {
         self.has_client_request = true;
         match self.requeued.last_mut() {
             Some((last, entries)) if *last == queue && entries.len() < RANGES_MAX => {
-                entries.push(returned);
+                entries.push(requeue);
             }
-            _ => self.requeued.push((queue, vec![returned])),
+            _ => self.requeued.push((queue, vec![requeue])),
         }
     }
 
@@ -105,14 +113,14 @@ impl SettleBatch {
     }
 
     fn add_settlement(&mut self, queue: QueueId, range: Range, reason: RemovalReason) {
-        let recent = self.runs.len().saturating_sub(RUNS_SEARCHED_MAX);
-        let mut runs = self.runs.iter_mut().skip(recent);
-        if let Some(run) = runs.find(|run| run.queue == queue && run.reason == reason)
-            && try_append_range(&mut run.ranges, range)
+        let first_recent = self.groups.len().saturating_sub(GROUPS_SEARCHED_MAX);
+        let mut groups = self.groups.iter_mut().skip(first_recent);
+        if let Some(group) = groups.find(|group| group.queue == queue && group.reason == reason)
+            && try_append_range(&mut group.ranges, range)
         {
             return;
         }
-        self.runs.push(Settlements {
+        self.groups.push(SettlementGroup {
             queue,
             reason,
             ranges: Ranges::from_slice(&[range]),
@@ -128,7 +136,9 @@ impl SettleBatch {
 
     #[inline]
     pub(crate) fn write_to_journal(&mut self, log: &mut dyn Log) {
-        if !(self.runs.is_empty() && self.requeued.is_empty() && self.dead_letters.is_empty()) {
+        let is_empty =
+            self.groups.is_empty() && self.requeued.is_empty() && self.dead_letters.is_empty();
+        if !is_empty {
             self.write_records(log);
         }
     }
@@ -147,11 +157,11 @@ impl SettleBatch {
                 ranges,
             });
         }
-        for Settlements {
+        for SettlementGroup {
             queue,
             reason,
             ranges,
-        } in self.runs.drain(..)
+        } in self.groups.drain(..)
         {
             self.last_written_index = log.append_lazy(&Fact::Settled {
                 queue,
@@ -162,20 +172,20 @@ impl SettleBatch {
     }
 }
 
-/// Appends `sequence` to the last element of `runs` if that has the key `key`, or else starts a new
-/// element. This preserves insertion order.
+/// Appends `sequence` to the last element of `keyed_ranges` if that has the key `key`, or else
+/// starts a new element. This preserves insertion order.
 pub(crate) fn append_to_ranges_by_key<T: PartialEq>(
-    runs: &mut Vec<(T, Ranges)>,
+    keyed_ranges: &mut Vec<(T, Ranges)>,
     key: T,
     sequence: Sequence,
 ) {
-    if let Some((last_key, ranges)) = runs.last_mut()
+    if let Some((last_key, ranges)) = keyed_ranges.last_mut()
         && *last_key == key
         && try_append_sequence(ranges, sequence)
     {
         return;
     }
-    runs.push((key, Ranges::from_slice(&[single_range(sequence)])));
+    keyed_ranges.push((key, Ranges::from_slice(&[single_range(sequence)])));
 }
 
 /// Appends `sequence` to ascending ranges. Returns false if it is out of order or the ranges are
@@ -236,11 +246,11 @@ mod tests {
         for sequence in [1, 2, 3, 7, 8, 5] {
             settle_batch.add(QueueId(1), Sequence(sequence), RemovalReason::Acknowledged);
         }
-        let runs: Vec<Vec<(u64, u64)>> = settle_batch
-            .runs
+        let groups: Vec<Vec<(u64, u64)>> = settle_batch
+            .groups
             .iter()
-            .map(|run| run.ranges.iter().map(|r| (r.first.0, r.last.0)).collect())
+            .map(|group| group.ranges.iter().map(|r| (r.first.0, r.last.0)).collect())
             .collect();
-        assert_eq!(runs, [vec![(1, 3), (7, 8)], vec![(5, 5)]]);
+        assert_eq!(groups, [vec![(1, 3), (7, 8)], vec![(5, 5)]]);
     }
 }

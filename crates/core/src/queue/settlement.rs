@@ -1,4 +1,7 @@
 //! Acknowledging and requeuing a queue's delivered entries.
+//!
+//! An *entry* is a message's place in a queue, and *settling* an entry removes it after delivery. A
+//! *run* is a series of entries with consecutive sequences.
 
 use menzil_model::Sequence;
 use menzil_model::fact::{Range, RemovalReason, Returned};
@@ -24,14 +27,16 @@ impl Queue {
         sequence: Sequence,
         context: &mut SettleContext<'_>,
     ) -> bool {
-        let durable = self.settle(sequence, context);
-        if durable == Some(true) {
+        let Some(is_durable) = self.settle(sequence, context) else {
+            return false;
+        };
+        if is_durable {
             let id = self.definition.id;
             context
                 .settle_batch
                 .add(id, sequence, RemovalReason::Acknowledged);
         }
-        durable.is_some()
+        true
     }
 
     /// Like [`Queue::acknowledge`], for an MQTT session. Consecutive entries are journaled as one
@@ -41,8 +46,10 @@ impl Queue {
         sequence: Sequence,
         context: &mut SettleContext<'_>,
     ) -> bool {
-        let durable = self.settle(sequence, context);
-        if durable == Some(true) {
+        let Some(is_durable) = self.settle(sequence, context) else {
+            return false;
+        };
+        if is_durable {
             let id = self.definition.id;
             context.settle_batch.add_settled_range(
                 id,
@@ -50,7 +57,7 @@ impl Queue {
                 RemovalReason::Acknowledged,
             );
         }
-        durable.is_some()
+        true
     }
 
     /// Like [`Queue::acknowledge`], for a `no-ack` consumer.
@@ -60,13 +67,15 @@ impl Queue {
         sequence: Sequence,
         context: &mut SettleContext<'_>,
     ) -> bool {
-        let durable = self.settle(sequence, context);
-        if durable == Some(true) {
+        let Some(is_durable) = self.settle(sequence, context) else {
+            return false;
+        };
+        if is_durable {
             context
                 .settle_batch
                 .add_auto_ack(self.definition.id, sequence);
         }
-        durable.is_some()
+        true
     }
 
     /// Like [`Queue::acknowledge`] or [`Queue::auto_acknowledge`] for the `count` sequences from
@@ -96,8 +105,8 @@ impl Queue {
         }
 
         // Entries that could not be settled as a run are settled one at a time.
-        let rest = first.0 + acknowledged..first.0 + count;
-        for sequence in rest.map(Sequence) {
+        let remaining = first.0 + acknowledged..first.0 + count;
+        for sequence in remaining.map(Sequence) {
             let existed = if is_automatic {
                 self.auto_acknowledge(sequence, context)
             } else {
@@ -142,12 +151,12 @@ impl Queue {
 
     /// Requeues an entry with new delivery counts, and possibly a retry delay. Returns false if it
     /// does not exist.
-    pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
-        let is_requeued = self.index.apply_requeue(returned);
+    pub(crate) fn apply_requeue(&mut self, requeue: &Returned) -> bool {
+        let is_requeued = self.index.apply_requeue(requeue);
         if is_requeued && let Some(groups) = &mut self.message_groups {
-            match returned.ready_at {
-                Some(_) => groups.record_retry_delay(returned.sequence, returned.group),
-                None => groups.record_requeue(returned.sequence),
+            match requeue.ready_at {
+                Some(_) => groups.record_retry_delay(requeue.sequence, requeue.group),
+                None => groups.record_requeue(requeue.sequence),
             }
         }
         is_requeued
@@ -180,9 +189,9 @@ impl Queue {
 /// Returns the range of sequence numbers that differ from this MQTT session entry's only in the low
 /// bits for QoS and flags. Only one of them is in use.
 pub(crate) fn sequence_range_ignoring_flags(sequence: Sequence) -> Range {
-    let flags = (1 << SESSION_FLAG_BITS) - 1;
+    let flag_mask = (1 << SESSION_FLAG_BITS) - 1;
     Range {
-        first: Sequence(sequence.0 & !flags),
-        last: Sequence(sequence.0 | flags),
+        first: Sequence(sequence.0 & !flag_mask),
+        last: Sequence(sequence.0 | flag_mask),
     }
 }

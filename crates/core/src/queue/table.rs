@@ -2,8 +2,8 @@
 //!
 //! A *resident* queue is a complete [`Queue`]; a *dormant* session is the compact form from which
 //! one can be rebuilt. Lookups hide the difference. An immutable lookup of a dormant session
-//! returns a rebuilt copy, which is kept until the slot is compacted again. A mutable lookup makes
-//! the session resident. Only the methods for periodic scans leave dormant sessions out.
+//! returns a rebuilt copy, which is kept until the next `make_dormant_if_idle`. A mutable lookup
+//! makes the session resident. Only the methods for periodic scans leave dormant sessions out.
 //!
 //! Invariant: a slot in use has either a resident queue or a dormant session.
 
@@ -17,7 +17,7 @@ use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
 /// A [`SlotMap`] of queues in which idle sessions take little memory.
 #[derive(Debug)]
 pub(crate) struct QueueTable {
-    iter_non_dormant: SlotMap<QueueId, Queue>,
+    resident: SlotMap<QueueId, Queue>,
     /// The dormant sessions by slot; the list may be shorter than the table. A box is kept, empty,
     /// while its session is resident. Otherwise, after a message to all sessions, new boxes would
     /// be allocated between their queues and fragment the heap.
@@ -25,7 +25,7 @@ pub(crate) struct QueueTable {
     page_entries: usize,
     page_budget: Arc<IndexMemoryBudget>,
     /// The dormant session that [`QueueTable::next_slot_to_copy`] returned last.
-    copied: Option<Box<Queue>>,
+    last_copy: Option<Box<Queue>>,
 }
 
 #[derive(Debug)]
@@ -43,36 +43,40 @@ impl QueueTable {
     /// Creates an empty table. The arguments are those with which sessions are created.
     pub(crate) fn new(page_entries: usize, page_budget: Arc<IndexMemoryBudget>) -> Self {
         Self {
-            iter_non_dormant: SlotMap::default(),
+            resident: SlotMap::default(),
             dormant: Vec::new(),
             page_entries,
             page_budget,
-            copied: None,
+            last_copy: None,
         }
     }
 
     /// Makes the queue in this slot dormant if it is an idle session.
     pub(crate) fn make_dormant_if_idle(&mut self, index: SlotIndex) {
-        let at = index.position();
-        if let Some(Some(slot)) = self.dormant.get_mut(at).and_then(Option::as_deref_mut) {
+        let position = index.position();
+        if let Some(Some(slot)) = self
+            .dormant
+            .get_mut(position)
+            .and_then(Option::as_deref_mut)
+        {
             // The session is already dormant, so only its copy is freed.
             slot.copy.take();
             return;
         }
 
-        let Some(mut queue) = self.iter_non_dormant.take_item(index) else {
+        let Some(mut queue) = self.resident.take_item(index) else {
             return;
         };
         let Some(session) = DormantSession::take_from(&mut queue) else {
             return self
-                .iter_non_dormant
+                .resident
                 .restore_item(index, queue.definition.id, queue);
         };
 
-        if self.dormant.len() <= at {
-            self.dormant.resize_with(at + 1, || None);
+        if self.dormant.len() <= position {
+            self.dormant.resize_with(position + 1, || None);
         }
-        if let Some(slot) = self.dormant.get_mut(at) {
+        if let Some(slot) = self.dormant.get_mut(position) {
             let copy = OnceLock::new();
             **slot.get_or_insert_default() = Some(DormantSlot { session, copy });
         }
@@ -81,7 +85,7 @@ impl QueueTable {
     /// Returns the queue in this slot if it has this ID.
     #[inline]
     pub(crate) fn get_by_slot(&self, index: SlotIndex, id: QueueId) -> Option<&Queue> {
-        match self.iter_non_dormant.get_by_slot(index, id) {
+        match self.resident.get_by_slot(index, id) {
             None => self.copy_of_dormant(index, id),
             found => found,
         }
@@ -90,10 +94,10 @@ impl QueueTable {
     /// Like [`QueueTable::get_by_slot`], but returns a mutable reference.
     #[inline]
     pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
-        if self.iter_non_dormant.get_by_slot(index, id).is_none() {
+        if self.resident.get_by_slot(index, id).is_none() {
             return self.make_resident(index, id);
         }
-        self.iter_non_dormant.get_by_slot_mut(index, id)
+        self.resident.get_by_slot_mut(index, id)
     }
 
     #[cold]
@@ -112,8 +116,8 @@ impl QueueTable {
     #[cold]
     #[inline(never)]
     fn make_resident(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
-        let place = self.dormant.get_mut(index.position())?.as_deref_mut()?;
-        let DormantSlot { session, copy } = place.take_if(|slot| slot.session.id == id)?;
+        let dormant_box = self.dormant.get_mut(index.position())?.as_deref_mut()?;
+        let DormantSlot { session, copy } = dormant_box.take_if(|slot| slot.session.id == id)?;
         let mut queue = copy
             .into_inner()
             .unwrap_or_else(|| Box::new(self.copy_dormant_queue(&session)));
@@ -121,8 +125,8 @@ impl QueueTable {
             // Keep the original list rather than its copy, to avoid fragmenting the heap.
             resident.subscriptions = session.subscriptions;
         }
-        self.iter_non_dormant.restore_item(index, id, queue);
-        self.iter_non_dormant.get_by_slot_mut(index, id)
+        self.resident.restore_item(index, id, queue);
+        self.resident.get_by_slot_mut(index, id)
     }
 
     /// Returns a copy of a dormant session's queue that the table does not keep.
@@ -131,7 +135,7 @@ impl QueueTable {
     }
 
     pub(crate) fn slot_of(&self, id: &QueueId) -> Option<SlotIndex> {
-        self.iter_non_dormant.slot_of(id)
+        self.resident.slot_of(id)
     }
 
     pub(crate) fn get(&self, id: &QueueId) -> Option<&Queue> {
@@ -149,39 +153,39 @@ impl QueueTable {
     }
 
     pub(crate) fn contains_key(&self, id: &QueueId) -> bool {
-        self.iter_non_dormant.contains_key(id)
+        self.resident.contains_key(id)
     }
 
     /// Inserts a queue, replacing any with the same ID.
     pub(crate) fn insert(&mut self, id: QueueId, queue: Queue) -> SlotIndex {
         // A dormant session must be resident before it can be replaced.
         self.get_mut(&id);
-        self.iter_non_dormant.insert(id, queue)
+        self.resident.insert(id, queue)
     }
 
     pub(crate) fn remove(&mut self, id: &QueueId) -> Option<Queue> {
         // A dormant session must be resident before it can be removed.
         self.get_mut(id)?;
-        let at = self.slot_of(id)?.position();
-        if let Some(place) = self.dormant.get_mut(at) {
-            *place = None;
+        let position = self.slot_of(id)?.position();
+        if let Some(dormant_box) = self.dormant.get_mut(position) {
+            *dormant_box = None;
         }
-        self.iter_non_dormant.remove(id)
+        self.resident.remove(id)
     }
 
     pub(crate) fn len(&self) -> usize {
         // A dormant session keeps its key in `resident`, so it is counted too.
-        self.iter_non_dormant.len()
+        self.resident.len()
     }
 
     /// Returns the number of slots, occupied or free.
     pub(crate) fn slot_count(&self) -> usize {
-        self.iter_non_dormant.slot_count()
+        self.resident.slot_count()
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &QueueId> {
         let dormant = self.dormant_in_slots(0, usize::MAX);
-        self.iter_non_dormant
+        self.resident
             .keys()
             .chain(dormant.map(|session| &session.id))
     }
@@ -192,9 +196,9 @@ impl QueueTable {
         let dormant = self
             .dormant
             .iter()
-            .filter_map(|place| place.as_deref()?.as_ref())
+            .filter_map(|dormant_box| dormant_box.as_deref()?.as_ref())
             .map(|slot| (&slot.session.id, self.cached_copy_of(slot)));
-        self.iter_non_dormant.iter().chain(dormant)
+        self.resident.iter().chain(dormant)
     }
 
     /// Like [`QueueTable::iter`], without the IDs.
@@ -204,7 +208,7 @@ impl QueueTable {
 
     /// Iterates over all queues except dormant sessions.
     pub(crate) fn iter_non_dormant(&self) -> impl Iterator<Item = &Queue> {
-        self.iter_non_dormant.values()
+        self.resident.values()
     }
 
     /// Iterates over the queues in `count` slots starting at `from`, except dormant sessions;
@@ -214,7 +218,7 @@ impl QueueTable {
         from: usize,
         count: usize,
     ) -> Option<impl Iterator<Item = &Queue>> {
-        self.iter_non_dormant.values_in_slots(from, count)
+        self.resident.values_in_slots(from, count)
     }
 
     /// Iterates over the sessions that [`QueueTable::values_in_slots`] leaves out.
@@ -227,38 +231,38 @@ impl QueueTable {
         slots
             .iter()
             .take(count)
-            .filter_map(|place| Some(&place.as_deref()?.as_ref()?.session))
+            .filter_map(|dormant_box| Some(&dormant_box.as_deref()?.as_ref()?.session))
     }
 
     /// See [`SlotMap::track_changes`].
     pub(crate) fn track_changes(&mut self) {
-        self.iter_non_dormant.track_changes();
+        self.resident.track_changes();
     }
 
     pub(crate) fn stop_tracking_changes(&mut self) {
-        self.copied = None;
-        self.iter_non_dormant.stop_tracking_changes();
+        self.last_copy = None;
+        self.resident.stop_tracking_changes();
     }
 
     pub(crate) fn is_tracking_changes(&self) -> bool {
-        self.iter_non_dormant.is_tracking_changes()
+        self.resident.is_tracking_changes()
     }
 
     /// Returns the next slot of an incremental copy, with its queue unless the slot is free. A
     /// dormant session is rebuilt temporarily. See [`SlotMap::next_slot_to_copy`].
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&Queue>)> {
-        let (at, queue) = self.iter_non_dormant.next_slot_to_copy()?;
-        let Some(Some(slot)) = self.dormant.get(at).and_then(Option::as_deref) else {
-            return Some((at, queue));
+        let (position, queue) = self.resident.next_slot_to_copy()?;
+        let Some(Some(slot)) = self.dormant.get(position).and_then(Option::as_deref) else {
+            return Some((position, queue));
         };
         let queue = slot
             .session
             .to_queue(self.page_entries, Arc::clone(&self.page_budget));
-        Some((at, Some(self.copied.insert(Box::new(queue)))))
+        Some((position, Some(self.last_copy.insert(Box::new(queue)))))
     }
 
     /// See [`SlotMap::slots_left_to_copy`].
     pub(crate) fn slots_left_to_copy(&self) -> usize {
-        self.iter_non_dormant.slots_left_to_copy()
+        self.resident.slots_left_to_copy()
     }
 }

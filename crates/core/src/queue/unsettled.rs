@@ -14,7 +14,10 @@ use super::item::LoadedItem;
 
 /// The number of gaps that settled entries may leave in the list before it is compacted, and the
 /// capacity that an empty list may keep.
-const SLACK: usize = 32;
+const SPARE_SLOTS: usize = 32;
+
+/// The list is shrunk when its capacity is this many times what it needs.
+const SHRINK_FACTOR: usize = 16;
 
 /// Unacknowledged entries, by sequence.
 #[derive(Debug, Default)]
@@ -57,8 +60,8 @@ impl UnackedEntries {
         self.slots.back().is_none_or(|(last, _)| *last < sequence)
     }
 
-    /// Appends entries in ascending order. [`UnackedEntries::can_append`] must be true for the first
-    /// of them. `body_bytes` is the total size of their bodies.
+    /// Appends entries in ascending order. [`UnackedEntries::can_append`] must be true for the
+    /// first of them. `body_bytes` is the total size of their bodies.
     #[inline]
     pub(crate) fn append(
         &mut self,
@@ -98,18 +101,18 @@ impl UnackedEntries {
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&LoadedItem> {
-        let at = self.position_of(sequence);
+        let position = self.position_of(sequence);
         self.slots
-            .get(at)
-            .filter(|(other, _)| *other == sequence)
+            .get(position)
+            .filter(|(slot_sequence, _)| *slot_sequence == sequence)
             .and_then(|(_, loaded)| loaded.as_ref())
             .or_else(|| self.out_of_order.get(&sequence))
     }
 
     pub(crate) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
-        let at = self.position_of(sequence);
-        let slot = self.slots.get_mut(at);
-        slot.filter(|(other, _)| *other == sequence)
+        let position = self.position_of(sequence);
+        let slot = self.slots.get_mut(position);
+        slot.filter(|(slot_sequence, _)| *slot_sequence == sequence)
             .and_then(|(_, loaded)| loaded.as_mut())
             .or_else(|| self.out_of_order.get_mut(&sequence))
     }
@@ -120,7 +123,9 @@ impl UnackedEntries {
         match (self.slots.front(), self.slots.back()) {
             (Some((first, _)), _) if *first == sequence => 0,
             (_, Some((last, _))) if *last == sequence => self.slots.len() - 1,
-            _ => self.slots.partition_point(|(other, _)| *other < sequence),
+            _ => self
+                .slots
+                .partition_point(|(slot_sequence, _)| *slot_sequence < sequence),
         }
     }
 
@@ -141,7 +146,7 @@ impl UnackedEntries {
             self.slots.pop_front();
             self.occupied -= 1;
             let is_front_occupied = matches!(self.slots.front(), Some((_, Some(_))));
-            if !is_front_occupied || self.slots.len() > 2 * self.occupied + SLACK {
+            if !is_front_occupied || self.has_too_many_gaps() {
                 self.remove_empty_slots();
             }
             return Some(result);
@@ -150,11 +155,11 @@ impl UnackedEntries {
     }
 
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
-        let at = self.position_of(sequence);
+        let position = self.position_of(sequence);
         let slot = self
             .slots
-            .get_mut(at)
-            .filter(|(other, _)| *other == sequence);
+            .get_mut(position)
+            .filter(|(slot_sequence, _)| *slot_sequence == sequence);
         if let Some(loaded) = slot.and_then(|(_, loaded)| loaded.take()) {
             self.occupied -= 1;
             self.body_bytes -= loaded.item.extent.body_bytes;
@@ -177,13 +182,13 @@ impl UnackedEntries {
         mut on_removed: impl FnMut(LoadedItem),
     ) {
         for range in ranges {
-            let from = self
+            let start = self
                 .slots
-                .partition_point(|(other, _)| *other < range.first);
-            let to = self
+                .partition_point(|(slot_sequence, _)| *slot_sequence < range.first);
+            let end = self
                 .slots
-                .partition_point(|(other, _)| *other <= range.last);
-            for (_, loaded) in self.slots.range_mut(from..to) {
+                .partition_point(|(slot_sequence, _)| *slot_sequence <= range.last);
+            for (_, loaded) in self.slots.range_mut(start..end) {
                 if let Some(loaded) = loaded.take() {
                     self.occupied -= 1;
                     self.body_bytes -= loaded.item.extent.body_bytes;
@@ -211,22 +216,28 @@ impl UnackedEntries {
         while matches!(self.slots.back(), Some((_, None))) {
             self.slots.pop_back();
         }
-        if self.slots.len() > 2 * self.occupied + SLACK {
+        if self.has_too_many_gaps() {
             self.slots.retain(|(_, loaded)| loaded.is_some());
         }
+    }
+
+    /// Whether the gaps outnumber the entries by more than [`SPARE_SLOTS`].
+    #[inline]
+    fn has_too_many_gaps(&self) -> bool {
+        self.slots.len() > 2 * self.occupied + SPARE_SLOTS
     }
 
     /// Frees the buffer of an empty list. Call it only for an idle queue, because an active one
     /// needs the buffer again at once.
     pub(crate) fn release_buffer(&mut self) {
-        if self.slots.is_empty() && self.slots.capacity() > SLACK {
+        if self.slots.is_empty() && self.slots.capacity() > SPARE_SLOTS {
             self.slots = VecDeque::new();
         }
     }
 
     /// Frees spare capacity if the list is now much shorter than it was.
     pub(crate) fn shrink(&mut self) {
-        if self.slots.capacity() > 16 * (self.slots.len() + SLACK) {
+        if self.slots.capacity() > SHRINK_FACTOR * (self.slots.len() + SPARE_SLOTS) {
             self.slots.shrink_to(2 * self.slots.len());
         }
     }

@@ -7,8 +7,8 @@
 //! order until one is refused. They are read from disk in batches that start at one message and
 //! double while messages are accepted.
 //!
-//! Invariants: no wait list is empty; `times` has the retry time of each list; `waits` has the
-//! entries of all lists.
+//! Invariants: no wait list is empty; `retry_times` has the retry time of each list;
+//! `waiting_messages` has the entries of all lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,11 +20,11 @@ use menzil_model::{QueueId, Sequence};
 pub(crate) struct RefusedMessageLists {
     lists: BTreeMap<QueueId, RefusedMessageList>,
     /// The retry time of each wait list, earliest first.
-    times: BTreeSet<(u64, QueueId)>,
+    retry_times: BTreeSet<(u64, QueueId)>,
     /// Each waiting message, paired with each target queue that it waits for.
-    waits: BTreeSet<(Sequence, QueueId)>,
+    waiting_messages: BTreeSet<(Sequence, QueueId)>,
     /// The target queues whose waiting messages are being read from disk.
-    loading: Vec<QueueId>,
+    targets_being_read: Vec<QueueId>,
 }
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ struct RefusedMessageList {
 
 /// The number of refused messages, summed over all target queues, at which no more messages are
 /// forwarded.
-const COUNT_MAX: usize = 65_536;
+const WAITING_MESSAGES_MAX: usize = 65_536;
 
 /// The maximum number of refused messages for one target queue that are read from disk at once.
 const READ_BATCH_MAX: usize = 256;
@@ -45,7 +45,7 @@ const READ_BATCH_MAX: usize = 256;
 impl RefusedMessageLists {
     /// Returns how many more refused messages may be held, over all target queues.
     pub(crate) fn remaining_capacity(&self) -> usize {
-        COUNT_MAX.saturating_sub(self.waits.len())
+        WAITING_MESSAGES_MAX.saturating_sub(self.waiting_messages.len())
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -60,10 +60,10 @@ impl RefusedMessageLists {
         sequence: Sequence,
         targets: &[QueueId],
     ) -> Vec<QueueId> {
-        if !targets
+        let is_blocked = targets
             .iter()
-            .any(|target| self.has_earlier_waiting_message(*target, sequence))
-        {
+            .any(|target| self.has_earlier_waiting_message(*target, sequence));
+        if !is_blocked {
             return Vec::new();
         }
         targets
@@ -90,10 +90,10 @@ impl RefusedMessageLists {
         queues: &[QueueId],
         retry_at: u64,
     ) {
-        let message_waits = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
+        let pairs_of_message = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
         let obsolete: Vec<QueueId> = self
-            .waits
-            .range(message_waits)
+            .waiting_messages
+            .range(pairs_of_message)
             .map(|(_, target)| *target)
             .filter(|target| !queues.contains(target))
             .collect();
@@ -103,7 +103,7 @@ impl RefusedMessageLists {
 
         for target in queues {
             let list = self.lists.entry(*target).or_insert_with(|| {
-                self.times.insert((retry_at, *target));
+                self.retry_times.insert((retry_at, *target));
                 RefusedMessageList {
                     entries: BTreeSet::new(),
                     retry_at,
@@ -111,21 +111,21 @@ impl RefusedMessageLists {
                 }
             });
             list.entries.insert(sequence);
-            self.waits.insert((sequence, *target));
+            self.waiting_messages.insert((sequence, *target));
         }
     }
 
     /// Removes a message from one wait list. The list has made progress, so its next disk read may
     /// be twice as large.
     fn remove(&mut self, target: QueueId, sequence: Sequence) {
-        self.waits.remove(&(sequence, target));
+        self.waiting_messages.remove(&(sequence, target));
         let Some(list) = self.lists.get_mut(&target) else {
             return;
         };
         list.entries.remove(&sequence);
         list.read_batch_size = (2 * list.read_batch_size).min(READ_BATCH_MAX);
         if list.entries.is_empty() {
-            self.times.remove(&(list.retry_at, target));
+            self.retry_times.remove(&(list.retry_at, target));
             self.lists.remove(&target);
         } else {
             // Retry this target queue now: its next waiting message may have been blocked only by
@@ -136,15 +136,21 @@ impl RefusedMessageLists {
 
     /// Returns a target queue whose retry is due, with the first message that waits for it.
     pub(crate) fn next_due_retry(&self, now: u64) -> Option<(QueueId, Sequence)> {
-        let (at, target) = self.times.first().filter(|(at, _)| *at <= now)?;
+        let (retry_at, target) = self
+            .retry_times
+            .first()
+            .filter(|(retry_at, _)| *retry_at <= now)?;
         let list = self.lists.get(target)?;
-        debug_assert_eq!(list.retry_at, *at, "`times` disagrees with the wait list");
+        debug_assert_eq!(
+            list.retry_at, *retry_at,
+            "`retry_times` disagrees with the wait list"
+        );
         Some((*target, *list.entries.first()?))
     }
 
     /// Returns the earliest retry time.
     pub(crate) fn next_retry_at(&self) -> Option<u64> {
-        self.times.first().map(|(at, _)| *at)
+        self.retry_times.first().map(|(retry_at, _)| *retry_at)
     }
 
     /// Postpones the retry for `target`, which refused its first waiting message
@@ -174,20 +180,20 @@ impl RefusedMessageLists {
     /// is retried when the read completes, or at `retry_at`.
     pub(crate) fn record_disk_read_started(&mut self, target: QueueId, retry_at: u64) {
         self.set_retry_time(target, retry_at);
-        if !self.loading.contains(&target) {
-            self.loading.push(target);
+        if !self.targets_being_read.contains(&target) {
+            self.targets_being_read.push(target);
         }
     }
 
     /// Whether a refused message is being read from disk to be offered to its target queue again.
     pub(crate) fn is_reading_from_disk(&self) -> bool {
-        !self.loading.is_empty()
+        !self.targets_being_read.is_empty()
     }
 
     /// Schedules an immediate retry for the target queues whose waiting messages were being read
     /// from disk.
     pub(crate) fn record_disk_read_completed(&mut self) {
-        for target in std::mem::take(&mut self.loading) {
+        for target in std::mem::take(&mut self.targets_being_read) {
             self.retry_target_queue_now(target);
         }
     }
@@ -200,8 +206,8 @@ impl RefusedMessageLists {
 
     fn set_retry_time(&mut self, target: QueueId, retry_at: u64) {
         if let Some(list) = self.lists.get_mut(&target) {
-            self.times.remove(&(list.retry_at, target));
-            self.times.insert((retry_at, target));
+            self.retry_times.remove(&(list.retry_at, target));
+            self.retry_times.insert((retry_at, target));
             list.retry_at = retry_at;
         }
     }
@@ -216,67 +222,67 @@ mod tests {
 
     /// Tries every due message and returns the accepted ones.
     fn retry_all_due_messages(
-        overdue: &mut RefusedMessageLists,
+        lists: &mut RefusedMessageLists,
         now: u64,
         accepts: impl Fn(QueueId, u64) -> bool,
     ) -> Vec<u64> {
-        let mut taken = Vec::new();
-        while let Some((target, sequence)) = overdue.next_due_retry(now) {
+        let mut accepted = Vec::new();
+        while let Some((target, sequence)) = lists.next_due_retry(now) {
             if accepts(target, sequence.0) {
-                taken.push(sequence.0);
-                overdue.set_queues_to_wait_for(sequence, &[], 0);
+                accepted.push(sequence.0);
+                lists.set_queues_to_wait_for(sequence, &[], 0);
             } else {
-                overdue.postpone_retry(target, now + 10);
+                lists.postpone_retry(target, now + 10);
             }
         }
-        taken
+        accepted
     }
 
     #[test]
     fn each_queue_has_its_own_ordered_wait_list() {
-        let mut overdue = RefusedMessageLists::default();
+        let mut lists = RefusedMessageLists::default();
         for sequence in [5, 1, 3] {
-            overdue.set_queues_to_wait_for(Sequence(sequence), &[A], 10);
-            overdue.set_queues_to_wait_for(Sequence(sequence + 1), &[B], 10);
+            lists.set_queues_to_wait_for(Sequence(sequence), &[A], 10);
+            lists.set_queues_to_wait_for(Sequence(sequence + 1), &[B], 10);
         }
-        assert_eq!(overdue.next_retry_at(), Some(10));
-        assert!(retry_all_due_messages(&mut overdue, 9, |_, _| true).is_empty());
+        assert_eq!(lists.next_retry_at(), Some(10));
+        assert!(retry_all_due_messages(&mut lists, 9, |_, _| true).is_empty());
         assert_eq!(
-            retry_all_due_messages(&mut overdue, 10, |target, _| target == B),
+            retry_all_due_messages(&mut lists, 10, |target, _| target == B),
             [2, 4, 6]
         );
-        assert_eq!(overdue.next_retry_at(), Some(20));
-        overdue.retry_target_queue_now(B);
-        overdue.retry_target_queue_now(A);
+        assert_eq!(lists.next_retry_at(), Some(20));
+        lists.retry_target_queue_now(B);
+        lists.retry_target_queue_now(A);
         assert_eq!(
-            retry_all_due_messages(&mut overdue, 11, |_, sequence| sequence < 4),
+            retry_all_due_messages(&mut lists, 11, |_, sequence| sequence < 4),
             [1, 3]
         );
-        assert_eq!(overdue.remaining_capacity(), COUNT_MAX - 1);
-        overdue.set_queues_to_wait_for(Sequence(5), &[], 0);
+        assert_eq!(lists.remaining_capacity(), WAITING_MESSAGES_MAX - 1);
+        lists.set_queues_to_wait_for(Sequence(5), &[], 0);
         assert_eq!(
-            (overdue.next_retry_at(), overdue.remaining_capacity()),
-            (None, COUNT_MAX)
+            (lists.next_retry_at(), lists.remaining_capacity()),
+            (None, WAITING_MESSAGES_MAX)
         );
     }
 
     #[test]
     fn read_batches_grow_while_messages_are_accepted() {
-        let mut overdue = RefusedMessageLists::default();
+        let mut lists = RefusedMessageLists::default();
         for sequence in 0..100 {
-            overdue.set_queues_to_wait_for(Sequence(sequence), &[A], 10);
+            lists.set_queues_to_wait_for(Sequence(sequence), &[A], 10);
         }
-        let mut runs = Vec::new();
+        let mut batch_sizes = Vec::new();
         for sequence in 0..4 {
-            runs.push(overdue.entries_to_read_from_disk(A).len());
-            overdue.set_queues_to_wait_for(Sequence(sequence), &[], 0);
+            batch_sizes.push(lists.entries_to_read_from_disk(A).len());
+            lists.set_queues_to_wait_for(Sequence(sequence), &[], 0);
         }
-        assert_eq!(runs, [1, 2, 4, 8]);
-        assert_eq!(overdue.postpone_retry(A, 20).len(), 16);
-        assert_eq!(overdue.entries_to_read_from_disk(A), [Sequence(4)]);
-        overdue.record_disk_read_started(A, 30);
-        assert_eq!(overdue.next_due_retry(29), None);
-        overdue.record_disk_read_completed();
-        assert_eq!(overdue.next_due_retry(0), Some((A, Sequence(4))));
+        assert_eq!(batch_sizes, [1, 2, 4, 8]);
+        assert_eq!(lists.postpone_retry(A, 20).len(), 16);
+        assert_eq!(lists.entries_to_read_from_disk(A), [Sequence(4)]);
+        lists.record_disk_read_started(A, 30);
+        assert_eq!(lists.next_due_retry(29), None);
+        lists.record_disk_read_completed();
+        assert_eq!(lists.next_due_retry(0), Some((A, Sequence(4))));
     }
 }

@@ -25,9 +25,9 @@ struct DeliveryWatermark {
     below: u64,
     /// The journal index of the record that set `below`.
     index: u64,
-    /// The previous watermark. Deliveries below it wait only for the record at `earlier_index`.
-    earlier_below: u64,
-    earlier_index: u64,
+    /// The previous watermark. Deliveries below it wait only for the record at `previous_index`.
+    previous_below: u64,
+    previous_index: u64,
     /// One past the highest durable sequence that was delivered.
     delivered_below: u64,
     /// How many entries the journal last marked as possibly delivered before they were sent; 0 if
@@ -63,8 +63,8 @@ impl DeliveryWatermark {
         } else {
             0
         };
-        self.earlier_below = self.below.min(below);
-        self.earlier_index = self.index;
+        self.previous_below = self.below.min(below);
+        self.previous_index = self.index;
         self.below = below;
         self.index = index;
     }
@@ -72,15 +72,15 @@ impl DeliveryWatermark {
     /// Returns a new watermark once `sequence` has used up half of the last lookahead.
     #[inline]
     fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
-        (sequence.0 + self.lookahead / 2 >= self.below)
-            .then(|| Sequence(sequence.0 + self.next_lookahead_count()))
+        let is_half_used = sequence.0 + self.lookahead / 2 >= self.below;
+        is_half_used.then(|| Sequence(sequence.0 + self.next_lookahead_count()))
     }
 
     fn next_lookahead_count(&self) -> u64 {
         (2 * self.lookahead).clamp(1, LOOKAHEAD_MAX)
     }
 
-    /// Returns the new bound for the journal that marks only entries up to `sequence` as delivered.
+    /// Returns the new watermark that marks only entries up to `sequence` as delivered.
     #[inline]
     fn exact_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 >= self.below).then_some(Sequence(sequence.0 + 1))
@@ -90,8 +90,8 @@ impl DeliveryWatermark {
     #[inline]
     fn record_delivery(&mut self, sequence: Sequence) -> u64 {
         self.delivered_below = self.delivered_below.max(sequence.0 + 1);
-        if sequence.0 < self.earlier_below {
-            self.earlier_index
+        if sequence.0 < self.previous_below {
+            self.previous_index
         } else {
             self.index
         }
@@ -105,21 +105,21 @@ impl DeliveryWatermark {
     /// delivery has to wait for them.
     fn finish_recovery(&mut self, next: u64) {
         self.delivered_below = self.below.min(next);
-        self.earlier_below = self.below;
+        self.previous_below = self.below;
         self.index = 0;
-        self.earlier_index = 0;
+        self.previous_index = 0;
         self.lookahead = 0;
     }
 }
 
-/// The bounds below which a queue's entries may have been delivered: a single one, or one for each
+/// The watermarks of a queue: a single one, or one for each
 /// priority that had deliveries.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryWatermarks {
     /// The only watermark, or that of the priority which was journaled last. So a queue whose
     /// messages all have one priority needs no lookup and no allocation.
     current: DeliveryWatermark,
-    others: Option<Box<WatermarksByPriority>>,
+    other_priorities: Option<Box<WatermarksByPriority>>,
     has_priorities: bool,
     /// The journal records only actual deliveries, and marks no entries as delivered in advance.
     is_exact: bool,
@@ -128,34 +128,34 @@ pub(crate) struct DeliveryWatermarks {
 /// The delivery watermarks of several priorities, in ascending order.
 #[derive(Debug, Default)]
 struct WatermarksByPriority {
-    marks: Vec<DeliveryWatermark>,
+    watermarks: Vec<DeliveryWatermark>,
 }
 
 impl WatermarksByPriority {
     fn position_of(&self, start: u64) -> Result<usize, usize> {
-        self.marks
+        self.watermarks
             .binary_search_by_key(&start, DeliveryWatermark::start)
     }
 
     fn get(&self, start: u64) -> Option<&DeliveryWatermark> {
-        self.marks.get(self.position_of(start).ok()?)
+        self.watermarks.get(self.position_of(start).ok()?)
     }
 
     /// Adds the watermark unless its priority already has one. Returns the position of the
     /// priority's watermark.
-    fn insert(&mut self, mark: DeliveryWatermark) -> usize {
-        match self.position_of(mark.start()) {
-            Ok(at) => at,
-            Err(at) => {
-                self.marks.insert(at, mark);
-                at
+    fn insert(&mut self, watermark: DeliveryWatermark) -> usize {
+        match self.position_of(watermark.start()) {
+            Ok(position) => position,
+            Err(position) => {
+                self.watermarks.insert(position, watermark);
+                position
             }
         }
     }
 
     fn remove(&mut self, start: u64) -> Option<DeliveryWatermark> {
-        let at = self.position_of(start).ok()?;
-        Some(self.marks.remove(at))
+        let position = self.position_of(start).ok()?;
+        Some(self.watermarks.remove(position))
     }
 }
 
@@ -174,20 +174,20 @@ impl DeliveryWatermarks {
         let DeliveryWatermark {
             below,
             index,
-            earlier_below,
-            earlier_index,
+            previous_below,
+            previous_index,
             delivered_below,
             lookahead,
         } = &mut self.current;
-        for number in [
+        for field in [
             below,
             index,
-            earlier_below,
-            earlier_index,
+            previous_below,
+            previous_index,
             delivered_below,
             lookahead,
         ] {
-            visit(number);
+            visit(field);
         }
     }
 
@@ -196,17 +196,19 @@ impl DeliveryWatermarks {
     pub(crate) fn set_journaled_watermark(&mut self, below: Sequence, index: u64) {
         // If the record is for another priority, make that priority's watermark the current one.
         if let Some(start) = self.other_priority_of(below) {
-            let known = self
-                .others
+            let existing = self
+                .other_priorities
                 .as_mut()
                 .and_then(|by_priority| by_priority.remove(start));
-            let mark = known.unwrap_or_else(|| DeliveryWatermark::starting_at(start));
-            let previous = std::mem::replace(&mut self.current, mark);
+            let watermark = existing.unwrap_or_else(|| DeliveryWatermark::starting_at(start));
+            let previous = std::mem::replace(&mut self.current, watermark);
             if !previous.is_unused() {
-                self.others.get_or_insert_default().insert(previous);
+                self.other_priorities
+                    .get_or_insert_default()
+                    .insert(previous);
             }
-            self.others
-                .take_if(|by_priority| by_priority.marks.is_empty());
+            self.other_priorities
+                .take_if(|by_priority| by_priority.watermarks.is_empty());
         }
         self.current.set_journaled_watermark(below.0, index);
     }
@@ -219,20 +221,20 @@ impl DeliveryWatermarks {
         (self.has_priorities && start != self.current.start()).then_some(start)
     }
 
-    /// Returns the new bound of possibly delivered entries to write to the journal, if `sequence`
-    /// is beyond or close to the bound that was last written.
+    /// Returns the new watermark to write to the journal, if `sequence` is beyond or close to the
+    /// one that was last written.
     #[inline]
     pub(crate) fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         match self.other_priority_of(sequence) {
             None if self.is_exact => self.current.exact_watermark_to_journal(sequence),
             None => self.current.next_watermark_to_journal(sequence),
             Some(start) => match self
-                .others
+                .other_priorities
                 .as_ref()
                 .and_then(|by_priority| by_priority.get(start))
             {
                 None => DeliveryWatermark::default().next_watermark_to_journal(sequence),
-                Some(mark) => mark.next_watermark_to_journal(sequence),
+                Some(watermark) => watermark.next_watermark_to_journal(sequence),
             },
         }
     }
@@ -247,9 +249,10 @@ impl DeliveryWatermarks {
     /// or assigned it. The result does not depend on `DeliveryWatermark::lookahead`, which recovery
     /// does not restore.
     pub(crate) fn mark_possibly_delivered(&mut self, sequence: Sequence, index: u64) {
-        let mark = self.watermark_for_sequence_mut(sequence);
-        if sequence.0 + LOOKAHEAD_MAX / 2 >= mark.below {
-            mark.set_journaled_watermark(sequence.0 + LOOKAHEAD_MAX, index);
+        let watermark = self.watermark_for_sequence_mut(sequence);
+        let is_near_watermark = sequence.0 + LOOKAHEAD_MAX / 2 >= watermark.below;
+        if is_near_watermark {
+            watermark.set_journaled_watermark(sequence.0 + LOOKAHEAD_MAX, index);
         }
     }
 
@@ -271,15 +274,19 @@ impl DeliveryWatermarks {
 
     #[inline(never)]
     fn other_watermark_mut(&mut self, start: u64) -> &mut DeliveryWatermark {
-        let others = self.others.get_or_insert_default();
-        let at = others.insert(DeliveryWatermark::starting_at(start));
+        let other_priorities = self.other_priorities.get_or_insert_default();
+        let position = other_priorities.insert(DeliveryWatermark::starting_at(start));
         // The position is always valid; the fallback only avoids a panic path.
-        others.marks.get_mut(at).unwrap_or(&mut self.current)
+        other_priorities
+            .watermarks
+            .get_mut(position)
+            .unwrap_or(&mut self.current)
     }
 
     /// Returns, for each priority, the first sequence that was certainly not delivered.
     pub(crate) fn journaled_watermarks(&self) -> impl Iterator<Item = Sequence> + '_ {
-        self.iter_watermarks().map(|mark| Sequence(mark.below))
+        self.iter_watermarks()
+            .map(|watermark| Sequence(watermark.below))
     }
 
     /// Returns the end of the actual deliveries for each priority in which the journal marks more
@@ -291,13 +298,15 @@ impl DeliveryWatermarks {
 
     /// Iterates over the watermarks in ascending order.
     fn iter_watermarks(&self) -> impl Iterator<Item = &DeliveryWatermark> {
-        let others = self
-            .others
+        let other_priorities = self
+            .other_priorities
             .as_ref()
-            .map_or(&[][..], |by_priority| &by_priority.marks);
-        let at = others.partition_point(|mark| mark.below < self.current.below);
-        let (before, after) = others.split_at(at);
-        let current = (!self.has_priorities || !self.current.is_unused()).then_some(&self.current);
+            .map_or(&[][..], |by_priority| &by_priority.watermarks);
+        let position =
+            other_priorities.partition_point(|watermark| watermark.below < self.current.below);
+        let (before, after) = other_priorities.split_at(position);
+        let includes_current = !self.has_priorities || !self.current.is_unused();
+        let current = includes_current.then_some(&self.current);
         before.iter().chain(current).chain(after)
     }
 
@@ -305,16 +314,20 @@ impl DeliveryWatermarks {
     /// delivered, except new entries from `next` onward. Returns the exclusive upper bound for each
     /// priority, in ascending order.
     pub(crate) fn finish_recovery(&mut self, next: u64) -> Vec<u64> {
-        let others = self
-            .others
+        let other_priorities = self
+            .other_priorities
             .iter_mut()
-            .flat_map(|by_priority| &mut by_priority.marks);
-        for mark in others.chain([&mut self.current]) {
-            let start = if self.has_priorities { mark.start() } else { 0 };
-            mark.finish_recovery(start + next);
+            .flat_map(|by_priority| &mut by_priority.watermarks);
+        for watermark in other_priorities.chain([&mut self.current]) {
+            let start = if self.has_priorities {
+                watermark.start()
+            } else {
+                0
+            };
+            watermark.finish_recovery(start + next);
         }
         self.iter_watermarks()
-            .map(|mark| mark.delivered_below)
+            .map(|watermark| watermark.delivered_below)
             .collect()
     }
 }

@@ -87,7 +87,7 @@ impl Replay {
         match from {
             ReplayStart::First => self.next_sequence = self.first_sequence,
             ReplayStart::Time(time) => {
-                self.next_sequence = first_sequence_at_time(time).max(self.first_sequence)
+                self.next_sequence = first_sequence_at_time(time).max(self.first_sequence);
             }
             ReplayStart::Last(count) => {
                 self.backward_scan = Some((self.end_sequence, count));

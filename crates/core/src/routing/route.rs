@@ -1,6 +1,6 @@
 //! The route of a channel's last publish, reused for the next one.
 //!
-//! Invariant: it is valid while the topology's generation is unchanged, for publishes whose
+//! Invariant: a route is valid while the topology's generation is unchanged, for publishes whose
 //! exchange, routing key and property list are identical byte for byte. If its targets depend only
 //! on the exchange and the routing key, they are also valid for other plain messages.
 //!
@@ -144,30 +144,39 @@ impl Route {
     /// comparison is usually wasted. They are copied only once in [`CHANGES_PER_COPY`] changes, and
     /// are otherwise recorded as [`UNKNOWN_PROPERTIES`].
     #[inline]
-    pub(crate) fn replace_properties(&mut self, values: EntryProperties, publish: &PublishRef<'_>) {
-        self.set_entry_properties(values);
+    pub(crate) fn replace_properties(
+        &mut self,
+        properties: EntryProperties,
+        publish: &PublishRef<'_>,
+    ) {
+        self.set_entry_properties(properties);
         self.set_target_summary(self.summary);
         self.has_no_routing_header = true;
         self.property_changes += 1;
         if self.property_changes == CHANGES_PER_COPY {
             self.property_changes = 0;
             self.write_envelope(publish.properties, publish);
-        } else if self.properties_bytes != UNKNOWN_PROPERTIES.len() {
+        } else if self.has_copied_properties() {
             self.write_envelope(UNKNOWN_PROPERTIES, publish);
         }
     }
 
     #[inline]
-    pub(crate) fn set_entry_properties(&mut self, values: EntryProperties) {
-        self.persistent = values.persistent;
-        self.ttl = values.ttl;
-        self.priority = values.priority.unwrap_or_default();
-        self.has_priority = values.priority.is_some();
+    fn has_copied_properties(&self) -> bool {
+        self.properties_bytes != UNKNOWN_PROPERTIES.len()
+    }
+
+    #[inline]
+    pub(crate) fn set_entry_properties(&mut self, properties: EntryProperties) {
+        self.persistent = properties.persistent;
+        self.ttl = properties.ttl;
+        self.priority = properties.priority.unwrap_or_default();
+        self.has_priority = properties.priority.is_some();
     }
 
     fn write_envelope(&mut self, properties: &[u8], publish: &PublishRef<'_>) {
-        let is_short = properties.len() <= PROPERTIES_BYTES_MAX;
-        let properties = if is_short {
+        let is_short_enough = properties.len() <= PROPERTIES_BYTES_MAX;
+        let properties = if is_short_enough {
             properties
         } else {
             UNKNOWN_PROPERTIES
@@ -252,12 +261,12 @@ impl Route {
 
     /// Combines what is known about the target queues with the message's properties.
     #[inline]
-    pub(crate) fn set_target_summary(&mut self, targets: TargetSummary) {
-        self.summary = targets;
-        self.is_durable = targets.writes_message_to_journal(self.persistent);
+    pub(crate) fn set_target_summary(&mut self, summary: TargetSummary) {
+        self.summary = summary;
+        self.is_durable = summary.writes_message_to_journal(self.persistent);
         self.has_ttl_or_order = self.ttl.is_some()
-            || targets.has_ttl_or_order
-            || (self.has_priority && targets.is_quorum);
+            || summary.has_ttl_or_order
+            || (self.has_priority && summary.is_quorum);
     }
 
     /// Prevents reuse of the route, because an identical publish may be routed differently.

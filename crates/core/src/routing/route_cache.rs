@@ -79,7 +79,7 @@ struct RouteCacheSlot {
     exchange_bytes: u8,
     routing_key_bytes: u8,
     /// The exchange name followed by the routing key. The two fields above are their lengths.
-    text: [u8; TEXT_BYTES_MAX],
+    key_buffer: [u8; KEY_BYTES_MAX],
 }
 
 impl RouteCacheSlot {
@@ -88,7 +88,7 @@ impl RouteCacheSlot {
         cached: None,
         exchange_bytes: 0,
         routing_key_bytes: 0,
-        text: [0; TEXT_BYTES_MAX],
+        key_buffer: [0; KEY_BYTES_MAX],
     };
 
     /// Creates an occupied slot. Returns `None` if the exchange name and routing key do not fit.
@@ -97,9 +97,9 @@ impl RouteCacheSlot {
         (exchange, routing_key): RouteCacheKey<'_>,
         cached: CachedRoute,
     ) -> Option<Self> {
-        let mut text = [0; TEXT_BYTES_MAX];
-        let (first, rest) = text.split_at_mut_checked(exchange.len())?;
-        first.copy_from_slice(exchange);
+        let mut key_buffer = [0; KEY_BYTES_MAX];
+        let (exchange_part, rest) = key_buffer.split_at_mut_checked(exchange.len())?;
+        exchange_part.copy_from_slice(exchange);
         rest.get_mut(..routing_key.len())?
             .copy_from_slice(routing_key);
         Some(Self {
@@ -107,7 +107,7 @@ impl RouteCacheSlot {
             cached: Some(cached),
             exchange_bytes: u8::try_from(exchange.len()).ok()?,
             routing_key_bytes: u8::try_from(routing_key.len()).ok()?,
-            text,
+            key_buffer,
         })
     }
 
@@ -116,7 +116,7 @@ impl RouteCacheSlot {
         usize::from(self.exchange_bytes) == exchange.len()
             && usize::from(self.routing_key_bytes) == routing_key.len()
             && self
-                .text
+                .key_buffer
                 .strip_prefix(exchange)
                 .is_some_and(|rest| rest.starts_with(routing_key))
     }
@@ -129,9 +129,9 @@ impl RouteCache {
     /// The cached route, if it is still valid.
     #[inline]
     pub(crate) fn find(&self, generation: u64, key: RouteCacheKey<'_>) -> Option<CachedRoute> {
-        let (at, tag) = self.group_and_tag_of_key(key)?;
-        let group = self.groups.get(at)?;
-        let tags = self.tags.get(at)?;
+        let (group_index, tag) = self.group_and_tag_of_key(key)?;
+        let group = self.groups.get(group_index)?;
+        let tags = self.tags.get(group_index)?;
         let (slot, _) = group
             .iter()
             .zip(tags)
@@ -157,16 +157,21 @@ impl RouteCache {
         keys: &[RouteCacheKey<'_>],
         visit: impl FnMut(CachedRoute),
     ) {
-        let mut slots = [None; KEYS_AT_ONCE];
+        let mut slots = [None; PREFETCH_KEYS_MAX];
         for (found, key) in slots.iter_mut().zip(keys) {
-            *found = self.group_and_tag_of_key(*key).and_then(|(at, tag)| {
-                let group = self.groups.get(at)?;
-                let tags = self.tags.get(at)?;
-                group.get(tags.iter().position(|other| *other == tag)?)
-            });
+            *found = self.find_slot_by_tag(*key);
         }
         let slots = slots.into_iter().flatten();
         slots.filter_map(|slot| slot.cached).for_each(visit);
+    }
+
+    /// Returns the first slot that has the key's tag. It may hold another key.
+    #[inline]
+    fn find_slot_by_tag(&self, key: RouteCacheKey<'_>) -> Option<&RouteCacheSlot> {
+        let (group_index, tag) = self.group_and_tag_of_key(key)?;
+        let group = self.groups.get(group_index)?;
+        let tags = self.tags.get(group_index)?;
+        group.get(tags.iter().position(|other| *other == tag)?)
     }
 
     /// Caches a route, unless its key is too long.
@@ -175,25 +180,24 @@ impl RouteCache {
             return;
         };
         let may_grow = self.groups.len() < GROUPS_MAX;
-        if self.groups.is_empty() || (may_grow && self.evictions > self.groups.len()) {
+        let evicts_often = self.evictions > self.groups.len();
+        if self.groups.is_empty() || (may_grow && evicts_often) {
             self.grow();
         }
-        let Some((at, tag)) = self.group_and_tag_of_key(key) else {
+        let Some((group_index, tag)) = self.group_and_tag_of_key(key) else {
             return;
         };
-        let (Some(group), Some(tags)) = (self.groups.get_mut(at), self.tags.get_mut(at)) else {
+        let (Some(group), Some(tags)) = (
+            self.groups.get_mut(group_index),
+            self.tags.get_mut(group_index),
+        ) else {
             return;
         };
 
         // Prefer the key's own slot, then an outdated one. Otherwise evict the slots in turn.
-        let reusable = group
-            .iter()
-            .position(|other| other.has_key(key))
-            .or_else(|| {
-                group
-                    .iter()
-                    .position(|other| other.generation != generation)
-            });
+        let is_outdated = |slot: &RouteCacheSlot| slot.generation != generation;
+        let same_key = group.iter().position(|slot| slot.has_key(key));
+        let reusable = same_key.or_else(|| group.iter().position(is_outdated));
         if reusable.is_none() {
             self.evictions += 1;
         }
@@ -225,16 +229,16 @@ impl RouteCache {
         // The two lowest bytes of the hash select the group, and the next two are the tag.
         let [low, high, tag @ .., _, _, _, _] = hasher.finish().to_le_bytes();
         let mask = self.groups.len().checked_sub(1)?;
-        let at = usize::from(u16::from_le_bytes([low, high])) & mask;
-        Some((at, u16::from_le_bytes(tag)))
+        let group_index = usize::from(u16::from_le_bytes([low, high])) & mask;
+        Some((group_index, u16::from_le_bytes(tag)))
     }
 }
 
 /// The maximum combined length of exchange and routing key. Longer ones are not cached.
-const TEXT_BYTES_MAX: usize = 94;
+const KEY_BYTES_MAX: usize = 94;
 
 /// The most keys that one call prefetches.
-const KEYS_AT_ONCE: usize = 16;
+const PREFETCH_KEYS_MAX: usize = 16;
 const GROUP_SLOTS: usize = 8;
 const GROUPS_MIN: usize = 4;
 /// With this many groups (512 KiB), the table is assumed not to fit in the processor's cache.
@@ -315,8 +319,8 @@ mod tests {
         ) {
             let mut cache = RouteCache::default();
             let mut model = std::collections::BTreeMap::new();
-            for (number, (generation, text, split)) in (0..).zip(steps) {
-                let key = text.split_at(split.min(text.len()));
+            for (number, (generation, key_buffer, split)) in (0..).zip(steps) {
+                let key = key_buffer.split_at(split.min(key_buffer.len()));
                 if let Some(found) = cache.find(generation, key) {
                     prop_assert_eq!(model.get(&(key.0.to_vec(), key.1.to_vec())), Some(&(generation, found)));
                 }
@@ -332,7 +336,7 @@ mod tests {
             let exchange = vec![b'x'; exchange];
             let key = vec![b'k'; key];
             cache.insert(1, (&exchange, &key), route_to_queue(1));
-            let fits = exchange.len() + key.len() <= TEXT_BYTES_MAX;
+            let fits = exchange.len() + key.len() <= KEY_BYTES_MAX;
             prop_assert_eq!(cache.find(1, (&exchange, &key)).is_some(), fits);
         }
     }

@@ -9,9 +9,9 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{
-    Origin, Packed, Published, QueueDefinition, Range, RemovalReason, SeenKey,
+    Keys, Origin, Packed, Published, QueueDefinition, Range, RemovalReason, SeenKey,
 };
-use menzil_model::{ExchangeId, Fact, Name, QueueId, Sequence, StorePurpose};
+use menzil_model::{ExchangeId, Fact, Message, Name, QueueId, Sequence, StorePurpose};
 
 use super::declare::auto_delete;
 use super::declare::policy::PolicyRefresh;
@@ -20,12 +20,13 @@ use super::queues::{NewlyRetainedMessage, QueueRef, age};
 use super::replication::resume;
 use super::session::Sessions;
 use super::session::deleted_users;
-use super::{Queues, Shard, ShardSettings};
+use super::{NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
 use crate::publish_rules as rules;
 use crate::queue::{
-    DeduplicationEntry, Queue, QueueItem, QueueRole, RemovedEntryCounter, single_range,
+    DeduplicationEntry, MessageMemory, Queue, QueueItem, QueueRole, RemovedEntryCounter,
+    single_range,
 };
 use crate::statistics::Counters;
 use crate::stream::Streams;
@@ -185,9 +186,10 @@ impl Shard {
                 );
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.next_sequence = next.0;
-                    // This fact comes from a checkpoint, so there is no commit to wait for (index
-                    // 0).
-                    queue.watermarks.set_journaled_watermark(below, 0);
+                    // This fact comes from a checkpoint, so it is already committed.
+                    queue
+                        .watermarks
+                        .set_journaled_watermark(below, NO_COMMIT_WAIT);
                 }
             }
         }
@@ -220,8 +222,9 @@ impl Shard {
             return self.queues.restore_arrival_times(value.unwrap_or_default());
         }
 
-        let marked = auto_delete::parse_transient_binding_marker(&self.topology, section, key);
-        self.transiently_bound.extend(marked);
+        let transiently_bound =
+            auto_delete::parse_transient_binding_marker(&self.topology, section, key);
+        self.transiently_bound.extend(transiently_bound);
         if let Some(number) = deleted_users::parse_user_deletion_marker(section, value) {
             self.users_deleted_through = number;
         }
@@ -303,8 +306,8 @@ impl Shard {
         }
         self.queues.over_limit.forget_queue(id);
         self.monitoring.forget_queue(id);
-        if let Some(at) = queue.timer {
-            self.queues.timers.remove(&(at, id));
+        if let Some(deadline) = queue.timer {
+            self.queues.timers.remove(&(deadline, id));
         }
 
         self.queues
@@ -317,9 +320,20 @@ impl Shard {
     }
 }
 
+/// One of the queues that a published message enters.
+struct PublishTarget<'a> {
+    queue: QueueId,
+    /// The message's deduplication keys, for all of its queues.
+    keys: Option<&'a Keys>,
+    is_message_journaled: bool,
+    /// Whether the message enters no other queue.
+    is_only: bool,
+    /// Whether this is the last of the message's queues.
+    is_last: bool,
+}
+
 impl Queues {
-    /// Restores a queue's deduplication keys. They are marked as durable and get the journal index
-    /// 0, so that the confirm of a duplicate waits for no commit.
+    /// Restores a queue's deduplication keys, which are durable and already committed.
     fn apply_deduplication_keys(&mut self, queue: QueueId, keys: &[SeenKey]) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
@@ -329,7 +343,7 @@ impl Queues {
                 DeduplicationEntry {
                     key,
                     arrived_at: at,
-                    index: 0,
+                    index: NO_COMMIT_WAIT,
                 },
                 true,
             );
@@ -338,9 +352,14 @@ impl Queues {
 
     /// Removes one unacknowledged entry that a client has settled. The change is applied
     /// immediately, and written to the journal in a batch before the next fact.
-    pub(crate) fn settle(&mut self, queue_ref: QueueRef, sequence: Sequence, why: RemovalReason) {
-        if self.settle_entry(queue_ref, sequence, why) {
-            self.settle_batch.add(queue_ref.id, sequence, why);
+    pub(crate) fn settle(
+        &mut self,
+        queue_ref: QueueRef,
+        sequence: Sequence,
+        reason: RemovalReason,
+    ) {
+        if self.settle_entry(queue_ref, sequence, reason) {
+            self.settle_batch.add(queue_ref.id, sequence, reason);
         }
     }
 
@@ -356,7 +375,7 @@ impl Queues {
         &mut self,
         queue_ref: QueueRef,
         sequence: Sequence,
-        why: RemovalReason,
+        reason: RemovalReason,
     ) -> bool {
         let Some(queue) = self.by_id.get_by_ref_mut(queue_ref) else {
             return false;
@@ -369,8 +388,8 @@ impl Queues {
             return false;
         };
         queue.settle_in_message_group(sequence);
-        let frees_group = queue.message_groups.is_some();
-        match why {
+        let may_unblock_group = queue.message_groups.is_some();
+        match reason {
             RemovalReason::Acknowledged => {
                 queue.counters.acknowledged += 1;
                 self.counters.acknowledged += 1;
@@ -389,7 +408,7 @@ impl Queues {
             }
         }
 
-        if frees_group {
+        if may_unblock_group {
             self.schedule_queue_at_slot(queue_ref.id, queue_ref.slot);
         }
         durable
@@ -451,98 +470,88 @@ impl Queues {
             entries,
             keys,
         } = published;
-        let is_stored = rules::is_journaled(&entries);
-        let origin = if is_stored { origin } else { Origin::default() };
-        let last = entries.len().saturating_sub(1);
+        let is_journaled = rules::is_journaled(&entries);
+        let origin = if is_journaled {
+            origin
+        } else {
+            Origin::default()
+        };
+        let last_position = entries.len().saturating_sub(1);
         for (position, entry) in entries.iter().enumerate() {
-            let mut item = QueueItem::from_entry(entry, origin, extent);
+            let item = QueueItem::from_entry(entry, origin, extent);
             if entry.queue.is_store() {
                 self.ensure_retention_queue(settings, topology, policy_refresh, entry.queue);
             }
-            let Some(queue) = self.by_id.get_mut(&entry.queue) else {
-                self.pending_releases.add_removed_entry(&item);
-                continue;
+            let target = PublishTarget {
+                queue: entry.queue,
+                keys: keys.as_deref(),
+                is_message_journaled: is_journaled,
+                is_only: last_position == 0,
+                is_last: position == last_position,
             };
-
-            if self.is_replicated {
-                queue.mark_entry_non_durable(&mut item);
-                self.has_transient_messages |= !entry.durable;
-                if self.is_resent_publish
-                    && !is_stored
-                    && matches!(queue.role, QueueRole::Classic | QueueRole::Session(_))
-                {
-                    // The client is resending after a change of leader, so the message may be a
-                    // duplicate. The entry stays unpacked because the compact encoding of new
-                    // entries cannot hold the redelivered flag.
-                    item.redelivered = true;
-                    item.stays_unpacked = true;
-                }
-            }
-
-            if let Some(keys) = keys.as_deref()
-                && let Some(key) = keys.in_queue(entry.queue)
-            {
-                let seen = DeduplicationEntry {
-                    key,
-                    arrived_at: keys.at,
-                    index: if entry.durable { origin.index } else { 0 },
-                };
-                queue.record_deduplication_key(seen, entry.durable);
-            }
-
-            if queue.role.is_stream() {
-                let is_only_target = last == 0;
-                streams.apply_stream_append(
-                    self,
-                    settings,
-                    entry.queue,
-                    item,
-                    message.as_ref(),
-                    is_only_target,
-                );
-                continue;
-            }
-
-            queue.record_arrival(self.arrival_second);
-            queue.advance_sequence_past(entry.sequence);
-            queue.counters.entered += 1;
-            // The last queue takes the message, which saves a reference count update.
-            let content = if position == last {
-                message.take()
-            } else {
-                message.clone()
-            };
-
-            let memory_limit = if queue.holds_delayed_messages() && item.is_on_disk() {
-                queue.delayed_message_memory_limit(item.sequence)
-            } else {
-                self.content_memory.memory_limit_for_entry(
-                    queue,
-                    &item,
-                    queue.has_consumer_or_mqtt_client(),
-                )
-            };
-            if let Some(session) = queue.role.session_mut() {
-                session.record_enqueued_message(item.sequence);
-            }
-
-            if queue.is_being_replayed()
-                && let Some(message) = &content
-            {
-                self.newly_retained.push(NewlyRetainedMessage {
-                    store: entry.queue,
-                    item,
-                    message: Arc::clone(message),
-                });
-            }
-            queue.index.insert(item, content, memory_limit);
-            if let Some(groups) = &mut queue.message_groups {
-                groups.record_insert(item.sequence);
-            }
+            self.apply_published_entry(settings, streams, &target, item, &mut message);
         }
     }
 
-    /// Removes the entries in `ranges` from a queue, and counts them under the reason `why`.
+    /// Adds the entry of a published message to one queue.
+    #[inline]
+    fn apply_published_entry(
+        &mut self,
+        settings: &ShardSettings,
+        streams: &mut Streams,
+        target: &PublishTarget<'_>,
+        mut item: QueueItem,
+        message: &mut Option<Arc<Message>>,
+    ) {
+        let Some(queue) = self.by_id.get_mut(&target.queue) else {
+            self.pending_releases.add_removed_entry(&item);
+            return;
+        };
+
+        if self.is_replicated {
+            queue.mark_entry_non_durable(&mut item);
+            self.has_transient_messages |= !item.durable;
+            if self.is_resent_publish && !target.is_message_journaled {
+                mark_possible_duplicate(queue, &mut item);
+            }
+        }
+
+        if let Some(keys) = target.keys
+            && let Some(key) = keys.in_queue(target.queue)
+        {
+            record_key_of_entry(queue, &item, SeenKey { key, at: keys.at });
+        }
+
+        if queue.role.is_stream() {
+            streams.apply_stream_append(
+                self,
+                settings,
+                target.queue,
+                item,
+                message.as_ref(),
+                target.is_only,
+            );
+            return;
+        }
+
+        queue.record_arrival(self.arrival_second);
+        // The last queue takes the message, which saves a reference count update.
+        let content = if target.is_last {
+            message.take()
+        } else {
+            message.clone()
+        };
+
+        insert_entry(
+            queue,
+            &mut self.content_memory,
+            &mut self.newly_retained,
+            item,
+            content,
+        );
+    }
+
+    /// Removes the entries in `ranges` from a queue, and counts them under `reason`.
     fn apply_settled_entries(
         &mut self,
         monitoring: &mut Monitoring,
@@ -550,10 +559,10 @@ impl Queues {
         settings: &ShardSettings,
         queue: QueueId,
         ranges: &[Range],
-        why: RemovalReason,
+        reason: RemovalReason,
     ) {
         if let Some(recorder) = monitoring.recorder_mut() {
-            recorder.record_removal(self, queue, ranges, why);
+            recorder.record_removal(self, queue, ranges, reason);
         }
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
@@ -564,32 +573,23 @@ impl Queues {
             releases: &mut self.pending_releases,
         };
         queue.index.remove_sequence_ranges(ranges, &mut removed);
-        let mut count = removed.count;
         let id = queue.definition.id;
-        // The shard's totals exclude messages that an exchange or stream stops retaining, which are
-        // not lost, and those written to an external database, which are not delivered.
-        let mut is_excluded_from_totals = queue.role.is_delay_or_retention_queue()
-            || (queue.role.is_database_ingest_queue() && why == RemovalReason::Acknowledged);
-        // One entry of a stream can hold a batch of messages, so the removed messages are counted
-        // by offset.
-        if let Some(stream) = queue.role.stream_mut()
-            && let [range] = ranges
-            && range.first == Sequence(0)
-        {
-            count = range.last.0.saturating_sub(stream.first_offset);
-            is_excluded_from_totals = true;
-            stream.first_offset += count;
-        }
+        let truncated_count = advance_stream_start(queue, ranges);
+        let count = truncated_count.unwrap_or(removed.count);
+        let is_stream_truncation = truncated_count.is_some();
+        let is_excluded_from_totals =
+            is_stream_truncation || !counts_in_shard_totals(queue, reason);
 
         let session = queue.role.session_mut();
         let shared_entries = session.map(|session| session.forget_removed_entries(ranges));
         if let Some(groups) = &mut queue.message_groups {
             groups.remove_entries_in_ranges(ranges);
         }
-        let is_session_limit = why == RemovalReason::Overflow
-            && (shared_entries.is_some() || queue.role.shared_subscription_filter().is_some());
+        let is_mqtt_queue =
+            shared_entries.is_some() || queue.role.shared_subscription_filter().is_some();
+        let is_session_limit = reason == RemovalReason::Overflow && is_mqtt_queue;
         let shard_count = if is_excluded_from_totals { 0 } else { count };
-        count_removals(queue, &mut self.counters, why, count, shard_count);
+        count_removals(queue, &mut self.counters, reason, count, shard_count);
         if is_session_limit {
             monitoring.record_session_limit_discard(
                 self,
@@ -604,10 +604,94 @@ impl Queues {
         for (sequence, shared) in shared_entries.unwrap_or_default() {
             if let Some(recorder) = monitoring.recorder_mut() {
                 let range = single_range(shared.group_sequence);
-                recorder.record_removal(self, shared.group, &[range], why);
+                recorder.record_removal(self, shared.group, &[range], reason);
             }
-            self.settle_shared_entry(id, sequence, why);
+            self.settle_shared_entry(id, sequence, reason);
         }
+    }
+}
+
+/// Records the deduplication key of a new entry. The confirm of a duplicate waits for the entry's
+/// commit only if the entry is durable.
+fn record_key_of_entry(queue: &mut Queue, item: &QueueItem, seen: SeenKey) {
+    let key_entry = DeduplicationEntry {
+        key: seen.key,
+        arrived_at: seen.at,
+        index: if item.durable {
+            item.origin.index
+        } else {
+            NO_COMMIT_WAIT
+        },
+    };
+    queue.record_deduplication_key(key_entry, item.durable);
+}
+
+/// If the ranges remove the beginning of a stream, advances its first offset and returns the number
+/// of removed messages. That can exceed the number of entries, because an entry can hold a batch.
+fn advance_stream_start(queue: &mut Queue, ranges: &[Range]) -> Option<u64> {
+    let stream = queue.role.stream_mut()?;
+    let [range] = ranges else {
+        return None;
+    };
+    if range.first != Sequence(0) {
+        return None;
+    }
+    let count = range.last.0.saturating_sub(stream.first_offset);
+    stream.first_offset += count;
+    Some(count)
+}
+
+/// Whether the shard's totals count a removal. They exclude messages that leave a store, which are
+/// not lost, and those written to an external database, which are not delivered.
+fn counts_in_shard_totals(queue: &Queue, reason: RemovalReason) -> bool {
+    let is_ingested =
+        queue.role.is_database_ingest_queue() && reason == RemovalReason::Acknowledged;
+    !queue.role.is_delay_or_retention_queue() && !is_ingested
+}
+
+/// Inserts a new entry into a queue that is not a stream. If the queue is a store that is being
+/// replayed, the message is also added to `newly_retained`.
+#[inline]
+fn insert_entry(
+    queue: &mut Queue,
+    content_memory: &mut MessageMemory,
+    newly_retained: &mut Vec<NewlyRetainedMessage>,
+    item: QueueItem,
+    content: Option<Arc<Message>>,
+) {
+    queue.advance_sequence_past(item.sequence);
+    queue.counters.entered += 1;
+
+    let memory_limit = if queue.holds_delayed_messages() && item.is_on_disk() {
+        queue.delayed_message_memory_limit(item.sequence)
+    } else {
+        content_memory.memory_limit_for_entry(queue, &item, queue.has_consumer_or_mqtt_client())
+    };
+    if let Some(session) = queue.role.session_mut() {
+        session.record_enqueued_message(item.sequence);
+    }
+
+    if queue.is_being_replayed()
+        && let Some(message) = &content
+    {
+        newly_retained.push(NewlyRetainedMessage {
+            store: queue.definition.id,
+            item,
+            message: Arc::clone(message),
+        });
+    }
+    queue.index.insert(item, content, memory_limit);
+    if let Some(groups) = &mut queue.message_groups {
+        groups.record_insert(item.sequence);
+    }
+}
+
+/// Flags an entry as redelivered because its publisher is resending after a change of leader.
+fn mark_possible_duplicate(queue: &Queue, item: &mut QueueItem) {
+    if matches!(queue.role, QueueRole::Classic | QueueRole::Session(_)) {
+        item.redelivered = true;
+        // The compact encoding of new entries cannot hold the redelivered flag.
+        item.stays_unpacked = true;
     }
 }
 
@@ -615,21 +699,21 @@ impl Queues {
 pub(crate) fn resets_virtual_host(current: &Name, fact: &Fact) -> bool {
     // A journal repair may have lost the record of a virtual host's deletion. A new virtual host
     // with another name must not inherit the old state.
-    let is_other = |name: &Name| !current.is_empty() && current != name;
+    let is_other_host = |name: &Name| !current.is_empty() && current != name;
     matches!(fact, Fact::VirtualHostDeleted)
-        || matches!(fact, Fact::VirtualHostCreated { name } if is_other(name))
+        || matches!(fact, Fact::VirtualHostCreated { name } if is_other_host(name))
 }
 
-/// Adds removed entries to the queue's and the shard's counters for the reason `why`.
+/// Adds removed entries to the queue's and the shard's counters for `reason`.
 fn count_removals(
     queue: &mut Queue,
     shard: &mut Counters,
-    why: RemovalReason,
+    reason: RemovalReason,
     queue_count: u64,
     shard_count: u64,
 ) {
     let queue = &mut queue.counters;
-    let (queue_counter, shard_counter) = match why {
+    let (queue_counter, shard_counter) = match reason {
         RemovalReason::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
         RemovalReason::Rejected => (&mut queue.rejected, &mut shard.rejected),
         RemovalReason::Expired => (&mut queue.expired, &mut shard.expired),

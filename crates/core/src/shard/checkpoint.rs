@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::fact::{
-    Binding, Destination, Packed, Packing, PolicyDefinition, QueueDefinition, Ranges,
-    RemovalReason, Returned, StoredEntry,
+    Binding, Destination, ExchangeDefinition, Packed, Packing, PolicyDefinition, QueueDefinition,
+    Ranges, RemovalReason, Returned, StoredEntry,
 };
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
@@ -63,7 +63,7 @@ pub struct Frozen {
     transiently_bound: Vec<ExchangeId>,
     /// The facts that record which queues are on hold, that is, protected from expiry and
     /// auto-deletion.
-    on_hold: Vec<Fact>,
+    hold_facts: Vec<Fact>,
     queue_users: super::clients::lockout::users::QueueUsers,
     interrupted_sessions: BTreeSet<QueueId>,
     policies: Vec<PolicyDefinition>,
@@ -82,7 +82,7 @@ pub struct Frozen {
 pub struct Draft {
     /// The copied queues, by slot in the queue table; `None` for a slot without a durable queue.
     queues: Vec<Option<QueueSnapshot>>,
-    batches: usize,
+    batches_copied: usize,
 }
 
 /// A copy of the durable state of one queue.
@@ -129,15 +129,7 @@ impl Frozen {
             sink(&Fact::PolicySet(policy));
         }
 
-        let mut exchanges: Vec<_> = self
-            .exchanges
-            .iter()
-            .filter(|exchange| exchange.durable)
-            .collect();
-        exchanges.sort_unstable_by_key(|exchange| exchange.id);
-        for exchange in &exchanges {
-            sink(&Fact::ExchangeDeclared((*exchange).clone()));
-        }
+        let exchanges = write_exchanges(&self.exchanges, sink);
 
         for exchange in self.transiently_bound {
             sink(&super::declare::auto_delete::transient_binding_marker(
@@ -146,41 +138,66 @@ impl Frozen {
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
         queues.sort_unstable_by_key(|queue| queue.definition.id);
-        let exchanges: Map<_, _> = exchanges
-            .into_iter()
-            .map(|exchange| (exchange.id, exchange))
-            .collect();
+
         let queue_ids: Set<_> = queues.iter().map(|queue| queue.definition.id).collect();
         write_queues(queues, &self.interrupted_sessions, self.page_entries, sink);
         self.queue_users.write_to_checkpoint(sink);
-        for fact in &self.on_hold {
+        for fact in &self.hold_facts {
             sink(fact);
         }
 
-        for (topic, kept) in self
-            .retained
-            .iter()
-            .flat_map(RetainedTopics::topics_in_block)
-        {
-            sink(&Fact::Retained {
-                topic: topic.into(),
-                kept: Some(kept),
-            });
-        }
+        write_retained_messages(&self.retained, sink);
 
-        let is_durable = |destination: &Destination| match destination {
-            Destination::Queue(id) => queue_ids.contains(id),
-            Destination::Exchange(id) => exchanges.contains_key(id),
-        };
-        let mut bindings: Vec<_> = self
-            .bindings
-            .bindings_between_objects(&exchanges, is_durable)
-            .collect();
-        bindings.sort_unstable_by(|a, b| binding_sort_key(a).cmp(&binding_sort_key(b)));
-        for (_, binding) in bindings {
-            sink(&Fact::Bound(binding.clone()));
-        }
+        write_bindings(&self.bindings, &exchanges, &queue_ids, sink);
         self.resume.write_to_checkpoint(sink);
+    }
+}
+
+/// Writes the durable exchanges, and returns them by ID.
+fn write_exchanges<'a>(
+    snapshot: &'a ExchangesSnapshot,
+    sink: &mut dyn FnMut(&Fact),
+) -> Map<ExchangeId, &'a ExchangeDefinition> {
+    let mut exchanges: Vec<_> = snapshot
+        .iter()
+        .filter(|exchange| exchange.durable)
+        .collect();
+    exchanges.sort_unstable_by_key(|exchange| exchange.id);
+    for exchange in &exchanges {
+        sink(&Fact::ExchangeDeclared((*exchange).clone()));
+    }
+    exchanges
+        .into_iter()
+        .map(|exchange| (exchange.id, exchange))
+        .collect()
+}
+
+/// Writes the bindings between the given exchanges and queues, which are the durable ones.
+fn write_bindings(
+    snapshot: &BindingsSnapshot,
+    exchanges: &Map<ExchangeId, &ExchangeDefinition>,
+    queue_ids: &Set<QueueId>,
+    sink: &mut dyn FnMut(&Fact),
+) {
+    let is_durable = |destination: &Destination| match destination {
+        Destination::Queue(id) => queue_ids.contains(id),
+        Destination::Exchange(id) => exchanges.contains_key(id),
+    };
+    let mut bindings: Vec<_> = snapshot
+        .bindings_between_objects(exchanges, is_durable)
+        .collect();
+    bindings.sort_unstable_by(|a, b| binding_sort_key(a).cmp(&binding_sort_key(b)));
+    for (_, binding) in bindings {
+        sink(&Fact::Bound(binding.clone()));
+    }
+}
+
+fn write_retained_messages(blocks: &[SortedTopicBlock], sink: &mut dyn FnMut(&Fact)) {
+    for (topic, message) in blocks.iter().flat_map(RetainedTopics::topics_in_block) {
+        sink(&Fact::Retained {
+            topic: topic.into(),
+            kept: Some(message),
+        });
     }
 }
 
@@ -237,15 +254,7 @@ impl QueueSnapshot {
             None => sink(&Fact::QueueDeclared(self.definition)),
         }
 
-        let mut watermarks = self.watermarks.into_iter();
-        sink(&Fact::QueueState {
-            queue,
-            next: self.next,
-            below: watermarks.next().unwrap_or(Sequence(0)),
-        });
-        for below in watermarks {
-            sink(&Fact::Delivering { queue, below });
-        }
+        write_sequences(queue, self.next, self.watermarks, sink);
         write_entries(queue, &self.pages, &self.decoded, page_entries, sink);
         if let Some(entries) = self.packed_tail.pack().and_then(drop_paged_out_entries) {
             sink(&Fact::Page { queue, entries });
@@ -274,6 +283,25 @@ impl QueueSnapshot {
         if let Some(deduplication_keys) = self.deduplication_keys {
             deduplication_keys.for_each_key_batch(|keys| sink(&Fact::Seen { queue, keys }));
         }
+    }
+}
+
+/// Writes a queue's next sequence and its watermarks. The first watermark shares a fact with the
+/// next sequence.
+fn write_sequences(
+    queue: QueueId,
+    next: Sequence,
+    watermarks: Vec<Sequence>,
+    sink: &mut dyn FnMut(&Fact),
+) {
+    let mut watermarks = watermarks.into_iter();
+    sink(&Fact::QueueState {
+        queue,
+        next,
+        below: watermarks.next().unwrap_or(Sequence(0)),
+    });
+    for below in watermarks {
+        sink(&Fact::Delivering { queue, below });
     }
 }
 
@@ -342,7 +370,7 @@ impl Shard {
         Draft {
             // Growing the vector later would copy all snapshots under the lock.
             queues: Vec::with_capacity(self.queues.by_id.slot_count() + QUEUES_PER_COPY),
-            batches: 0,
+            batches_copied: 0,
         }
     }
 
@@ -354,10 +382,11 @@ impl Shard {
                 return false;
             }
         }
-        draft.batches += 1;
+        draft.batches_copied += 1;
         // Limit the number of batches, because queues may change as fast as they are copied.
         let batches_max = 2 * self.queues.by_id.slot_count() / QUEUES_PER_COPY;
-        self.queues.by_id.slots_left_to_copy() > QUEUES_PER_COPY && draft.batches <= batches_max
+        self.queues.by_id.slots_left_to_copy() > QUEUES_PER_COPY
+            && draft.batches_copied <= batches_max
     }
 
     /// Like [`Shard::freeze`], but reuses the unchanged queues that `draft` has already copied.
@@ -385,7 +414,7 @@ impl Shard {
             users_deleted_through: self.users_deleted_through,
             audit: self.audit.clone(),
             transiently_bound: self.transiently_bound.iter().copied().collect(),
-            on_hold: self.lockout.journaled_holds(),
+            hold_facts: self.lockout.journaled_holds(),
             queue_users: self.lockout.users.snapshot(),
             interrupted_sessions: self.lockout.interrupted_sessions.clone(),
             policies: self.policies.all().cloned().collect(),
@@ -399,41 +428,44 @@ impl Shard {
         }
     }
 
-    /// Reports the journal records that queue entries and retained messages refer to. `each`
+    /// Reports the journal records that queue entries and retained messages refer to. `visit`
     /// receives the first index of a range of records, the range's length, and the references per
     /// record. Calls for the same record add up. This initializes the journal's reference counts
     /// after recovery, before [`Shard::start`]; from then on, the shard updates them as entries
     /// come and go.
-    pub fn for_each_reference(&self, each: &mut dyn FnMut(u64, u64, u32)) {
+    pub fn for_each_reference(&self, visit: &mut dyn FnMut(u64, u64, u32)) {
         for queue in self.queues.by_id.values() {
             queue
                 .index
-                .for_each_journal_reference(&mut |first, count| each(first, count, 1));
+                .for_each_journal_reference(&mut |first, count| visit(first, count, 1));
         }
         self.sessions
-            .for_each_retained_record(&mut |first, count| each(first, count, 1));
+            .for_each_retained_record(&mut |first, count| visit(first, count, 1));
     }
 
     /// Estimates the size of a checkpoint in bytes, erring on the high side.
     pub fn checkpoint_bytes(&self) -> u64 {
         let mut bytes = self.checkpoint_bytes_of_topology();
-        let mut from = 0;
-        while let Some(batch_bytes) = self.checkpoint_bytes_of_queues(from) {
+        let mut first_slot = 0;
+        while let Some(batch_bytes) = self.checkpoint_bytes_of_queues(first_slot) {
             bytes += batch_bytes;
-            from += QUEUES_PER_SCAN;
+            first_slot += QUEUES_PER_SCAN;
         }
         bytes
     }
 
     /// Estimates the checkpoint size of the queues in [`QUEUES_PER_SCAN`] slots of the queue table,
-    /// starting at `from`. Returns `None` past the last slot.
-    pub fn checkpoint_bytes_of_queues(&self, from: usize) -> Option<u64> {
-        let queues = self.queues.by_id.values_in_slots(from, QUEUES_PER_SCAN)?;
+    /// starting at `first_slot`. Returns `None` past the last slot.
+    pub fn checkpoint_bytes_of_queues(&self, first_slot: usize) -> Option<u64> {
+        let queues = self
+            .queues
+            .by_id
+            .values_in_slots(first_slot, QUEUES_PER_SCAN)?;
         let bytes = queues.map(queue_checkpoint_bytes);
         let dormant = self
             .queues
             .by_id
-            .dormant_in_slots(from, QUEUES_PER_SCAN)
+            .dormant_in_slots(first_slot, QUEUES_PER_SCAN)
             .map(DormantSession::checkpoint_bytes);
         Some(bytes.chain(dormant).sum())
     }

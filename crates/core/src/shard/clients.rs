@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
 
+use super::NO_COMMIT_WAIT;
 use super::deliver::fairness::CreditReservation;
 use super::queues::QueueRef;
 use super::replication::resume::ProgressTracker;
@@ -113,8 +114,7 @@ impl Clients {
             ChannelMode::Confirm { .. } => {}
             ChannelMode::Plain => channel.mode = ChannelMode::Confirm { last: 0 },
         }
-        // The reply depends on no journal record, so it waits for index 0.
-        cx.send_reply(key, nowait, 0, Reply::ConfirmSelectOk);
+        cx.send_reply(key, nowait, NO_COMMIT_WAIT, Reply::ConfirmSelectOk);
         Ok(())
     }
 }

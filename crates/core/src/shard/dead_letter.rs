@@ -14,8 +14,8 @@ mod state;
 
 use std::sync::Arc;
 
-use menzil_model::fact::Ranges;
-use menzil_model::{Fact, Message, QueueId};
+use menzil_model::fact::{Chunks, Ranges};
+use menzil_model::{Fact, Message, Properties, QueueId, Sequence};
 
 use super::operator::reroute::republished_properties;
 use super::publish::route::{Router, has_atomic_routing};
@@ -29,7 +29,7 @@ use crate::headers::{
 };
 use crate::memory::SlotIndex;
 use crate::queue::{
-    DeadLetterAttempt, DeadLetterLoadState, DeadLetterSettings, Overflow, single_range,
+    DeadLetterAttempt, DeadLetterLoadState, DeadLetterSettings, Overflow, Queue, single_range,
 };
 use crate::topology::Targets;
 use pending::RETRY_DELAY_MS;
@@ -44,9 +44,9 @@ enum DeadLetterRoute {
         publish: RoutedPublish,
         atomic: bool,
     },
-    /// The exchange does not exist, or no binding matches. `viewed` is the dead letter, if a viewer
-    /// gets a copy when it is dropped.
-    Unroutable { viewed: Option<Arc<Message>> },
+    /// The exchange does not exist, or no binding matches. `viewer_copy` is the dead letter, if a
+    /// viewer gets a copy when it is dropped.
+    Unroutable { viewer_copy: Option<Arc<Message>> },
     /// Every target queue would form a dead-letter cycle.
     Cycle,
 }
@@ -58,6 +58,45 @@ enum DeadLetterResult {
     /// The entry waits for room in these queues or, if the list is empty, for a route or disk
     /// space.
     Refused(Vec<QueueId>),
+}
+
+/// What a dead letter waits for in its source queue, instead of being dropped.
+struct WaitRules {
+    waits_for_route: bool,
+    waits_for_capacity: bool,
+}
+
+impl WaitRules {
+    fn new(queue: &Queue, reason: DeadLetterReason) -> Self {
+        let settings = queue.settings.dead_letters.as_deref();
+        let is_at_least_once = settings.is_some_and(|settings| settings.at_least_once);
+        let rejects_publishes = queue.settings.overflow == Overflow::RejectPublish;
+        // An entry dropped by a length limit cannot wait in its queue.
+        let may_wait = reason != DeadLetterReason::MaxLength;
+        Self {
+            waits_for_route: may_wait && is_at_least_once,
+            waits_for_capacity: may_wait && (is_at_least_once || rejects_publishes),
+        }
+    }
+
+    /// Returns the refusal if the dead letter must wait after this admission.
+    fn refusal_for(&self, admission: &AdmissionResult) -> Option<DeadLetterResult> {
+        if admission.is_disk_full {
+            // The message stays queued until the move can be journaled.
+            return Some(DeadLetterResult::Refused(Vec::new()));
+        }
+        let must_wait = self.waits_for_capacity && !admission.refused_by.is_empty();
+        must_wait.then(|| DeadLetterResult::Refused(admission.refused_by.clone()))
+    }
+}
+
+/// Builds the fact that removes a dead letter's entry from its source queue.
+fn removal_fact(source: QueueId, attempt: DeadLetterAttempt) -> Fact {
+    Fact::Settled {
+        queue: source,
+        ranges: Ranges::from_slice(&[single_range(attempt.sequence)]),
+        why: attempt.reason.to_removal_reason(),
+    }
 }
 
 impl Shard {
@@ -107,24 +146,35 @@ impl Shard {
                 }
                 DeadLetterLoadState::InMemory(message) => {
                     self.dead_letter_state.charge_work_budget(&message);
-                    match self.dead_letter_entry(cx, id, slot, attempt, &message) {
-                        DeadLetterResult::Done => {
-                            self.queues.remove_pending_dead_letter(id, slot, attempt);
-                        }
-                        DeadLetterResult::Refused(full_targets) => {
-                            self.queues
-                                .postpone_dead_letter(cx, id, slot, attempt, &full_targets);
-                            self.wait_for_room_in_targets(id, &full_targets, &message);
-                        }
-                    }
+                    self.move_or_postpone_dead_letter(cx, id, slot, attempt, &message);
                     has_progressed = true;
                 }
             }
         }
     }
 
+    fn move_or_postpone_dead_letter(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        slot: SlotIndex,
+        attempt: DeadLetterAttempt,
+        message: &Message,
+    ) {
+        match self.dead_letter_entry(cx, id, slot, attempt, message) {
+            DeadLetterResult::Done => {
+                self.queues.remove_pending_dead_letter(id, slot, attempt);
+            }
+            DeadLetterResult::Refused(full_targets) => {
+                self.queues
+                    .postpone_dead_letter(cx, id, slot, attempt, &full_targets);
+                self.wait_for_capacity_in_targets(id, &full_targets, message);
+            }
+        }
+    }
+
     /// Makes `source` retry a refused dead letter as soon as one of the targets has room for it.
-    fn wait_for_room_in_targets(
+    fn wait_for_capacity_in_targets(
         &mut self,
         source: QueueId,
         targets: &[QueueId],
@@ -157,31 +207,15 @@ impl Shard {
         let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_unacked_and_durable(sequence);
 
-        // A large body is not copied: the dead letter refers to the same chunks in the journal.
-        let chunks = queue
-            .index
-            .unacked_item(sequence)
-            .filter(|item| item.is_on_disk())
-            .map(|item| self.queues.reusable_body_chunks(item))
-            .unwrap_or_default();
-        let settings = queue.settings.dead_letters.as_deref();
+        let chunks = self.body_chunks_of_dead_letter(queue, sequence);
+        let rules = WaitRules::new(queue, reason);
+        let settled = removal_fact(id, attempt);
 
-        // An entry dropped by a length limit cannot wait in its queue.
-        let may_wait = reason != DeadLetterReason::MaxLength;
-        let is_at_least_once = settings.is_some_and(|settings| settings.at_least_once) && may_wait;
-        let waits_for_room =
-            may_wait && (is_at_least_once || queue.settings.overflow == Overflow::RejectPublish);
-        let range = single_range(sequence);
-        let settled = Fact::Settled {
-            queue: id,
-            ranges: Ranges::from_slice(&[range]),
-            why: reason.to_removal_reason(),
-        };
         let route = self.with_router(|router, targets| {
             router.route_dead_letter(cx, id, reason, message, is_durable, targets)
         });
         let DeadLetterRoute::Queues { publish, atomic } = route else {
-            if is_at_least_once {
+            if rules.waits_for_route {
                 return DeadLetterResult::Refused(Vec::new());
             }
             self.drop_dead_letter(cx.now, id, &route);
@@ -192,7 +226,7 @@ impl Shard {
         // To preserve order, a dead letter waits behind earlier ones that the same targets have
         // refused.
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot)
-            && waits_for_room
+            && rules.waits_for_capacity
         {
             let blocking = pending_letters.blocking_target_queues(attempt, &publish.targets);
             if !blocking.is_empty() {
@@ -202,32 +236,11 @@ impl Shard {
 
         let mut pending = PendingEntries::default();
         pending.chunks = chunks;
-        self.make_room_in_target_queues(cx, &publish.targets);
-        let admission =
-            self.admission_checker()
-                .check_admission(cx, &publish, atomic, &mut pending);
-        if admission.is_disk_full {
-            // The disk is full. The message stays queued until the move can be journaled.
-            return DeadLetterResult::Refused(Vec::new());
+        let admission = self.admit_dead_letter(cx, &publish, atomic, &mut pending);
+        if let Some(refusal) = rules.refusal_for(&admission) {
+            return refusal;
         }
-
-        if !admission.refused_by.is_empty() {
-            if waits_for_room {
-                return DeadLetterResult::Refused(admission.refused_by.clone());
-            }
-            self.queues.counters.dead_letters_refused += 1;
-            self.monitoring
-                .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
-        }
-        // A target that refused the message may dead-letter it in turn. No publisher's nack waits
-        // for that, hence `None`.
-        self.dead_letter_state.schedule_refused_republish(
-            &mut self.queues,
-            &mut self.monitoring,
-            &admission,
-            &publish,
-            None,
-        );
+        self.handle_target_refusals(id, &admission, &publish, None);
         let removal = SourceChanges {
             facts: vec![settled],
             is_durable,
@@ -236,12 +249,23 @@ impl Shard {
         DeadLetterResult::Done
     }
 
+    /// Returns the journal's chunks of a large body. The dead letter refers to them, so that the
+    /// body is not copied.
+    fn body_chunks_of_dead_letter(&self, queue: &Queue, sequence: Sequence) -> Chunks {
+        queue
+            .index
+            .unacked_item(sequence)
+            .filter(|item| item.is_on_disk())
+            .map(|item| self.queues.reusable_body_chunks(item))
+            .unwrap_or_default()
+    }
+
     /// Counts a dead letter that has no target queue as discarded, and sends a copy to its viewers.
     fn drop_dead_letter(&mut self, now: u64, source: QueueId, route: &DeadLetterRoute) {
         self.queues
             .drop_dead_letter(&mut self.monitoring, source, route);
         if let DeadLetterRoute::Unroutable {
-            viewed: Some(message),
+            viewer_copy: Some(message),
         } = route
         {
             self.copy_message_to_viewers(now, message);
@@ -315,23 +339,8 @@ impl Shard {
         };
 
         let mut pending = PendingEntries::default();
-        self.make_room_in_target_queues(cx, &publish.targets);
-        let admission =
-            self.admission_checker()
-                .check_admission(cx, &publish, atomic, &mut pending);
-        if !admission.refused_by.is_empty() {
-            self.queues.counters.dead_letters_refused += 1;
-            self.monitoring
-                .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
-        }
-
-        self.dead_letter_state.schedule_refused_republish(
-            &mut self.queues,
-            &mut self.monitoring,
-            &admission,
-            &publish,
-            refused.nack_id,
-        );
+        let admission = self.admit_dead_letter(cx, &publish, atomic, &mut pending);
+        self.handle_target_refusals(id, &admission, &publish, refused.nack_id);
 
         if let Some(recorder) = self.monitoring.recorder_mut() {
             recorder.begin_refused_dead_letter(&self.queues, id, &refused.message);
@@ -348,6 +357,45 @@ impl Shard {
             recorder.end_publish(None);
         }
         index
+    }
+
+    fn admit_dead_letter(
+        &mut self,
+        cx: &mut Context<'_>,
+        publish: &RoutedPublish,
+        atomic: bool,
+        pending: &mut PendingEntries,
+    ) -> AdmissionResult {
+        self.make_room_in_target_queues(cx, &publish.targets);
+        self.admission_checker()
+            .check_admission(cx, publish, atomic, pending)
+    }
+
+    /// Counts a dead letter as discarded if a target queue refused it. Such a queue may dead-letter
+    /// it in turn; `nack_id` identifies the publisher's nack that waits for that, if any.
+    fn handle_target_refusals(
+        &mut self,
+        source: QueueId,
+        admission: &AdmissionResult,
+        publish: &RoutedPublish,
+        nack_id: Option<u64>,
+    ) {
+        if !admission.refused_by.is_empty() {
+            self.queues.counters.dead_letters_refused += 1;
+            self.monitoring.record_discard(
+                &self.queues,
+                source,
+                DiscardReason::DeadLetterRefused,
+                1,
+            );
+        }
+        self.dead_letter_state.schedule_refused_republish(
+            &mut self.queues,
+            &mut self.monitoring,
+            admission,
+            publish,
+            nack_id,
+        );
     }
 
     /// Enqueues a dead letter in the queues that accepted it, atomically with `source_changes`.
@@ -406,29 +454,16 @@ impl Router<'_> {
         targets: &mut Targets,
     ) -> DeadLetterRoute {
         let Some(queue) = self.queues.by_id.get(&id) else {
-            return DeadLetterRoute::Unroutable { viewed: None };
+            return DeadLetterRoute::Unroutable { viewer_copy: None };
         };
-        let Some(DeadLetterSettings {
-            exchange,
-            routing_key,
-            ..
-        }) = queue.settings.dead_letters.as_deref()
-        else {
-            return DeadLetterRoute::Unroutable { viewed: None };
+        let Some(settings) = queue.settings.dead_letters.as_deref() else {
+            return DeadLetterRoute::Unroutable { viewer_copy: None };
         };
-        let Some(definition) = self.topology.exchange(exchange.as_bytes()) else {
-            return DeadLetterRoute::Unroutable { viewed: None };
+        let Some(definition) = self.topology.exchange(settings.exchange.as_bytes()) else {
+            return DeadLetterRoute::Unroutable { viewer_copy: None };
         };
 
-        let death = DeadLetterEvent {
-            queue: &queue.definition.name,
-            reason,
-            now: self.settings.to_wall_clock(cx.now),
-            exchange,
-            routing_key: routing_key.as_ref(),
-            trusts_client_headers: self.settings.dead_letter_counts_client_headers,
-        };
-        let dead_letter = Arc::new(death::build_dead_letter(message, &death));
+        let dead_letter = self.build_dead_letter(cx, queue, settings, reason, message);
         let properties = republished_properties(dead_letter.properties(), was_durable);
         let delay = message_delay_ms(&properties).unwrap_or_default();
         let mut publish = self.route_republished_message(
@@ -439,8 +474,8 @@ impl Router<'_> {
             targets,
         );
         if publish.has_no_recipients() {
-            let viewed = publish.has_viewers.then_some(publish.message);
-            return DeadLetterRoute::Unroutable { viewed };
+            let viewer_copy = publish.has_viewers.then_some(publish.message);
+            return DeadLetterRoute::Unroutable { viewer_copy };
         }
 
         // A cycle is allowed if a consumer's rejection is part of it, as in RabbitMQ.
@@ -449,20 +484,7 @@ impl Router<'_> {
             if DeadLetterMetadata::from_message(message).is_x_death_omitted() {
                 return DeadLetterRoute::Cycle;
             }
-            let notes = DeadLetterMetadata::from_message(&dead_letter);
-            let avoids_cycle = |id: &QueueId| {
-                let name = self
-                    .queues
-                    .by_id
-                    .get(id)
-                    .map(|queue| &queue.definition.name);
-                // Internal queues are exempt from the cycle check.
-                id.is_store()
-                    || id.is_backlog()
-                    || name.is_some_and(|name| !is_dead_letter_cycle(&properties, notes, name))
-            };
-            publish.targets.retain(avoids_cycle);
-            publish.shared_queues.retain(|(id, _)| avoids_cycle(id));
+            self.remove_cyclic_targets(&mut publish, &dead_letter, &properties);
             if publish.has_no_recipients() {
                 return DeadLetterRoute::Cycle;
             }
@@ -473,5 +495,47 @@ impl Router<'_> {
         publish.targets.extend_from_slice(targets.stores());
         let atomic = has_atomic_routing(&definition.arguments);
         DeadLetterRoute::Queues { publish, atomic }
+    }
+
+    fn build_dead_letter(
+        &self,
+        cx: &Context<'_>,
+        queue: &Queue,
+        settings: &DeadLetterSettings,
+        reason: DeadLetterReason,
+        message: &Message,
+    ) -> Arc<Message> {
+        let event = DeadLetterEvent {
+            queue: &queue.definition.name,
+            reason,
+            now: self.settings.to_wall_clock(cx.now),
+            exchange: &settings.exchange,
+            routing_key: settings.routing_key.as_ref(),
+            trusts_client_headers: self.settings.dead_letter_counts_client_headers,
+        };
+        Arc::new(death::build_dead_letter(message, &event))
+    }
+
+    /// Removes the target queues in which the dead letter would complete a cycle.
+    fn remove_cyclic_targets(
+        &self,
+        publish: &mut RoutedPublish,
+        dead_letter: &Message,
+        properties: &Properties<'_>,
+    ) {
+        let metadata = DeadLetterMetadata::from_message(dead_letter);
+        let avoids_cycle = |id: &QueueId| {
+            let name = self
+                .queues
+                .by_id
+                .get(id)
+                .map(|queue| &queue.definition.name);
+            // Internal queues are exempt from the cycle check.
+            id.is_store()
+                || id.is_backlog()
+                || name.is_some_and(|name| !is_dead_letter_cycle(properties, metadata, name))
+        };
+        publish.targets.retain(avoids_cycle);
+        publish.shared_queues.retain(|(id, _)| avoids_cycle(id));
     }
 }

@@ -1,6 +1,11 @@
 //! Finds the ready entries that expire next. Only a lower bound on the earliest expiry is kept, not
 //! a list. If entries expire in arrival order, as they do with a per-queue TTL, the expired ones
 //! are at the head.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
+
+use std::ops::ControlFlow;
 
 use menzil_model::Sequence;
 
@@ -10,9 +15,9 @@ use super::QueueIndex;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EarliestExpiry {
     /// No ready entry expires before this time.
-    first: u64,
+    earliest: u64,
     /// The latest expiry time of all inserted entries.
-    last: u64,
+    latest: u64,
     /// Whether the entries expire in queue order.
     in_order: bool,
 }
@@ -22,8 +27,8 @@ const NEVER: u64 = u64::MAX;
 impl Default for EarliestExpiry {
     fn default() -> Self {
         Self {
-            first: NEVER,
-            last: 0,
+            earliest: NEVER,
+            latest: 0,
             in_order: true,
         }
     }
@@ -32,10 +37,10 @@ impl Default for EarliestExpiry {
 impl EarliestExpiry {
     /// Updates the bound with the expiry time of an inserted entry.
     pub(super) fn record_insert(&mut self, expires_at: Option<u64>) {
-        let Some(at) = expires_at else { return };
-        self.in_order &= at >= self.last;
-        self.last = self.last.max(at);
-        self.first = self.first.min(at);
+        let Some(expires_at) = expires_at else { return };
+        self.in_order &= expires_at >= self.latest;
+        self.latest = self.latest.max(expires_at);
+        self.earliest = self.earliest.min(expires_at);
     }
 
     /// Records an insertion before other entries, after which queue order may differ from expiry
@@ -48,7 +53,7 @@ impl EarliestExpiry {
     /// Updates the earliest expiry time for a requeued entry. Requeued entries are kept in a
     /// separate map, so `in_order` is not affected.
     pub(super) fn record_requeue(&mut self, expires_at: Option<u64>) {
-        self.first = self.first.min(expires_at.unwrap_or(NEVER));
+        self.earliest = self.earliest.min(expires_at.unwrap_or(NEVER));
     }
 }
 
@@ -56,25 +61,29 @@ impl EarliestExpiry {
 struct ExpiryScan {
     now: u64,
     count_max: usize,
-    due: Vec<Sequence>,
+    expired: Vec<Sequence>,
     /// The earliest expiry time among the entries that this scan has not selected for removal.
-    next: u64,
+    earliest_remaining: u64,
 }
 
 impl ExpiryScan {
-    /// Examines one entry. Returns false if the scan can stop, provided that entries expire in
-    /// order.
-    fn visit_entry(&mut self, sequence: Sequence, expires_at: Option<u64>) -> bool {
+    fn can_select(&self, expires_at: u64) -> bool {
+        expires_at <= self.now && self.expired.len() < self.count_max
+    }
+
+    /// Selects the entry if it has expired and the count allows it. Returns `Break` for an entry
+    /// that is left to expire later. If entries expire in queue order, the scan can stop there.
+    fn visit_entry(&mut self, sequence: Sequence, expires_at: Option<u64>) -> ControlFlow<()> {
         match expires_at {
-            Some(at) if at <= self.now && self.due.len() < self.count_max => {
-                self.due.push(sequence);
-                true
+            Some(expires_at) if self.can_select(expires_at) => {
+                self.expired.push(sequence);
+                ControlFlow::Continue(())
             }
-            Some(at) => {
-                self.next = self.next.min(at);
-                false
+            Some(expires_at) => {
+                self.earliest_remaining = self.earliest_remaining.min(expires_at);
+                ControlFlow::Break(())
             }
-            None => true,
+            None => ControlFlow::Continue(()),
         }
     }
 }
@@ -82,7 +91,7 @@ impl ExpiryScan {
 impl QueueIndex {
     /// Returns a lower bound on when the first ready or delayed entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        let ready = (self.expiry.first != NEVER).then_some(self.expiry.first);
+        let ready = (self.expiry.earliest != NEVER).then_some(self.expiry.earliest);
         [ready, self.next_expiry_among_delayed()]
             .into_iter()
             .flatten()
@@ -93,22 +102,23 @@ impl QueueIndex {
     /// particular order. The caller must remove them; [`QueueIndex::next_expiry`] is then exact for
     /// the rest.
     pub(crate) fn expired_entries(&mut self, now: u64, count_max: usize) -> Vec<Sequence> {
-        let due = self.expired_delayed_entries(now, count_max);
-        if self.expiry.first > now {
-            return due;
+        let expired = self.expired_delayed_entries(now, count_max);
+        if self.expiry.earliest > now {
+            return expired;
         }
         let mut scan = ExpiryScan {
             now,
             count_max,
-            due,
-            next: NEVER,
+            expired,
+            earliest_remaining: NEVER,
         };
         for loaded in self.requeued.values() {
-            scan.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item));
+            // Requeued entries may expire in any order, so all of them are visited.
+            let _ = scan.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item));
         }
         self.scan_for_expired(&mut scan);
-        self.expiry.first = scan.next;
-        scan.due
+        self.expiry.earliest = scan.earliest_remaining;
+        scan.expired
     }
 
     /// Scans the head, the pages and the tail of the queue in that order. A page is decoded only if
@@ -116,30 +126,32 @@ impl QueueIndex {
     fn scan_for_expired(&self, scan: &mut ExpiryScan) {
         let in_order = self.expiry.in_order;
         for loaded in &self.head {
-            if !scan.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item)) && in_order {
+            let step = scan.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item));
+            if in_order && step.is_break() {
                 return;
             }
         }
 
         for page in &self.pages {
-            let Some(first) = page.earliest_expiry else {
+            let Some(earliest) = page.earliest_expiry else {
                 continue;
             };
-            if first > scan.now || scan.due.len() >= scan.count_max {
-                scan.next = scan.next.min(first);
+            if !scan.can_select(earliest) {
+                scan.earliest_remaining = scan.earliest_remaining.min(earliest);
                 if in_order {
                     return;
                 }
                 continue;
             }
             for item in page.items(self.durable) {
-                scan.visit_entry(item.sequence, self.expiry_of(&item));
+                let _ = scan.visit_entry(item.sequence, self.expiry_of(&item));
             }
         }
 
-        let packed = self.decoded_tail_items();
-        for item in packed.chain(self.tail.iter().map(|loaded| loaded.item)) {
-            if !scan.visit_entry(item.sequence, self.expiry_of(&item)) && in_order {
+        let encoded_tail = self.decoded_tail_items();
+        for item in encoded_tail.chain(self.tail.iter().map(|loaded| loaded.item)) {
+            let step = scan.visit_entry(item.sequence, self.expiry_of(&item));
+            if in_order && step.is_break() {
                 return;
             }
         }

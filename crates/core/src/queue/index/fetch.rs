@@ -2,6 +2,9 @@
 //!
 //! A backlog is read from disk in batches. The next batch is requested when half of the last one
 //! has been delivered, so that a steady consumer never waits for the disk.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
 use std::sync::Arc;
 
@@ -10,6 +13,10 @@ use menzil_model::{Message, Sequence};
 use super::QueueIndex;
 use crate::api::FetchRequest;
 use crate::queue::item::{LoadedItem, QueueItem};
+
+/// For a read, the head may grow to this multiple of the page size or of `HEAD_ENTRIES`, whichever
+/// is larger. That is enough for one and a half of the largest read batches.
+const HEAD_GROWTH_FACTOR: usize = 3;
 
 /// The load state of an entry's message.
 pub(crate) enum MessageLoadState {
@@ -33,6 +40,12 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
+    /// Whether a batch has been read, and the next one is not requested yet.
+    #[inline]
+    fn is_between_batches(self) -> bool {
+        self.batch_size > 0 && self.in_progress == 0
+    }
+
     pub(super) fn record_delivery(&mut self) {
         self.record_deliveries(1);
     }
@@ -104,16 +117,17 @@ impl QueueIndex {
 
     /// Iterates over the next entries to deliver, as long as their messages are in memory.
     pub(crate) fn next_items_in_memory(&self) -> impl Iterator<Item = &QueueItem> {
-        let mut front = self.head.iter().peekable();
+        let mut head = self.head.iter().peekable();
         let mut requeued = self.requeued.values().peekable();
-        let next = std::iter::from_fn(move || match (front.peek(), requeued.peek()) {
-            (Some(listed), Some(returned)) if returned.sequence() < listed.sequence() => {
+        let in_delivery_order = std::iter::from_fn(move || match (head.peek(), requeued.peek()) {
+            (Some(in_head), Some(in_requeued)) if in_requeued.sequence() < in_head.sequence() => {
                 requeued.next()
             }
-            (Some(_), _) => front.next(),
+            (Some(_), _) => head.next(),
             (None, _) => requeued.next(),
         });
-        next.take_while(|loaded| loaded.content.is_some())
+        in_delivery_order
+            .take_while(|loaded| loaded.content.is_some())
             .map(|loaded| &loaded.item)
     }
 
@@ -124,19 +138,19 @@ impl QueueIndex {
 
     /// Whether the next read batch should be requested.
     pub(crate) fn needs_read_ahead(&self) -> bool {
-        self.read_ahead.batch_size > 0
-            && self.read_ahead.in_progress == 0
-            && self.is_read_batch_half_delivered()
+        self.read_ahead.is_between_batches() && self.is_read_batch_half_delivered()
     }
 
     /// Returns the number of deliveries after which [`QueueIndex::needs_read_ahead`] is true.
     #[inline]
     pub(super) fn deliveries_until_read_ahead(&self) -> usize {
-        let reads = self.read_ahead;
-        if reads.batch_size == 0 || reads.in_progress > 0 {
+        let read_ahead = self.read_ahead;
+        if !read_ahead.is_between_batches() {
             return usize::MAX;
         }
-        let count = reads.undelivered.saturating_sub(reads.batch_size / 2);
+        let count = read_ahead
+            .undelivered
+            .saturating_sub(read_ahead.batch_size / 2);
         usize::try_from(count).unwrap_or(usize::MAX)
     }
 
@@ -153,8 +167,8 @@ impl QueueIndex {
 
     /// Returns the next messages that are not in memory, in order, and marks them as requested.
     pub(crate) fn plan_disk_reads(&mut self, limits: DiskReadLimits) -> Vec<FetchRequest> {
-        let ahead = usize::try_from(self.read_ahead.undelivered).unwrap_or(usize::MAX);
-        self.decode_upcoming_entries(ahead.saturating_add(limits.messages));
+        let undelivered = usize::try_from(self.read_ahead.undelivered).unwrap_or(usize::MAX);
+        self.decode_upcoming_entries(undelivered.saturating_add(limits.messages));
         let mut batch = DiskReadBatch::with_limits(limits);
         batch.requests.reserve(self.head.len().min(limits.messages));
         self.fill_read_batch(&mut batch, limits);
@@ -192,21 +206,21 @@ impl QueueIndex {
         }
     }
 
-    /// Decodes index pages and the newest entries until `count` entries are in the list of next
-    /// entries (the head). That list stays within one and a half of the largest read batches, plus
-    /// one page.
+    /// Decodes index pages and the tail until the head has `count` entries or reaches its limit.
+    /// Pages are decoded whole, so the head may exceed the limit by one page.
     fn decode_upcoming_entries(&mut self, count: usize) {
-        let head_entries_max = 3 * self
+        let base_entries = self
             .entries_per_index_page()
             .max(super::insertion::HEAD_ENTRIES);
+        let head_entries_max = HEAD_GROWTH_FACTOR * base_entries;
         while self.head.len() < count.min(head_entries_max) {
             let Some(page) = self.pages.pop_front() else {
                 self.decode_tail_into_head();
                 return;
             };
             page.append_entries_to(&mut self.head, self.durable);
-            if let Some(later) = self.pages.get(super::PAGES_AHEAD) {
-                later.prefetch_from_disk();
+            if let Some(later_page) = self.pages.get(super::PAGES_AHEAD) {
+                later_page.prefetch_from_disk();
             }
         }
     }
@@ -248,12 +262,12 @@ pub(super) fn find_entry_mut(
 ) -> Option<&mut LoadedItem> {
     let first = list.front()?.sequence();
     // If the sequences are consecutive, the position is the distance from the first one.
-    let likely = usize::try_from(sequence.0.checked_sub(first.0)?).ok()?;
-    let at = match list.get(likely) {
-        Some(loaded) if loaded.sequence() == sequence => likely,
+    let expected_position = usize::try_from(sequence.0.checked_sub(first.0)?).ok()?;
+    let position = match list.get(expected_position) {
+        Some(loaded) if loaded.sequence() == sequence => expected_position,
         _ => list
             .binary_search_by_key(&sequence, LoadedItem::sequence)
             .ok()?,
     };
-    list.get_mut(at)
+    list.get_mut(position)
 }

@@ -1,5 +1,8 @@
 //! The entries that a planned change of leader transfers, because the journal does not describe
 //! them fully: transient entries, and durable ones that have been delivered.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
 use std::sync::Arc;
 
@@ -38,12 +41,14 @@ pub(crate) enum Placement {
     Delayed(u64),
 }
 
-/// Describes which entries may have been delivered before the last crash. The fields are the
-/// arguments of [`QueueIndex::set_delivered_before_crash`].
+/// Describes which entries may have been delivered before the last crash.
 #[derive(Debug)]
 pub(crate) struct RecoveredWatermarks {
+    /// For each priority, the sequence below which entries may have been delivered.
     pub(crate) below: Vec<u64>,
+    /// The flags in a sequence that mark its entry as sent on arrival.
     pub(crate) sent_bits: u64,
+    /// `sent_bits` applies only to the sequences below this one.
     pub(crate) end: u64,
 }
 
@@ -51,7 +56,7 @@ impl QueueIndex {
     /// Iterates over the entries to transfer, in no particular order.
     pub(crate) fn handoff_entries(&self) -> impl Iterator<Item = (LoadedItem, Placement)> {
         let ready = self
-            .ready_entries_to_move()
+            .ready_entries_to_transfer()
             .map(|loaded| (loaded, Placement::Ready));
         let unacked = self
             .unsettled
@@ -61,19 +66,19 @@ impl QueueIndex {
             .delayed
             .iter()
             .flat_map(|delayed| delayed.iter_from(Sequence(0)))
-            .map(|(at, loaded)| (loaded.clone(), Placement::Delayed(*at)));
+            .map(|(retry_at, loaded)| (loaded.clone(), Placement::Delayed(*retry_at)));
         ready.chain(unacked).chain(delayed)
     }
 
     /// Iterates over the ready entries to transfer. Encoded entries are decoded only if they may
     /// include such an entry.
-    fn ready_entries_to_move(&self) -> impl Iterator<Item = LoadedItem> {
-        let listed = self
+    fn ready_entries_to_transfer(&self) -> impl Iterator<Item = LoadedItem> {
+        let decoded = self
             .head
             .iter()
             .chain(&self.tail)
             .chain(self.requeued.values())
-            .filter(|loaded| must_be_moved(loaded))
+            .filter(|loaded| must_be_transferred(loaded))
             .cloned();
 
         let may_be_transient = !self.durable || self.page_budget.has_paged_out_messages();
@@ -98,15 +103,15 @@ impl QueueIndex {
             .take(tail_count)
             .map(|item| LoadedItem::new(item, None));
 
-        listed.chain(in_pages.chain(in_tail).filter(must_be_moved))
+        decoded.chain(in_pages.chain(in_tail).filter(must_be_transferred))
     }
 
     /// Returns which entries may have been delivered before the last crash.
     pub(crate) fn recovered_watermarks(&self) -> RecoveredWatermarks {
         let recovered = &self.recovered;
-        let classes = recovered.classes.as_deref();
+        let by_priority = recovered.classes.as_deref();
         RecoveredWatermarks {
-            below: classes.map_or_else(|| vec![recovered.below], <[u64]>::to_vec),
+            below: by_priority.map_or_else(|| vec![recovered.below], <[u64]>::to_vec),
             sent_bits: recovered.sent_bits,
             end: recovered.end,
         }
@@ -152,26 +157,26 @@ impl QueueIndex {
         messages: &[Arc<Message>],
         memory_limit: u64,
     ) {
-        let durable = entries
-            .iter()
-            .filter(|entry| entry.message_position.is_none());
+        let durable = entries.iter().filter(|entry| entry.is_durable());
         let ranges = sequences_to_ranges(durable.map(|entry| entry.sequence).collect());
         if !ranges.is_empty() {
             // This only moves the entries to `unsettled`; nothing is dead-lettered.
             self.take_for_dead_letter(&ranges);
         }
 
-        let mut taken = std::mem::take(&mut self.unsettled);
+        let mut unrestored = std::mem::take(&mut self.unsettled);
         for entry in entries {
             let loaded = match entry.message_position {
-                None => taken.remove(entry.sequence),
-                Some(number) => messages.get(number).map(|message| entry.load(message)),
+                None => unrestored.remove(entry.sequence),
+                Some(position) => messages
+                    .get(position)
+                    .map(|message| entry.build_transient_entry(message)),
             };
             if let Some(loaded) = loaded {
                 self.restore_entry(entry, loaded, memory_limit);
             }
         }
-        for loaded in taken.iter() {
+        for loaded in unrestored.iter() {
             self.make_entry_ready(loaded.clone());
         }
     }
@@ -182,30 +187,36 @@ impl QueueIndex {
         loaded.item.redelivered = entry.redelivered;
 
         let item = loaded.item;
-        if entry.placement == Placement::Ready && !item.redelivered && !item.durable {
-            return self.insert(item, loaded.content, memory_limit);
+        let is_undelivered = entry.placement == Placement::Ready && !item.redelivered;
+        if is_undelivered && !item.durable {
+            self.insert(item, loaded.content, memory_limit);
+            return;
         }
         self.transient_bytes += item.memory_only_bytes();
         match entry.placement {
             Placement::Ready => self.make_entry_ready(loaded),
             Placement::Unacked => self.unsettled.insert(loaded),
-            Placement::Delayed(at) => {
+            Placement::Delayed(retry_at) => {
                 // `apply_requeue` delays only an entry that is already in the index.
                 self.unsettled.insert(loaded);
-                self.apply_requeue(&item.to_requeue_record(Some(at)));
+                self.apply_requeue(&item.to_requeue_record(Some(retry_at)));
             }
         }
     }
 }
 
 /// Whether a ready entry has state that the journal lacks.
-fn must_be_moved(loaded: &LoadedItem) -> bool {
+fn must_be_transferred(loaded: &LoadedItem) -> bool {
     !loaded.item.durable || loaded.item.redelivered
 }
 
 impl HandoffEntry {
+    fn is_durable(&self) -> bool {
+        self.message_position.is_none()
+    }
+
     /// Builds the transient entry, whose message is only in memory.
-    fn load(&self, message: &Arc<Message>) -> LoadedItem {
+    fn build_transient_entry(&self, message: &Arc<Message>) -> LoadedItem {
         let entry = Entry {
             // `QueueItem` does not keep the queue ID, so a placeholder is enough.
             queue: QueueId(0),

@@ -8,6 +8,9 @@
 //!
 //! An oversized page is split just after the insertion point if it grows at one position, which
 //! leaves full pages behind, and otherwise in half.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ struct DecodedIndexPage {
     /// The last entry of the index page.
     last: Sequence,
     /// The most recently inserted entry.
-    newest: Sequence,
+    last_inserted: Sequence,
 }
 
 /// The index pages that stay decoded for insertions, least recently used first.
@@ -53,11 +56,30 @@ pub(super) struct DecodedIndexPages {
 
 impl DecodedIndexPages {
     fn take_page_ending_at(&mut self, last: Sequence) -> Option<DecodedIndexPage> {
-        let at = self
+        let position = self
             .pages
             .iter()
             .rposition(|decoded| decoded.last == last)?;
-        Some(self.pages.remove(at))
+        Some(self.pages.remove(position))
+    }
+}
+
+/// How an oversized index page is divided into a front part and a back part.
+#[derive(Clone, Copy)]
+struct PageSplit {
+    front_entries: usize,
+    /// Whether the front part is the one that is encoded. The other part stays decoded.
+    encodes_front: bool,
+}
+
+impl PageSplit {
+    /// Splits after the entry at `position`. The front part is encoded only if it fills a page.
+    fn after_entry(position: usize, entries_per_page: usize) -> Self {
+        let front_entries = position + 1;
+        Self {
+            front_entries,
+            encodes_front: front_entries >= entries_per_page,
+        }
     }
 }
 
@@ -72,9 +94,9 @@ impl QueueIndex {
             return;
         }
 
-        let at = self.pages.partition_point(|page| page.last < sequence);
-        if at < self.pages.len() {
-            self.insert_into_index_page(self.page_for_insertion(at, sequence), loaded);
+        let page_index = self.pages.partition_point(|page| page.last < sequence);
+        if page_index < self.pages.len() {
+            self.insert_into_index_page(self.page_for_insertion(page_index, sequence), loaded);
             return;
         }
 
@@ -87,13 +109,16 @@ impl QueueIndex {
 
     /// If too many entries at the front of the queue are decoded, encodes the later ones.
     fn split_oversized_head_buffer(&mut self) {
-        let keep = 2 * self.entries_per_index_page().max(HEAD_ENTRIES);
-        if self.head.len() < 2 * keep {
+        let entries_to_keep = 2 * self.entries_per_index_page().max(HEAD_ENTRIES);
+        // The head may double before it is split, so that splits are rare.
+        let split_threshold = 2 * entries_to_keep;
+        if self.head.len() < split_threshold {
             return;
         }
-        while self.head.len() > keep {
-            let at = keep.max(self.head.len() - self.entries_per_index_page());
-            let mut entries: Vec<LoadedItem> = self.head.split_off(at).into();
+        while self.head.len() > entries_to_keep {
+            let split_position =
+                entries_to_keep.max(self.head.len() - self.entries_per_index_page());
+            let mut entries: Vec<LoadedItem> = self.head.split_off(split_position).into();
             // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
             for loaded in &mut entries {
                 loaded.is_loading = false;
@@ -102,7 +127,7 @@ impl QueueIndex {
                 self.pages.push_front(page);
             }
         }
-        self.head.shrink_to(2 * keep);
+        self.head.shrink_to(split_threshold);
     }
 
     /// Returns the number of entries above which a page is split.
@@ -114,27 +139,32 @@ impl QueueIndex {
         (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN)
     }
 
-    /// Chooses the page for a new entry, given the first page `at` that does not end before it. An
-    /// entry between two pages goes to the earlier one if that is decoded and has room.
-    fn page_for_insertion(&self, at: usize, sequence: Sequence) -> usize {
-        if at > 0
-            && self.pages.get(at).is_some_and(|page| page.first > sequence)
-            && let Some(previous) = self.pages.get(at - 1)
+    /// Chooses the page for a new entry, given the first page `page_index` that does not end before
+    /// it. An entry between two pages goes to the earlier one if that is decoded and has room.
+    fn page_for_insertion(&self, page_index: usize, sequence: Sequence) -> usize {
+        let is_between_pages = page_index > 0
+            && self
+                .pages
+                .get(page_index)
+                .is_some_and(|page| page.first > sequence);
+        if is_between_pages
+            && let Some(previous) = self.pages.get(page_index - 1)
             && previous.is_decoded()
             && previous.count < self.page_entries_max()
         {
-            return at - 1;
+            return page_index - 1;
         }
-        at
+        page_index
     }
 
-    /// Inserts a queue entry into index page `at`, and splits the page if it becomes too large.
-    fn insert_into_index_page(&mut self, at: usize, loaded: LoadedItem) {
+    /// Inserts a queue entry into index page `page_index`, and splits the page if it becomes too
+    /// large.
+    fn insert_into_index_page(&mut self, page_index: usize, loaded: LoadedItem) {
         let entries_max = self.page_entries_max();
         let sequence = loaded.sequence();
         let buffered_max = self.buffered_insertions_max();
         let mut decoded_pages = self.decoded_pages.take().unwrap_or_default();
-        let Some(page) = self.pages.get_mut(at) else {
+        let Some(page) = self.pages.get_mut(page_index) else {
             return;
         };
 
@@ -148,7 +178,7 @@ impl QueueIndex {
             self.reencode_least_recent_pages(&mut decoded_pages.pages);
         }
         // The page is borrowed again because re-encoding other pages needed the whole index.
-        let Some(page) = self.pages.get_mut(at) else {
+        let Some(page) = self.pages.get_mut(page_index) else {
             return;
         };
 
@@ -156,31 +186,36 @@ impl QueueIndex {
         let mut last = page.last;
         if page.count > entries_max {
             // The page grows at one position if this entry directly follows the previous insertion.
-            let grows_here =
-                tracked.is_some_and(|decoded| page.count_entries_up_to(decoded.newest) == position);
-            let (cut, encodes_front) = if grows_here {
-                (position + 1, position + 1 >= self.entries_per_index_page())
+            let grows_at_one_position = tracked
+                .is_some_and(|decoded| page.count_entries_up_to(decoded.last_inserted) == position);
+            let split = if grows_at_one_position {
+                PageSplit::after_entry(position, self.entries_per_index_page())
             } else {
-                (self.entries_per_index_page(), true)
+                PageSplit {
+                    front_entries: self.entries_per_index_page(),
+                    encodes_front: true,
+                }
             };
-            last = self
-                .split_index_page(at, cut, encodes_front)
-                .unwrap_or(last);
+            last = self.split_index_page(page_index, split).unwrap_or(last);
         }
 
         decoded_pages.pages.push(DecodedIndexPage {
             last,
-            newest: sequence,
+            last_inserted: sequence,
         });
         self.decoded_pages = Some(decoded_pages);
     }
 
-    /// Splits an index page after `cut` entries, encodes one part and leaves the other decoded.
-    /// Returns the last sequence of the decoded part.
-    fn split_index_page(&mut self, at: usize, cut: usize, encodes_front: bool) -> Option<Sequence> {
-        let page = self.pages.get_mut(at)?;
+    /// Splits an index page, encodes one part and leaves the other decoded. Returns the last
+    /// sequence of the decoded part.
+    fn split_index_page(&mut self, page_index: usize, split: PageSplit) -> Option<Sequence> {
+        let PageSplit {
+            front_entries,
+            encodes_front,
+        } = split;
+        let page = self.pages.get_mut(page_index)?;
         let mut front = page.take_entries(self.durable);
-        let back = front.split_off(cut);
+        let back = front.split_off(front_entries);
         let (front, back) = if encodes_front {
             (
                 IndexPage::from_entries(front, &self.page_budget)?,
@@ -194,32 +229,34 @@ impl QueueIndex {
         };
         let decoded_last = if encodes_front { back.last } else { front.last };
         *page = back;
-        self.pages.insert(at, front);
+        self.pages.insert(page_index, front);
         Some(decoded_last)
     }
 
     /// Re-encodes the least recently used decoded index pages, until the limits allow decoding
     /// another. Page positions do not change.
     fn reencode_least_recent_pages(&mut self, decoded_pages: &mut Vec<DecodedIndexPage>) {
-        let count_of = |decoded: &DecodedIndexPage| {
-            let page =
-                find_decoded_page(&self.pages, decoded.last).and_then(|at| self.pages.get(at));
+        let entry_count_of = |decoded: &DecodedIndexPage| {
+            let page = find_decoded_page(&self.pages, decoded.last)
+                .and_then(|page_index| self.pages.get(page_index));
             page.map_or(0, |page| page.count)
         };
-        let mut entries: u64 = decoded_pages.iter().map(count_of).sum();
-        let mut excess = 0;
+        let mut entries: u64 = decoded_pages.iter().map(entry_count_of).sum();
+        let mut excess_pages = 0;
         for decoded in decoded_pages.iter() {
-            if entries <= DECODED_ENTRIES_MAX && decoded_pages.len() - excess < DECODED_PAGES_MAX {
+            let can_decode_another = entries <= DECODED_ENTRIES_MAX
+                && decoded_pages.len() - excess_pages < DECODED_PAGES_MAX;
+            if can_decode_another {
                 break;
             }
-            entries -= count_of(decoded);
-            excess += 1;
+            entries -= entry_count_of(decoded);
+            excess_pages += 1;
         }
 
-        for decoded in decoded_pages.drain(..excess) {
-            if let Some(at) = find_decoded_page(&self.pages, decoded.last) {
+        for decoded in decoded_pages.drain(..excess_pages) {
+            if let Some(page_index) = find_decoded_page(&self.pages, decoded.last) {
                 // An empty edit rebuilds the page, which encodes it if possible.
-                self.edit_index_page(at, |_| {});
+                self.edit_index_page(page_index, |_| {});
             }
         }
     }
@@ -253,15 +290,15 @@ impl QueueIndex {
 
 /// Returns the position of the decoded index page whose last entry is `last`.
 fn find_decoded_page(pages: &VecDeque<IndexPage>, last: Sequence) -> Option<usize> {
-    let at = pages.partition_point(|page| page.last < last);
-    let page = pages.get(at).filter(|page| page.last == last)?;
-    page.is_decoded().then_some(at)
+    let page_index = pages.partition_point(|page| page.last < last);
+    let page = pages.get(page_index).filter(|page| page.last == last)?;
+    page.is_decoded().then_some(page_index)
 }
 
 fn insert_sorted(list: &mut VecDeque<LoadedItem>, loaded: LoadedItem) {
     let sequence = loaded.sequence();
-    let at = list.partition_point(|other| other.sequence() < sequence);
-    list.insert(at, loaded);
+    let position = list.partition_point(|other| other.sequence() < sequence);
+    list.insert(position, loaded);
 }
 
 impl IndexPage {

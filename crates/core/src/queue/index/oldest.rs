@@ -4,6 +4,9 @@
 //!
 //! An entry's *arrival counter* is its sequence without the bits for priority and flags. The oldest
 //! entry has the lowest counter.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
 use std::collections::VecDeque;
 
@@ -15,8 +18,9 @@ use crate::queue::order::DeliveryOrder;
 use crate::queue::packed_page::EncodedIndexPage;
 use crate::queue::page::IndexPageContent;
 
-/// The unfinished search for the ready entry that arrived first. [`OldestReadySearch::arrival_counter`] finishes
-/// it by decoding the pages that may hold an older entry.
+/// The unfinished search for the ready entry that arrived first.
+/// [`OldestReadySearch::arrival_counter`] finishes it by decoding the pages that may hold an older
+/// entry.
 #[derive(Clone, Debug)]
 pub(crate) struct OldestReadySearch {
     order: DeliveryOrder,
@@ -43,14 +47,14 @@ impl QueueIndex {
     /// Looks for the ready entry that arrived first. It reads nothing from disk.
     pub(crate) fn search_oldest_ready(&self, order: DeliveryOrder) -> OldestReadySearch {
         let mut pages = Vec::new();
-        let listed = lowest_counter(order, |from| self.first_ready_from(from, &mut pages));
+        let in_index = lowest_counter(order, |from| self.first_ready_from(from, &mut pages));
         let requeued = lowest_counter(order, |from| {
             let (sequence, _) = self.requeued.range(from..).next()?;
             Some(*sequence)
         });
         OldestReadySearch {
             order,
-            arrival_counter: listed.into_iter().chain(requeued).min(),
+            arrival_counter: in_index.into_iter().chain(requeued).min(),
             pages,
         }
     }
@@ -63,38 +67,43 @@ impl QueueIndex {
                 .delayed
                 .as_deref()
                 .and_then(|retries| retries.iter_from(from).next());
-            let firsts = [
+            let candidates = [
                 in_order.next(),
                 out_of_order.next(),
                 delayed.map(|(_, loaded)| loaded),
             ];
-            firsts.into_iter().flatten().map(LoadedItem::sequence).min()
+            candidates
+                .into_iter()
+                .flatten()
+                .map(LoadedItem::sequence)
+                .min()
         })
     }
 
     /// Returns the first ready entry at or after a sequence, ignoring requeued ones. If that is
-    /// inside an encoded page, adds the page to `encoded` and returns its last entry instead.
+    /// inside an encoded page, adds the page to `pages_to_decode` and returns its last entry
+    /// instead.
     fn first_ready_from(
         &self,
         from: Sequence,
-        encoded: &mut Vec<EncodedIndexPage>,
+        pages_to_decode: &mut Vec<EncodedIndexPage>,
     ) -> Option<Sequence> {
         if self.last_ready_sequence()? < from {
             return None;
         }
         first_in_list(&self.head, from)
-            .or_else(|| self.first_in_pages(from, encoded))
-            .or_else(|| self.first_in_packed_tail(from))
+            .or_else(|| self.first_in_pages(from, pages_to_decode))
+            .or_else(|| self.first_in_encoded_tail(from))
             .or_else(|| first_in_list(&self.tail, from))
     }
 
     fn first_in_pages(
         &self,
         from: Sequence,
-        encoded: &mut Vec<EncodedIndexPage>,
+        pages_to_decode: &mut Vec<EncodedIndexPage>,
     ) -> Option<Sequence> {
-        let at = self.pages.partition_point(|page| page.last < from);
-        let page = self.pages.get(at)?;
+        let page_index = self.pages.partition_point(|page| page.last < from);
+        let page = self.pages.get(page_index)?;
         if page.first >= from {
             return Some(page.first);
         }
@@ -103,14 +112,14 @@ impl QueueIndex {
                 let position = entries.partition_point(|loaded| loaded.sequence() < from);
                 entries.get(position).map(LoadedItem::sequence)
             }
-            IndexPageContent::Encoded(packed) => {
-                encoded.push(packed.clone());
+            IndexPageContent::Encoded(encoded) => {
+                pages_to_decode.push(encoded.clone());
                 Some(page.last)
             }
         }
     }
 
-    fn first_in_packed_tail(&self, from: Sequence) -> Option<Sequence> {
+    fn first_in_encoded_tail(&self, from: Sequence) -> Option<Sequence> {
         self.packed_tail
             .entries()
             .map(|entry| entry.sequence)
@@ -125,10 +134,12 @@ fn lowest_counter(
     mut first_from: impl FnMut(Sequence) -> Option<Sequence>,
 ) -> Option<u64> {
     let first = first_from(Sequence(0));
-    let firsts = std::iter::successors(first, |sequence| {
+    let candidates = std::iter::successors(first, |sequence| {
         first_from(order.start_of_next_priority(*sequence)?)
     });
-    firsts.map(|first| order.arrival_counter_of(first)).min()
+    candidates
+        .map(|first| order.arrival_counter_of(first))
+        .min()
 }
 
 fn first_in_list(list: &VecDeque<LoadedItem>, from: Sequence) -> Option<Sequence> {

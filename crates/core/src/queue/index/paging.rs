@@ -37,23 +37,17 @@ impl QueueIndex {
             return false;
         }
 
-        let next = if keeps_next {
-            self.head().copied()
-        } else {
-            None
-        };
-        let last = self.unsettled.last().map(|loaded| loaded.item);
-        let kept = [next, last];
-        let kept_bytes: u64 = kept
+        let exempt_items = self.items_exempt_from_paging(keeps_next);
+        let exempt_bytes: u64 = exempt_items
             .iter()
             .flatten()
             .map(QueueItem::memory_only_bytes)
             .sum();
-        let kept_sequences = kept.map(|item| item.map(|item| item.sequence));
+        let exempt_sequences = exempt_items.map(|item| item.map(|item| item.sequence));
 
         let page_budget = Arc::clone(&self.page_budget);
         let page_out = |loaded: &mut LoadedItem| {
-            if kept_sequences.contains(&Some(loaded.sequence())) {
+            if exempt_sequences.contains(&Some(loaded.sequence())) {
                 0
             } else {
                 loaded.page_out_message(&page_budget)
@@ -80,11 +74,21 @@ impl QueueIndex {
             .iter_mut()
             .flat_map(|retries| retries.iter_mut());
         for loaded in self.unsettled.iter_newest_first().chain(delayed) {
-            if self.transient_bytes == kept_bytes {
+            if self.transient_bytes == exempt_bytes {
                 break;
             }
             self.transient_bytes -= page_out(loaded);
         }
-        self.transient_bytes == kept_bytes
+        self.transient_bytes == exempt_bytes
+    }
+
+    fn items_exempt_from_paging(&self, keeps_next: bool) -> [Option<QueueItem>; 2] {
+        let next_to_deliver = if keeps_next {
+            self.head().copied()
+        } else {
+            None
+        };
+        let last_delivered = self.unsettled.last().map(|loaded| loaded.item);
+        [next_to_deliver, last_delivered]
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! Entries near the front are reached by decoding their index pages. Later entries are moved from
 //! their page to the map of requeued entries, so that the pages before them stay encoded.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
 use std::sync::Arc;
 
@@ -19,7 +22,10 @@ const HEAD_PAGES_MAX: usize = 8;
 
 /// The number of entries that may be taken out of their index pages for random access, before they
 /// are encoded again.
-const UNPACKED_MAX: usize = 4096;
+const EXTRACTED_ENTRIES_MAX: usize = 4096;
+
+/// With large pages, the limit on such entries is this many pages instead.
+const EXTRACTED_PAGES_MAX: usize = 4;
 
 impl QueueIndex {
     /// Returns the first ready entry in the range. An entry in an encoded index page is taken out
@@ -32,48 +38,57 @@ impl QueueIndex {
             return None;
         }
         self.decode_entries_up_to(first);
-        let at = self
+        let position = self
             .head
             .partition_point(|loaded| loaded.sequence() < first);
-        let in_head = self.head.get(at).map(LoadedItem::sequence);
+        let in_head = self.head.get(position).map(LoadedItem::sequence);
         if in_head.is_none() && !self.requeued.contains_key(&first) {
-            self.decode_entries_in_range(first, last);
+            self.extract_entries_in_range(first, last);
         }
 
         let requeued = self.requeued.range(first..).next();
         in_head
             .into_iter()
-            .chain(requeued.map(|(at, _)| *at))
+            .chain(requeued.map(|(sequence, _)| *sequence))
             .min()
             .filter(|found| *found <= last)
     }
 
     /// Moves the entries in `first..=last` from the first index page that has any into the
     /// `requeued` map, unless that map already has an earlier entry of the range.
-    fn decode_entries_in_range(&mut self, first: Sequence, last: Sequence) {
-        let at = self.pages.partition_point(|page| page.last < first);
+    fn extract_entries_in_range(&mut self, first: Sequence, last: Sequence) {
+        let page_index = self.pages.partition_point(|page| page.last < first);
         // If the range starts in the tail, make the tail a page, so that the code below applies.
-        if at == self.pages.len() && self.last_ready_sequence() >= Some(first) {
+        if page_index == self.pages.len() && self.last_ready_sequence() >= Some(first) {
             self.move_tail_to_index_pages();
         }
         let first_requeued = self.requeued.range(first..=last).next();
-        let limit = first_requeued.map_or(last, |(at, _)| *at);
-        if self.pages.get(at).is_none_or(|page| page.first > limit) {
+        let limit = first_requeued.map_or(last, |(sequence, _)| *sequence);
+        if self
+            .pages
+            .get(page_index)
+            .is_none_or(|page| page.first > limit)
+        {
             return;
         }
 
-        let mut taken = Vec::new();
-        self.edit_index_page(at, |entries| {
-            let inside = |loaded: &mut LoadedItem| (first..=last).contains(&loaded.sequence());
-            taken.extend(entries.extract_if(.., inside));
+        let mut extracted = Vec::new();
+        self.edit_index_page(page_index, |entries| {
+            let is_in_range = |loaded: &mut LoadedItem| (first..=last).contains(&loaded.sequence());
+            extracted.extend(entries.extract_if(.., is_in_range));
         });
-        self.requeued
-            .extend(taken.into_iter().map(|loaded| (loaded.sequence(), loaded)));
+        self.requeued.extend(
+            extracted
+                .into_iter()
+                .map(|loaded| (loaded.sequence(), loaded)),
+        );
     }
 
     /// Puts entries that were taken out for random access back into index pages, if there are many.
     pub(crate) fn reencode_excess_entries(&mut self) {
-        if self.requeued.len() > UNPACKED_MAX.max(4 * self.entries_per_index_page()) {
+        let entries_max =
+            EXTRACTED_ENTRIES_MAX.max(EXTRACTED_PAGES_MAX * self.entries_per_index_page());
+        if self.requeued.len() > entries_max {
             self.compact_requeued_entries();
         }
     }
@@ -157,10 +172,7 @@ impl QueueIndex {
 
     /// Decodes the queue's first entries, up to `sequence` or the limit on decoded entries.
     fn decode_entries_up_to(&mut self, sequence: Sequence) {
-        while self
-            .head
-            .back()
-            .is_none_or(|last| last.sequence() < sequence)
+        while self.head_ends_before(sequence)
             && self.head.len() < HEAD_PAGES_MAX * self.entries_per_index_page()
         {
             if !self.decode_next_index_page() {
@@ -169,8 +181,14 @@ impl QueueIndex {
         }
     }
 
-    /// Decodes the next block of entries into the list of next entries. Returns false if none
-    /// follow.
+    fn head_ends_before(&self, sequence: Sequence) -> bool {
+        self.head
+            .back()
+            .is_none_or(|last| last.sequence() < sequence)
+    }
+
+    /// Moves the next index page, or else the tail, into the head. Returns false if no entries
+    /// follow the head.
     fn decode_next_index_page(&mut self) -> bool {
         if let Some(page) = self.pages.pop_front() {
             page.append_entries_to(&mut self.head, self.durable);

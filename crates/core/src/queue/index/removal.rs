@@ -29,17 +29,17 @@ pub(crate) trait RemovedEntryVisitor {
 
 /// A cursor over ascending ranges, for lookups with ascending sequences.
 struct SequenceRangeCursor<'a> {
-    rest: &'a [Range],
+    remaining: &'a [Range],
 }
 
 impl SequenceRangeCursor<'_> {
     /// The first range that does not end before `sequence`.
     fn seek(&mut self, sequence: Sequence) -> Option<Range> {
-        while let Some((range, rest)) = self.rest.split_first() {
+        while let Some((range, remaining)) = self.remaining.split_first() {
             if range.last >= sequence {
                 return Some(*range);
             }
-            self.rest = rest;
+            self.remaining = remaining;
         }
         None
     }
@@ -108,8 +108,8 @@ impl QueueIndex {
         if self.head.back()?.sequence() >= sequence {
             return remove_from_sorted_list(&mut self.head, sequence);
         }
-        let at = self.pages.partition_point(|page| page.last < sequence);
-        let Some(page) = self.pages.get(at) else {
+        let page_index = self.pages.partition_point(|page| page.last < sequence);
+        let Some(page) = self.pages.get(page_index) else {
             self.decode_tail_entries();
             return remove_from_sorted_list(&mut self.tail, sequence);
         };
@@ -117,7 +117,7 @@ impl QueueIndex {
             return None;
         }
         let mut taken = None;
-        self.edit_index_page(at, |entries| {
+        self.edit_index_page(page_index, |entries| {
             if let Ok(position) = entries.binary_search_by_key(&sequence, LoadedItem::sequence) {
                 taken = Some(entries.remove(position));
             }
@@ -174,10 +174,10 @@ impl QueueIndex {
         let (Some(first), Some(last)) = (first, self.packed_tail.last()) else {
             return;
         };
-        let Some(range) = (SequenceRangeCursor { rest: ranges }).seek(first.sequence) else {
+        let Some(range) = (SequenceRangeCursor { remaining: ranges }).seek(first.sequence) else {
             return;
         };
-        if range.first <= first.sequence && last <= range.last {
+        if contains_all(range, first.sequence, last) {
             self.move_tail_to_index_pages();
         } else if range.first <= last {
             self.decode_tail_entries();
@@ -199,12 +199,12 @@ impl QueueIndex {
     ) {
         let mut removed = RemovedEntryTotals::default();
         for range in ranges {
-            let inside: Vec<Sequence> = self
+            let sequences_in_range: Vec<Sequence> = self
                 .requeued
                 .range(range.first..=range.last)
                 .map(|(sequence, _)| *sequence)
                 .collect();
-            for sequence in inside {
+            for sequence in sequences_in_range {
                 if let Some(loaded) = self.requeued.remove(&sequence) {
                     removed.add(&loaded);
                     visitor.on_loaded_entry_removed(&loaded);
@@ -220,25 +220,29 @@ impl QueueIndex {
         removed: &mut RemovedEntryTotals,
         visitor: &mut impl RemovedEntryVisitor,
     ) {
-        let mut cursor = SequenceRangeCursor { rest: ranges };
-        let mut at = 0;
-        while let Some((first, last)) = self.pages.get(at).map(|page| (page.first, page.last)) {
+        let mut cursor = SequenceRangeCursor { remaining: ranges };
+        let mut page_index = 0;
+        while let Some((first, last)) = self
+            .pages
+            .get(page_index)
+            .map(|page| (page.first, page.last))
+        {
             let Some(range) = cursor.seek(first) else {
                 return;
             };
             // Skip the pages before the range, remove the pages inside it whole, and decode only a
             // page that it covers in part.
             if range.first > last {
-                at = self.pages.partition_point(|page| page.last < range.first);
-            } else if range.first <= first && last <= range.last {
+                page_index = self.pages.partition_point(|page| page.last < range.first);
+            } else if contains_all(range, first, last) {
                 let end = self.pages.partition_point(|page| page.last <= range.last);
-                for page in self.pages.drain(at..end) {
+                for page in self.pages.drain(page_index..end) {
                     removed.add_index_page(&page);
                     visitor.on_index_page_removed(page);
                 }
             } else {
                 let page_count = self.pages.len();
-                self.edit_index_page(at, |entries| {
+                self.edit_index_page(page_index, |entries| {
                     entries.retain(|loaded| {
                         let is_removed = cursor.covers(loaded.sequence());
                         if is_removed {
@@ -248,9 +252,9 @@ impl QueueIndex {
                         !is_removed
                     });
                 });
-                // If the page became empty and was removed, `at` is already the next page.
+                // If the page became empty and was removed, `page_index` is already the next page.
                 if self.pages.len() == page_count {
-                    at += 1;
+                    page_index += 1;
                 }
             }
         }
@@ -294,7 +298,9 @@ struct RemovedEntryTotals {
     count: u64,
     body_bytes: u64,
     total_bytes: u64,
+    /// The memory of the messages that are also on disk, and so can be evicted.
     content_bytes: u64,
+    /// The memory of the messages that exist only in memory.
     transient_bytes: u64,
 }
 
@@ -316,14 +322,19 @@ impl RemovedEntryTotals {
     }
 }
 
+/// Whether the range contains every sequence from `first` to `last`.
+fn contains_all(range: Range, first: Sequence, last: Sequence) -> bool {
+    range.first <= first && last <= range.last
+}
+
 fn remove_from_sorted_list(
     list: &mut VecDeque<LoadedItem>,
     sequence: Sequence,
 ) -> Option<LoadedItem> {
-    let at = list
+    let position = list
         .binary_search_by_key(&sequence, LoadedItem::sequence)
         .ok()?;
-    list.remove(at)
+    list.remove(position)
 }
 
 fn remove_entries_in_ranges(
@@ -335,7 +346,7 @@ fn remove_entries_in_ranges(
     let (Some(first), Some(last)) = (list.front(), list.back()) else {
         return;
     };
-    let mut cursor = SequenceRangeCursor { rest: ranges };
+    let mut cursor = SequenceRangeCursor { remaining: ranges };
     if cursor
         .seek(first.sequence())
         .is_none_or(|range| range.first > last.sequence())

@@ -11,7 +11,7 @@ use crate::queue::item::LoadedItem;
 use crate::queue::page::IndexPage;
 
 /// The maximum number of requeued entries that are merged into an index page at once.
-const MERGED_AT_ONCE: usize = 8192;
+const MERGE_ENTRIES_MAX: usize = 8192;
 
 impl QueueIndex {
     /// Merges the requeued entries back into the index pages if there are enough to fill one.
@@ -40,11 +40,11 @@ impl QueueIndex {
         // Merge each run of requeued entries with the page that it belongs in.
         let mut requeued = requeued.into_values().peekable();
         while let Some(first) = requeued.peek().map(LoadedItem::sequence) {
-            let at = self.pages.partition_point(|page| page.last < first);
-            let page = self.pages.remove(at);
+            let page_index = self.pages.partition_point(|page| page.last < first);
+            let page = self.pages.remove(page_index);
             let last = page.as_ref().map_or(Sequence(u64::MAX), |page| page.last);
             let mut entries = Vec::new();
-            while entries.len() < MERGED_AT_ONCE
+            while entries.len() < MERGE_ENTRIES_MAX
                 && let Some(loaded) = requeued.next_if(|loaded| loaded.sequence() <= last)
             {
                 entries.push(loaded);
@@ -57,30 +57,30 @@ impl QueueIndex {
                 entries.extend(page.into_entries(self.durable));
                 entries.sort_by_key(LoadedItem::sequence);
             }
-            self.insert_as_index_pages(at, entries);
+            self.insert_as_index_pages(page_index, entries);
         }
 
         self.unsettled.shrink();
         self.refill_head_buffer();
     }
 
-    /// Inserts sorted queue entries as index pages of equal size before the page `at`.
-    fn insert_as_index_pages(&mut self, at: usize, mut entries: Vec<LoadedItem>) {
+    /// Inserts sorted queue entries as index pages of equal size before the page `page_index`.
+    fn insert_as_index_pages(&mut self, page_index: usize, mut entries: Vec<LoadedItem>) {
         // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
         for loaded in &mut entries {
             loaded.is_loading = false;
         }
         let page_count = (entries.len() / self.entries_per_index_page()).max(1);
-        let size = entries.len().div_ceil(page_count);
+        let entries_per_page = entries.len().div_ceil(page_count);
 
         // Rotate the insertion point to the front, so that no insertion shifts other pages.
-        self.pages.rotate_left(at);
+        self.pages.rotate_left(page_index);
         while !entries.is_empty() {
-            let page_entries = entries.split_off(entries.len().saturating_sub(size));
+            let page_entries = entries.split_off(entries.len().saturating_sub(entries_per_page));
             if let Some(page) = IndexPage::from_entries(page_entries, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }
-        self.pages.rotate_right(at);
+        self.pages.rotate_right(page_index);
     }
 }

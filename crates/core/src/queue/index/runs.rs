@@ -34,11 +34,11 @@ impl QueueIndex {
         let front = front.get(..count).unwrap_or(front);
         front.iter().zip(first.0..).map_while(|(loaded, sequence)| {
             let item = &loaded.item;
-            let is_new = item.sequence.0 == sequence
+            let continues_run = item.sequence.0 == sequence
                 && !item.redelivered
                 && item.acquired_count == 0
                 && !self.recovered.was_delivered(item.sequence);
-            if !is_new {
+            if !continues_run {
                 return None;
             }
             Some((item, loaded.content.as_ref()?))
@@ -87,7 +87,9 @@ impl QueueIndex {
         let mut next = first.0;
         let end = first.0 + count;
         self.unsettled.remove_oldest_while(|loaded| {
-            if next == end || loaded.item.sequence.0 != next || loaded.item.durable != durable {
+            let continues_run =
+                next != end && loaded.item.sequence.0 == next && loaded.item.durable == durable;
+            if !continues_run {
                 return false;
             }
             next += 1;

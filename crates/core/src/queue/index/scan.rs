@@ -1,5 +1,8 @@
 //! Read-only access to ready entries anywhere in a queue. Only for queues without consumers, which
 //! have no unacknowledged or requeued entries.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,12 +39,12 @@ impl QueueIndex {
     /// Returns at most `count` entries from sequence `first` onward, in order.
     pub(crate) fn scan_entries_from(&self, first: Sequence, count: usize) -> Vec<ScannedEntry> {
         let mut scanned = Vec::new();
-        let in_head = self
+        let head_position = self
             .head
             .partition_point(|loaded| loaded.sequence() < first);
         scanned.extend(
             self.head
-                .range(in_head..)
+                .range(head_position..)
                 .take(count)
                 .map(ScannedEntry::from_loaded_item),
         );
@@ -52,12 +55,12 @@ impl QueueIndex {
                 return scanned;
             }
             let entries = page.clone().into_entries(self.durable);
-            let from = entries.partition_point(|loaded| loaded.sequence() < first);
+            let page_position = entries.partition_point(|loaded| loaded.sequence() < first);
             let remaining = count - scanned.len();
             scanned.extend(
                 entries
                     .iter()
-                    .skip(from)
+                    .skip(page_position)
                     .take(remaining)
                     .map(ScannedEntry::from_loaded_item),
             );
@@ -67,8 +70,8 @@ impl QueueIndex {
             return scanned;
         }
 
-        let packed = self.decoded_tail_items().map(ScannedEntry::without_message);
-        let in_tail = packed
+        let encoded_tail = self.decoded_tail_items().map(ScannedEntry::without_message);
+        let in_tail = encoded_tail
             .chain(self.tail.iter().map(ScannedEntry::from_loaded_item))
             .filter(|entry| entry.item.sequence >= first);
         scanned.extend(in_tail.take(remaining));
@@ -78,28 +81,30 @@ impl QueueIndex {
     /// Returns the last entry of a stream that was appended before `time`. In a stream,
     /// `expires_at` holds the arrival time.
     pub(crate) fn last_entry_before_time(&self, time: u64) -> Option<Sequence> {
-        let is_before = |at: Option<u64>| at.unwrap_or_default() < time;
+        let is_before = |arrived_at: Option<u64>| arrived_at.unwrap_or_default() < time;
         // Only the last page that starts before `time`, and the entries after it, need a search.
-        let pages = self
+        let earlier_page_count = self
             .pages
             .partition_point(|page| is_before(page.earliest_expiry));
-        let page = pages.checked_sub(1).and_then(|at| self.pages.get(at));
-        let after = Sequence(page.map_or(0, |page| page.first.0 - 1));
-        let before = self
-            .ready_items_after(after)
+        let page = earlier_page_count
+            .checked_sub(1)
+            .and_then(|index| self.pages.get(index));
+        let search_after = Sequence(page.map_or(0, |page| page.first.0 - 1));
+        let earlier_items = self
+            .ready_items_after(search_after)
             .take_while(|item| is_before(item.expires_at));
-        before.last().map(|item| item.sequence)
+        earlier_items.last().map(|item| item.sequence)
     }
 
     /// Returns the last `count` entries before sequence `below`, in order.
     pub(crate) fn scan_entries_before(&self, below: Sequence, count: usize) -> Vec<ScannedEntry> {
         let mut scanned = VecDeque::new();
-        let packed = self.decoded_tail_items().map(ScannedEntry::without_message);
-        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded_item));
+        let encoded_tail = self.decoded_tail_items().map(ScannedEntry::without_message);
+        let tail = encoded_tail.chain(self.tail.iter().map(ScannedEntry::from_loaded_item));
         prepend_entries_before(&mut scanned, tail.collect(), below, count);
 
-        let pages = self.pages.partition_point(|page| page.first < below);
-        for page in self.pages.range(..pages).rev() {
+        let earlier_page_count = self.pages.partition_point(|page| page.first < below);
+        for page in self.pages.range(..earlier_page_count).rev() {
             if scanned.len() >= count {
                 break;
             }

@@ -19,13 +19,14 @@ impl QueueIndex {
 
     /// Returns the approximate memory used by entries and their messages.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let listed = self.head.capacity() + self.tail.capacity() + self.requeued.len();
-        let entries = listed as u64 + self.unsettled_count() + self.delayed_count();
-        let lists = self.pages.capacity() * size_of::<IndexPage>() + self.packed_tail.capacity();
-        let index = entries * size_of::<LoadedItem>() as u64
-            + lists as u64
+        let ready_slots = self.head.capacity() + self.tail.capacity() + self.requeued.len();
+        let entry_slots = ready_slots as u64 + self.unsettled_count() + self.delayed_count();
+        let buffer_bytes =
+            self.pages.capacity() * size_of::<IndexPage>() + self.packed_tail.capacity();
+        let index_bytes = entry_slots * size_of::<LoadedItem>() as u64
+            + buffer_bytes as u64
             + self.index_page_memory_bytes();
-        index + self.content_bytes + self.transient_bytes
+        index_bytes + self.content_bytes + self.transient_bytes
     }
 
     /// Estimates the memory of encoded index pages from a sample. Decoded pages count as 0 here,
@@ -33,24 +34,24 @@ impl QueueIndex {
     fn index_page_memory_bytes(&self) -> u64 {
         let step = self.pages.len().div_ceil(PAGES_SAMPLED).max(1);
         let sample = self.pages.iter().step_by(step);
-        let count = sample.len().max(1) as u64;
+        let sample_size = sample.len().max(1) as u64;
         let bytes = sample.map(|page| match &page.content {
             IndexPageContent::Encoded(page) => page.bytes_in_memory(),
             IndexPageContent::Decoded(_) => 0,
         });
-        bytes.sum::<u64>() * self.pages.len() as u64 / count
+        bytes.sum::<u64>() * self.pages.len() as u64 / sample_size
     }
 
     /// Checks the cached byte totals against the entries; for tests.
     pub(super) fn check_byte_totals(&self) {
-        let mut bodies = 0;
-        let mut transient = 0;
+        let mut body_bytes = 0;
+        let mut transient_bytes = 0;
         for item in self.all_items() {
-            bodies += item.extent.body_bytes;
-            transient += item.memory_only_bytes();
+            body_bytes += item.extent.body_bytes;
+            transient_bytes += item.memory_only_bytes();
         }
-        assert_eq!(self.ready_bytes + self.unsettled_bytes(), bodies);
-        assert_eq!(self.transient_bytes, transient);
+        assert_eq!(self.ready_bytes + self.unsettled_bytes(), body_bytes);
+        assert_eq!(self.transient_bytes, transient_bytes);
     }
 }
 

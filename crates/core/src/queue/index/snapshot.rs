@@ -44,8 +44,8 @@ impl EntriesSnapshot {
     pub(crate) fn into_entries(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
         let mut entries = self.entries;
         let mut remaining = self.remaining;
-        let paged = self.pages.into_iter();
-        for loaded in paged.flat_map(|page| page.into_entries(self.durable)) {
+        let pages = self.pages.into_iter();
+        for loaded in pages.flat_map(|page| page.into_entries(self.durable)) {
             if loaded.sequence() < self.first {
                 remaining -= 1;
             } else {
@@ -91,7 +91,7 @@ impl QueueIndex {
                     .delayed
                     .iter()
                     .flat_map(|retries| retries.iter_from(first));
-                snapshot.add(delayed.map(|(at, loaded)| (loaded.clone(), Some(*at))));
+                snapshot.add(delayed.map(|(retry_at, loaded)| (loaded.clone(), Some(*retry_at))));
             }
         }
         snapshot
@@ -103,33 +103,38 @@ impl QueueIndex {
         let requeued = self.requeued.range(first..);
         snapshot.add(requeued.map(|(_, loaded)| (loaded.clone(), None)));
         for list in [&self.head, &self.tail] {
-            let at = list.partition_point(|loaded| loaded.sequence() < first);
-            skipped += at;
-            snapshot.add(list.range(at..).map(|loaded| (loaded.clone(), None)));
+            let position = list.partition_point(|loaded| loaded.sequence() < first);
+            skipped += position;
+            snapshot.add(list.range(position..).map(|loaded| (loaded.clone(), None)));
         }
         let is_before = |item: &QueueItem| item.sequence < first;
         skipped += self.decoded_tail_items().take_while(is_before).count();
-        let packed = self.decoded_tail_items().skip_while(is_before);
-        snapshot.add(packed.map(|item| (LoadedItem::new(item, None), None)));
+        let encoded_tail = self.decoded_tail_items().skip_while(is_before);
+        snapshot.add(encoded_tail.map(|item| (LoadedItem::new(item, None), None)));
 
-        let at = self.pages.partition_point(|page| page.last < first);
-        let skipped_in_pages: u64 = self.pages.range(..at).map(|page| page.count).sum();
+        let position = self.pages.partition_point(|page| page.last < first);
+        let skipped_in_pages: u64 = self.pages.range(..position).map(|page| page.count).sum();
         // The exact number is known for ready entries, and replaces the estimate that `add` made.
         snapshot.remaining = self.ready_count - skipped_in_pages - skipped as u64;
 
-        // Share pages until they and the head are certain to hold enough entries. A page that
-        // begins before `first` may contribute only one.
-        let mut found = self
+        self.share_index_pages(snapshot, position);
+    }
+
+    /// Adds pages to the snapshot until they and the head are certain to hold enough entries. A
+    /// page that begins before the snapshot's first sequence may contribute only one entry.
+    fn share_index_pages(&self, snapshot: &mut EntriesSnapshot, first_page: usize) {
+        let first = snapshot.first;
+        let mut entries_min = self
             .head
             .iter()
             .rev()
             .take_while(|loaded| loaded.sequence() >= first)
             .count() as u64;
-        for page in self.pages.range(at..) {
-            if found >= snapshot.count as u64 {
+        for page in self.pages.range(first_page..) {
+            if entries_min >= snapshot.count as u64 {
                 break;
             }
-            found += if page.first < first { 1 } else { page.count };
+            entries_min += if page.first < first { 1 } else { page.count };
             snapshot.pages.push(page.clone());
         }
     }
@@ -138,8 +143,8 @@ impl QueueIndex {
     pub(crate) fn find_ready_entry(&self, sequence: Sequence) -> Option<QueueItem> {
         let requeued = self.requeued.get(&sequence).map(|loaded| loaded.item);
         let before = Sequence(sequence.0.saturating_sub(1));
-        let found = requeued.or_else(|| self.ready_items_after(before).next());
-        found.filter(|item| item.sequence == sequence)
+        let candidate = requeued.or_else(|| self.ready_items_after(before).next());
+        candidate.filter(|item| item.sequence == sequence)
     }
 
     /// The next entry to be delivered, with its message if that is in memory.

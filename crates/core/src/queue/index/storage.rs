@@ -1,4 +1,7 @@
 //! Counts a queue's persistent messages and those in memory, on request and in bounded time.
+//!
+//! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
+//! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
 
 use super::QueueIndex;
 use crate::queue::item::{ENTRY_OVERHEAD_BYTES, LoadedItem};
@@ -32,10 +35,12 @@ impl EntryTotals {
 }
 
 impl QueueIndex {
-    /// Counts the persistent messages and those in memory. `may_be_paged` says that encoded entries
-    /// may belong to transient messages that were paged out.
-    pub(crate) fn storage_stats(&self, may_be_paged: bool) -> QueueStorage {
-        let mut storage = self.count(may_be_paged).unwrap_or_default();
+    /// Counts the persistent messages and those in memory. `may_be_paged_out` says that encoded
+    /// entries may belong to transient messages that were paged out.
+    pub(crate) fn storage_stats(&self, may_be_paged_out: bool) -> QueueStorage {
+        let mut storage = self
+            .count_within_limit(may_be_paged_out)
+            .unwrap_or_default();
         if !self.durable {
             storage.persistent = Some(MessageTotals::default());
         }
@@ -43,13 +48,48 @@ impl QueueIndex {
     }
 
     /// Visits the entries. Returns `None` if that would take more than `VISITS_MAX` visits.
-    fn count(&self, may_be_paged: bool) -> Option<QueueStorage> {
-        let listed = self.head.len() + self.tail.len() + self.requeued.len();
-        let outside_pages = listed as u64 + self.unsettled_count() + self.delayed_count();
-        let mut budget = VISITS_MAX.checked_sub(outside_pages)?;
+    fn count_within_limit(&self, may_be_paged_out: bool) -> Option<QueueStorage> {
+        let ready_outside_pages = self.head.len() + self.tail.len() + self.requeued.len();
+        let outside_pages =
+            ready_outside_pages as u64 + self.unsettled_count() + self.delayed_count();
+        let mut visits_left = VISITS_MAX.checked_sub(outside_pages)?;
 
-        let mut ready = EntryTotals::default();
+        let ready = self.count_decoded_ready(&mut visits_left)?;
         let mut unacked = EntryTotals::default();
+        unacked.visit(self.unsettled.iter());
+        unacked.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
+
+        // The remaining ready entries are encoded, so their messages are only on disk.
+        let encoded_count = self.ready_count.saturating_sub(ready.total.count);
+        // In a durable queue they are all persistent, unless some may have been paged out. In that
+        // case they must be decoded, which is done only within the limit on visits.
+        let encoded_persistent = if !self.durable || !may_be_paged_out {
+            let bytes = self.ready_bytes.saturating_sub(ready.total.bytes);
+            Some(MessageTotals {
+                count: encoded_count,
+                bytes,
+            })
+        } else if encoded_count <= visits_left {
+            Some(self.persistent_among_encoded())
+        } else {
+            None
+        };
+        let persistent = encoded_persistent.map(|mut sum| {
+            for part in [ready.persistent, unacked.persistent] {
+                sum.add(part.count, part.bytes);
+            }
+            sum
+        });
+        Some(QueueStorage {
+            persistent,
+            in_memory: Some((ready.in_memory, unacked.in_memory)),
+        })
+    }
+
+    /// Counts the ready entries that are not encoded. Returns `None` if the decoded pages need more
+    /// than `visits_left` visits.
+    fn count_decoded_ready(&self, visits_left: &mut u64) -> Option<EntryTotals> {
+        let mut ready = EntryTotals::default();
         for page in &self.pages {
             match &page.content {
                 IndexPageContent::Encoded(_) => {}
@@ -58,7 +98,7 @@ impl QueueIndex {
                     ready.in_memory.add(page.count, page.body_bytes);
                 }
                 IndexPageContent::Decoded(entries) => {
-                    budget = budget.checked_sub(page.count)?;
+                    *visits_left = visits_left.checked_sub(page.count)?;
                     ready.visit(entries.iter());
                 }
             }
@@ -69,34 +109,7 @@ impl QueueIndex {
                 .chain(&self.tail)
                 .chain(self.requeued.values()),
         );
-        unacked.visit(self.unsettled.iter());
-        unacked.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
-
-        // The remaining ready entries are encoded, so their messages are only on disk.
-        let encoded = self.ready_count.saturating_sub(ready.total.count);
-        // In a durable queue they are all persistent, unless some may have been paged out. In that
-        // case they must be decoded, which is done only within the limit on visits.
-        let on_disk = if !self.durable || !may_be_paged {
-            let bytes = self.ready_bytes.saturating_sub(ready.total.bytes);
-            Some(MessageTotals {
-                count: encoded,
-                bytes,
-            })
-        } else if encoded <= budget {
-            Some(self.persistent_among_encoded())
-        } else {
-            None
-        };
-        let persistent = on_disk.map(|mut sum| {
-            for part in [ready.persistent, unacked.persistent] {
-                sum.add(part.count, part.bytes);
-            }
-            sum
-        });
-        Some(QueueStorage {
-            persistent,
-            in_memory: Some((ready.in_memory, unacked.in_memory)),
-        })
+        Some(ready)
     }
 
     fn persistent_among_encoded(&self) -> MessageTotals {

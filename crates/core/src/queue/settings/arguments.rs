@@ -1,8 +1,13 @@
 //! Parses and validates the arguments of a queue, as RabbitMQ does.
 //!
-//! The order of checks decides which of several errors a client sees: the type of the dead-letter
-//! exchange, the queue's type, values in RabbitMQ's order, arguments of other queue types in the
-//! client's order, and last the arguments that RabbitMQ does not check or know.
+//! The order of the checks decides which of several errors a client sees:
+//!
+//! 1. The value type of `x-dead-letter-exchange`.
+//! 2. The queue type.
+//! 3. The values that RabbitMQ validates, in RabbitMQ's order.
+//! 4. Arguments that belong to other queue types, in the client's order.
+//! 5. The arguments of streams.
+//! 6. *Extension arguments*, which RabbitMQ does not validate or does not know.
 //!
 //! A number that follows an argument's name in a call is its minimum, and a second number is its
 //! maximum. Strings such as `invalid_overflow` are RabbitMQ's error tags.
@@ -14,13 +19,13 @@ use crate::api::{Object, Refusal};
 use crate::arguments::{ArgumentParser, integer_in_range, interval_to_milliseconds};
 
 /// The default number of keys that a deduplicating queue remembers.
-const DEDUPLICATION_SIZE: u64 = 100_000;
+const DEDUPLICATION_SIZE_DEFAULT: u64 = 100_000;
 
 /// The maximum value of `x-deduplication-size`.
 const DEDUPLICATION_SIZE_MAX: u64 = 10_000_000;
 
 /// The default time for which keys are remembered: ten minutes.
-const DEDUPLICATION_AGE: u64 = 600_000;
+const DEDUPLICATION_AGE_DEFAULT_MS: u64 = 600_000;
 
 /// Arguments that only streams have.
 const STREAM_ARGUMENTS: &[&str] = &[
@@ -151,6 +156,11 @@ impl ArgumentParser<'_> {
             self.read_unsigned("x-consumer-disconnected-timeout", 0)?;
             self.read_unsigned("x-quorum-initial-group-size", 1)?;
         }
+        self.check_placement_hints(requested)
+    }
+
+    /// Validates the arguments that choose a queue's nodes in RabbitMQ. Their values are not used.
+    fn check_placement_hints(&self, requested: &RequestedSettings) -> Result<(), Refusal> {
         self.read_one_of(
             "x-queue-leader-locator",
             |text: &[u8]| LOCATORS.contains(&text).then_some(()),
@@ -216,20 +226,20 @@ impl ArgumentParser<'_> {
     /// Refuses arguments that RabbitMQ allows only on another queue type and that would have no
     /// effect.
     fn reject_other_type_arguments(&self, kind: &'static str) -> Result<(), Refusal> {
-        let foreign: &[&[&str]] = match kind {
+        let unsupported_lists: &[&[&str]] = match kind {
             "stream" => &[CLASSIC_ARGUMENTS, QUORUM_ARGUMENTS, NON_STREAM_ARGUMENTS],
             "quorum" => &[CLASSIC_ARGUMENTS, STREAM_ARGUMENTS],
             _ => &[QUORUM_ARGUMENTS, STREAM_ARGUMENTS],
         };
         let mut names = self.table.fields().map(|(name, _)| name);
-        let is_foreign = |name: &[u8]| {
-            foreign
+        let is_unsupported = |name: &[u8]| {
+            unsupported_lists
                 .iter()
                 .copied()
                 .flatten()
-                .any(|known| known.as_bytes() == name)
+                .any(|unsupported| unsupported.as_bytes() == name)
         };
-        match names.find(|name| is_foreign(name)) {
+        match names.find(|name| is_unsupported(name)) {
             None => Ok(()),
             Some(name) => Err(Refusal::ArgumentOfOtherType {
                 object: self.declared_object(),
@@ -251,6 +261,14 @@ impl ArgumentParser<'_> {
             "an integer (negative for no limit)",
         )?;
 
+        self.read_retry_arguments(requested)?;
+
+        requested.deduplication = self.read_deduplication_settings()?;
+        requested.group_header = self.read_extension_header_name("x-group-header")?;
+        Ok(())
+    }
+
+    fn read_retry_arguments(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
         requested.retry_kind = self.read_extension_argument(
             "x-delayed-retry-type",
             |value| {
@@ -271,9 +289,6 @@ impl ArgumentParser<'_> {
             let reason = format!("must be at least x-delayed-retry-min ({min}), got {max}");
             return Err(self.invalid_argument_error(max_argument, reason));
         }
-
-        requested.deduplication = self.read_deduplication_settings()?;
-        requested.group_header = self.read_extension_header_name("x-group-header")?;
         Ok(())
     }
 
@@ -289,8 +304,8 @@ impl ArgumentParser<'_> {
         Ok(is_enabled.then(|| {
             Box::new(Deduplication {
                 header,
-                size: size.unwrap_or(DEDUPLICATION_SIZE),
-                age: age.unwrap_or(DEDUPLICATION_AGE),
+                size: size.unwrap_or(DEDUPLICATION_SIZE_DEFAULT),
+                age: age.unwrap_or(DEDUPLICATION_AGE_DEFAULT_MS),
             })
         }))
     }

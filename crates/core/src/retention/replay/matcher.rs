@@ -2,7 +2,7 @@
 //! source exchange with this binding and any others that affect the result.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
-use menzil_model::{Name, Properties, QueueId, Table};
+use menzil_model::{ExchangeId, Name, Properties, QueueId, Table};
 
 use crate::topology::{RoutingKeys, Targets, Topology};
 
@@ -15,7 +15,9 @@ const PLACEHOLDER_QUEUE: QueueId = QueueId(u64::MAX);
 pub(crate) struct BindingMatcher {
     topology: Topology,
     source: ExchangeDefinition,
-    target: QueueId,
+    /// A message matches the binding if it is routed to this queue.
+    matching_queue: QueueId,
+    /// The buffer for the result of routing a message.
     targets: Targets,
 }
 
@@ -66,7 +68,7 @@ impl BindingMatcher {
             return None;
         }
 
-        let target = match binding.destination {
+        let matching_queue = match binding.destination {
             Destination::Queue(queue) => queue,
             Destination::Exchange(_) => PLACEHOLDER_QUEUE,
         };
@@ -77,33 +79,36 @@ impl BindingMatcher {
             source: topology
                 .exchange_with_policies(source.id)
                 .unwrap_or_else(|| source.clone()),
-            target,
+            matching_queue,
             targets: Targets::new(),
         };
         matcher.topology.declare_exchange(matcher.source.clone());
 
         if depends_on_other_bindings(source.routes_as()) {
             // Add the existing bindings in their original order, which can affect the routing.
-            let mut others: Vec<_> = topology.ranked_bindings_from(source.id).collect();
-            others.sort_by_key(|(rank, _)| *rank);
-            for (_, other) in others {
-                matcher.add_binding(other, &name_of);
+            let mut existing_bindings: Vec<_> = topology.ranked_bindings_from(source.id).collect();
+            existing_bindings.sort_by_key(|(rank, _)| *rank);
+            for (_, existing) in existing_bindings {
+                matcher.add_binding(existing, &name_of);
             }
         }
         matcher.add_binding(binding, &name_of);
 
         if let Destination::Exchange(exchange) = binding.destination {
-            matcher
-                .topology
-                .declare_queue_name(Name::empty(), PLACEHOLDER_QUEUE);
-            matcher.topology.bind(Binding {
-                source: exchange,
-                destination: Destination::Queue(PLACEHOLDER_QUEUE),
-                key: Name::empty(),
-                arguments: Table::empty(),
-            });
+            matcher.bind_placeholder_queue(exchange);
         }
         Some(matcher)
+    }
+
+    fn bind_placeholder_queue(&mut self, exchange: ExchangeId) {
+        self.topology
+            .declare_queue_name(Name::empty(), PLACEHOLDER_QUEUE);
+        self.topology.bind(Binding {
+            source: exchange,
+            destination: Destination::Queue(PLACEHOLDER_QUEUE),
+            key: Name::empty(),
+            arguments: Table::empty(),
+        });
     }
 
     fn add_binding(&mut self, binding: &Binding, name_of: &impl Fn(Destination) -> Name) {
@@ -130,6 +135,6 @@ impl BindingMatcher {
         let _routed = self
             .topology
             .route(source, keys, properties, &mut self.targets);
-        self.targets.queues().contains(&self.target)
+        self.targets.queues().contains(&self.matching_queue)
     }
 }

@@ -2,7 +2,7 @@
 //! journal records, and messages that exist only in memory.
 //!
 //! The matches are kept as *runs*: consecutive messages that are all in the journal (stored) or all
-//! in memory only (volatile). A backward scan finds the newest match first, so it passes `prepend`
+//! in memory only. A backward scan finds the newest match first, so it passes `prepend`
 //! to keep the order.
 
 use std::collections::VecDeque;
@@ -81,19 +81,21 @@ impl ReplayMatches {
     ) {
         let mut runs = Vec::new();
         let mut stored: Vec<QueueItem> = Vec::new();
-        let mut volatile: Vec<MemoryOnlyMessage> = Vec::new();
+        let mut memory_only: Vec<MemoryOnlyMessage> = Vec::new();
         for (item, content) in std::mem::take(&mut self.unencoded) {
             if let Some(message) = content {
                 runs.extend(encode_as_index_page(&mut stored, page_budget));
-                volatile.push(MemoryOnlyMessage {
+                memory_only.push(MemoryOnlyMessage {
                     message,
                     extent: item.extent,
                     expires_at: item.expires_at,
                 });
                 continue;
             }
-            if !volatile.is_empty() {
-                runs.push(MatchedMessages::MemoryOnly(std::mem::take(&mut volatile)));
+            if !memory_only.is_empty() {
+                runs.push(MatchedMessages::MemoryOnly(std::mem::take(
+                    &mut memory_only,
+                )));
             }
             stored.push(item);
             if stored.len() >= page_entries {
@@ -101,8 +103,8 @@ impl ReplayMatches {
             }
         }
         runs.extend(encode_as_index_page(&mut stored, page_budget));
-        if !volatile.is_empty() {
-            runs.push(MatchedMessages::MemoryOnly(volatile));
+        if !memory_only.is_empty() {
+            runs.push(MatchedMessages::MemoryOnly(memory_only));
         }
         if prepend {
             for run in runs.into_iter().rev() {
@@ -128,7 +130,7 @@ impl ReplayMatches {
         bytes: u64,
         page_budget: &Arc<IndexMemoryBudget>,
     ) -> u64 {
-        let mut kept = 0;
+        let mut kept_count = 0;
         let mut allowance = Allowance { count, bytes };
         let mut runs = VecDeque::new();
         for run in std::mem::take(&mut self.runs) {
@@ -140,7 +142,7 @@ impl ReplayMatches {
                         .take_while(|entry| allowance.admit(&entry.extent))
                         .collect();
                     let count = admitted.len() as u64;
-                    kept += count;
+                    kept_count += count;
                     if let Some(truncated) = Packed::pack(admitted.into_iter()) {
                         let page = page_budget.store_index_page(truncated);
                         runs.push_back(MatchedMessages::Stored(page, count));
@@ -152,15 +154,15 @@ impl ReplayMatches {
                         .take_while(|message| allowance.admit(&message.extent))
                         .count();
                     messages.truncate(admitted);
-                    kept += admitted as u64;
+                    kept_count += admitted as u64;
                     runs.push_back(MatchedMessages::MemoryOnly(messages));
                 }
             }
         }
 
         self.runs = runs;
-        let dropped = self.count - kept;
-        self.count = kept;
+        let dropped = self.count - kept_count;
+        self.count = kept_count;
         dropped
     }
 

@@ -5,7 +5,7 @@
 //!
 //! The shard represents each link as a channel with at most one consumer. A link's credit is stored
 //! as `tag_max`, the highest delivery tag that the channel may use. Each output carries the journal
-//! index that must be committed before it is sent, or 0 if it waits for nothing.
+//! index that must be committed before it is sent.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use crate::delivery::{Amqp1LinkState, Channel, ChannelMode};
 use crate::queue::Queue;
 use crate::shard::dead_letter::DeadLetterState;
 use crate::shard::publish::AdmissionResult;
-use crate::shard::{Clients, Queues, Shard};
+use crate::shard::{Clients, NO_COMMIT_WAIT, Queues, Shard};
 use crate::stream::{ReaderProtocol, Streams};
 use crate::topology::{Bindings, Topology, VIEW_PAGE_SLOTS};
 
@@ -90,7 +90,7 @@ impl Shard {
         key: ChannelKey,
         request: LinkRequest,
     ) -> Result<(), Refusal> {
-        let (after, output) = match request {
+        let (commit_index, output) = match request {
             LinkRequest::Attach {
                 terminus,
                 is_temporary,
@@ -163,7 +163,7 @@ impl Shard {
                 )),
             ),
         };
-        cx.send_to_amqp1_link(key, after, output);
+        cx.send_to_amqp1_link(key, commit_index, output);
         Ok(())
     }
 
@@ -211,6 +211,28 @@ impl Shard {
             }));
         }
 
+        let is_stream = self.attach_terminus(cx, key, terminus, is_temporary)?;
+
+        let reply_consumer = self
+            .clients
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.reply_consumer.as_ref());
+        Ok(LinkOutput::Attached {
+            reply_name: reply_consumer.map(|reply_consumer| reply_consumer.name.clone()),
+            is_stream,
+        })
+    }
+
+    /// Checks the link's source or target, and attaches the link to its queue if it has one.
+    /// Returns whether that queue is a stream.
+    fn attach_terminus(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        terminus: Terminus,
+        is_temporary: bool,
+    ) -> Result<bool, Refusal> {
         let mut is_stream = false;
         match terminus {
             Terminus::Unbound => {}
@@ -233,7 +255,8 @@ impl Shard {
             Terminus::Source(consume, selector) => {
                 let queue = self.attach_to_queue(cx, key, &consume.queue, is_temporary)?;
                 is_stream = queue.is_some_and(|queue| queue.role.is_stream());
-                if queue.is_some() && !is_stream && !selector.is_empty() {
+                let cannot_filter = queue.is_some() && !is_stream;
+                if cannot_filter && !selector.is_empty() {
                     return Err(Refusal::InvalidArgument {
                         object: Object::Queue(consume.queue),
                         argument: Name::from("filter"),
@@ -243,16 +266,7 @@ impl Shard {
                 self.attach_consumer(cx, key, consume, selector)?;
             }
         }
-
-        let replies = self
-            .clients
-            .channels
-            .get(&key)
-            .and_then(|channel| channel.reply_consumer.as_ref());
-        Ok(LinkOutput::Attached {
-            reply_name: replies.map(|replies| replies.name.clone()),
-            is_stream,
-        })
+        Ok(is_stream)
     }
 
     /// Attaches the link to the named queue and returns the queue, if it exists.
@@ -263,12 +277,12 @@ impl Shard {
         name: &Name,
         is_temporary: bool,
     ) -> Result<Option<&Queue>, Refusal> {
-        let found = if is_temporary {
+        let queue_id = if is_temporary {
             Some(self.create_queue(cx, key, &temporary_queue_declaration(name))?)
         } else {
             self.queue_id(name.as_bytes())
         };
-        let (Some(id), Some(link)) = (found, self.clients.link_mut(key)) else {
+        let (Some(id), Some(link)) = (queue_id, self.clients.link_mut(key)) else {
             return Ok(None);
         };
         link.queue = Some((id, name.clone()));
@@ -299,16 +313,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Applies a `flow` frame, which allows `credit` further deliveries. `drains` and `echoes` are
-    /// the frame's `drain` and `echo` flags. If the link has a queue, the answer is sent after that
-    /// queue has delivered what it can.
+    /// Applies a `flow` frame, which allows `credit` further deliveries. If the link has a queue,
+    /// the answer is sent after that queue has delivered what it can.
     fn set_link_credit(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         credit: u32,
-        drains: bool,
-        echoes: bool,
+        is_drain_requested: bool,
+        is_echo_requested: bool,
     ) {
         let Some(Channel {
             link: Some(link),
@@ -319,8 +332,8 @@ impl Shard {
             return;
         };
         link.tag_max = *last_tag + u64::from(credit);
-        link.is_drain_requested = drains;
-        link.is_echo_requested |= echoes;
+        link.is_drain_requested = is_drain_requested;
+        link.is_echo_requested |= is_echo_requested;
         let bytes_max = cx.effects.link_message_bytes_max(key);
         link.message_bytes_max = bytes_max.filter(|bytes| *bytes < u64::MAX);
         let Some((id, _)) = link.queue else {
@@ -334,17 +347,17 @@ impl Shard {
             return;
         };
 
-        if drains
-            || echoes
-            || self
-                .queues
-                .by_id
-                .get(&id)
-                .is_some_and(|queue| queue.consumers.is_single_active_consumer())
-        {
+        if is_drain_requested || is_echo_requested || self.has_single_active_consumer(id) {
             self.links.waiting.entry(id).or_default().insert(key);
         }
         self.queues.schedule_queue(id);
+    }
+
+    fn has_single_active_consumer(&self, id: QueueId) -> bool {
+        self.queues
+            .by_id
+            .get(&id)
+            .is_some_and(|queue| queue.consumers.is_single_active_consumer())
     }
 
     /// Notifies the AMQP 1.0 links that wait on a queue, after it has delivered or been deleted.
@@ -457,17 +470,20 @@ impl Clients {
         }
         // Whether the consumer is active is reported only when it changes.
         let mut is_active = None;
-        if messages.is_active.is_some() && messages.is_active != link.is_active {
+        let has_single_active_consumer = messages.is_active.is_some();
+        let has_activity_changed =
+            has_single_active_consumer && messages.is_active != link.is_active;
+        if has_activity_changed {
             link.is_active = messages.is_active;
             is_active = messages.is_active;
         }
 
-        let echoes = link.is_echo_requested && !link.is_drain_requested;
+        let must_echo = link.is_echo_requested && !link.is_drain_requested;
         link.is_echo_requested = false;
-        if is_drained || echoes || is_active.is_some() {
+        if is_drained || must_echo || has_activity_changed {
             cx.send_to_amqp1_link(
                 key,
-                0,
+                NO_COMMIT_WAIT,
                 LinkOutput::Flow {
                     available: messages.available,
                     is_drained,
@@ -475,7 +491,7 @@ impl Clients {
                 },
             );
         }
-        link.is_drain_requested || messages.is_active.is_some()
+        link.is_drain_requested || has_single_active_consumer
     }
 
     /// Returns what the queue has available for the link's consumer, or `None` if the link has no
@@ -517,13 +533,16 @@ impl Clients {
             queue.message_count()
         };
 
+        let has_pending_work = || {
+            queue.index.is_reading_from_disk()
+                || queues.over_limit.is_suspended(consumer.queue)
+                || dead_letter_state.has_unfinished_work(consumer.queue)
+        };
         // Ready messages in message groups that are assigned to other consumers are not available
         // to this one.
         let is_assigned_to_others = queue.message_groups.is_some()
             && self.can_accept_delivery(consumer)
-            && !(queue.index.is_reading_from_disk()
-                || queues.over_limit.is_suspended(consumer.queue)
-                || dead_letter_state.has_unfinished_work(consumer.queue));
+            && !has_pending_work();
         Some(AvailableMessages {
             available,
             has_more: available > 0 && !is_assigned_to_others,
@@ -543,14 +562,15 @@ impl Clients {
         if let Some(sequence) = confirm
             && self.is_amqp1_link(key)
         {
-            let first = admission
+            let refusing_queue = admission
                 .refused_by
                 .first()
                 .and_then(|id| queues.by_id.get(id));
-            let queue = first.map_or_else(Name::empty, |queue| queue.definition.name.clone());
+            let queue =
+                refusing_queue.map_or_else(Name::empty, |queue| queue.definition.name.clone());
             cx.send_to_amqp1_link(
                 key,
-                0,
+                NO_COMMIT_WAIT,
                 LinkOutput::Rejected {
                     sequence,
                     queue,

@@ -15,7 +15,7 @@ use crate::api::{
 use crate::delivery::DirectReplyConsumer;
 use crate::routing::Route;
 use crate::shard::deliver::Dispatcher;
-use crate::shard::{Clients, DiscardReason, DiscardSource};
+use crate::shard::{Clients, DiscardReason, DiscardSource, NO_COMMIT_WAIT};
 
 /// The prefix of generated reply-to names.
 const PREFIX: &str = "amq.rabbitmq.reply-to.";
@@ -92,12 +92,13 @@ impl Dispatcher<'_> {
         // Replies do not wait for flow control, so they can make the connection's credit negative.
         // That deficit is limited, to bound the memory of unread replies.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
-        let has_no_credit = self
+        let lacks_link_credit = self
             .clients
             .channels
             .get(&to)
             .is_some_and(|channel| channel.link.is_some() && !channel.has_prefetch_capacity());
-        if connection.credit <= -reply_bytes_max || has_no_credit {
+        let has_too_many_unread_bytes = connection.credit <= -reply_bytes_max;
+        if has_too_many_unread_bytes || lacks_link_credit {
             let source = DiscardSource::Queue(name.clone());
             self.monitoring
                 .record_discard_from(source, DiscardReason::ReplyBacklog, 1);
@@ -108,22 +109,22 @@ impl Dispatcher<'_> {
         };
 
         let delivery_tag = channel.next_delivery_tag();
-        let Some(replies) = channel.reply_consumer.as_deref() else {
+        let Some(consumer) = channel.reply_consumer.as_deref() else {
             return false;
         };
-        // A reply is not stored, so it waits for no journal commit (`after` is 0). It is flagged as
-        // redelivered if its publisher is resending it after a change of leader.
-        let delivering = DeliveryRef {
+        // A reply is flagged as redelivered if its publisher is resending it after a change of
+        // leader.
+        let delivery = DeliveryRef {
             to,
-            after: 0,
-            consumer_tag: &replies.consumer_tag,
+            after: NO_COMMIT_WAIT,
+            consumer_tag: &consumer.consumer_tag,
             delivery_tag,
             redelivered: self.queues.is_resent_publish,
             properties: None,
             content,
         };
-        connection.spend_flow_credit(delivering.credit_bytes());
-        cx.effects.deliver(&delivering);
+        connection.spend_flow_credit(delivery.credit_bytes());
+        cx.effects.deliver(&delivery);
         channel.delivery_counters.no_ack += 1;
         // `manners` counts deliveries by their kind. A reply is always acknowledged automatically.
         self.queues.counters.manners.no_ack += 1;
@@ -139,9 +140,9 @@ impl Clients {
         let Some(channel) = self.channels.get_mut(&key) else {
             return false;
         };
-        let replies = &mut channel.reply_consumer;
-        match replies.take_if(|replies| replies.consumer_tag == *consumer_tag) {
-            Some(replies) => self.reply_consumers.remove(&replies.name).is_some(),
+        let consumer = &mut channel.reply_consumer;
+        match consumer.take_if(|consumer| consumer.consumer_tag == *consumer_tag) {
+            Some(consumer) => self.reply_consumers.remove(&consumer.name).is_some(),
             None => false,
         }
     }
@@ -160,14 +161,14 @@ impl Clients {
         if properties.reply_to != Some(DIRECT_REPLY_TO) {
             return Ok(None);
         }
-        let replies = self
+        let consumer = self
             .channels
             .get(&key)
             .and_then(|channel| channel.reply_consumer.as_ref())
             .ok_or(Refusal::NoReplyConsumer)?;
         let mut encoded = Vec::new();
         let rewritten = Properties {
-            reply_to: Some(replies.name.as_bytes()),
+            reply_to: Some(consumer.name.as_bytes()),
             ..*properties
         };
         rewritten.write(&mut encoded);

@@ -12,7 +12,7 @@ use menzil_model::{ConnectionId, Name, Table, Value};
 use super::method_ids::NO_METHOD;
 use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, ChannelMode, Settlement};
-use crate::shard::{Clients, Connection, Shard, ShardSettings};
+use crate::shard::{Clients, Connection, NO_COMMIT_WAIT, Shard, ShardSettings};
 
 /// The consumer argument which asks that closing the channel not count as a failed delivery.
 pub(crate) const NACK_ON_CLOSE: &str = "x-menzil-nack-on-close";
@@ -136,7 +136,7 @@ impl Shard {
         self.clients.last_channel = None;
         self.clients.channels.insert(key, Channel::default());
         self.clients.count_channel_opening(key);
-        cx.send_reply(key, false, 0, Reply::ChannelOpened);
+        cx.send_reply(key, false, NO_COMMIT_WAIT, Reply::ChannelOpened);
         self.monitoring
             .emit_channel_event(&self.settings, "channel.created", key);
     }
@@ -167,8 +167,8 @@ impl Shard {
         // Unacknowledged deliveries return to their queues in any case. They count as failed
         // attempts unless the broker caused the close, the client opted out, or the consumer is a
         // shovel or federation link.
-        let is_excused = self.lockout.failure_exempt_channels.remove(&key);
-        let is_plain_requeue = is_excused
+        let is_exempt = self.lockout.failure_exempt_channels.remove(&key);
+        let is_plain_requeue = is_exempt
             || nacks_on_close
             || channel.link_source.is_some()
             || channel.link.as_ref().is_some_and(|link| link.is_detaching)
@@ -197,11 +197,15 @@ impl Shard {
 
         self.monitoring
             .emit_channel_event(&self.settings, "channel.closed", key);
-        if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
-            self.clients.channel_timers.remove(&(at, key));
+        if let Some(deadline) = channel
+            .get_timeouts
+            .as_ref()
+            .and_then(|timeouts| timeouts.timer)
+        {
+            self.clients.channel_timers.remove(&(deadline, key));
         }
-        if let Some(replies) = &channel.reply_consumer {
-            self.clients.reply_consumers.remove(&replies.name);
+        if let Some(reply_consumer) = &channel.reply_consumer {
+            self.clients.reply_consumers.remove(&reply_consumer.name);
         }
         if let Some(blocked) = &channel.blocked_requests {
             self.replays.detach_closed_channel(blocked);

@@ -58,10 +58,24 @@ pub(crate) struct Lockout {
     pub(crate) preserved_link_sources: BTreeSet<QueueId>,
     /// The channels whose deliveries do not count as failed when they close.
     pub(crate) failure_exempt_channels: BTreeSet<ChannelKey>,
-    /// The queues on hold, and for each whether the journal records that.
-    holds: BTreeMap<QueueId, bool>,
+    /// The queues on hold.
+    holds: BTreeMap<QueueId, HoldStorage>,
     /// Whether the feature level allows holds to be written to the journal.
     journals_holds: bool,
+}
+
+/// Where a hold is recorded.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum HoldStorage {
+    /// Only in memory, because the feature level or a full disk prevented journaling it.
+    Memory,
+    Journal,
+}
+
+impl HoldStorage {
+    fn is_journal(self) -> bool {
+        self == Self::Journal
+    }
 }
 
 impl Shard {
@@ -102,9 +116,8 @@ impl Shard {
         }
         self.lockout.journals_holds = true;
         let holds: Vec<_> = self.lockout.holds.keys().copied().collect();
-        let facts = holds.into_iter().map(|id| hold_fact(id, true));
-        // `facts(false)` returns the holds of links that are not in the journal yet.
-        for fact in facts.chain(self.lockout.link_holds.facts(false)) {
+        let facts = holds.into_iter().map(hold_started_fact);
+        for fact in facts.chain(self.lockout.link_holds.facts(HoldStorage::Memory)) {
             if log.may_grow(0) {
                 self.journal_without_fsync(log, fact, true);
             }
@@ -141,19 +154,17 @@ impl Shard {
     /// its consumers is cancelled for lack of a permission.
     #[doc(hidden)]
     pub fn hold_queue(&mut self, id: QueueId, log: &mut dyn Log) {
-        if !self
+        let may_be_deleted = self
             .queues
             .by_id
             .get(&id)
-            .is_some_and(may_be_deleted_when_unused)
-            || self.lockout.is_on_hold(id)
-        {
+            .is_some_and(may_be_deleted_when_unused);
+        if !may_be_deleted || self.lockout.is_on_hold(id) {
             return;
         }
         self.warn_of_hold(id);
-        if !self.journal_hold(hold_fact(id, true), log) {
-            // Keep the hold in memory, marked as not journaled.
-            self.lockout.holds.insert(id, false);
+        if !self.journal_hold(hold_started_fact(id), log) {
+            self.lockout.holds.insert(id, HoldStorage::Memory);
         }
     }
 
@@ -195,16 +206,16 @@ impl Shard {
     #[doc(hidden)]
     pub fn protected_queues(&self) -> Vec<QueueId> {
         let names = self.lockout.link_sources.iter();
-        let mut kept: BTreeSet<_> = names
+        let mut protected: BTreeSet<_> = names
             .filter_map(|name| self.queue_id(name.as_bytes()))
             .chain(self.lockout.link_holds.queues())
             .filter_map(|id| self.queues.by_id.get(&id))
             .filter(|queue| self.lockout.prevents_deletion(queue))
             .map(|queue| queue.definition.id)
             .collect();
-        kept.extend(self.lockout.holds.keys());
-        kept.extend(self.overdue_queues());
-        kept.into_iter().collect()
+        protected.extend(self.lockout.holds.keys());
+        protected.extend(self.overdue_queues());
+        protected.into_iter().collect()
     }
 
     /// Whether a client's session is on hold.
@@ -230,10 +241,10 @@ impl Shard {
         self.lockout.preserved_link_sources.remove(&id);
         self.lockout.paused_sessions.remove(&id);
         self.lockout.interrupted_sessions.remove(&id);
-        if let Some(is_journaled) = self.lockout.holds.get(&id).copied()
+        if let Some(storage) = self.lockout.holds.get(&id).copied()
             && !self.lockout.outdated_logins.contains(&connection)
         {
-            self.journal_without_fsync(log, hold_fact(id, false), is_journaled);
+            self.journal_without_fsync(log, hold_ended_fact(id), storage.is_journal());
         }
     }
 
@@ -307,9 +318,8 @@ impl Lockout {
         let is_idle_source = || {
             queue.consumers.has_no_consumers() && self.link_sources.contains(&queue.definition.name)
         };
-        self.is_on_hold(id)
-            || (may_be_deleted_when_unused(queue)
-                && (self.link_holds.is_held(id) || is_idle_source()))
+        let is_needed_by_link = || self.link_holds.is_held(id) || is_idle_source();
+        self.is_on_hold(id) || (may_be_deleted_when_unused(queue) && is_needed_by_link())
     }
 
     pub(crate) fn has_timers_to_restart(&self) -> bool {
@@ -327,7 +337,7 @@ impl Lockout {
             return;
         };
         if value.is_some() {
-            self.holds.insert(id, true);
+            self.holds.insert(id, HoldStorage::Journal);
         } else {
             self.holds.remove(&id);
         }
@@ -346,19 +356,26 @@ impl Lockout {
     pub(crate) fn journaled_holds(&self) -> Vec<Fact> {
         self.holds
             .iter()
-            .filter(|(_, is_journaled)| **is_journaled)
-            .map(|(id, _)| hold_fact(*id, true))
-            .chain(self.link_holds.facts(true))
+            .filter(|(_, storage)| storage.is_journal())
+            .map(|(id, _)| hold_started_fact(*id))
+            .chain(self.link_holds.facts(HoldStorage::Journal))
             .collect()
     }
 }
 
-/// Builds the journal fact that starts a queue's hold or, if `is_on_hold` is false, ends it.
-fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
+fn hold_started_fact(id: QueueId) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key: key_of_queue(id),
-        value: is_on_hold.then(|| "true".into()),
+        value: Some("true".into()),
+    }
+}
+
+fn hold_ended_fact(id: QueueId) -> Fact {
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key: key_of_queue(id),
+        value: None,
     }
 }
 

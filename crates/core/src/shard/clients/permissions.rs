@@ -13,7 +13,7 @@ use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 
 use super::method_ids::{NO_METHOD, PUBLISH, amqp_method_id_of};
 use crate::api::Right::{self, Configure, Read, Write};
-use crate::api::forwarding::{ARGUMENT, is_forwarding_object_name};
+use crate::api::forwarding::{self, is_forwarding_object_name};
 use crate::api::{
     ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
     Request,
@@ -22,6 +22,8 @@ use crate::api::{Context, LinkRequest, Object, Refusal, Subject, Terminus, impor
 use crate::shard::Shard;
 use crate::shard::declare::queue::generate_name_if_empty;
 use crate::topology::RoutingKeys;
+
+const DEFAULT_EXCHANGE: &[u8] = b"";
 
 /// Returns whether the user has a permission.
 type PermissionFn<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;
@@ -289,8 +291,8 @@ impl PermissionChecker<'_> {
                 return self.check_exchange_permission(name.as_bytes(), Write);
             }
             Terminus::Queue(queue) => {
-                // Messages reach the queue through the default exchange, whose name is empty.
-                self.check_exchange_permission(b"", Write)?;
+                // Messages reach the queue through the default exchange.
+                self.check_exchange_permission(DEFAULT_EXCHANGE, Write)?;
                 queue
             }
             Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
@@ -326,7 +328,7 @@ impl PermissionChecker<'_> {
     /// Checks the import of a message. The user must be allowed to write to the default exchange,
     /// and to every exchange and routing key that the message claims to have been published with.
     fn check_import(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
-        self.check_exchange_permission(b"", Write)?;
+        self.check_exchange_permission(DEFAULT_EXCHANGE, Write)?;
         for (exchange, key) in self.shard.claimed_origins(publish)? {
             self.check_exchange_permission(exchange.as_bytes(), Write)?;
             if self.needs_topic_permission_check(exchange.as_bytes()) {
@@ -345,7 +347,9 @@ impl PermissionChecker<'_> {
             return check_any_permission(|right| self.check_exchange_permission(name, right));
         }
         self.check_exchange_permission(name, Configure)?;
-        if self.is_channel_blocked() || self.shard.topology.exchange(name).is_none() {
+        let may_create_exchange =
+            self.is_channel_blocked() || self.shard.topology.exchange(name).is_none();
+        if may_create_exchange {
             for alternate in string_values_of_argument(&declare.arguments, b"alternate-exchange") {
                 self.check_exchange_permission(name, Read)?;
                 self.check_exchange_permission(alternate, Write)?;
@@ -363,7 +367,9 @@ impl PermissionChecker<'_> {
             return check_any_permission(|right| self.check_queue_permission(&name, right));
         }
         self.check_queue_permission(&name, Configure)?;
-        if self.is_channel_blocked() || self.shard.queue_id(name.as_bytes()).is_none() {
+        let may_create_queue =
+            self.is_channel_blocked() || self.shard.queue_id(name.as_bytes()).is_none();
+        if may_create_queue {
             for exchange in string_values_of_argument(&declare.arguments, b"x-dead-letter-exchange")
             {
                 self.check_queue_permission(&name, Read)?;
@@ -378,7 +384,7 @@ impl PermissionChecker<'_> {
     /// permission.
     fn check_consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
         self.check_queue_message_access(queue, Read)?;
-        if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())
+        if let Some(Value::LongString(link)) = arguments.find(forwarding::ARGUMENT.as_bytes())
             && !self.key.connection.is_in_process()
             && self.shard.queues.is_offset_of_other_user(
                 &self.shard.clients,
@@ -442,8 +448,8 @@ impl PermissionChecker<'_> {
     }
 
     fn needs_topic_permission_check(&self, exchange: &[u8]) -> bool {
-        let found = self.shard.topology.exchange(exchange);
-        found.is_some_and(|found| found.kind == ExchangeKind::Topic)
+        let definition = self.shard.topology.exchange(exchange);
+        definition.is_some_and(|definition| definition.kind == ExchangeKind::Topic)
             || (!exchange.is_empty() && self.is_channel_blocked())
     }
 
@@ -519,10 +525,10 @@ fn name_of_declared_queue(declare: &QueueDeclare) -> Result<Name, Refusal> {
 /// Returns every string value of an argument, because a table may repeat a key.
 fn string_values_of_argument<'a>(
     arguments: &'a Table,
-    wanted: &'a [u8],
+    argument_name: &'a [u8],
 ) -> impl Iterator<Item = &'a [u8]> {
     arguments.fields().filter_map(move |field| match field {
-        (key, Value::LongString(text)) if key == wanted => Some(text),
+        (key, Value::LongString(text)) if key == argument_name => Some(text),
         _ => None,
     })
 }

@@ -16,7 +16,7 @@ use crate::delivery::{
     ChannelMode, RoutedPublish, Settlement, Transaction, UncommittedSettlement, sequences_to_ranges,
 };
 use crate::shard::publish::{AdmissionResult, PendingEntries};
-use crate::shard::{Clients, Queues, Shard, ShardSettings};
+use crate::shard::{Clients, NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
 
 /// The estimated journal size in bytes of each queue entry or acknowledgement in a transaction.
 const ENTRY_BYTES: u64 = 64;
@@ -31,17 +31,17 @@ fn max_transaction_record_bytes(
     transaction: &Transaction,
     admissions: &[AdmissionResult],
 ) -> Option<u64> {
-    let written = transaction
+    let journaled = transaction
         .publishes
         .iter()
         .zip(admissions)
         .filter(|(_, admission)| admission.needs_journal_record());
-    let bytes = written.map(|(publish, admission)| {
+    let bytes = journaled.map(|(publish, admission)| {
         let entries = (1 + admission.entries.len() + admission.accompanying_facts.len()) as u64;
         publish.message.total_bytes() + entries * ENTRY_BYTES
     });
-    let settles = transaction.settlements.len() as u64 * ENTRY_BYTES;
-    Some(bytes.reduce(u64::saturating_add)? + settles)
+    let settlement_bytes = transaction.settlements.len() as u64 * ENTRY_BYTES;
+    Some(bytes.reduce(u64::saturating_add)? + settlement_bytes)
 }
 
 impl Shard {
@@ -96,7 +96,7 @@ impl Shard {
             self.clients.count_return(key, false);
             cx.send_to_channel(
                 key,
-                0,
+                NO_COMMIT_WAIT,
                 Output::Return {
                     message: Arc::clone(&publish.message),
                 },
@@ -180,41 +180,17 @@ impl Shard {
         admissions: Vec<AdmissionResult>,
         pending: &PendingEntries,
     ) -> u64 {
-        let mut durable = Vec::new();
-        let mut transient = Vec::new();
-        // The highest journal index of the earlier messages that this transaction duplicates.
-        let mut after = 0;
-        for (publish, admission) in transaction.publishes.iter().zip(admissions) {
-            if admission.reaches_a_queue() {
-                self.queues.counters.routed += 1;
-            }
-            self.queues.count_duplicates(&admission.duplicates);
-            after = after.max(admission.duplicates.commit_index);
-            if !admission.is_accepted() {
-                continue;
-            }
-
-            for entry in &admission.entries {
-                self.queues.schedule_queue(entry.queue);
-            }
-            self.queues.count_delayed_messages(&admission.entries);
-            let is_written = admission.needs_journal_record();
-            let message = Arc::clone(&publish.message);
-            let (fact, companions) =
-                admission.into_facts(cx, message, Chunks::default(), durable.len());
-            if is_written {
-                durable.push(fact);
-                durable.extend(companions);
-            } else {
-                transient.push(fact);
-            }
-        }
+        let PublishFacts {
+            mut durable,
+            mut transient,
+            duplicates_index,
+        } = self.build_publish_facts(cx, transaction, admissions);
 
         self.queues
-            .build_settlement_records(transaction, &mut durable, &mut transient);
+            .build_settlement_facts(transaction, &mut durable, &mut transient);
         // Entries dropped by a length limit go in the same record as the messages that displace
         // them.
-        let mut dropped = Vec::new();
+        let mut transient_drops = Vec::new();
         for (fact, is_durable) in self
             .queues
             .build_overflow_drop_records(&self.clients, pending)
@@ -222,7 +198,7 @@ impl Shard {
             if is_durable {
                 durable.push(fact);
             } else {
-                dropped.push(fact);
+                transient_drops.push(fact);
             }
         }
 
@@ -231,15 +207,57 @@ impl Shard {
         for fact in transient {
             self.journal_and_apply(cx, fact, false);
         }
-        let mut index = after;
+        let mut index = duplicates_index;
         if !durable.is_empty() {
             index = self.journal_and_apply(cx, Fact::Group(durable), true);
         }
 
-        for fact in dropped {
+        for fact in transient_drops {
             self.journal_and_apply(cx, fact, false);
         }
         index
+    }
+
+    /// Builds the facts of a transaction's publishes, counts them, and schedules their queues.
+    fn build_publish_facts(
+        &mut self,
+        cx: &mut Context<'_>,
+        transaction: &Transaction,
+        admissions: Vec<AdmissionResult>,
+    ) -> PublishFacts {
+        let mut durable = Vec::new();
+        let mut transient = Vec::new();
+        let mut duplicates_index = 0;
+        for (publish, admission) in transaction.publishes.iter().zip(admissions) {
+            if admission.reaches_a_queue() {
+                self.queues.counters.routed += 1;
+            }
+            self.queues.count_duplicates(&admission.duplicates);
+            duplicates_index = duplicates_index.max(admission.duplicates.commit_index);
+            if !admission.is_accepted() {
+                continue;
+            }
+
+            for entry in &admission.entries {
+                self.queues.schedule_queue(entry.queue);
+            }
+            self.queues.count_delayed_messages(&admission.entries);
+            let is_journaled = admission.needs_journal_record();
+            let message = Arc::clone(&publish.message);
+            let (fact, accompanying_facts) =
+                admission.into_facts(cx, message, Chunks::default(), durable.len());
+            if is_journaled {
+                durable.push(fact);
+                durable.extend(accompanying_facts);
+            } else {
+                transient.push(fact);
+            }
+        }
+        PublishFacts {
+            durable,
+            transient,
+            duplicates_index,
+        }
     }
 
     /// Bytes of the messages that the open transactions of a connection hold in memory.
@@ -263,14 +281,14 @@ impl Shard {
 impl Queues {
     /// Builds the journal facts for the transaction's acknowledgements and rejections, one for each
     /// queue and reason.
-    fn build_settlement_records(
+    fn build_settlement_facts(
         &mut self,
         transaction: &Transaction,
         durable: &mut Vec<Fact>,
         transient: &mut Vec<Fact>,
     ) {
         let mut groups: Map<SettlementGroup, Vec<Sequence>> = Map::default();
-        let mut order = Vec::new();
+        let mut groups_in_order = Vec::new();
         for uncommitted in transaction
             .settlements
             .iter()
@@ -287,13 +305,13 @@ impl Queues {
                 is_durable: queue.index.is_unacked_and_durable(delivery.sequence),
             };
             let sequences = groups.entry(group).or_insert_with(|| {
-                order.push(group);
+                groups_in_order.push(group);
                 Vec::new()
             });
             sequences.push(delivery.sequence);
         }
 
-        for group in order {
+        for group in groups_in_order {
             let SettlementGroup {
                 queue,
                 settlement,
@@ -344,7 +362,7 @@ impl Clients {
             ChannelMode::Transaction(_) => {}
             ChannelMode::Plain => channel.mode = ChannelMode::Transaction(Transaction::default()),
         }
-        cx.send_reply(key, false, 0, Reply::TxSelectOk);
+        cx.send_reply(key, false, NO_COMMIT_WAIT, Reply::TxSelectOk);
         Ok(())
     }
 
@@ -374,7 +392,7 @@ impl Clients {
     ) -> Result<(), Refusal> {
         let transaction = self.take_transaction(key)?;
         self.restore_unacked_deliveries(key, &transaction);
-        cx.send_reply(key, false, 0, Reply::TxRollbackOk);
+        cx.send_reply(key, false, NO_COMMIT_WAIT, Reply::TxRollbackOk);
         Ok(())
     }
 
@@ -396,8 +414,8 @@ impl Clients {
         };
 
         // Each queue entry that the commit will create takes memory and journal space.
-        let entries = publish.recipient_count() * ENTRY_BYTES;
-        transaction.bytes += publish.message.total_bytes() + entries;
+        let entry_bytes = publish.recipient_count() * ENTRY_BYTES;
+        transaction.bytes += publish.message.total_bytes() + entry_bytes;
         if transaction.bytes > bytes_max {
             let bytes = transaction.bytes;
             self.undo_publish_count(key);
@@ -421,6 +439,14 @@ impl Clients {
         transaction.publishes.push(publish);
         Ok(())
     }
+}
+
+/// The facts that a transaction's publishes produce.
+struct PublishFacts {
+    durable: Vec<Fact>,
+    transient: Vec<Fact>,
+    /// The highest journal index of the earlier messages that the transaction duplicates.
+    duplicates_index: u64,
 }
 
 /// What the settlements that share one fact have in common.

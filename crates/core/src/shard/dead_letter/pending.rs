@@ -129,21 +129,17 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };
-        let free_slots = queue.remaining_dead_letter_slots();
-        // With no added messages or bytes, the last condition asks whether the queue is over its
-        // limit now.
-        if free_slots == 0
-            || !queue.has_dead_letter_exchange()
-            || !queue.drops_head_on_overflow()
-            || !queue.would_exceed_length_limit(0, 0)
-        {
+        let marks_max = queue.remaining_dead_letter_slots();
+        let can_dead_letter_head =
+            marks_max > 0 && queue.has_dead_letter_exchange() && queue.drops_head_on_overflow();
+        if !can_dead_letter_head || !queue.is_over_length_limit() {
             return false;
         }
 
         let mut count = queue.index.ready_count();
         let mut bytes = queue.ready_size_for_limit();
         let mut excess = Vec::new();
-        for item in queue.index.ready_items().take(free_slots) {
+        for item in queue.index.ready_items().take(marks_max) {
             if !queue.settings.exceeds_length_limit(count, bytes) {
                 break;
             }

@@ -39,15 +39,15 @@ pub(crate) struct DeadLetterState {
     /// The number of bytes that the current call may still dead-letter.
     bytes_left: u64,
     /// Queues with dead-lettering work left over for the next call into the shard.
-    unfinished: Vec<QueueId>,
+    unfinished_queues: Vec<QueueId>,
     /// The refused publishes that wait to be dead-lettered, oldest first.
     pub(super) refused: VecDeque<RefusedPublish>,
     pub(super) refused_bytes: u64,
-    /// Publisher nacks that are held until the dead-letter copies are written.
-    held_nacks: BTreeMap<u64, DeferredPublisherNack>,
+    /// Publisher nacks that are deferred until the dead-letter copies are written.
+    deferred_nacks: BTreeMap<u64, DeferredPublisherNack>,
     next_nack_id: u64,
     /// The source queues that wait for room in a target queue.
-    waiting: Vec<BlockedSourceQueue>,
+    blocked_sources: Vec<BlockedSourceQueue>,
 }
 
 /// A source queue that still holds a dead letter because a target queue refused it.
@@ -68,7 +68,7 @@ pub(crate) struct RefusedPublish {
     pub(crate) message: Arc<Message>,
     /// Whether the message was stored on disk before it was refused.
     pub(crate) was_durable: bool,
-    /// The key in `held_nacks` of the nack that waits for this dead letter, if any.
+    /// The key in `deferred_nacks` of the nack that waits for this dead letter, if any.
     pub(super) nack_id: Option<u64>,
 }
 
@@ -79,7 +79,7 @@ struct DeferredPublisherNack {
     /// The publish sequence number.
     sequence: u64,
     /// The highest journal index of the dead-letter copies.
-    after: u64,
+    commit_index: u64,
     /// The number of dead-letter copies not yet written.
     copies_left: usize,
 }
@@ -87,12 +87,13 @@ struct DeferredPublisherNack {
 impl DeadLetterState {
     /// Drops the deferred publisher nacks of a closed channel.
     pub(crate) fn drop_deferred_nacks(&mut self, channel: ChannelKey) {
-        self.held_nacks.retain(|_, nack| nack.channel != channel);
+        self.deferred_nacks
+            .retain(|_, nack| nack.channel != channel);
     }
 
     /// Whether a nack for the connection waits for dead-letter copies.
     pub(crate) fn has_deferred_nack_for(&self, connection: ConnectionId) -> bool {
-        self.held_nacks
+        self.deferred_nacks
             .values()
             .any(|nack| nack.channel.connection == connection)
     }
@@ -104,12 +105,12 @@ impl DeadLetterState {
 
     /// Whether any queue or refused publish has work left for the next call into the shard.
     pub(crate) fn has_pending_work(&self) -> bool {
-        !self.unfinished.is_empty() || !self.refused.is_empty()
+        !self.unfinished_queues.is_empty() || !self.refused.is_empty()
     }
 
     /// Whether the queue has dead-lettering work left for the next call into the shard.
     pub(crate) fn has_unfinished_work(&self, id: QueueId) -> bool {
-        self.unfinished.contains(&id)
+        self.unfinished_queues.contains(&id)
     }
 
     pub(super) fn has_work_budget(&self) -> bool {
@@ -129,8 +130,8 @@ impl DeadLetterState {
 
     /// Schedules the queue's remaining dead-lettering for the next call into the shard.
     pub(crate) fn defer_queue_work(&mut self, id: QueueId) {
-        if !self.unfinished.contains(&id) {
-            self.unfinished.push(id);
+        if !self.unfinished_queues.contains(&id) {
+            self.unfinished_queues.push(id);
         }
     }
 
@@ -142,12 +143,12 @@ impl DeadLetterState {
         source: QueueId,
         bytes_needed: u64,
     ) {
-        let waiting = &mut self.waiting;
-        let is_known = waiting
+        let blocked_sources = &mut self.blocked_sources;
+        let is_known = blocked_sources
             .iter()
             .any(|blocked| blocked.target == target && blocked.source == source);
-        if waiting.len() < BLOCKED_SOURCES_MAX && !is_known {
-            waiting.push(BlockedSourceQueue {
+        if blocked_sources.len() < BLOCKED_SOURCES_MAX && !is_known {
+            blocked_sources.push(BlockedSourceQueue {
                 target,
                 source,
                 bytes_needed,
@@ -160,7 +161,7 @@ impl DeadLetterState {
         let queue = queues.by_id.get(&id);
         let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_length_limit(1, bytes));
         let woken: Vec<QueueId> = self
-            .waiting
+            .blocked_sources
             .extract_if(.., |blocked| {
                 blocked.target == id && fits(blocked.bytes_needed)
             })
@@ -175,8 +176,8 @@ impl DeadLetterState {
                 pending_letters.retry_target_queue_now(id);
             }
             // Delayed messages that are due may wait for the same target.
-            if let Some(overdue) = queue.wait_lists.as_deref_mut() {
-                overdue.retry_target_queue_now(id);
+            if let Some(wait_lists) = queue.wait_lists.as_deref_mut() {
+                wait_lists.retry_target_queue_now(id);
             }
             queues.schedule_queue(source);
         }
@@ -184,7 +185,7 @@ impl DeadLetterState {
 
     /// Whether any source queue waits for room in a queue that refused its messages.
     pub(crate) fn has_blocked_source_queues(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.blocked_sources.is_empty()
     }
 
     /// Counts one dead-letter copy of a refused publish as written, and sends the nack after the
@@ -199,20 +200,33 @@ impl DeadLetterState {
         let Some(id) = nack_id else {
             return;
         };
-        let Some(nack) = self.held_nacks.get_mut(&id) else {
+        let Some(nack) = self.deferred_nacks.get_mut(&id) else {
             return;
         };
-        nack.after = nack.after.max(index);
+        nack.commit_index = nack.commit_index.max(index);
         nack.copies_left = nack.copies_left.saturating_sub(1);
         if nack.copies_left == 0
-            && let Some(nack) = self.held_nacks.remove(&id)
+            && let Some(nack) = self.deferred_nacks.remove(&id)
         {
-            queues.send_confirm(cx, nack.channel, Some(nack.sequence), nack.after, false);
+            queues.send_confirm(
+                cx,
+                nack.channel,
+                Some(nack.sequence),
+                nack.commit_index,
+                false,
+            );
         }
     }
 
     /// Checks the invariants of dead-lettering; for tests.
     pub(crate) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
+        self.check_refused_publishes();
+        self.check_deferred_nacks(clients);
+        self.check_queue_lists();
+        Self::check_pending_entries(queues);
+    }
+
+    fn check_refused_publishes(&self) {
         let bytes: u64 = self
             .refused
             .iter()
@@ -226,6 +240,9 @@ impl DeadLetterState {
             self.refused.len() <= REFUSED_PUBLISHES_MAX && bytes <= REFUSED_BYTES_MAX,
             "the refused publishes exceed their limit"
         );
+    }
+
+    fn check_deferred_nacks(&self, clients: &Clients) {
         let mut copies: BTreeMap<u64, usize> = BTreeMap::new();
         for id in self.refused.iter().filter_map(|refused| refused.nack_id) {
             assert!(
@@ -235,7 +252,7 @@ impl DeadLetterState {
             *copies.entry(id).or_default() += 1;
         }
 
-        for (id, nack) in &self.held_nacks {
+        for (id, nack) in &self.deferred_nacks {
             assert_eq!(
                 copies.get(id),
                 Some(&nack.copies_left),
@@ -246,28 +263,34 @@ impl DeadLetterState {
                 "a nack is held for a closed channel"
             );
         }
+    }
 
-        // `waiting` and `unfinished` may name deleted queues, which are skipped later.
+    fn check_queue_lists(&self) {
+        // `blocked_sources` and `unfinished_queues` may name deleted queues, which are skipped
+        // later.
         let blocked: Set<_> = self
-            .waiting
+            .blocked_sources
             .iter()
             .map(|blocked| (blocked.target, blocked.source))
             .collect();
         assert_eq!(
             blocked.len(),
-            self.waiting.len(),
+            self.blocked_sources.len(),
             "a source queue waits twice for the same queue"
         );
         assert!(
             blocked.len() <= BLOCKED_SOURCES_MAX,
             "too many source queues wait"
         );
-        let unfinished: Set<_> = self.unfinished.iter().collect();
+        let unfinished_queues: Set<_> = self.unfinished_queues.iter().collect();
         assert_eq!(
-            unfinished.len(),
-            self.unfinished.len(),
+            unfinished_queues.len(),
+            self.unfinished_queues.len(),
             "a queue is scheduled twice for the next call"
         );
+    }
+
+    fn check_pending_entries(queues: &Queues) {
         for queue in queues.by_id.values() {
             let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
                 continue;
@@ -328,7 +351,7 @@ impl DeadLetterState {
                 was_durable,
                 nack_id,
             });
-            if let Some(nack) = nack_id.and_then(|id| self.held_nacks.get_mut(&id)) {
+            if let Some(nack) = nack_id.and_then(|id| self.deferred_nacks.get_mut(&id)) {
                 nack.copies_left += 1;
             }
         }
@@ -336,20 +359,20 @@ impl DeadLetterState {
 
     /// Takes the queues whose dead-lettering the previous call into the shard left unfinished.
     pub(crate) fn take_unfinished_queues(&mut self) -> Vec<QueueId> {
-        std::mem::take(&mut self.unfinished)
+        std::mem::take(&mut self.unfinished_queues)
     }
 }
 
 impl Shard {
     /// Schedules dead-lettering of a publish that the queues in `refused_by` refused. In confirm
-    /// mode, the nack for `sequence` is sent once the journal index `after` and all copies are
-    /// committed.
+    /// mode, the nack for `sequence` is sent once the journal index `commit_index` and all copies
+    /// are committed.
     pub(crate) fn schedule_refused_publish(
         &mut self,
         cx: &mut Context<'_>,
         channel: ChannelKey,
         sequence: Option<u64>,
-        after: u64,
+        commit_index: u64,
         refused_by: &[QueueId],
         message: &Arc<Message>,
     ) {
@@ -360,25 +383,26 @@ impl Shard {
             state.next_nack_id += 1;
             // The count starts with one extra copy, which is completed below. That sends the nack
             // even if no copy could be scheduled.
-            state.held_nacks.insert(
+            state.deferred_nacks.insert(
                 id,
                 DeferredPublisherNack {
                     channel,
                     sequence,
-                    after,
+                    commit_index,
                     copies_left: 1,
                 },
             );
             nack_id = Some(id);
         }
 
-        // The message comes straight from its publisher, so `was_durable` is false.
+        // The message comes straight from its publisher.
+        let was_durable = false;
         state.schedule_dead_letter_copies(
             &mut self.queues,
             &mut self.monitoring,
             refused_by,
             message,
-            false,
+            was_durable,
             nack_id,
         );
         state.complete_dead_letter_copy(cx, &mut self.queues, nack_id, 0);

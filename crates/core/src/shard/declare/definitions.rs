@@ -8,7 +8,7 @@ use menzil_model::fact::{Destination, ExchangeDefinition, PolicyDefinition};
 use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
 
 use super::exchange::{
-    build_exchange_binding, build_exchange_definition, check_equivalent_exchange,
+    ResolvedBinding, build_exchange_binding, build_exchange_definition, check_equivalent_exchange,
     check_new_exchange, source_and_destination,
 };
 use super::queue::{build_queue_definition, check_equivalent_settings, check_new_queue};
@@ -64,7 +64,7 @@ impl<'a> Definition<'a> {
     }
 
     /// The size of the variable-length fields in the definition's journal record.
-    fn bytes(&self) -> usize {
+    fn variable_bytes(&self) -> usize {
         let (name, other_bytes, arguments) = match self {
             Self::Policy(policy) => (&policy.name, policy.pattern.len(), &policy.definition),
             Self::Exchange(declare) => (
@@ -130,37 +130,28 @@ impl Shard {
             policies.set(policy.clone());
         }
         let mut planned_queues: Map<&Name, &QueueDeclare> = Map::default();
-        // Regular policies (`false`) and operator policies (`true`) are limited separately.
-        let mut policy_count = self.policies.count(false);
-        let mut operator_policy_count = self.policies.count(true);
-        for (number, definition) in definitions.iter().enumerate() {
-            let checked = match definition {
+        let mut policy_counts = PolicyCounts {
+            regular: self.policies.count(false),
+            operator: self.policies.count(true),
+        };
+        for (position, definition) in definitions.iter().enumerate() {
+            let result = match definition {
                 Definition::Policy(policy) => {
-                    if self
-                        .policies
-                        .find(&policy.name, policy.is_operator)
-                        .is_none()
-                    {
-                        if policy.is_operator {
-                            operator_policy_count += 1;
-                        } else {
-                            policy_count += 1;
-                        }
-                    }
-                    check_policy_count(policy_count.max(operator_policy_count))
+                    policy_counts.add_if_new(&self.policies, policy);
+                    check_policy_count(policy_counts.regular.max(policy_counts.operator))
                 }
                 Definition::Exchange(declare) => {
-                    check_imported_exchange(&self.topology, &mut planned, number, declare)
+                    check_imported_exchange(&self.topology, &mut planned, position, declare)
                 }
                 Definition::Queue(declare) => {
-                    let before = planned_queues.insert(&declare.queue, declare);
+                    let earlier_declaration = planned_queues.insert(&declare.queue, declare);
                     check_imported_queue(
                         &self.topology,
                         &self.queues,
                         &mut planned,
-                        number,
+                        position,
                         declare,
-                        before,
+                        earlier_declaration,
                     )
                 }
                 Definition::ExchangeBinding(bind) => {
@@ -170,9 +161,9 @@ impl Shard {
                     check_imported_queue_binding(&self.topology, &planned, &policies, bind)
                 }
             };
-            checked
+            result
                 .and_then(|()| self.check_features(definition))
-                .map_err(|refusal| Box::new((number, refusal)))?;
+                .map_err(|refusal| Box::new((position, refusal)))?;
         }
         Ok(())
     }
@@ -206,7 +197,7 @@ impl Shard {
             return Ok(());
         }
         let mut new_queues = Set::default();
-        for (number, definition) in definitions.iter().enumerate() {
+        for (position, definition) in definitions.iter().enumerate() {
             let count = self.queue_count_for_limit() + new_queues.len();
             if let Some(QueueDeclare { queue, .. }) = definition.queue()
                 && self.topology.queue(queue.as_bytes()).is_none()
@@ -214,7 +205,7 @@ impl Shard {
             {
                 options
                     .check_queue_limit(count, queue)
-                    .map_err(|refusal| Box::new((number, refusal)))?;
+                    .map_err(|refusal| Box::new((position, refusal)))?;
             }
         }
         Ok(())
@@ -252,7 +243,7 @@ impl Shard {
             .iter()
             .filter(is_durable)
             .filter(|definition| !self.is_defined(*definition))
-            .map(|definition| definition.bytes() as u64)
+            .map(|definition| definition.variable_bytes() as u64)
             .collect()
     }
 
@@ -292,28 +283,22 @@ impl Shard {
     ) -> Result<bool, Refusal> {
         if let Definition::Policy(policy) = definition {
             // An unchanged policy writes no record, so the journal index stays the same.
-            let before = self.topology_index;
+            let index_before = self.topology_index;
             let index = self.set_policy(now, policy.clone(), log, effects)?;
-            return Ok(index != before);
+            return Ok(index != index_before);
         }
         let mut cx = Context { now, log, effects };
-        // A binding is new if this count grows. The count includes bindings that are still
-        // replaying retained messages.
-        let bindings_before = self.replays.binding_count(&self.topology);
         let is_new = match definition {
             Definition::Policy(_) => false,
             Definition::Exchange(declare) => {
-                let is_new = self
-                    .topology
-                    .exchange(declare.exchange.as_bytes())
-                    .is_none();
+                let is_new = !self.is_defined(definition);
                 if is_new {
                     self.create_exchange(&mut cx, declare)?;
                 }
                 is_new
             }
             Definition::Queue(declare) => {
-                let is_new = self.topology.queue(declare.queue.as_bytes()).is_none();
+                let is_new = !self.is_defined(definition);
                 if is_new {
                     self.create_queue_unchecked(&mut cx, declare)?;
                 }
@@ -322,12 +307,7 @@ impl Shard {
             Definition::ExchangeBinding(bind) => {
                 let [source, destination] = source_and_destination(&self.topology, bind)?;
                 let resolved = build_exchange_binding(source, destination, bind);
-                self.add_binding_and_replay(
-                    &mut cx,
-                    resolved,
-                    ReplayRequester::without_client_channel(),
-                )?;
-                self.replays.binding_count(&self.topology) > bindings_before
+                self.import_binding(&mut cx, resolved)?
             }
             Definition::QueueBinding(bind) => {
                 let name = bind.queue.clone();
@@ -337,25 +317,51 @@ impl Shard {
                 let (resolved, _) =
                     self.queues
                         .build_queue_binding(&self.topology, bind, id, name)?;
-                self.add_binding_and_replay(
-                    &mut cx,
-                    resolved,
-                    ReplayRequester::without_client_channel(),
-                )?;
-                self.replays.binding_count(&self.topology) > bindings_before
+                self.import_binding(&mut cx, resolved)?
             }
         };
         self.process_pending_work(&mut cx);
         Ok(is_new)
     }
+
+    /// Adds a binding unless it exists. Returns whether it is new.
+    fn import_binding(
+        &mut self,
+        cx: &mut Context<'_>,
+        resolved: ResolvedBinding,
+    ) -> Result<bool, Refusal> {
+        // The count includes bindings that are still replaying retained messages.
+        let count_before = self.replays.binding_count(&self.topology);
+        self.add_binding_and_replay(cx, resolved, ReplayRequester::without_client_channel())?;
+        Ok(self.replays.binding_count(&self.topology) > count_before)
+    }
 }
 
-/// Validates an exchange and, if it is new, adds it to `planned`. Its position in the file,
-/// `number`, serves as a temporary ID.
+/// The numbers of regular and operator policies, which are limited separately.
+struct PolicyCounts {
+    regular: usize,
+    operator: usize,
+}
+
+impl PolicyCounts {
+    fn add_if_new(&mut self, existing: &Policies, policy: &PolicyDefinition) {
+        if existing.find(&policy.name, policy.is_operator).is_some() {
+            return;
+        }
+        if policy.is_operator {
+            self.operator += 1;
+        } else {
+            self.regular += 1;
+        }
+    }
+}
+
+/// Validates an exchange and, if it is new, adds it to `planned`. Its `position` in the file
+/// serves as a temporary ID.
 fn check_imported_exchange(
     topology: &Topology,
     planned: &mut Topology,
-    number: usize,
+    position: usize,
     declare: &ExchangeDeclare,
 ) -> Result<(), Refusal> {
     let name = declare.exchange.as_bytes();
@@ -364,20 +370,20 @@ fn check_imported_exchange(
         return check_equivalent_exchange(current, declare);
     }
     let kind = check_new_exchange(declare)?;
-    let id = ExchangeId(number as u64);
+    let id = ExchangeId(position as u64);
     planned.declare_exchange(build_exchange_definition(id, kind, declare));
     Ok(())
 }
 
-/// Validates a queue and adds it to `planned`. `before` is an earlier declaration of the same name
-/// in the file.
+/// Validates a queue and adds it to `planned`. If the file has an earlier declaration of the same
+/// name, the two must be equivalent.
 fn check_imported_queue(
     topology: &Topology,
     queues: &Queues,
     planned: &mut Topology,
-    number: usize,
+    position: usize,
     declare: &QueueDeclare,
-    before: Option<&QueueDeclare>,
+    earlier_declaration: Option<&QueueDeclare>,
 ) -> Result<(), Refusal> {
     let id = topology.queue(declare.queue.as_bytes());
     if let Some(queue) = id.and_then(|id| queues.by_id.get(&id)) {
@@ -387,9 +393,12 @@ fn check_imported_queue(
         return check_equivalent_settings(&queue.definition, declare);
     }
     check_new_queue(declare)?;
-    let id = QueueId(number as u64);
-    if let Some(before) = before {
-        return check_equivalent_settings(&build_queue_definition(id, before), declare);
+    let id = QueueId(position as u64);
+    if let Some(earlier_declaration) = earlier_declaration {
+        return check_equivalent_settings(
+            &build_queue_definition(id, earlier_declaration),
+            declare,
+        );
     }
     planned.declare_queue_name(declare.queue.clone(), id);
     Ok(())

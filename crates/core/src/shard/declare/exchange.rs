@@ -54,8 +54,8 @@ impl Shard {
             self.check_room_for_exchange(&name)?;
             self.create_exchange(cx, declare)?;
         }
-        let after = self.topology_index;
-        cx.send_reply(key, declare.nowait, after, Reply::ExchangeDeclareOk);
+        let commit_index = self.topology_index;
+        cx.send_reply(key, declare.nowait, commit_index, Reply::ExchangeDeclareOk);
         Ok(())
     }
 
@@ -88,10 +88,11 @@ impl Shard {
         }
         if let Some(exchange) = self.topology.exchange(name.as_bytes()) {
             let id = exchange.id;
-            if if_unused
-                && (self.topology.has_bindings_from(id)
-                    || self.exchange_has_delayed_messages(name.as_bytes()))
-            {
+            let is_in_use = || {
+                self.topology.has_bindings_from(id)
+                    || self.exchange_has_delayed_messages(name.as_bytes())
+            };
+            if if_unused && is_in_use() {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
 
@@ -114,8 +115,13 @@ impl Shard {
         if only_broker_may_publish(&destination.name) {
             return Err(Refusal::InternalExchange(destination.name.clone()));
         }
-        let to = Destination::Exchange(destination.id);
-        check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)?;
+        let destination_id = Destination::Exchange(destination.id);
+        check_binding(
+            source,
+            destination_id,
+            bind.routing_key.as_bytes(),
+            &bind.arguments,
+        )?;
         let resolved = build_exchange_binding(source, destination, bind);
         let requester = ReplayRequester {
             channel: Some(key),
@@ -305,8 +311,8 @@ pub(crate) fn check_new_exchange(declare: &ExchangeDeclare) -> Result<ExchangeKi
     }
     check_arguments(&declare.arguments, &object)?;
     check_extension_arguments(ArgumentTarget::Exchange, &declare.arguments, &object)?;
-    let routes_as = check_delayed_exchange(kind, &declare.arguments, &object)?;
-    check_exchange(routes_as, &declare.arguments, &object)?;
+    let routing_kind = check_delayed_exchange(kind, &declare.arguments, &object)?;
+    check_exchange(routing_kind, &declare.arguments, &object)?;
     Retention::from_arguments(kind, &declare.arguments, || object.clone())?;
     Ok(kind)
 }
@@ -315,7 +321,7 @@ fn parse_exchange_kind(name: &Name) -> Result<ExchangeKind, Refusal> {
     ExchangeKind::from_name(name.as_bytes()).ok_or_else(|| {
         if UNSUPPORTED_KINDS
             .iter()
-            .any(|known| known.as_bytes() == name.as_bytes())
+            .any(|unsupported| unsupported.as_bytes() == name.as_bytes())
         {
             Refusal::UnsupportedExchangeType(name.clone())
         } else {
@@ -419,11 +425,11 @@ pub(crate) fn source_and_destination<'a>(
     Ok([find(&bind.source)?, find(&bind.destination)?])
 }
 
-/// Returns the exchanges to delete along with `first`: `first` itself if it is an exchange and,
+/// Returns the exchanges to delete along with `cause`: `cause` itself if it is an exchange and,
 /// transitively, the auto-delete exchanges that lose their last outgoing binding.
 pub(crate) fn cascade_deleted_exchanges(
     topology: &Topology,
-    first: DeletedObject,
+    cause: DeletedObject,
 ) -> Vec<ExchangeId> {
     let mut deleted = Vec::new();
     let mut lost_bindings: Map<ExchangeId, usize> = Map::default();
@@ -431,7 +437,7 @@ pub(crate) fn cascade_deleted_exchanges(
     let mut unvisited: Vec<Destination> = Vec::new();
     // The exchanges that have just lost bindings and must be checked for auto-deletion.
     let mut sources = Vec::new();
-    match first {
+    match cause {
         DeletedObject::Binding(source) => {
             lost_bindings.insert(source, 1);
             sources.push(source);
@@ -446,12 +452,12 @@ pub(crate) fn cascade_deleted_exchanges(
     let mut deleted_set: Set<ExchangeId> = deleted.iter().copied().collect();
     loop {
         for source in sources.drain(..) {
-            let is_last = lost_bindings.get(&source) == Some(&topology.count_from(source));
+            let has_lost_all_bindings =
+                lost_bindings.get(&source) == Some(&topology.count_from(source));
             let exchange = topology.exchange_by_id(source);
-            if is_last
-                && exchange.is_some_and(|exchange| exchange.auto_delete)
-                && deleted_set.insert(source)
-            {
+            let must_delete =
+                has_lost_all_bindings && exchange.is_some_and(|exchange| exchange.auto_delete);
+            if must_delete && deleted_set.insert(source) {
                 deleted.push(source);
                 unvisited.push(Destination::Exchange(source));
             }

@@ -31,9 +31,9 @@ impl Outline {
         }
     }
 
-    /// Calls `each` with the source name, the destination name and every binding between the
+    /// Calls `visit` with the source name, the destination name and every binding between the
     /// exported objects, sorted by those names.
-    pub fn each_binding(&self, each: &mut dyn FnMut(&Name, &Name, &Binding)) {
+    pub fn each_binding(&self, visit: &mut dyn FnMut(&Name, &Name, &Binding)) {
         let sources: Map<_, _> = self
             .exchanges
             .iter()
@@ -63,7 +63,7 @@ impl Outline {
             (*source, *destination, binding_sort_key(ranked))
         });
         for (source, destination, (_, binding)) in bindings {
-            each(source, destination, binding);
+            visit(source, destination, binding);
         }
     }
 }

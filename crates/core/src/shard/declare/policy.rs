@@ -37,7 +37,7 @@ pub(crate) const DROPS_PER_CALL_MAX: usize = 10_000;
 pub(crate) struct PolicyRefresh {
     remaining: Vec<Destination>,
     /// Whether policies have changed and `remaining` must be rebuilt.
-    is_due: bool,
+    is_list_outdated: bool,
 }
 
 impl PolicyRefresh {
@@ -49,12 +49,12 @@ impl PolicyRefresh {
 
     /// Schedules a refresh of all objects after a policy change.
     pub(crate) fn start(&mut self) {
-        self.is_due = true;
+        self.is_list_outdated = true;
     }
 
     /// Whether the current policies have been applied to every queue and exchange.
     pub(crate) fn is_up_to_date(&self) -> bool {
-        self.remaining.is_empty() && !self.is_due
+        self.remaining.is_empty() && !self.is_list_outdated
     }
 
     /// Rebuilds the list of objects to refresh from all exchanges and all queues that clients can
@@ -75,7 +75,7 @@ impl PolicyRefresh {
         objects.sort_unstable_by(|a, b| b.cmp(a));
         *self = Self {
             remaining: objects,
-            is_due: false,
+            is_list_outdated: false,
         };
     }
 }
@@ -164,17 +164,18 @@ impl Shard {
     ) -> Option<Name> {
         let queue = self.queues.by_id.get(&id)?;
         let settings = effective_queue_settings(&queue.definition, &policies.0);
-        let old = &queue.settings;
+        let old_settings = &queue.settings;
         // A limit also counts as lower if the queue did not drop messages on overflow before.
         let is_lower = |new: Option<u64>, current: Option<u64>| {
             new.is_some_and(|new| {
-                old.overflow != Overflow::DropHead || current.is_none_or(|current| new < current)
+                old_settings.overflow != Overflow::DropHead
+                    || current.is_none_or(|current| new < current)
             })
         };
-        let is_trimmed = settings.overflow == Overflow::DropHead
-            && (is_lower(settings.length_max, old.length_max)
-                || is_lower(settings.bytes_max, old.bytes_max));
-        is_trimmed.then(|| queue.definition.name.clone())
+        let is_limit_lowered = settings.overflow == Overflow::DropHead
+            && (is_lower(settings.length_max, old_settings.length_max)
+                || is_lower(settings.bytes_max, old_settings.bytes_max));
+        is_limit_lowered.then(|| queue.definition.name.clone())
     }
 
     /// Whether a policy change is still being applied. If so, [`Shard::expire`] is due and
@@ -214,15 +215,7 @@ impl Shard {
                     self.journal_queue_users(id, cx.log);
                     self.hold_for_outdated_logins(id, cx.log);
                     self.drop_overflow(cx, id, DROPS_PER_CALL_MAX);
-                    // Looking for one entry is enough to learn whether the queue is still over its
-                    // limit.
-                    let excess = self.queues.find_overflow_entries(
-                        &self.clients,
-                        id,
-                        &PendingEntries::default(),
-                        1,
-                    );
-                    if excess.is_some() {
+                    if self.has_entries_to_drop(id) {
                         // The queue is still over its limit, so the next call continues with it.
                         self.policy_refresh.remaining.push(Destination::Queue(id));
                         break;
@@ -236,13 +229,21 @@ impl Shard {
             self.topology.invalidate_routes();
         }
     }
+
+    /// Whether the queue must drop at least one more entry to meet its length limit.
+    fn has_entries_to_drop(&self, id: QueueId) -> bool {
+        let entries_max = 1;
+        self.queues
+            .find_overflow_entries(&self.clients, id, &PendingEntries::default(), entries_max)
+            .is_some()
+    }
 }
 
 impl PolicyApplier<'_> {
     /// Applies the current policies to at most `count` queues and exchanges, without enforcing
     /// their limits.
     pub(crate) fn refresh_object_settings(&mut self, now: u64, count: usize) {
-        if self.policy_refresh.is_due {
+        if self.policy_refresh.is_list_outdated {
             self.policy_refresh
                 .list_objects_to_refresh(self.topology, self.queues);
         }
@@ -271,7 +272,7 @@ impl PolicyApplier<'_> {
             .filter(|(_, queue)| {
                 !queue.role.is_delay_or_retention_queue()
                     && queue.settings.overflow == Overflow::DropHead
-                    && queue.would_exceed_length_limit(0, 0)
+                    && queue.is_over_length_limit()
             })
             .map(|(id, _)| Destination::Queue(*id))
             .collect();

@@ -25,7 +25,7 @@ use crate::retention::ReplayRequester;
 use crate::shard::clients::direct_reply::is_direct_reply_name;
 use crate::shard::clients::method_ids::QUEUE_BIND;
 use crate::shard::deliver::consume::send_cancel_notifications;
-use crate::shard::{Clients, Queues, Shard};
+use crate::shard::{Clients, NO_COMMIT_WAIT, Queues, Shard};
 use crate::topology::{Topology, check_binding};
 
 /// The maximum length of `x-name-prefix`.
@@ -67,8 +67,8 @@ impl Shard {
     /// Looks up a queue by name. This includes the queues of MQTT shared subscriptions, which the
     /// default exchange does not route to.
     pub(crate) fn queue_id(&self, name: &[u8]) -> Option<QueueId> {
-        let routed = self.topology.queue(name);
-        routed.or_else(|| self.sessions.shared_queue_by_name(name))
+        let routable = self.topology.queue(name);
+        routable.or_else(|| self.sessions.shared_queue_by_name(name))
     }
 
     pub(crate) fn declare_queue(
@@ -94,8 +94,8 @@ impl Shard {
             self.declare_queue_non_passive(cx, key, declare)?
         };
         self.queues.counters.queues_declared += 1;
-        // Remember that this user has declared the queue, without counting the user as a reader.
-        self.record_queue_user(key, id, false, cx.log);
+        let is_reader = false;
+        self.record_queue_user(key, id, is_reader, cx.log);
         // A shovel that reads a stream is told how many messages it has yet to read.
         let backlog = self
             .streams
@@ -124,7 +124,8 @@ impl Shard {
         key: ChannelKey,
         mut declare: QueueDeclare,
     ) -> Result<(QueueId, Name), Refusal> {
-        if generate_name_if_empty(&mut declare)? {
+        let is_server_named = generate_name_if_empty(&mut declare)?;
+        if is_server_named {
             let id = self.create_queue(cx, key, &declare)?;
             return Ok((id, declare.queue));
         }
@@ -155,8 +156,8 @@ impl Shard {
         key: ChannelKey,
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
-        // `create_queue_unchecked` validates too, but an invalid declaration must be reported before the queue
-        // limit.
+        // `create_queue_unchecked` validates too, but an invalid declaration must be reported
+        // before the queue limit.
         check_new_queue(declare)?;
         self.settings.rules.check_queue(declare)?;
         self.check_room_for_queue(0, &declare.queue)?;
@@ -283,7 +284,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         if self.clients.has_reply_consumer(name) {
             let reply = Reply::QueuePurgeOk { message_count: 0 };
-            cx.send_reply(key, nowait, 0, reply);
+            cx.send_reply(key, nowait, NO_COMMIT_WAIT, reply);
             return Ok(());
         }
         let (id, name) = self.find_accessible_queue(key, name)?;
@@ -301,21 +302,21 @@ impl Shard {
         let message_count = queue.index.ready_count();
         let durable = queue.definition.durable;
         self.audit_queue_action(cx, key.connection, "queue.purged", id, message_count);
-        let mut after = self.topology_index;
+        let mut commit_index = self.topology_index;
         if message_count > 0 {
             let fact = Fact::Settled {
                 queue: id,
                 ranges,
                 why: RemovalReason::Purged,
             };
-            after = after.max(self.journal_and_apply(cx, fact, durable));
+            commit_index = commit_index.max(self.journal_and_apply(cx, fact, durable));
         }
 
         self.queues.schedule_queue(id);
         cx.send_reply(
             key,
             nowait,
-            after,
+            commit_index,
             Reply::QueuePurgeOk {
                 message_count: saturating_u32(message_count),
             },
@@ -334,12 +335,12 @@ impl Shard {
             return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
         }
         let (id, name) = self.find_queue_by_exact_name(key, name)?;
-        if self
+        let is_shared_subscription = self
             .queues
             .by_id
             .get(&id)
-            .is_some_and(|queue| queue.role.shared_subscription_filter().is_some())
-        {
+            .is_some_and(|queue| queue.role.shared_subscription_filter().is_some());
+        if is_shared_subscription {
             // A shared subscription's queue cannot be bound, because its messages need an MQTT
             // topic.
             return Err(Refusal::ReservedPrefix(Object::Queue(name)));
@@ -524,8 +525,8 @@ fn take_name_prefix_argument(arguments: &mut Table) -> Option<Vec<u8>> {
     if let Value::LongString(text) = arguments.find(name)?
         && !text.is_empty()
     {
-        let kept = text.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
-        prefix = Some(kept.copied().collect());
+        let without_line_breaks = text.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
+        prefix = Some(without_line_breaks.copied().collect());
     }
     *arguments = arguments.without(name);
     prefix

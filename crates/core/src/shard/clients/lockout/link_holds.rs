@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::{Fact, Name, QueueId};
 
-use super::{key_of_queue, queue_of_key};
+use super::{HoldStorage, key_of_queue, queue_of_key};
 
 const SECTION: &str = "link-hold";
 
@@ -25,8 +25,8 @@ pub(super) const OVERFLOW_HOLDER_ID: u64 = 0;
 /// The holds that links have on their source queues.
 #[derive(Debug, Default)]
 pub(super) struct LinkHolds {
-    /// For each queue and link, whether the journal records the hold.
-    by_queue: BTreeMap<QueueId, BTreeMap<u64, bool>>,
+    /// For each queue and link, where the hold is recorded.
+    by_queue: BTreeMap<QueueId, BTreeMap<u64, HoldStorage>>,
 }
 
 impl LinkHolds {
@@ -47,9 +47,8 @@ impl LinkHolds {
             .collect()
     }
 
-    /// Returns whether the journal records the link's hold, or `None` if the link does not hold the
-    /// queue.
-    pub(super) fn is_journaled(&self, id: QueueId, link: u64) -> Option<bool> {
+    /// Returns where the link's hold is recorded, or `None` if the link does not hold the queue.
+    pub(super) fn storage_of(&self, id: QueueId, link: u64) -> Option<HoldStorage> {
         self.by_queue.get(&id)?.get(&link).copied()
     }
 
@@ -64,11 +63,8 @@ impl LinkHolds {
         }
     }
 
-    pub(super) fn insert(&mut self, id: QueueId, link: u64, is_journaled: bool) {
-        self.by_queue
-            .entry(id)
-            .or_default()
-            .insert(link, is_journaled);
+    pub(super) fn insert(&mut self, id: QueueId, link: u64, storage: HoldStorage) {
+        self.by_queue.entry(id).or_default().insert(link, storage);
     }
 
     pub(super) fn remove_queue(&mut self, id: QueueId) {
@@ -87,7 +83,7 @@ impl LinkHolds {
             return;
         };
         if value.is_some() {
-            self.insert(id, link, true);
+            self.insert(id, link, HoldStorage::Journal);
         } else if let Some(links) = self.by_queue.get_mut(&id) {
             links.remove(&link);
             if links.is_empty() {
@@ -96,26 +92,33 @@ impl LinkHolds {
         }
     }
 
-    /// Returns the facts for the holds that are in the journal or, if `is_journaled` is false, for
-    /// those that are not.
-    pub(super) fn facts(&self, is_journaled: bool) -> Vec<Fact> {
+    /// Returns the facts for the holds that are recorded in `storage`.
+    pub(super) fn facts(&self, storage: HoldStorage) -> Vec<Fact> {
         let mut facts = Vec::new();
         for (id, links) in &self.by_queue {
-            let selected = links.iter().filter(|(_, state)| **state == is_journaled);
-            facts.extend(selected.map(|(link, _)| link_hold_fact(*id, *link, true)));
+            let selected = links
+                .iter()
+                .filter(|(_, recorded_in)| **recorded_in == storage);
+            facts.extend(selected.map(|(link, _)| link_hold_started_fact(*id, *link)));
         }
         facts
     }
 }
 
-/// Builds the journal fact that starts a link's hold on a queue or, if `is_on_hold` is false, ends
-/// it.
-pub(super) fn link_hold_fact(id: QueueId, link: u64, is_on_hold: bool) -> Fact {
+pub(super) fn link_hold_started_fact(id: QueueId, link: u64) -> Fact {
+    link_hold_fact(id, link, Some("true".into()))
+}
+
+pub(super) fn link_hold_ended_fact(id: QueueId, link: u64) -> Fact {
+    link_hold_fact(id, link, None)
+}
+
+fn link_hold_fact(id: QueueId, link: u64, value: Option<bytes::Bytes>) -> Fact {
     let mut key = key_of_queue(id);
     key.push(Name::truncated_from(link.to_string().as_bytes()));
     Fact::Catalogued {
         section: Name::from(SECTION),
         key,
-        value: is_on_hold.then(|| "true".into()),
+        value,
     }
 }

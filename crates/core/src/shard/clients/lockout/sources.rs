@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use menzil_model::{Name, QueueId};
 
-use super::link_holds::{OVERFLOW_HOLDER_ID, link_hold_fact};
+use super::HoldStorage;
+use super::link_holds::{OVERFLOW_HOLDER_ID, link_hold_ended_fact, link_hold_started_fact};
 use crate::api::forwarding::is_forwarding_object_name;
 use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::delivery::LinkSource;
@@ -38,14 +39,14 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         for id in std::mem::take(&mut self.lockout.preserved_link_sources) {
-            self.release_kept_source(&mut cx, id);
+            self.delete_source_unless_needed(&mut cx, id);
         }
         self.process_pending_work(&mut cx);
         self.finish(cx.log);
     }
 
     /// Deletes an unused auto-delete source, unless it is still protected or has messages.
-    fn release_kept_source(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    fn delete_source_unless_needed(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
@@ -75,20 +76,24 @@ impl Shard {
         } else if self.lockout.link_holds.is_held(id)
             && !self.lockout.outdated_logins.contains(&key.connection)
         {
-            let mut connected = self.connected_links(id);
-            // Links beyond the limit per queue share one hold, which any connected link may depend
-            // on.
-            if !connected.is_empty() {
-                connected.insert(OVERFLOW_HOLDER_ID);
-            }
-
-            for link in self.lockout.link_holds.links_holding(id) {
-                if !connected.contains(&link) {
-                    self.remove_link_hold(id, link, log);
-                }
-            }
+            self.remove_holds_of_disconnected_links(id, log);
         }
         self.end_hold(key.connection, id, log);
+    }
+
+    fn remove_holds_of_disconnected_links(&mut self, id: QueueId, log: &mut dyn Log) {
+        let mut connected = self.connected_links(id);
+        // Links beyond the limit per queue share one hold, which any connected link may depend
+        // on.
+        if !connected.is_empty() {
+            connected.insert(OVERFLOW_HOLDER_ID);
+        }
+
+        for link in self.lockout.link_holds.links_holding(id) {
+            if !connected.contains(&link) {
+                self.remove_link_hold(id, link, log);
+            }
+        }
     }
 
     /// Puts the source queue of the channel's link on hold, if it needs that. Call this also before
@@ -108,12 +113,13 @@ impl Shard {
         }
 
         let link = self.lockout.link_holds.holder_id(id, source.link);
-        if self.lockout.link_holds.is_journaled(id, link) == Some(true) {
+        if self.lockout.link_holds.storage_of(id, link) == Some(HoldStorage::Journal) {
             return;
         }
-        if !self.journal_hold(link_hold_fact(id, link, true), log) {
-            // Keep the hold in memory, marked as not journaled.
-            self.lockout.link_holds.insert(id, link, false);
+        if !self.journal_hold(link_hold_started_fact(id, link), log) {
+            self.lockout
+                .link_holds
+                .insert(id, link, HoldStorage::Memory);
         }
     }
 
@@ -156,8 +162,8 @@ impl Shard {
     }
 
     fn remove_link_hold(&mut self, id: QueueId, link: u64, log: &mut dyn Log) {
-        if let Some(is_journaled) = self.lockout.link_holds.is_journaled(id, link) {
-            self.journal_without_fsync(log, link_hold_fact(id, link, false), is_journaled);
+        if let Some(storage) = self.lockout.link_holds.storage_of(id, link) {
+            self.journal_without_fsync(log, link_hold_ended_fact(id, link), storage.is_journal());
         }
     }
 
@@ -174,12 +180,13 @@ impl Shard {
         }
 
         let is_unused = queue.definition.auto_delete && queue.consumers.has_no_consumers();
-        if links.len() == 1 && queue.index.len() > 0 {
+        let is_last_holder = links.len() == 1;
+        if is_last_holder && queue.index.len() > 0 {
             self.hold_queue(id, cx.log);
         }
         self.remove_link_hold(id, source.link, cx.log);
         if is_unused {
-            self.release_kept_source(cx, id);
+            self.delete_source_unless_needed(cx, id);
         }
     }
 }

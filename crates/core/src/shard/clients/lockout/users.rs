@@ -61,7 +61,7 @@ pub(crate) struct QueueUsers {
     /// `journaled`.
     unjournaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
     /// The list that was created last. Consecutive queues with the same users share it.
-    latest: Arc<[QueueUser]>,
+    latest_list: Arc<[QueueUser]>,
     refusals: refusals::UserRefusals,
     /// The names of the users that the server's settings define.
     configured: Arc<BTreeSet<Name>>,
@@ -84,13 +84,13 @@ impl Shard {
             return;
         }
 
-        let expires = queue.settings.expires.is_some();
+        let has_expiry = queue.settings.expires.is_some();
         if let Some(connection) = self.clients.connections.get(&key.connection) {
             // The queue is in use again, so its expiry no longer depends on refused requests.
             self.lockout.users.refusals.remove_queue(id);
             // The user has moved on to this queue, so the queues that only this user's refused
             // requests kept alive may now expire.
-            if is_reader && expires {
+            if is_reader && has_expiry {
                 self.lockout
                     .users
                     .mark_overdue_queues_replaced(id, &connection.user);
@@ -98,8 +98,9 @@ impl Shard {
             self.lockout.users.add(id, &connection.user, is_reader);
 
             // Outdated logins are forgotten in a crash, so the queue is put on hold now.
-            if is_reader
-                && self.lockout.outdated_logins.contains(&key.connection)
+            let is_outdated_reader =
+                is_reader && self.lockout.outdated_logins.contains(&key.connection);
+            if is_outdated_reader
                 && !self.is_user_replaced(&queue.definition.name, &connection.user)
             {
                 self.hold_queue(id, log);
@@ -137,12 +138,13 @@ impl Shard {
 
     /// Journals the changed users of a queue that can expire or be auto-deleted.
     pub(crate) fn journal_queue_users(&mut self, id: QueueId, log: &mut dyn Log) {
-        if self.lockout.journals_holds
+        let must_journal = self.lockout.journals_holds
             && self
                 .queues
                 .by_id
                 .get(&id)
-                .is_some_and(may_be_deleted_when_unused)
+                .is_some_and(may_be_deleted_when_unused);
+        if must_journal
             && let Some(users) = self.lockout.users.unjournaled.get(&id)
             && log.may_grow(0)
         {
@@ -204,10 +206,8 @@ impl Shard {
                 .any(|connection| connection.user == *name)
         };
         let users = self.lockout.users.of_queue(queue.definition.id).iter();
-        !has_consumer(user)
-            && users
-                .skip_while(|other| other.name != *user)
-                .any(|other| has_consumer(&other.name))
+        let mut later_users = users.skip_while(|other| other.name != *user);
+        !has_consumer(user) && later_users.any(|other| has_consumer(&other.name))
     }
 
     /// Sets the users that the settings define, for [`QueueUser::is_configured`].
@@ -239,8 +239,8 @@ impl QueueUsers {
     /// Adds a user to the end of a queue's list. A known user keeps the flags that are already set,
     /// and moves to the end only if a flag is added.
     fn add(&mut self, id: QueueId, name: &Name, is_reader: bool) {
-        let known = self.of_queue(id);
-        let previous = known.iter().find(|user| user.name == *name);
+        let current_users = self.of_queue(id);
+        let previous = current_users.iter().find(|user| user.name == *name);
         let user = QueueUser {
             name: name.clone(),
             is_reader: is_reader || previous.is_some_and(|user| user.is_reader),
@@ -251,13 +251,14 @@ impl QueueUsers {
             return;
         }
 
-        let mut users = known.to_vec();
+        let mut users = current_users.to_vec();
         users.retain(|user| user.name != *name);
         if users.len() >= USERS_MAX {
-            users.remove(users.iter().position(|user| !user.is_reader).unwrap_or(0));
+            let first_non_reader = users.iter().position(|user| !user.is_reader);
+            users.remove(first_non_reader.unwrap_or(0));
         }
         users.push(user);
-        let users = self.share(users);
+        let users = self.intern_list(users);
         self.unjournaled.insert(id, users);
     }
 
@@ -268,17 +269,17 @@ impl QueueUsers {
             return false;
         };
         users.remove(index);
-        let users = self.share(users);
+        let users = self.intern_list(users);
         self.unjournaled.insert(id, users);
         true
     }
 
     /// Returns the users as a shared list, reusing the latest list if it is equal.
-    fn share(&mut self, users: Vec<QueueUser>) -> Arc<[QueueUser]> {
-        if *self.latest != *users {
-            self.latest = users.into();
+    fn intern_list(&mut self, users: Vec<QueueUser>) -> Arc<[QueueUser]> {
+        if *self.latest_list != *users {
+            self.latest_list = users.into();
         }
-        Arc::clone(&self.latest)
+        Arc::clone(&self.latest_list)
     }
 
     /// Applies a metadata fact, if it lists the users of a queue.
@@ -290,12 +291,12 @@ impl QueueUsers {
                 .iter()
                 .skip(1)
                 .zip(value.unwrap_or_default())
-                .map(|(name, flag)| QueueUser {
+                .map(|(name, flags)| QueueUser {
                     name: name.clone(),
-                    is_reader: flag & READER != 0,
-                    is_configured: flag & CONFIGURED != 0,
+                    is_reader: flags & READER != 0,
+                    is_configured: flags & CONFIGURED != 0,
                 });
-            let shared = self.share(users.collect());
+            let shared = self.intern_list(users.collect());
             self.journaled.insert(id, shared);
             self.unjournaled.remove(&id);
         }

@@ -23,7 +23,7 @@ const NEW_USERS_MAX: usize = 4096;
 #[derive(Clone, Debug, Default)]
 pub(super) struct UserRefusals {
     /// When each user was last refused.
-    times: BTreeMap<Name, u64>,
+    last_refused_at: BTreeMap<Name, u64>,
     /// How many users the last cleanup kept.
     users_after_cleanup: usize,
     /// The queues that would have expired without renewals.
@@ -43,13 +43,13 @@ impl UserRefusals {
 impl QueueUsers {
     /// Returns when a refusal of a reader last renewed the queue, or 0 if none has.
     pub(crate) fn refused_at(&self, id: QueueId) -> u64 {
-        if let Some(at) = self.refusals.replaced.get(&id) {
-            return *at;
+        if let Some(refused_at) = self.refusals.replaced.get(&id) {
+            return *refused_at;
         }
         self.of_queue(id)
             .iter()
             .filter(|user| user.is_reader)
-            .filter_map(|user| self.refusals.times.get(&user.name).copied())
+            .filter_map(|user| self.refusals.last_refused_at.get(&user.name).copied())
             .max()
             .unwrap_or(0)
     }
@@ -65,7 +65,7 @@ impl QueueUsers {
     /// Marks the overdue queues that this user renews as replaced, if the user reads `new_queue`
     /// for the first time.
     pub(super) fn mark_overdue_queues_replaced(&mut self, new_queue: QueueId, user: &Name) {
-        let Some(at) = self.refusals.times.get(user).copied() else {
+        let Some(refused_at) = self.refusals.last_refused_at.get(user).copied() else {
             return;
         };
         if self.has_reader(new_queue, user) {
@@ -74,9 +74,9 @@ impl QueueUsers {
 
         for id in self.refusals.overdue.clone() {
             // A queue that another reader has renewed more recently is left alone.
-            if self.has_reader(id, user) && self.refused_at(id) == at {
+            if self.has_reader(id, user) && self.refused_at(id) == refused_at {
                 self.refusals.overdue.remove(&id);
-                self.refusals.replaced.insert(id, at);
+                self.refusals.replaced.insert(id, refused_at);
             }
         }
     }
@@ -108,8 +108,8 @@ impl Shard {
         // The refusals are taken out so that they can be changed while the lists of users are
         // borrowed.
         let mut refusals = std::mem::take(&mut self.lockout.users.refusals);
-        refusals.times.insert(user, now);
-        if refusals.times.len() > refusals.users_after_cleanup + NEW_USERS_MAX {
+        refusals.last_refused_at.insert(user, now);
+        if refusals.last_refused_at.len() > refusals.users_after_cleanup + NEW_USERS_MAX {
             let readers: BTreeSet<_> = self
                 .lockout
                 .users
@@ -118,8 +118,10 @@ impl Shard {
                 .filter(|user| user.is_reader)
                 .map(|user| &user.name)
                 .collect();
-            refusals.times.retain(|name, _| readers.contains(name));
-            refusals.users_after_cleanup = refusals.times.len();
+            refusals
+                .last_refused_at
+                .retain(|name, _| readers.contains(name));
+            refusals.users_after_cleanup = refusals.last_refused_at.len();
         }
         self.lockout.users.refusals = refusals;
     }
