@@ -43,16 +43,16 @@ impl ScramCredentials {
     pub fn derive(password: &[u8], salt: &[u8], iterations: u32) -> Self {
         // This is the function Hi of RFC 5802 §2.2: PBKDF2 with a single output block, number 1.
         let mut block = hmac(password, &[salt, &1_u32.to_be_bytes()]);
-        let mut salted = block;
+        let mut salted_password = block;
         for _ in 1..iterations {
             block = hmac(password, &[&block]);
-            salted = xor(&salted, &block);
+            salted_password = xor(&salted_password, &block);
         }
         Self {
             salt: salt.to_vec(),
             iterations,
-            stored_key: hash(&hmac(&salted, &[b"Client Key"])),
-            server_key: hmac(&salted, &[b"Server Key"]),
+            stored_key: hash(&hmac(&salted_password, &[b"Client Key"])),
+            server_key: hmac(&salted_password, &[b"Server Key"]),
         }
     }
 
@@ -195,8 +195,8 @@ impl ScramExchange {
         let auth_message = [&self.auth_message[..], b",", without_proof];
         let client_signature = hmac(&self.credentials.stored_key, &auth_message);
         // Recover the client key from the proof. Its hash must equal the stored key.
-        let key = hash(&xor(proof, &client_signature));
-        if !constant_time_eq(&key, &self.credentials.stored_key) {
+        let client_key = xor(proof, &client_signature);
+        if !constant_time_eq(&hash(&client_key), &self.credentials.stored_key) {
             return Err(ScramError::WrongProof);
         }
         let server_signature = hmac(&self.credentials.server_key, &auth_message);
@@ -204,6 +204,7 @@ impl ScramExchange {
     }
 }
 
+/// Returns the value of a field that must be present and begin with `name`.
 fn field<'a>(field: Option<&'a [u8]>, name: &[u8]) -> Result<&'a [u8], ScramError> {
     field
         .and_then(|field| field.strip_prefix(name))
@@ -255,8 +256,8 @@ fn xor(a: &[u8; 32], b: &[u8; 32]) -> [u8; 32] {
 
 /// Compares two keys in constant time.
 fn constant_time_eq(a: &[u8; 32], b: &[u8; 32]) -> bool {
-    let differs = xor(a, b).iter().fold(0, |bits, byte| bits | byte);
-    std::hint::black_box(differs) == 0
+    let differing_bits = xor(a, b).iter().fold(0, |bits, byte| bits | byte);
+    std::hint::black_box(differing_bits) == 0
 }
 
 const NONCE_BYTES_MAX: usize = 256;
