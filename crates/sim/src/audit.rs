@@ -44,8 +44,8 @@ struct Auditor {
     now: u64,
     level: FeatureLevel,
     /// The number of channels opened so far.
-    channels: u16,
-    found: RecoveredState,
+    channel_count: u16,
+    recovered: RecoveredState,
 }
 
 impl Auditor {
@@ -54,8 +54,8 @@ impl Auditor {
             node,
             now,
             level,
-            channels: 0,
-            found: RecoveredState::default(),
+            channel_count: 0,
+            recovered: RecoveredState::default(),
         }
     }
 
@@ -66,25 +66,11 @@ impl Auditor {
             user: Name::from("auditor"),
             cancel_notify: false,
         });
-        for queue in self.node.shard.queues() {
-            if DYNAMIC_QUEUES
-                .iter()
-                .any(|name| name.as_bytes() == queue.name.as_bytes())
-            {
-                self.found
-                    .resources
-                    .insert(Resource::Queue(queue.name.to_string()));
-            }
-        }
-        for exchange in DYNAMIC_EXCHANGES {
-            if self.has_exchange(exchange) {
-                self.found
-                    .resources
-                    .insert(Resource::Exchange(exchange.to_owned()));
-            }
-        }
+        self.record_dynamic_resources();
+
         let mut key = self.open_channel();
-        if self.level > 0 {
+        let has_dead_lettering = self.level > 0;
+        if has_dead_lettering {
             self.run_until_idle();
             while self.drain_all(&mut key) || self.has_ready_messages() {
                 self.run_until_idle();
@@ -93,19 +79,40 @@ impl Auditor {
             // Without dead-lettering no message moves between queues, so one pass is enough.
             self.drain_all(&mut key);
         }
-        self.found.policy = policy::length_limit(&self.node.shard);
+        self.recovered.policy = policy::length_limit(&self.node.shard);
         self.await_delays(&mut key);
         if self.node.shard.counters().damaged > 0 {
             self.fail("a message was damaged".to_owned());
         }
         self.probe_routes(key);
         self.node.shard.check_invariants();
-        self.found
+        self.recovered
+    }
+
+    /// Records which of the queues and exchanges that clients declare and delete at random exist.
+    fn record_dynamic_resources(&mut self) {
+        for queue in self.node.shard.queues() {
+            if DYNAMIC_QUEUES
+                .iter()
+                .any(|name| name.as_bytes() == queue.name.as_bytes())
+            {
+                self.recovered
+                    .resources
+                    .insert(Resource::Queue(queue.name.to_string()));
+            }
+        }
+        for exchange in DYNAMIC_EXCHANGES {
+            if self.has_exchange(exchange) {
+                self.recovered
+                    .resources
+                    .insert(Resource::Exchange(exchange.to_owned()));
+            }
+        }
     }
 
     /// Advances the clock until all delayed messages have been routed, and drains them.
     fn await_delays(&mut self, key: &mut ChannelKey) {
-        let before = self.found.queues.clone();
+        let before = self.recovered.queues.clone();
         for _ in 0..DELAY_SECONDS_MAX {
             if self.node.shard.summary().delayed == 0 {
                 break;
@@ -117,25 +124,25 @@ impl Auditor {
         if self.node.shard.summary().delayed > 0 {
             self.fail("delayed messages do not come".to_owned());
         }
-        for (queue, messages) in &self.found.queues {
-            let early = before.get(queue).map_or(0, Vec::len);
-            let late = messages
+        for (queue, messages) in &self.recovered.queues {
+            let drained_before = before.get(queue).map_or(0, Vec::len);
+            let delayed = messages
                 .iter()
-                .skip(early)
+                .skip(drained_before)
                 .map(|(number, _)| (*queue, *number));
-            self.found.still_delayed.extend(late);
+            self.recovered.still_delayed.extend(delayed);
         }
     }
 
     /// Drains all queues. Returns whether any had a message, because draining may make room for
     /// dead letters.
     fn drain_all(&mut self, key: &mut ChannelKey) -> bool {
-        let mut has_found = false;
+        let mut had_messages = false;
         for queue in self.node.shard.queues() {
             if let Some(number) = queue_number(queue.name.as_bytes()) {
                 let messages = self.drain(*key, &queue.name);
-                has_found |= !messages.is_empty();
-                self.found
+                had_messages |= !messages.is_empty();
+                self.recovered
                     .queues
                     .entry(number)
                     .or_default()
@@ -143,7 +150,7 @@ impl Auditor {
                 *key = self.open_channel();
             }
         }
-        has_found
+        had_messages
     }
 
     /// Whether a queue has received dead letters since it was drained.
@@ -173,8 +180,11 @@ impl Auditor {
 
     /// Commits pending records and prepares a segment, so that the journal has room for more.
     fn commit(&mut self) {
-        let done = self.node.run_commit().map(|_| ());
-        if let Err(error) = done.and_then(|()| self.node.journal.prepare().map(|_| ())) {
+        let result = self
+            .node
+            .run_commit()
+            .and_then(|_| self.node.journal.prepare());
+        if let Err(error) = result {
             self.fail(format!("the journal fails: {error}"));
         }
     }
@@ -199,14 +209,14 @@ impl Auditor {
     }
 
     fn fail(&mut self, what: String) {
-        self.found.error.get_or_insert(what);
+        self.recovered.error.get_or_insert(what);
     }
 
     fn open_channel(&mut self) -> ChannelKey {
-        self.channels += 1;
+        self.channel_count += 1;
         let key = ChannelKey {
             connection: CONNECTION,
-            channel: ChannelId::new(self.channels).expect("channels are numbered from 1"),
+            channel: ChannelId::new(self.channel_count).expect("channels are numbered from 1"),
         };
         self.execute(Command::ChannelOpened(key));
         key
@@ -295,7 +305,7 @@ impl Auditor {
     /// Publishes on each route to check that no binding of the fixed topology is lost.
     fn probe_routes(&mut self, key: ChannelKey) {
         for route in routes(self.level) {
-            let before = self.ready();
+            let before = self.ready_counts();
             let publish = Publish {
                 exchange: Name::from(route.exchange),
                 routing_key: Name::from(route.key),
@@ -305,7 +315,7 @@ impl Auditor {
                 body: vec![Bytes::from_static(b"!")],
             };
             self.request(key, Request::Publish(publish));
-            let after = self.ready();
+            let after = self.ready_counts();
             let reached: Vec<usize> = after
                 .iter()
                 .filter(|(queue, ready)| before.get(queue).is_none_or(|before| *ready > before))
@@ -324,20 +334,24 @@ impl Auditor {
                     route.exchange, route.key
                 ));
             }
-            for queue in queues(self.level) {
-                let purge = Request::QueuePurge {
-                    queue: Name::from(queue.name),
-                    nowait: true,
-                };
-                if queue.durable {
-                    self.request(key, purge);
-                }
+            self.purge_durable_queues(key);
+        }
+    }
+
+    fn purge_durable_queues(&mut self, key: ChannelKey) {
+        for queue in queues(self.level) {
+            let purge = Request::QueuePurge {
+                queue: Name::from(queue.name),
+                nowait: true,
+            };
+            if queue.durable {
+                self.request(key, purge);
             }
         }
     }
 
     /// Returns the number of ready messages in each queue, by the queue's index in [`QUEUES`].
-    fn ready(&self) -> BTreeMap<usize, u64> {
+    fn ready_counts(&self) -> BTreeMap<usize, u64> {
         self.node
             .shard
             .queues()

@@ -1,4 +1,6 @@
 //! A simulated client. It has one connection at a time, and each of its channels has a role.
+//!
+//! The client reports what it receives to the oracle, which is the reference model of the broker.
 
 use menzil_core::{ChannelKey, Reply};
 use menzil_model::{ChannelId, ConnectionId};
@@ -51,6 +53,7 @@ impl Client {
         let Some(connection) = self.connection else {
             return false;
         };
+        // Channel 0 carries only the end of the connection.
         let Some(id) = ChannelId::new(message.channel) else {
             return false;
         };
@@ -70,15 +73,7 @@ impl Client {
         }
         match message.method {
             ServerMethod::Reply(Reply::ChannelClosed) => {
-                if oracle.is_refused(key) {
-                    // Both sides closed the channel at once, and the broker's close was never sent.
-                    channel
-                        .pending
-                        .retain(|pending| *pending == RequestKind::Close);
-                }
-                channel.on_reply(&Reply::ChannelClosed, oracle);
-                oracle.record_reply(key, &Reply::ChannelClosed);
-                *channel = Channel::new(channel.number, channel.role);
+                handle_close_ok(channel, key, oracle);
             }
             ServerMethod::Reply(reply) => {
                 channel.on_reply(&reply, oracle);
@@ -90,11 +85,17 @@ impl Client {
                 redelivered,
                 body,
             } => {
-                let Some(content) = oracle.record_delivery(key, delivery_tag, redelivered, &body)
+                let Some(message_number) =
+                    oracle.record_delivery(key, delivery_tag, redelivered, &body)
                 else {
                     return true;
                 };
-                channel.on_delivery(consumer_tag.as_deref(), delivery_tag, content, oracle);
+                channel.on_delivery(
+                    consumer_tag.as_deref(),
+                    delivery_tag,
+                    message_number,
+                    oracle,
+                );
             }
             ServerMethod::Returned { body } => oracle.record_return(key, &body),
             ServerMethod::Confirm {
@@ -107,17 +108,33 @@ impl Client {
                 if why.is_empty() {
                     oracle.fail("a refusal without a reason".to_owned());
                 }
-                let is_closing = channel.state == State::Closing;
-                *channel = Channel::new(channel.number, channel.role);
-                if is_closing {
-                    // Both sides closed the channel at once; the client's close-ok is still due.
-                    channel.state = State::Closing;
-                    channel.pending.push_back(RequestKind::Close);
-                }
+                reset_after_channel_error(channel);
                 oracle.record_channel_error(key);
             }
             ServerMethod::ConnectionClosed => return false,
         }
         true
+    }
+}
+
+fn handle_close_ok(channel: &mut Channel, key: ChannelKey, oracle: &mut Oracle) {
+    if oracle.is_refused(key) {
+        // Both sides closed the channel at once, and the broker's close was never sent.
+        channel
+            .pending
+            .retain(|pending| *pending == RequestKind::Close);
+    }
+    channel.on_reply(&Reply::ChannelClosed, oracle);
+    oracle.record_reply(key, &Reply::ChannelClosed);
+    *channel = Channel::new(channel.number, channel.role);
+}
+
+fn reset_after_channel_error(channel: &mut Channel) {
+    let is_closing = channel.state == State::Closing;
+    *channel = Channel::new(channel.number, channel.role);
+    if is_closing {
+        // Both sides closed the channel at once; the client's close-ok is still due.
+        channel.state = State::Closing;
+        channel.pending.push_back(RequestKind::Close);
     }
 }

@@ -12,7 +12,7 @@ pub(crate) fn client_message(message: &ClientMessage) -> String {
         ClientMessage::OpenChannel(channel) => format!("opens {channel}"),
         ClientMessage::CloseChannel(channel) => format!("closes {channel}"),
         ClientMessage::Request(channel, request) => {
-            format!("on {channel}: {}", of_request(request))
+            format!("on {channel}: {}", format_request(request))
         }
         ClientMessage::CloseConnection => "closes the connection".to_owned(),
     }
@@ -24,13 +24,13 @@ pub(crate) fn of_command(command: &Command) -> String {
             "{}.{} {}",
             channel.connection,
             channel.channel.number(),
-            of_request(request)
+            format_request(request)
         ),
         Command::Fetched { queue, messages } => {
             let read: Vec<String> = messages
                 .iter()
                 .map(|(sequence, message)| {
-                    let message = message.as_deref().map(of_message);
+                    let message = message.as_deref().map(format_message);
                     format!("{sequence} {message:?}")
                 })
                 .collect();
@@ -40,11 +40,11 @@ pub(crate) fn of_command(command: &Command) -> String {
     }
 }
 
-fn of_request(request: &Request) -> String {
+fn format_request(request: &Request) -> String {
     match request {
         Request::Publish(publish) => format!(
             "publish {} to '{}' '{}' {:?}",
-            of_body(&publish.body),
+            format_body(&publish.body),
             publish.exchange,
             publish.routing_key,
             publish.properties.last(),
@@ -59,13 +59,13 @@ pub(crate) fn of_effect(effect: &Effect) -> String {
             "{}.{} after {after}: {}",
             to.connection,
             to.channel.number(),
-            of_output(output)
+            format_output(output)
         ),
         other => format!("{other:?}"),
     }
 }
 
-fn of_output(output: &Output) -> String {
+fn format_output(output: &Output) -> String {
     match output {
         Output::Deliver {
             consumer_tag,
@@ -75,7 +75,7 @@ fn of_output(output: &Output) -> String {
             properties: _,
         } => format!(
             "deliver {} to {consumer_tag} as {delivery_tag}, redelivered: {redelivered}",
-            of_message(message)
+            format_message(message)
         ),
         Output::GetOk {
             delivery_tag,
@@ -84,9 +84,9 @@ fn of_output(output: &Output) -> String {
             ..
         } => format!(
             "get-ok {} as {delivery_tag}, redelivered: {redelivered}",
-            of_message(message)
+            format_message(message)
         ),
-        Output::Return { message } => format!("return {}", of_message(message)),
+        Output::Return { message } => format!("return {}", format_message(message)),
         other => format!("{other:?}"),
     }
 }
@@ -98,17 +98,20 @@ pub(crate) fn server_method(method: &ServerMethod) -> String {
             redelivered,
             body,
             ..
-        } => format!("message {} as {delivery_tag} {redelivered}", of_body(body)),
-        ServerMethod::Returned { body } => format!("{} back", of_body(body)),
+        } => format!(
+            "message {} as {delivery_tag} {redelivered}",
+            format_body(body)
+        ),
+        ServerMethod::Returned { body } => format!("{} back", format_body(body)),
         other => format!("{other:?}"),
     }
 }
 
-fn of_message(message: &Message) -> String {
-    of_body(&message.body_parts().collect::<Vec<_>>())
+fn format_message(message: &Message) -> String {
+    format_body(&message.body_parts().collect::<Vec<_>>())
 }
 
-fn of_body(parts: &[Bytes]) -> String {
+fn format_body(parts: &[Bytes]) -> String {
     match body::verify_body(parts) {
         Ok((number, length)) => format!("{number} ({length} bytes)"),
         Err(error) => error,

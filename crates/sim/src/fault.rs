@@ -32,8 +32,8 @@ pub(crate) enum Fault {
 impl Fault {
     /// Picks a random fault. The weights are in the order of the match arms.
     pub(crate) fn any(prng: &mut Prng, is_short_of_space: bool) -> Self {
-        let full = if is_short_of_space { 60 } else { 3 };
-        match prng.weighted_index(&[6, 6, 3, 3, 2, 2, full, 4]) {
+        let disk_full_weight = if is_short_of_space { 60 } else { 3 };
+        match prng.weighted_index(&[6, 6, 3, 3, 2, 2, disk_full_weight, 4]) {
             0 => Self::PowerLoss,
             1 => Self::PowerLossAfter(prng.below(8)),
             2 => Self::Kill,
@@ -52,8 +52,8 @@ impl Fault {
 impl World {
     pub(crate) fn fault(&mut self, fault: Fault) {
         match fault {
-            Fault::PowerLoss => self.crash_and_restart(true),
-            Fault::PowerLossAfter(changes) => self.power_off_after(changes),
+            Fault::PowerLoss => self.cut_power_and_restart(),
+            Fault::PowerLossAfter(operations) => self.power_off_after(operations),
             Fault::Kill => self.crash_and_restart(false),
             Fault::CleanStop => self.stop_cleanly(),
             Fault::SyncFails(nth) => {
@@ -68,7 +68,7 @@ impl World {
                 self.disk.set_capacity(Some(self.disk.used() + left));
                 self.disk_full_until = Some(self.step_number() + steps);
             }
-            Fault::LeadershipLost if self.has_pending_io_fault => self.crash_and_restart(true),
+            Fault::LeadershipLost if self.has_pending_io_fault => self.cut_power_and_restart(),
             Fault::LeadershipLost => {
                 self.crashes += 1;
                 self.node = None;
@@ -76,6 +76,10 @@ impl World {
                 self.restart(false);
             }
         }
+    }
+
+    fn cut_power_and_restart(&mut self) {
+        self.crash_and_restart(true);
     }
 
     /// Kills the node or cuts its power, and restarts it.
@@ -101,10 +105,10 @@ impl World {
         self.disk_full_until = None;
     }
 
-    /// Cuts the power after `changes` more disk operations, during a commit or a checkpoint, and
+    /// Cuts the power after `operations` more disk operations, during a commit or a checkpoint, and
     /// restarts the node.
-    fn power_off_after(&mut self, changes: u64) {
-        self.disk.power_off_after(changes);
+    fn power_off_after(&mut self, operations: u64) {
+        self.disk.power_off_after(operations);
         if let Some(node) = &mut self.node {
             if self.prng.one_in(2) {
                 node.begin_checkpoint();
@@ -113,7 +117,7 @@ impl World {
             let _ = node.run_commit();
             let _ = node.install_checkpoint();
         }
-        self.crash_and_restart(true);
+        self.cut_power_and_restart();
     }
 
     /// Stops the node cleanly and restarts it. The power is sometimes cut in between, which must
@@ -138,7 +142,7 @@ impl World {
             Err(error) => {
                 self.trace
                     .record(format_args!("the clean stop fails: {error}"));
-                self.crash_and_restart(true);
+                self.cut_power_and_restart();
             }
         }
     }

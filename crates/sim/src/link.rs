@@ -91,11 +91,11 @@ impl Link {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        let waits = match &self.transport {
+        let awaits_commit = match &self.transport {
             Transport::Direct(direct) => !direct.outbox.is_empty(),
             Transport::Amqp(amqp) => amqp.awaits_commit(),
         };
-        !self.has_client_output() && !self.has_node_output() && !waits
+        !self.has_client_output() && !self.has_node_output() && !awaits_commit
     }
 
     /// Passes a random amount of the client's output to the node, as one socket read.
@@ -181,23 +181,27 @@ impl Direct {
             .to_node
             .drain(..count.min(self.to_node.len()))
             .collect();
-        commands.extend(outgoing.into_iter().map(|message| self.command(message)));
+        commands.extend(outgoing.into_iter().map(|message| self.to_command(message)));
         commands.into_iter().map(Task::Command).collect()
     }
 
-    fn key(&self, channel: u16) -> ChannelKey {
+    fn channel_key(&self, channel: u16) -> ChannelKey {
         ChannelKey {
             connection: self.id,
             channel: ChannelId::new(channel).expect("clients number channels from 1"),
         }
     }
 
-    fn command(&self, message: ClientMessage) -> Command {
+    fn to_command(&self, message: ClientMessage) -> Command {
         match message {
-            ClientMessage::OpenChannel(channel) => Command::ChannelOpened(self.key(channel)),
-            ClientMessage::CloseChannel(channel) => Command::ChannelClosed(self.key(channel)),
+            ClientMessage::OpenChannel(channel) => {
+                Command::ChannelOpened(self.channel_key(channel))
+            }
+            ClientMessage::CloseChannel(channel) => {
+                Command::ChannelClosed(self.channel_key(channel))
+            }
             ClientMessage::Request(channel, request) => Command::Request {
-                channel: self.key(channel),
+                channel: self.channel_key(channel),
                 request,
             },
             ClientMessage::CloseConnection => Command::ConnectionClosed {

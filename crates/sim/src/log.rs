@@ -22,27 +22,27 @@ pub(crate) struct NodeLog<'a> {
     /// Decides when the journal commits, which can happen between any two appends.
     prng: &'a mut Prng,
     /// See [`crate::node::NodeSettings::free_bytes_min`].
-    room_bytes: Option<u64>,
+    free_bytes_min: Option<u64>,
     /// Whether the journal committed during this batch.
     pub(crate) has_committed: bool,
     /// A fact held back by a planted bug.
-    held: Option<Fact>,
+    held_publish: Option<Fact>,
 }
 
 impl<'a> NodeLog<'a> {
     pub(crate) fn new(
         journal: &'a Journal<SimDisk>,
         sabotage: Option<Sabotage>,
-        room_bytes: Option<u64>,
+        free_bytes_min: Option<u64>,
         prng: &'a mut Prng,
     ) -> Self {
         Self {
             journal,
             sabotage,
             prng,
-            room_bytes,
+            free_bytes_min,
             has_committed: false,
-            held: None,
+            held_publish: None,
         }
     }
 
@@ -65,20 +65,20 @@ impl<'a> NodeLog<'a> {
     /// Writes the publish that [`Sabotage::SettleBeforePublish`] held back, if there is one. It is
     /// preceded by `settle` or by an empty settlement, whose index is returned.
     pub(crate) fn write_held_publish(&mut self, settle: Option<&Fact>) -> u64 {
-        let Some(held) = self.held.take() else {
-            return self.last();
+        let Some(held_publish) = self.held_publish.take() else {
+            return self.last_index();
         };
-        let filler = Fact::Settled {
+        let empty_settlement = Fact::Settled {
             queue: QueueId(0),
             ranges: Ranges::new(),
             why: RemovalReason::Acknowledged,
         };
-        let index = self.write(settle.unwrap_or(&filler), 0);
-        self.write(&held, 1);
+        let index = self.write(settle.unwrap_or(&empty_settlement), 0);
+        self.write(&held_publish, 1);
         index
     }
 
-    fn last(&self) -> u64 {
+    fn last_index(&self) -> u64 {
         self.journal.appended(SHARD)
     }
 
@@ -92,7 +92,7 @@ impl<'a> NodeLog<'a> {
             }
             (Some(Sabotage::PurgeLost), Fact::Settled { why, .. }) => *why == RemovalReason::Purged,
             (Some(Sabotage::SettleLost), Fact::Settled { why, .. }) => {
-                *why == RemovalReason::Acknowledged && self.last().is_multiple_of(4)
+                *why == RemovalReason::Acknowledged && self.last_index().is_multiple_of(4)
             }
             _ => false,
         }
@@ -119,7 +119,8 @@ impl<'a> NodeLog<'a> {
             (Some(Sabotage::DelayEarly), Fact::Published(published)) => {
                 let mut published = published.clone();
                 for entry in &mut published.entries {
-                    if entry.queue.is_store() {
+                    let is_delayed = entry.queue.is_store();
+                    if is_delayed {
                         // The sequence number of a delayed message holds its due time above the low
                         // 22 bits.
                         entry.sequence.0 -= EARLY_MS << 22;
@@ -133,8 +134,9 @@ impl<'a> NodeLog<'a> {
                 Some(vec![Fact::Published(published)])
             }
             (Some(Sabotage::OverflowLost), Fact::Group(facts)) => {
-                let kept: Vec<Fact> = facts.iter().filter(|f| !self.is_lost(f)).cloned().collect();
-                Some(vec![Fact::Group(kept)])
+                let remaining: Vec<Fact> =
+                    facts.iter().filter(|f| !self.is_lost(f)).cloned().collect();
+                Some(vec![Fact::Group(remaining)])
             }
             (Some(Sabotage::FanOutSplit), Fact::Published(published)) => {
                 let split = published.entries.iter().map(|entry| {
@@ -159,29 +161,29 @@ impl<'a> NodeLog<'a> {
 impl Log for NodeLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         if self.is_lost(fact) {
-            return self.last();
+            return self.last_index();
         }
         self.write_held_publish(None);
         if let Some(facts) = self.sabotage_fact(fact) {
-            return facts
-                .iter()
-                .map(|fact| self.write(fact, references))
-                .last()
-                .unwrap_or(0);
+            let mut last_index = 0;
+            for fact in &facts {
+                last_index = self.write(fact, references);
+            }
+            return last_index;
         }
         if self.sabotage == Some(Sabotage::SettleBeforePublish) && is_inline(fact) {
-            self.held = Some(fact.clone());
+            self.held_publish = Some(fact.clone());
             // The publish will get this index, because one settlement is written before it.
-            return self.last() + 2;
+            return self.last_index() + 2;
         }
         self.write(fact, references)
     }
 
     fn append_lazy(&mut self, fact: &Fact) -> u64 {
         if self.is_lost(fact) {
-            return self.last();
+            return self.last_index();
         }
-        if self.held.is_some() {
+        if self.held_publish.is_some() {
             return self.write_held_publish(Some(fact));
         }
         let position = self
@@ -206,8 +208,8 @@ impl Log for NodeLog<'_> {
     fn has_room(&self, bytes: u64) -> bool {
         self.sabotage == Some(Sabotage::RoomIgnored)
             || self
-                .room_bytes
-                .is_none_or(|room| self.journal.has_room(room.max(bytes)))
+                .free_bytes_min
+                .is_none_or(|bytes_min| self.journal.has_room(bytes_min.max(bytes)))
     }
 }
 
@@ -253,7 +255,8 @@ fn sabotage_delayed_routing(bug: Sabotage, facts: &[Fact]) -> Option<Vec<Fact>> 
     else {
         return None;
     };
-    if !queue.is_store() {
+    let was_delayed = queue.is_store();
+    if !was_delayed {
         return None;
     }
     let mut published = published.clone();

@@ -35,6 +35,12 @@ pub(crate) struct NodeSettings {
     pub(crate) free_bytes_min: Option<u64>,
 }
 
+impl NodeSettings {
+    fn open_log<'a>(&self, journal: &'a Journal<SimDisk>, prng: &'a mut Prng) -> NodeLog<'a> {
+        NodeLog::new(journal, self.bug, self.free_bytes_min, prng)
+    }
+}
+
 /// Messages to read for a queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Fetch {
@@ -47,7 +53,7 @@ pub(crate) type CommandObserver<'a> = dyn FnMut(&Shard, Option<&Command>, Vec<Ef
 
 /// A checkpoint that cannot be installed until its last record is committed.
 #[derive(Debug)]
-struct Frozen {
+struct PendingCheckpoint {
     freeze: Freeze,
     payload: Vec<u8>,
 }
@@ -58,7 +64,7 @@ pub(crate) struct Node {
     pub(crate) journal: Journal<SimDisk>,
     pub(crate) fetches: Vec<Fetch>,
     /// The checkpoint that is captured but not installed yet.
-    frozen: Option<Frozen>,
+    pending_checkpoint: Option<PendingCheckpoint>,
     /// The number of batches that the journal had written at the last checkpoint.
     batches_at_checkpoint: u64,
     requeue_at_tail: RequeueAtTail,
@@ -88,14 +94,14 @@ impl Node {
         });
         journal.finish_restoring_references();
         let mut prng = Prng::new(settings.seed ^ now);
-        let mut log = NodeLog::new(&journal, settings.bug, settings.free_bytes_min, &mut prng);
+        let mut log = settings.open_log(&journal, &mut prng);
         shard.start(now, &Name::from("/"), &mut log);
         drop(log);
         Ok(Self {
             shard,
             journal,
             fetches: Vec::new(),
-            frozen: None,
+            pending_checkpoint: None,
             batches_at_checkpoint: 0,
             requeue_at_tail: RequeueAtTail::default(),
             prng,
@@ -111,31 +117,26 @@ impl Node {
         self.journal.appended(SHARD)
     }
 
-    /// Executes the commands from one socket read, and passes their effects to `listener`.
+    /// Executes the commands from one socket read, and passes their effects to `observer`.
     /// Consecutive acknowledgements are executed together. Returns whether the journal committed
     /// during the batch.
     pub(crate) fn run_batch(
         &mut self,
         now: u64,
         commands: Vec<Command>,
-        listener: &mut CommandObserver<'_>,
+        observer: &mut CommandObserver<'_>,
     ) -> bool {
-        let mut log = NodeLog::new(
-            &self.journal,
-            self.settings.bug,
-            self.settings.free_bytes_min,
-            &mut self.prng,
-        );
+        let mut log = self.settings.open_log(&self.journal, &mut self.prng);
         let mut commands = commands.into_iter().peekable();
         while let Some(command) = commands.next() {
-            listener(&self.shard, Some(&command), Vec::new());
+            observer(&self.shard, Some(&command), Vec::new());
             let mut effects = Vec::new();
             if let Some((channel, first)) = single_ack(&command) {
                 let mut tags = vec![first];
                 while let Some((next, tag)) = commands.peek().and_then(single_ack)
                     && next == channel
                 {
-                    listener(&self.shard, commands.next().as_ref(), Vec::new());
+                    observer(&self.shard, commands.next().as_ref(), Vec::new());
                     tags.push(tag);
                 }
                 self.shard
@@ -147,8 +148,8 @@ impl Node {
                 let command = sabotage_rejection(self.settings.bug, command);
                 self.shard.execute(now, command, &mut log, &mut effects);
             }
-            note_fetches(&mut self.fetches, &effects);
-            listener(&self.shard, None, effects);
+            collect_fetches(&mut self.fetches, &effects);
+            observer(&self.shard, None, effects);
         }
         self.shard.finish(&mut log);
         log.has_committed
@@ -162,26 +163,16 @@ impl Node {
 
     /// Runs the shard's due timers.
     pub(crate) fn run_timers(&mut self, now: u64) -> Vec<Effect> {
-        let mut log = NodeLog::new(
-            &self.journal,
-            self.settings.bug,
-            self.settings.free_bytes_min,
-            &mut self.prng,
-        );
+        let mut log = self.settings.open_log(&self.journal, &mut self.prng);
         let mut effects = Vec::new();
         self.shard.expire(now, &mut log, &mut effects);
-        note_fetches(&mut self.fetches, &effects);
+        collect_fetches(&mut self.fetches, &effects);
         effects
     }
 
     /// Sets or clears the policy. Returns the record index of the change, if there was one.
     pub(crate) fn set_policy(&mut self, now: u64, limit: Option<u64>) -> Option<u64> {
-        let mut log = NodeLog::new(
-            &self.journal,
-            self.settings.bug,
-            self.settings.free_bytes_min,
-            &mut self.prng,
-        );
+        let mut log = self.settings.open_log(&self.journal, &mut self.prng);
         let mut effects = Vec::new();
         let shard = &mut self.shard;
         let index = if let Some(limit) = limit {
@@ -189,23 +180,23 @@ impl Node {
             shard.set_policy(now, policy, &mut log, &mut effects).ok()
         } else {
             let name = Name::from(policy::POLICY);
-            // This is an ordinary policy, not an operator policy.
-            shard.clear_policy(now, &name, false, &mut log, &mut effects)
+            let is_operator_policy = false;
+            shard.clear_policy(now, &name, is_operator_policy, &mut log, &mut effects)
         };
         debug_assert!(effects.is_empty(), "nobody hears of a policy");
         index
     }
 
-    /// Reads one message of a fetch. `number` counts the reads, so that planted bugs can affect
+    /// Reads one message of a fetch. `read_count` counts the reads, so that planted bugs can affect
     /// only some.
     pub(crate) fn read(
         &self,
         fetch: &Fetch,
         wanted: &FetchRequest,
-        number: u64,
+        read_count: u64,
     ) -> Result<Arc<Message>, String> {
         let mut origin = wanted.origin;
-        if self.settings.bug == Some(Sabotage::FetchSwapped) && number.is_multiple_of(5) {
+        if self.settings.bug == Some(Sabotage::FetchSwapped) && read_count.is_multiple_of(5) {
             let others = self
                 .fetches
                 .iter()
@@ -219,7 +210,7 @@ impl Node {
             }
         }
         let mut chunks: Vec<u64> = wanted.chunks.indexes().collect();
-        if self.settings.bug == Some(Sabotage::ChunkMissing) && number.is_multiple_of(3) {
+        if self.settings.bug == Some(Sabotage::ChunkMissing) && read_count.is_multiple_of(3) {
             chunks.pop();
         }
         let message = read_message(&self.journal, origin, &chunks)?;
@@ -231,15 +222,10 @@ impl Node {
 
     /// Freezes the state for a checkpoint, unless one is already pending.
     pub(crate) fn begin_checkpoint(&mut self) {
-        if self.frozen.is_some() {
+        if self.pending_checkpoint.is_some() {
             return;
         }
-        let mut log = NodeLog::new(
-            &self.journal,
-            self.settings.bug,
-            self.settings.free_bytes_min,
-            &mut self.prng,
-        );
+        let mut log = self.settings.open_log(&self.journal, &mut self.prng);
         self.shard.finish(&mut log);
         drop(log);
         let mut payload = Vec::new();
@@ -253,7 +239,7 @@ impl Node {
         if self.settings.bug == Some(Sabotage::CheckpointUncommitted) {
             freeze = freeze_at(freeze, self.committed());
         }
-        self.frozen = Some(Frozen { freeze, payload });
+        self.pending_checkpoint = Some(PendingCheckpoint { freeze, payload });
     }
 
     /// Releases half of the records that are still needed, for a planted bug.
@@ -280,15 +266,17 @@ impl Node {
     /// Installs the pending checkpoint if its records are committed. Returns whether it did.
     pub(crate) fn install_checkpoint(&mut self) -> Result<bool, String> {
         let committed = self.committed();
-        let Some(frozen) = self
-            .frozen
-            .take_if(|frozen| frozen.freeze.index() <= committed)
+        let Some(pending_checkpoint) = self
+            .pending_checkpoint
+            .take_if(|pending_checkpoint| pending_checkpoint.freeze.index() <= committed)
         else {
             return Ok(false);
         };
-        let payload: &[&[u8]] = &[&frozen.payload];
+        let payload: &[&[u8]] = &[&pending_checkpoint.payload];
         self.batches_at_checkpoint = self.journal.counters().batches;
-        let result = self.journal.install_checkpoint(frozen.freeze, payload);
+        let result = self
+            .journal
+            .install_checkpoint(pending_checkpoint.freeze, payload);
         match result {
             Ok(()) => Ok(true),
             Err(CheckpointError::Full | CheckpointError::Older { .. }) => Ok(false),
@@ -311,12 +299,7 @@ impl Node {
 
     /// Stops the node cleanly.
     pub(crate) fn stop(mut self) -> Result<(), StorageError> {
-        let mut log = NodeLog::new(
-            &self.journal,
-            self.settings.bug,
-            self.settings.free_bytes_min,
-            &mut self.prng,
-        );
+        let mut log = self.settings.open_log(&self.journal, &mut self.prng);
         self.shard.stop(&mut log);
         drop(log);
         self.journal.finish()
@@ -341,7 +324,7 @@ fn single_ack(command: &Command) -> Option<(ChannelKey, DeliveryTag)> {
     Some((*channel, *delivery_tag))
 }
 
-fn note_fetches(fetches: &mut Vec<Fetch>, effects: &[Effect]) {
+fn collect_fetches(fetches: &mut Vec<Fetch>, effects: &[Effect]) {
     for effect in effects {
         if let Effect::Fetch { queue, wanted, .. } = effect {
             fetches.push(Fetch {
@@ -359,7 +342,7 @@ pub(crate) fn read_message(
     chunks: &[u64],
 ) -> Result<Arc<Message>, String> {
     let record = read_record(journal, origin.index)?;
-    let published = published(record, origin.part).ok_or("the record holds no message")?;
+    let published = extract_publish(record, origin.part).ok_or("the record holds no message")?;
     let message = published.message.ok_or("the record holds no content")?;
     if chunks.is_empty() {
         return Ok(message);
@@ -397,8 +380,8 @@ fn sabotage_rejection(sabotage: Option<Sabotage>, mut command: Command) -> Comma
 
 /// Removes a message's headers, for [`Sabotage::GroupForgotten`].
 fn without_headers(message: &Message) -> Message {
-    let properties =
-        Properties::parse(Properties::split(message.properties()).1).unwrap_or_default();
+    let (_, encoded) = Properties::split(message.properties());
+    let properties = Properties::parse(encoded).unwrap_or_default();
     let mut bytes = Vec::new();
     Properties {
         headers: None,
@@ -423,7 +406,7 @@ fn read_record(journal: &Journal<SimDisk>, index: u64) -> Result<Fact, String> {
 }
 
 /// Extracts the publish at position `part` of a record, which may be a group of facts.
-fn published(record: Fact, part: u32) -> Option<Published> {
+fn extract_publish(record: Fact, part: u32) -> Option<Published> {
     match record {
         Fact::Published(published) if part == 0 => Some(published),
         Fact::Group(facts) => match facts.into_iter().nth(usize::try_from(part).ok()?) {

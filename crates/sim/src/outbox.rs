@@ -45,33 +45,33 @@ impl Outbox {
         committed: u64,
         out: &mut VecDeque<ServerMessage>,
     ) -> u64 {
-        let mut drained = 0;
+        let mut released_bytes = 0;
         for (channel, outputs) in &mut self.channels {
-            let mut is_held = false;
-            let mut kept = VecDeque::new();
+            let mut is_blocked = false;
+            let mut waiting = VecDeque::new();
             for (after, output) in std::mem::take(outputs) {
-                if is_held || after > committed {
+                if is_blocked || after > committed {
                     // Later output may overtake a waiting confirm, but nothing else.
-                    is_held |= !matches!(output, Output::Confirm { .. });
-                    kept.push_back((after, output));
+                    is_blocked |= !matches!(output, Output::Confirm { .. });
+                    waiting.push_back((after, output));
                     continue;
                 }
                 if let Output::Deliver { message, .. } | Output::GetOk { message, .. } = &output {
-                    drained += credit_bytes(message);
+                    released_bytes += credit_bytes(message);
                 }
                 if matches!(
                     output,
                     Output::Reply(Reply::ChannelClosed) | Output::Refused { .. }
                 ) {
                     // No output may follow a channel's close, not even pending confirms.
-                    kept.clear();
+                    waiting.clear();
                 }
                 out.push_back(ServerMessage {
                     channel: *channel,
                     method: server_method(&output),
                 });
             }
-            *outputs = kept;
+            *outputs = waiting;
         }
         while let Some((after, _)) = self.connection.front() {
             if *after > committed {
@@ -83,7 +83,7 @@ impl Outbox {
                 method: ServerMethod::ConnectionClosed,
             });
         }
-        drained
+        released_bytes
     }
 }
 

@@ -33,11 +33,12 @@ impl Recovery {
             && self.prng.one_in(8)
             && let Fact::Published(published) = &fact
         {
-            let mut again = published.clone();
-            for entry in &mut again.entries {
+            // This planted bug applies the publish a second time, with other sequence numbers.
+            let mut duplicate = published.clone();
+            for entry in &mut duplicate.entries {
                 entry.sequence.0 += 1_000_000;
             }
-            self.shard.apply(index, Fact::Published(again));
+            self.shard.apply(index, Fact::Published(duplicate));
         }
         self.shard.apply(index, fact);
         Ok(())

@@ -109,44 +109,8 @@ pub(crate) struct Scenario {
 impl Scenario {
     pub(crate) fn new(settings: &Settings, prng: &mut Prng) -> Self {
         let chunk_bytes = prng.pick(&[1024, 4096]);
-        let shard = ShardSettings {
-            reply_bytes_max: 64 << 20,
-            content_bytes_max: prng.pick(&[0, 0, 4000, 1 << 20]),
-            index_page_entries: prng.pick(&[1, 4, 4, 64]),
-            index_bytes_max: prng.pick(&[0, 0, 200, 1 << 20]),
-            scratch: Some(MemoryScratch::shared()),
-            credit_bytes: prng.pick(&[500, 4000, 1 << 20]),
-            transaction_bytes_max: 1 << 20,
-            chunk_bytes,
-            consumers_per_channel_max: 100,
-            dead_letter_counts_client_headers: false,
-            ..ShardSettings::default()
-        };
-        let journal = Options {
-            segment_bytes: prng.pick(&[16 << 10, 16 << 10, 64 << 10]),
-            record_bytes_max: 1 << 20,
-            checkpoint_reserve_bytes: 8 << 10,
-            prepared_segments: 2,
-            spare_segments_max: 2,
-            log_reserve_bytes: 8 << 10,
-            evacuation_reserve_bytes: 4 << 10,
-            evacuate_below_percent: 90,
-            evacuate_age_segments: 1,
-            evacuate_bytes: 8 << 10,
-            ..Options::default()
-        };
-        // A publish requires enough free space for the chunks of the largest message and their
-        // overhead.
-        let room_bytes = Some(12_000);
         Self {
-            node: NodeSettings {
-                shard,
-                journal,
-                bug: settings.sabotage,
-                seed: settings.seed,
-                free_bytes_min: room_bytes,
-                feature_level: settings.later,
-            },
+            node: random_node_settings(settings, chunk_bytes, prng),
             chunk_bytes,
             uses_amqp: !prng.one_in(3),
             large_bytes: 9000,
@@ -169,5 +133,45 @@ impl Scenario {
             commit_weight: prng.pick(&[1, 5, 20]),
             client_action_weight: prng.pick(&[5, 15, 30]),
         }
+    }
+}
+
+fn random_node_settings(settings: &Settings, chunk_bytes: usize, prng: &mut Prng) -> NodeSettings {
+    let shard = ShardSettings {
+        reply_bytes_max: 64 << 20,
+        content_bytes_max: prng.pick(&[0, 0, 4000, 1 << 20]),
+        index_page_entries: prng.pick(&[1, 4, 4, 64]),
+        index_bytes_max: prng.pick(&[0, 0, 200, 1 << 20]),
+        scratch: Some(MemoryScratch::shared()),
+        credit_bytes: prng.pick(&[500, 4000, 1 << 20]),
+        transaction_bytes_max: 1 << 20,
+        chunk_bytes,
+        consumers_per_channel_max: 100,
+        dead_letter_counts_client_headers: false,
+        ..ShardSettings::default()
+    };
+    let journal = Options {
+        segment_bytes: prng.pick(&[16 << 10, 16 << 10, 64 << 10]),
+        record_bytes_max: 1 << 20,
+        checkpoint_reserve_bytes: 8 << 10,
+        prepared_segments: 2,
+        spare_segments_max: 2,
+        log_reserve_bytes: 8 << 10,
+        evacuation_reserve_bytes: 4 << 10,
+        evacuate_below_percent: 90,
+        evacuate_age_segments: 1,
+        evacuate_bytes: 8 << 10,
+        ..Options::default()
+    };
+    // A publish requires enough free space for the chunks of the largest message and their
+    // overhead.
+    let free_bytes_min = Some(12_000);
+    NodeSettings {
+        shard,
+        journal,
+        bug: settings.sabotage,
+        seed: settings.seed,
+        free_bytes_min,
+        feature_level: settings.later,
     }
 }

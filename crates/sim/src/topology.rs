@@ -2,9 +2,9 @@
 //! deletes. The oracle tracks each message in these queues. Randomly declared and deleted resources
 //! are modelled in `oracle::dynamic_topology`.
 
-use menzil_core::{ExchangeDeclare, QueueBind, QueueDeclare, Request};
-use menzil_model::table::TableBuilder;
-use menzil_model::{Name, Table, Value};
+mod requests;
+
+pub(crate) use requests::declarations;
 
 /// The settings of a queue in the fixed topology.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +47,41 @@ impl QueueSpec {
 
 /// Index of a queue in [`QUEUES`].
 pub(crate) type QueueNumber = usize;
+
+// The index of each queue in `QUEUES`. A source sends its dead letters to the matching target.
+const DURABLE_A: QueueNumber = 0;
+const DURABLE_B: QueueNumber = 1;
+const DURABLE_C: QueueNumber = 2;
+const TRANSIENT: QueueNumber = 3;
+const EXPIRING: QueueNumber = 4;
+const LENGTH_LIMITED: QueueNumber = 5;
+const BYTE_LIMITED: QueueNumber = 6;
+const REJECTING: QueueNumber = 7;
+const TRANSIENT_LIMITED: QueueNumber = 8;
+const EXPIRY_SOURCE: QueueNumber = 9;
+const OVERFLOW_SOURCE: QueueNumber = 10;
+const REJECTION_SOURCE: QueueNumber = 11;
+const AT_LEAST_ONCE_SOURCE: QueueNumber = 12;
+const PRIORITY: QueueNumber = 13;
+const PRIORITY_SOURCE: QueueNumber = 14;
+const EXPIRY_TARGET: QueueNumber = 15;
+const OVERFLOW_TARGET: QueueNumber = 16;
+const REJECTION_TARGET_A: QueueNumber = 17;
+const REJECTION_TARGET_B: QueueNumber = 18;
+const AT_LEAST_ONCE_TARGET: QueueNumber = 19;
+const PRIORITY_TARGET: QueueNumber = 20;
+const SECOND_EXPIRY_TARGET: QueueNumber = 21;
+const DELAYED_A: QueueNumber = 22;
+const DELAYED_B: QueueNumber = 23;
+const DELAYED_REJECTING: QueueNumber = 24;
+const DELIVERY_LIMIT_SOURCE: QueueNumber = 25;
+const GROUPED: QueueNumber = 26;
+const GROUPED_SOURCE: QueueNumber = 27;
+const DEDUPLICATING: QueueNumber = 28;
+const POLICY_SOURCE: QueueNumber = 29;
+const DELIVERY_LIMIT_TARGET: QueueNumber = 30;
+const GROUPED_TARGET: QueueNumber = 31;
+const POLICY_TARGET: QueueNumber = 32;
 
 /// A durable queue without arguments, which supplies the defaults for [`QUEUES`].
 const PLAIN: QueueSpec = QueueSpec {
@@ -116,24 +151,24 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "e0",
         ttl_ms: Some(400),
-        dead_letter_queues: &[15],
+        dead_letter_queues: &[EXPIRY_TARGET],
         ..PLAIN
     },
     QueueSpec {
         name: "m0",
         length_max: Some(6),
-        dead_letter_queues: &[16],
+        dead_letter_queues: &[OVERFLOW_TARGET],
         ..PLAIN
     },
     QueueSpec {
         name: "r0",
-        dead_letter_queues: &[17, 18],
+        dead_letter_queues: &[REJECTION_TARGET_A, REJECTION_TARGET_B],
         ..PLAIN
     },
     QueueSpec {
         name: "s0",
         ttl_ms: Some(300),
-        dead_letter_queues: &[19],
+        dead_letter_queues: &[AT_LEAST_ONCE_TARGET],
         at_least_once: true,
         ..PLAIN
     },
@@ -145,13 +180,13 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "p1",
         priority_max: 2,
-        dead_letter_queues: &[20],
+        dead_letter_queues: &[PRIORITY_TARGET],
         ..PLAIN
     },
     QueueSpec {
         name: "g0",
         ttl_ms: Some(500),
-        dead_letter_queues: &[21],
+        dead_letter_queues: &[SECOND_EXPIRY_TARGET],
         ..PLAIN
     },
     QueueSpec {
@@ -201,7 +236,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "v0",
         delivery_limit: Some(1),
-        dead_letter_queues: &[30],
+        dead_letter_queues: &[DELIVERY_LIMIT_TARGET],
         ..PLAIN
     },
     QueueSpec {
@@ -213,7 +248,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
         name: "k1",
         is_grouped: true,
         delivery_limit: Some(2),
-        dead_letter_queues: &[31],
+        dead_letter_queues: &[GROUPED_TARGET],
         ..PLAIN
     },
     QueueSpec {
@@ -224,7 +259,7 @@ pub(crate) static QUEUES: [QueueSpec; 33] = [
     QueueSpec {
         name: "q0",
         policy_length_limit: Some(2),
-        dead_letter_queues: &[32],
+        dead_letter_queues: &[POLICY_TARGET],
         ..PLAIN
     },
     QueueSpec {
@@ -283,54 +318,93 @@ pub(crate) const BASE_ROUTE_COUNT: usize = 20;
 
 /// The routes on which clients publish. A route that is listed twice is picked twice as often.
 pub(crate) static ROUTES: [Route; 45] = [
-    route("", "d0", &[0]),
-    route("", "d1", &[1]),
-    route("", "d2", &[2]),
-    route("", "t0", &[3]),
-    route("", "ttl0", &[4]),
-    route("", "lim0", &[5]),
-    route("", "lim0", &[5]),
-    route("", "limb", &[6]),
-    route("", "rej0", &[7]),
-    route("", "t1", &[8]),
-    route("fan", "any", &[0, 1, 2, 3]),
-    route("fan", "", &[0, 1, 2, 3]),
-    route("direct", "l", &[0, 5]),
-    route("direct", "r", &[1, 7]),
-    route("direct", "all", &[0, 1, 2, 3, 4, 5, 6, 7, 8]),
-    route("topic", "a.b", &[1, 2, 4]),
-    route("topic", "a.x", &[1]),
-    route("topic", "x.b", &[2, 4]),
+    route("", "d0", &[DURABLE_A]),
+    route("", "d1", &[DURABLE_B]),
+    route("", "d2", &[DURABLE_C]),
+    route("", "t0", &[TRANSIENT]),
+    route("", "ttl0", &[EXPIRING]),
+    route("", "lim0", &[LENGTH_LIMITED]),
+    route("", "lim0", &[LENGTH_LIMITED]),
+    route("", "limb", &[BYTE_LIMITED]),
+    route("", "rej0", &[REJECTING]),
+    route("", "t1", &[TRANSIENT_LIMITED]),
+    route("fan", "any", &[DURABLE_A, DURABLE_B, DURABLE_C, TRANSIENT]),
+    route("fan", "", &[DURABLE_A, DURABLE_B, DURABLE_C, TRANSIENT]),
+    route("direct", "l", &[DURABLE_A, LENGTH_LIMITED]),
+    route("direct", "r", &[DURABLE_B, REJECTING]),
+    route(
+        "direct",
+        "all",
+        &[
+            DURABLE_A,
+            DURABLE_B,
+            DURABLE_C,
+            TRANSIENT,
+            EXPIRING,
+            LENGTH_LIMITED,
+            BYTE_LIMITED,
+            REJECTING,
+            TRANSIENT_LIMITED,
+        ],
+    ),
+    route("topic", "a.b", &[DURABLE_B, DURABLE_C, EXPIRING]),
+    route("topic", "a.x", &[DURABLE_B]),
+    route("topic", "x.b", &[DURABLE_C, EXPIRING]),
     Route {
         is_atomic: true,
-        ..route("atom", "k", &[2, 7])
+        ..route("atom", "k", &[DURABLE_C, REJECTING])
     },
-    route("fan2", "x", &[0, 1, 2, 3, 4]),
-    route("", "e0", &[9]),
-    route("", "m0", &[10]),
-    route("", "r0", &[11]),
-    route("", "s0", &[12]),
-    route("", "p0", &[13]),
-    route("", "p0", &[13]),
-    route("", "p1", &[14]),
-    route("", "m0", &[10]),
-    route("mix", "x", &[0, 9, 10]),
-    route("mix", "y", &[11, 12]),
-    route("mix", "z", &[9, 10, 11, 12, 13, 14]),
-    route("late", "a", &[22]),
-    route("late", "b", &[23, 24]),
-    route("late", "c", &[22, 23, 24]),
-    route("slow", "", &[22, 24]),
-    route("", "l0", &[22]),
-    route("", "v0", &[25]),
-    route("", "k0", &[26]),
-    route("", "k0", &[26]),
-    route("", "k1", &[27]),
-    route("", DEDUPLICATING_QUEUE, &[28]),
-    route("", DEDUPLICATING_QUEUE, &[28]),
-    route("", "q0", &[29]),
-    route("", "q0", &[29]),
-    route("mix", "w", &[1, 25, 26, 27, 29]),
+    route(
+        "fan2",
+        "x",
+        &[DURABLE_A, DURABLE_B, DURABLE_C, TRANSIENT, EXPIRING],
+    ),
+    route("", "e0", &[EXPIRY_SOURCE]),
+    route("", "m0", &[OVERFLOW_SOURCE]),
+    route("", "r0", &[REJECTION_SOURCE]),
+    route("", "s0", &[AT_LEAST_ONCE_SOURCE]),
+    route("", "p0", &[PRIORITY]),
+    route("", "p0", &[PRIORITY]),
+    route("", "p1", &[PRIORITY_SOURCE]),
+    route("", "m0", &[OVERFLOW_SOURCE]),
+    route("mix", "x", &[DURABLE_A, EXPIRY_SOURCE, OVERFLOW_SOURCE]),
+    route("mix", "y", &[REJECTION_SOURCE, AT_LEAST_ONCE_SOURCE]),
+    route(
+        "mix",
+        "z",
+        &[
+            EXPIRY_SOURCE,
+            OVERFLOW_SOURCE,
+            REJECTION_SOURCE,
+            AT_LEAST_ONCE_SOURCE,
+            PRIORITY,
+            PRIORITY_SOURCE,
+        ],
+    ),
+    route("late", "a", &[DELAYED_A]),
+    route("late", "b", &[DELAYED_B, DELAYED_REJECTING]),
+    route("late", "c", &[DELAYED_A, DELAYED_B, DELAYED_REJECTING]),
+    route("slow", "", &[DELAYED_A, DELAYED_REJECTING]),
+    route("", "l0", &[DELAYED_A]),
+    route("", "v0", &[DELIVERY_LIMIT_SOURCE]),
+    route("", "k0", &[GROUPED]),
+    route("", "k0", &[GROUPED]),
+    route("", "k1", &[GROUPED_SOURCE]),
+    route("", DEDUPLICATING_QUEUE, &[DEDUPLICATING]),
+    route("", DEDUPLICATING_QUEUE, &[DEDUPLICATING]),
+    route("", "q0", &[POLICY_SOURCE]),
+    route("", "q0", &[POLICY_SOURCE]),
+    route(
+        "mix",
+        "w",
+        &[
+            DURABLE_B,
+            DELIVERY_LIMIT_SOURCE,
+            GROUPED,
+            GROUPED_SOURCE,
+            POLICY_SOURCE,
+        ],
+    ),
 ];
 
 /// The name and type of each exchange.
@@ -351,53 +425,53 @@ const DEAD_LETTER_EXCHANGE: &str = "dead";
 
 /// The exchange, binding key and queue of each binding.
 const BINDINGS: [(&str, &str, QueueNumber); 47] = [
-    ("fan", "", 0),
-    ("fan", "", 1),
-    ("fan", "", 2),
-    ("fan", "", 3),
-    ("direct", "l", 0),
-    ("direct", "l", 5),
-    ("direct", "r", 1),
-    ("direct", "r", 7),
-    ("direct", "all", 0),
-    ("direct", "all", 1),
-    ("direct", "all", 2),
-    ("direct", "all", 3),
-    ("direct", "all", 4),
-    ("direct", "all", 5),
-    ("direct", "all", 6),
-    ("direct", "all", 7),
-    ("direct", "all", 8),
-    ("topic", "a.#", 1),
-    ("topic", "*.b", 2),
-    ("topic", "#.b", 4),
-    ("atom", "", 2),
-    ("atom", "", 7),
-    ("fan2", "", 4),
-    ("mix", "x", 0),
-    ("mix", "x", 9),
-    ("mix", "x", 10),
-    ("mix", "y", 11),
-    ("mix", "y", 12),
-    ("mix", "z", 9),
-    ("mix", "z", 10),
-    ("mix", "z", 11),
-    ("mix", "z", 12),
-    ("mix", "z", 13),
-    ("mix", "z", 14),
-    ("late", "a", 22),
-    ("late", "b", 23),
-    ("late", "b", 24),
-    ("late", "c", 22),
-    ("late", "c", 23),
-    ("late", "c", 24),
-    ("slow", "", 22),
-    ("slow", "", 24),
-    ("mix", "w", 1),
-    ("mix", "w", 25),
-    ("mix", "w", 26),
-    ("mix", "w", 27),
-    ("mix", "w", 29),
+    ("fan", "", DURABLE_A),
+    ("fan", "", DURABLE_B),
+    ("fan", "", DURABLE_C),
+    ("fan", "", TRANSIENT),
+    ("direct", "l", DURABLE_A),
+    ("direct", "l", LENGTH_LIMITED),
+    ("direct", "r", DURABLE_B),
+    ("direct", "r", REJECTING),
+    ("direct", "all", DURABLE_A),
+    ("direct", "all", DURABLE_B),
+    ("direct", "all", DURABLE_C),
+    ("direct", "all", TRANSIENT),
+    ("direct", "all", EXPIRING),
+    ("direct", "all", LENGTH_LIMITED),
+    ("direct", "all", BYTE_LIMITED),
+    ("direct", "all", REJECTING),
+    ("direct", "all", TRANSIENT_LIMITED),
+    ("topic", "a.#", DURABLE_B),
+    ("topic", "*.b", DURABLE_C),
+    ("topic", "#.b", EXPIRING),
+    ("atom", "", DURABLE_C),
+    ("atom", "", REJECTING),
+    ("fan2", "", EXPIRING),
+    ("mix", "x", DURABLE_A),
+    ("mix", "x", EXPIRY_SOURCE),
+    ("mix", "x", OVERFLOW_SOURCE),
+    ("mix", "y", REJECTION_SOURCE),
+    ("mix", "y", AT_LEAST_ONCE_SOURCE),
+    ("mix", "z", EXPIRY_SOURCE),
+    ("mix", "z", OVERFLOW_SOURCE),
+    ("mix", "z", REJECTION_SOURCE),
+    ("mix", "z", AT_LEAST_ONCE_SOURCE),
+    ("mix", "z", PRIORITY),
+    ("mix", "z", PRIORITY_SOURCE),
+    ("late", "a", DELAYED_A),
+    ("late", "b", DELAYED_B),
+    ("late", "b", DELAYED_REJECTING),
+    ("late", "c", DELAYED_A),
+    ("late", "c", DELAYED_B),
+    ("late", "c", DELAYED_REJECTING),
+    ("slow", "", DELAYED_A),
+    ("slow", "", DELAYED_REJECTING),
+    ("mix", "w", DURABLE_B),
+    ("mix", "w", DELIVERY_LIMIT_SOURCE),
+    ("mix", "w", GROUPED),
+    ("mix", "w", GROUPED_SOURCE),
+    ("mix", "w", POLICY_SOURCE),
 ];
 
 /// Selects the features and the part of the topology that a run uses, from 0 to 2.
@@ -420,125 +494,9 @@ pub(crate) fn queue_number(name: &[u8]) -> Option<QueueNumber> {
         .position(|queue| queue.name.as_bytes() == name)
 }
 
-/// Returns the requests that declare the topology. They can be repeated at any time.
-pub(crate) fn declarations(level: FeatureLevel) -> Vec<Request> {
-    let mut requests = Vec::new();
-    for (name, kind) in EXCHANGES.into_iter().take(EXCHANGE_COUNTS[level]) {
-        let (argument, value) = match name {
-            "atom" => ("atomic-routing", Value::Bool(true)),
-            "late" => ("x-delayed-type", Value::LongString(b"direct")),
-            "slow" => ("x-delayed", Value::Bool(true)),
-            _ => ("", Value::Void),
-        };
-        let arguments = if argument.is_empty() {
-            Table::empty()
-        } else {
-            TableBuilder::new().field(argument, value).build()
-        };
-        requests.push(Request::ExchangeDeclare(ExchangeDeclare {
-            exchange: Name::from(name),
-            kind: Name::from(kind),
-            passive: false,
-            durable: true,
-            auto_delete: false,
-            internal: false,
-            nowait: false,
-            arguments,
-        }));
-    }
-    requests.extend(
-        queues(level)
-            .iter()
-            .map(|queue| Request::QueueDeclare(declare(queue))),
-    );
-    for (exchange, key, queue) in BINDINGS.into_iter().take(BINDING_COUNTS[level]) {
-        requests.push(bind(exchange, key, queue));
-    }
-    for queue in queues(level) {
-        for target in queue.dead_letter_queues {
-            requests.push(bind(DEAD_LETTER_EXCHANGE, queue.name, *target));
-        }
-    }
-    // This request must come last, because it tells the oracle that the topology is complete.
-    requests.push(Request::ExchangeBind(menzil_core::ExchangeBind {
-        destination: Name::from("fan"),
-        source: Name::from("fan2"),
-        routing_key: Name::empty(),
-        nowait: false,
-        arguments: Table::empty(),
-    }));
-    requests
-}
-
-fn bind(exchange: &'static str, key: &'static str, queue: QueueNumber) -> Request {
-    Request::QueueBind(QueueBind {
-        queue: Name::from(QUEUES[queue].name),
-        exchange: Name::from(exchange),
-        routing_key: Name::from(key),
-        nowait: false,
-        arguments: Table::empty(),
-    })
-}
-
 /// Returns the queue that dead-letters into `target`.
 pub(crate) fn dead_letter_source(target: QueueNumber) -> Option<QueueNumber> {
     QUEUES
         .iter()
         .position(|queue| queue.dead_letter_queues.contains(&target))
-}
-
-fn declare(queue: &QueueSpec) -> QueueDeclare {
-    let mut arguments = TableBuilder::new();
-    let number = |value: u64| Value::I64(i64::try_from(value).unwrap_or(i64::MAX));
-    if let Some(ttl) = queue.ttl_ms {
-        arguments = arguments.field("x-message-ttl", number(ttl));
-    }
-    if let Some(length) = queue.length_max {
-        arguments = arguments.field("x-max-length", number(length));
-    }
-    if let Some(bytes) = queue.bytes_max {
-        arguments = arguments.field("x-max-length-bytes", number(bytes));
-    }
-    if queue.rejects_on_overflow {
-        arguments = arguments.field("x-overflow", Value::LongString(b"reject-publish"));
-    }
-    if queue.has_dead_letter_queues() {
-        arguments = arguments
-            .field(
-                "x-dead-letter-exchange",
-                Value::LongString(DEAD_LETTER_EXCHANGE.as_bytes()),
-            )
-            .field(
-                "x-dead-letter-routing-key",
-                Value::LongString(queue.name.as_bytes()),
-            );
-    }
-    if queue.at_least_once {
-        arguments = arguments.field(
-            "x-dead-letter-strategy",
-            Value::LongString(b"at-least-once"),
-        );
-    }
-    if let Some(limit) = queue.delivery_limit {
-        arguments = arguments.field("x-delivery-limit", number(limit));
-    }
-    if queue.is_grouped {
-        arguments = arguments.field("x-group-header", Value::LongString(GROUP_HEADER.as_bytes()));
-    }
-    if queue.deduplicates {
-        arguments = arguments.field("x-deduplication", Value::Bool(true));
-    }
-    if queue.priority_max > 0 {
-        arguments = arguments.field("x-max-priority", number(queue.priority_max.into()));
-    }
-    QueueDeclare {
-        queue: Name::from(queue.name),
-        passive: false,
-        durable: queue.durable,
-        exclusive: false,
-        auto_delete: false,
-        nowait: false,
-        arguments: arguments.build(),
-        entropy: 0,
-    }
 }

@@ -17,20 +17,29 @@ struct Arguments {
     seeds: u64,
 }
 
+struct ClusterArguments {
+    settings: cluster::Settings,
+    seeds: u64,
+    operations: u64,
+    /// Whether clients stay connected when the leader changes.
+    resumes: bool,
+    relay_bug: Option<cluster::RelayBug>,
+}
+
 fn main() -> ExitCode {
-    if let Some(mode @ ("cluster" | "resume")) = std::env::args().nth(1).as_deref() {
-        return run_cluster(mode, std::env::args().skip(2)).unwrap_or_else(|error| {
-            println!("{error}\n{USAGE}");
-            ExitCode::from(2)
-        });
-    }
-    let arguments = match parse(std::env::args().skip(1)) {
-        Ok(arguments) => arguments,
-        Err(error) => {
-            println!("{error}\n{USAGE}");
-            return ExitCode::from(2);
+    let outcome = match std::env::args().nth(1).as_deref() {
+        Some(mode @ ("cluster" | "resume")) => {
+            parse_cluster(mode, std::env::args().skip(2)).map(run_cluster)
         }
+        _ => parse(std::env::args().skip(1)).map(|arguments| run_single_node(&arguments)),
     };
+    outcome.unwrap_or_else(|error| {
+        println!("{error}\n{USAGE}");
+        ExitCode::from(2)
+    })
+}
+
+fn run_single_node(arguments: &Arguments) -> ExitCode {
     let mut total = Total::default();
     let first = arguments.settings.seed;
     for seed in first..first + arguments.seeds {
@@ -51,10 +60,11 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the simulation of a cluster; `mode` is `cluster` or `resume`. It runs `--seeds` seeds, then
-/// continues until `--operations` is reached or a seed has failed. An error describes an invalid
-/// argument.
-fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<ExitCode, String> {
+/// Parses the options of the modes `cluster` and `resume`.
+fn parse_cluster(
+    mode: &str,
+    mut words: impl Iterator<Item = String>,
+) -> Result<ClusterArguments, String> {
     let mut settings = cluster::Settings::new(1, 3000);
     let mut seeds = 1;
     let mut operations = 0;
@@ -81,10 +91,29 @@ fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<Ex
             _ => return Err(format!("unknown option {option}")),
         }
     }
+    Ok(ClusterArguments {
+        settings,
+        seeds,
+        operations,
+        resumes,
+        relay_bug,
+    })
+}
+
+/// Runs the simulation of a cluster. It runs `--seeds` seeds, and then continues until
+/// `--operations` is reached or a seed has failed.
+fn run_cluster(arguments: ClusterArguments) -> ExitCode {
+    let ClusterArguments {
+        mut settings,
+        seeds,
+        operations,
+        resumes,
+        relay_bug,
+    } = arguments;
     let mut total = cluster::Report::default();
     let mut failures = 0;
     let end = settings.seed + seeds;
-    while settings.seed < end || failures == 0 && total.count("operations") < operations {
+    while settings.seed < end || (failures == 0 && total.count("operations") < operations) {
         let (outcome, command) = if resumes {
             let command = settings.resuming_command(relay_bug);
             (cluster::run_resuming(&settings, relay_bug), command)
@@ -101,11 +130,11 @@ fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<Ex
         settings.seed += 1;
     }
     println!("{total}{failures:>10} failed seeds");
-    Ok(if failures == 0 {
+    if failures == 0 {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
-    })
+    }
 }
 
 /// The sums of the reports of all seeds in the simulation of a single node.

@@ -1,5 +1,9 @@
 //! AMQP clients: publishers with confirms or transactions, consumers, and one that changes a
 //! binding.
+//!
+//! A *target* is a queue that a message must reach. The clients record what they send and receive
+//! in the *history*, which checks the delivery guarantees. In the *recovery* phase at the end of a
+//! run, they stop publishing and drain the queues.
 
 mod topology;
 
@@ -15,6 +19,10 @@ use crate::body::MessageNumber;
 use topology::{FAN_OUT, QUEUES, REBOUND_EXCHANGE, binding, name_of, open, request};
 
 const UNCONFIRMED_MAX: usize = 128;
+
+// The values of the `delivery-mode` property.
+const TRANSIENT: u8 = 1;
+const PERSISTENT: u8 = 2;
 
 pub(super) struct Publisher {
     mode: Mode,
@@ -41,7 +49,7 @@ struct Consumer {
 struct Binder {
     is_waiting: bool,
     /// Whether the next request is a bind rather than an unbind.
-    binds: bool,
+    binds_next: bool,
 }
 
 /// Creates the AMQP clients of one virtual host.
@@ -62,7 +70,7 @@ pub(super) fn roles() -> Vec<Box<dyn Role>> {
 
 /// Returns the channel output of an effect. After a refusal, which a full disk can cause, the
 /// client closes its connection.
-fn output_of(effect: Effect, context: &mut ClientContext<'_>) -> Option<Output> {
+fn handle_effect(effect: Effect, context: &mut ClientContext<'_>) -> Option<Output> {
     let Effect::Channel { output, .. } = effect else {
         return None;
     };
@@ -91,7 +99,7 @@ impl Publisher {
         context.env.history.message(number).is_persistent = is_persistent;
         let mut properties = Vec::new();
         Properties {
-            delivery_mode: Some(if is_persistent { 2 } else { 1 }),
+            delivery_mode: Some(if is_persistent { PERSISTENT } else { TRANSIENT }),
             ..Properties::default()
         }
         .write(&mut properties);
@@ -121,7 +129,7 @@ impl Role for Publisher {
     }
 
     fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
-        match output_of(effect, context) {
+        match handle_effect(effect, context) {
             Some(Output::Return { message }) => context.env.history.record_return(&message),
             Some(Output::Confirm { sequence, accepted }) => {
                 let number = self
@@ -201,7 +209,7 @@ impl Role for Consumer {
             redelivered,
             message,
             ..
-        }) = output_of(effect, context)
+        }) = handle_effect(effect, context)
         {
             let number = context.env.history.record_delivery(Delivery {
                 message: &message,
@@ -218,12 +226,12 @@ impl Role for Consumer {
         let is_recovering = context.env.is_recovering;
         // Some messages stay unacknowledged for a long time, so that space reclamation moves their
         // records.
-        let unsettled_kept = if is_recovering {
+        let skipped_count = if is_recovering {
             0
         } else {
             context.env.prng.pick(&[1, 1, 2, 10])
         };
-        while let Some((delivery_tag, number)) = self.unsettled.remove(unsettled_kept) {
+        while let Some((delivery_tag, number)) = self.unsettled.remove(skipped_count) {
             let reject = |requeue| Request::Reject {
                 delivery_tag,
                 multiple: false,
@@ -267,14 +275,15 @@ impl Role for Binder {
 
     fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         if let Some(Output::Reply(reply @ (Reply::QueueBindOk | Reply::QueueUnbindOk))) =
-            output_of(effect, context)
+            handle_effect(effect, context)
         {
             let history = &mut context.env.history;
             // Every message that is published after a bind-ok must reach the queue.
-            let bound_from = (reply == Reply::QueueBindOk).then(|| history.next_number());
+            let is_bound = reply == Reply::QueueBindOk;
+            let bound_from = is_bound.then(|| history.next_number());
             history.group(context.group).bound_from = bound_from;
             self.is_waiting = false;
-            self.binds = bound_from.is_none();
+            self.binds_next = !is_bound;
         }
         Ok(())
     }
@@ -286,15 +295,13 @@ impl Role for Binder {
         self.is_waiting = true;
         // Until the reply arrives, it is unknown whether the binding exists.
         context.env.history.group(context.group).bound_from = None;
-        let change = if self.binds {
-            Request::QueueBind
+        let binding = binding(REBOUND_EXCHANGE, Target::Bound);
+        let change = if self.binds_next {
+            Request::QueueBind(binding)
         } else {
-            Request::QueueUnbind
+            Request::QueueUnbind(binding)
         };
-        context.send_operation(request(
-            context,
-            change(binding(REBOUND_EXCHANGE, Target::Bound, false)),
-        ));
+        context.send_operation(request(context, change));
     }
 
     fn is_done(&self) -> bool {

@@ -67,11 +67,13 @@ impl World {
     pub(super) fn audit_all(&mut self) -> CheckResult {
         for host in self.hosts.values() {
             for group in self.plan().virtual_hosts() {
-                let leading = host
+                let leader_shard = host
                     .drivers
                     .get(&group)
                     .map(|driver| (&*driver.shard, driver.leadership.committed()));
-                if let Some((shard, fact)) = leading.or_else(|| host.engine.follower_shard(group)) {
+                if let Some((shard, fact)) =
+                    leader_shard.or_else(|| host.engine.follower_shard(group))
+                {
                     self.replica_states.compare(group, fact, host.id, shard)?;
                     host.check_records(group, shard)?;
                 }
@@ -86,11 +88,11 @@ impl ReplicaStates {
     /// state, it records this one.
     fn compare(&mut self, group: GroupId, fact: u64, node: NodeId, shard: &Shard) -> CheckResult {
         let states = self.0.entry(group).or_default();
-        let state = State::of(shard);
-        if let Some((other, known)) = states.get(&fact) {
-            return ensure(state == *known, || {
-                let difference = first_difference(&state.entries, &known.entries)
-                    .or_else(|| first_difference(&state.facts, &known.facts));
+        let state = State::from_shard(shard);
+        if let Some((other, recorded)) = states.get(&fact) {
+            return ensure(state == *recorded, || {
+                let difference = first_difference(&state.entries, &recorded.entries)
+                    .or_else(|| first_difference(&state.facts, &recorded.facts));
                 format!(
                     "replicas of {group:?} on nodes {node} and {other} differ at fact {fact}: {}",
                     difference.unwrap_or_default()
@@ -106,7 +108,7 @@ impl ReplicaStates {
 }
 
 impl State {
-    fn of(shard: &Shard) -> Self {
+    fn from_shard(shard: &Shard) -> Self {
         let mut entries = Vec::new();
         let mut facts = Vec::new();
         shard.freeze().write(&mut |fact| match fact {
@@ -142,30 +144,36 @@ impl Host {
     /// reference count.
     fn check_records(&self, group: GroupId, shard: &Shard) -> CheckResult {
         let id = self.id;
-        let mut facts = BTreeMap::<u64, u32>::new();
+        let mut references_by_fact = BTreeMap::<u64, u32>::new();
         shard.for_each_reference(&mut |first, records, references| {
-            (first..first + records).for_each(|fact| *facts.entry(fact).or_default() += references);
+            for fact in first..first + records {
+                *references_by_fact.entry(fact).or_default() += references;
+            }
         });
+
         let locate = |fact| {
             self.engine
                 .locate_fact(group, fact)
                 .expect("an applied fact")
         };
-        let needed: Vec<(u64, u32)> = facts
+        let expected_counts: Vec<(u64, u32)> = references_by_fact
             .iter()
             .map(|(fact, count)| (locate(*fact).index, *count))
             .collect();
         // All facts of a replica are stored under the same shard ID, so any index serves.
-        let shard = locate(0).shard;
-        let records = needed.iter().map(|(index, _)| RecordIndex(*index));
-        for (fact, read) in facts.keys().zip(self.journal.payloads(shard, records)) {
+        let shard_id = locate(0).shard;
+        let records = expected_counts.iter().map(|(index, _)| RecordIndex(*index));
+        for (fact, read) in references_by_fact
+            .keys()
+            .zip(self.journal.payloads(shard_id, records))
+        {
             read.map_err(|error| {
                 format!("fact {fact} of {group:?} cannot be read on node {id}: {error}")
             })?;
         }
-        match first_difference(&self.journal.references(shard), &needed) {
-            Some(what) => Err(format!(
-                "the reference counts of {group:?} on node {id} are wrong: {what}"
+        match first_difference(&self.journal.references(shard_id), &expected_counts) {
+            Some(difference) => Err(format!(
+                "the reference counts of {group:?} on node {id} are wrong: {difference}"
             )),
             None => Ok(()),
         }

@@ -2,17 +2,20 @@
 //! when the node steps down or stops responding.
 //!
 //! A group is the Raft group of one virtual host. Time is counted in steps of the simulation.
+//! A driver executes the group's commands on the leader. A planted bug is a deliberate defect that
+//! the simulation must detect.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use menzil_cluster::{GroupId, NodeId};
+use menzil_cluster::{Engine, GroupId, NodeId};
 use menzil_core::{
     Command, Effect, Output, SessionOutput, SessionRequest, StreamOutput, credit_bytes,
 };
 use menzil_model::{ConnectionId, Name};
 
-use super::driver::Input;
+use super::disk::NodeDisk;
+use super::driver::{Driver, Input};
 use super::history::Target;
 use super::host::Host;
 use super::resume::ArchiveReader;
@@ -38,6 +41,16 @@ struct Connection {
     /// Whether the connection was opened after the faults ended. An earlier one may have a prefetch
     /// too small to drain a backlog.
     opened_after_faults: bool,
+}
+
+impl Connection {
+    /// Decides whether the client closes the connection, after a timeout or at random.
+    fn should_abandon(&self, env: &mut Env) -> bool {
+        if env.is_recovering {
+            return false;
+        }
+        self.silent_steps > self.timeout_steps || env.prng.one_in(300)
+    }
 }
 
 /// The protocol-specific behaviour of a client.
@@ -109,12 +122,22 @@ impl<'a> ClientContext<'a> {
         let prng = &mut self.env.prng;
         let chunk_bytes = self.env.scenario.shard.chunk_bytes;
         let length_max = if prng.one_in(25) { 4 * chunk_bytes } else { 40 };
-        let number =
-            self.env
-                .history
-                .record_publish(self.group, targets, 8 + prng.index(length_max));
+        // Every body contains its message number.
+        let length = size_of::<MessageNumber>() + prng.index(length_max);
+        let number = self.env.history.record_publish(self.group, targets, length);
         self.env.history.message(number).publisher = Some(self.connection.0);
         number
+    }
+
+    fn execute_inputs(&mut self, driver: &mut Driver, now_ms: u64) {
+        if self.inputs.is_empty() {
+            return;
+        }
+        driver.run_batch(now_ms, std::mem::take(&mut self.inputs));
+        let regrouped = std::mem::take(&mut driver.regrouped_records);
+        self.env
+            .report
+            .increment("stream records regrouped", regrouped);
     }
 
     pub(super) fn body(&mut self, number: MessageNumber) -> Vec<Bytes> {
@@ -159,75 +182,40 @@ impl Client {
         else {
             return Ok(());
         };
-        let term_of = |host: &Host| Some(host.drivers.get(&self.group)?.leadership.term);
-        let is_outdated = self.role.follows_leader()
-            && hosts.get(&current.node).and_then(term_of)
-                < hosts.values().filter_map(term_of).max();
+        let is_outdated = self.role.follows_leader() && self.has_newer_leader(hosts, current.node);
 
         let Some(host) = hosts.get_mut(&current.node) else {
             return Ok(());
         };
         let connection = current.connection;
         let now_ms = host.now_ms(env);
-        let is_served = host.is_serving(env);
+        let is_serving = host.is_serving(env);
         let Some(driver) = host.drivers.get_mut(&self.group) else {
             return Ok(());
         };
-        if is_new && is_served {
+        if is_new && is_serving {
             driver.outputs.insert(connection, [].into());
         }
-        let Some(output) = driver.outputs.get_mut(&connection) else {
+        if !driver.outputs.contains_key(&connection) {
             return Ok(());
-        };
+        }
 
         let mut context = ClientContext::new(env, self.group, connection, driver.leadership.term);
         current.silent_steps += 1;
-        if is_served {
+        if is_serving {
             if is_new {
                 self.role.connect(&mut context);
             }
-            let has_old_confirm_bug = context.env.bug == Some(Bug::OldConfirm);
-            let has_early_stream_bug = context.env.bug == Some(Bug::EarlyStream);
-            // An effect reaches the client once the log index `after` is committed. Two planted
-            // bugs release it earlier.
-            let is_due = |(after, effect): &mut (u64, Effect)| {
-                *after <= driver.leadership.committed()
-                    || (has_early_stream_bug && is_stream_confirm(effect))
-                    || (has_old_confirm_bug
-                        && host.engine.locate_fact(self.group, *after).is_some())
-            };
-
-            let mut bytes = 0;
-            while !context.should_close
-                && let Some((_, effect)) = output.pop_front_if(is_due)
-            {
-                current.silent_steps = 0;
-                bytes += credit_of(&effect);
-                self.role.receive(effect, &mut context)?;
-            }
-            if bytes > 0 {
-                context
-                    .inputs
-                    .push(Input::Command(Command::Drained { connection, bytes }));
-            }
-
-            context.should_close |=
-                is_outdated || context.env.is_recovering && !current.opened_after_faults;
+            self.receive_committed(&mut current, driver, &host.engine, &mut context)?;
+            let must_reopen = context.env.is_recovering && !current.opened_after_faults;
+            context.should_close |= is_outdated || must_reopen;
             if !context.should_close {
                 self.role.act(&mut context);
             }
-            if !context.inputs.is_empty() {
-                driver.run_batch(now_ms, context.inputs);
-                let regrouped = std::mem::take(&mut driver.regrouped_records);
-                context
-                    .env
-                    .report
-                    .increment("stream records regrouped", regrouped);
-            }
+            context.execute_inputs(driver, now_ms);
         }
 
-        let has_timed_out = current.silent_steps > current.timeout_steps;
-        if context.should_close || (!env.is_recovering && (has_timed_out || env.prng.one_in(300))) {
+        if context.should_close || current.should_abandon(env) {
             driver.outputs.remove(&connection);
             driver.queued_commands.extend(close_commands(connection));
             self.offline_until = env.step + env.prng.below(self.role.offline_steps_max());
@@ -237,13 +225,63 @@ impl Client {
         Ok(())
     }
 
+    /// Whether another node leads the group in a later term than `node`.
+    fn has_newer_leader(&self, hosts: &BTreeMap<NodeId, Host>, node: NodeId) -> bool {
+        let term_of = |host: &Host| Some(host.drivers.get(&self.group)?.leadership.term);
+        hosts.get(&node).and_then(term_of) < hosts.values().filter_map(term_of).max()
+    }
+
+    /// Passes the committed output to the role, and returns its flow-control credit to the broker.
+    fn receive_committed(
+        &mut self,
+        current: &mut Connection,
+        driver: &mut Driver,
+        engine: &Engine<NodeDisk>,
+        context: &mut ClientContext<'_>,
+    ) -> CheckResult {
+        let connection = current.connection;
+        let output = driver
+            .outputs
+            .get_mut(&connection)
+            .expect("an open connection");
+        let has_old_confirm_bug = context.env.bug == Some(Bug::OldConfirm);
+        let has_early_stream_bug = context.env.bug == Some(Bug::EarlyStream);
+        // An effect reaches the client once the log index `after` is committed. Two planted
+        // bugs release it earlier.
+        let is_due = |(after, effect): &mut (u64, Effect)| {
+            *after <= driver.leadership.committed()
+                || (has_early_stream_bug && is_stream_confirm(effect))
+                || (has_old_confirm_bug && engine.locate_fact(self.group, *after).is_some())
+        };
+
+        let mut bytes = 0;
+        while !context.should_close
+            && let Some((_, effect)) = output.pop_front_if(is_due)
+        {
+            current.silent_steps = 0;
+            bytes += credit_of(&effect);
+            self.role.receive(effect, context)?;
+        }
+        if bytes > 0 {
+            context
+                .inputs
+                .push(Input::Command(Command::Drained { connection, bytes }));
+        }
+
+        Ok(())
+    }
+
     fn choose_leader(&self, hosts: &BTreeMap<NodeId, Host>, env: &mut Env) -> Option<Connection> {
-        let leads = |host: &&Host| {
+        let is_leader = |host: &&Host| {
             host.drivers
                 .get(&self.group)
                 .is_some_and(|driver| !driver.leadership.is_log_closed())
         };
-        let leaders: Vec<NodeId> = hosts.values().filter(leads).map(|host| host.id).collect();
+        let leaders: Vec<NodeId> = hosts
+            .values()
+            .filter(is_leader)
+            .map(|host| host.id)
+            .collect();
         let is_online = env.is_recovering || env.step >= self.offline_until;
         (is_online && !leaders.is_empty()).then(|| Connection {
             node: env.prng.pick(&leaders),

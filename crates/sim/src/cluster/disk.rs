@@ -24,7 +24,7 @@ pub(super) struct NodeDisk {
     pub(super) memory: MemoryDisk,
     node: NodeId,
     synced_on: SyncedReplicas,
-    is_damaged: Arc<AtomicBool>,
+    corrupts_reads: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl SyncedReplicas {
         let replicas = self.0.lock().expect("one thread");
         replicas
             .get(&number)
-            .is_some_and(|bits| bits >> node & 1 == 1)
+            .is_some_and(|bits| bits & (1 << node) != 0)
     }
 }
 
@@ -52,26 +52,26 @@ impl NodeDisk {
             memory,
             node,
             synced_on,
-            is_damaged: Arc::default(),
+            corrupts_reads: Arc::default(),
         }
     }
 
     /// Turns read corruption on or off: every third body is read with a flipped bit. Returns the
     /// previous setting.
-    pub(super) fn set_read_corruption(&self, is_damaged: bool) -> bool {
-        self.is_damaged.swap(is_damaged, Ordering::Relaxed)
+    pub(super) fn set_read_corruption(&self, corrupts_reads: bool) -> bool {
+        self.corrupts_reads.swap(corrupts_reads, Ordering::Relaxed)
     }
 
     /// Runs `work` with read corruption off. Use it to replay the log, where damage would stop the
     /// node.
     pub(super) fn without_corruption<T>(&self, work: impl FnOnce() -> T) -> T {
-        let was_damaged = self.set_read_corruption(false);
+        let previous = self.set_read_corruption(false);
         let result = work();
-        self.set_read_corruption(was_damaged);
+        self.set_read_corruption(previous);
         result
     }
 
-    fn file(&self, file: MemoryFile) -> NodeFile {
+    fn wrap_file(&self, file: MemoryFile) -> NodeFile {
         NodeFile {
             file,
             disk: self.clone(),
@@ -85,11 +85,11 @@ impl Disk for NodeDisk {
     type Lock = MemoryLock;
 
     fn create(&self, name: &str) -> io::Result<NodeFile> {
-        self.memory.create(name).map(|file| self.file(file))
+        self.memory.create(name).map(|file| self.wrap_file(file))
     }
 
     fn open(&self, name: &str) -> io::Result<NodeFile> {
-        self.memory.open(name).map(|file| self.file(file))
+        self.memory.open(name).map(|file| self.wrap_file(file))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -118,7 +118,7 @@ impl Disk for NodeDisk {
 }
 
 impl NodeFile {
-    fn note_synced(&self) {
+    fn record_synced(&self) {
         let mut synced_on = self.disk.synced_on.0.lock().expect("one thread");
         for number in self.unsynced.lock().expect("one thread").drain(..) {
             *synced_on.entry(number).or_default() |= 1 << self.disk.node;
@@ -126,7 +126,6 @@ impl NodeFile {
     }
 }
 
-/// A write that is interrupted by a power cut may survive, so it counts as synced.
 impl DiskFile for NodeFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let bytes = slices
@@ -136,9 +135,10 @@ impl DiskFile for NodeFile {
             .concat();
         let numbers = bodies_in(&bytes).into_iter().map(|(_, number)| number);
         self.unsynced.lock().expect("one thread").extend(numbers);
+        // A write that is interrupted by a power cut may survive, so it counts as synced.
         self.file
             .write_vectored_at(slices, offset)
-            .inspect_err(|_| self.note_synced())
+            .inspect_err(|_| self.record_synced())
     }
 
     fn padding(&self) -> u64 {
@@ -147,10 +147,10 @@ impl DiskFile for NodeFile {
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_at(bytes, offset)?;
-        if self.disk.is_damaged.load(Ordering::Relaxed) {
-            for (at, number) in bodies_in(bytes) {
+        if self.disk.corrupts_reads.load(Ordering::Relaxed) {
+            for (position, number) in bodies_in(bytes) {
                 if number.is_multiple_of(3) {
-                    bytes[at] ^= 1;
+                    bytes[position] ^= 1;
                 }
             }
         }
@@ -158,7 +158,7 @@ impl DiskFile for NodeFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.note_synced();
+        self.record_synced();
         self.file.sync_data()
     }
 
@@ -178,16 +178,16 @@ impl DiskFile for NodeFile {
 /// The offsets and numbers of the bodies that begin in these bytes.
 fn bodies_in(bytes: &[u8]) -> Vec<(usize, MessageNumber)> {
     let mut found = Vec::new();
-    let mut at = 0;
-    while at < bytes.len() {
-        if bytes[at] == BODY_MARKER[0]
-            && let Some(number) = bytes[at..]
+    let mut position = 0;
+    while position < bytes.len() {
+        if bytes[position] == BODY_MARKER[0]
+            && let Some(number) = bytes[position..]
                 .strip_prefix(&BODY_MARKER)
                 .and_then(<[u8]>::first_chunk)
         {
-            found.push((at, u64::from_be_bytes(*number)));
+            found.push((position, u64::from_be_bytes(*number)));
         }
-        at += 1;
+        position += 1;
     }
     found
 }

@@ -20,6 +20,9 @@ use super::resume::{Move, MovedClient};
 use super::world::Env;
 use super::{Bug, stream};
 
+/// The disk space that must be free in addition to the size of a write.
+const MARGIN_BYTES: u64 = 4096;
+
 pub(super) struct Driver {
     pub(super) leadership: Arc<Leadership>,
     pub(super) shard: Box<Shard>,
@@ -42,7 +45,7 @@ pub(super) struct Driver {
     bug: Option<Bug>,
     /// With [`Bug::StaleFacts`]: the encoded facts, by index.
     pub(super) facts: Vec<(u64, Vec<u8>)>,
-    /// The number of records with regrouped stream entries that are not in the report yet.
+    /// The number of records that combine several stream facts and are not in the report yet.
     pub(super) regrouped_records: u64,
 }
 
@@ -62,7 +65,7 @@ struct GroupLog<'a> {
     journal: &'a Journal<NodeDisk>,
     bug: Option<Bug>,
     facts: &'a mut Vec<(u64, Vec<u8>)>,
-    regrouped: &'a mut u64,
+    regrouped_records: &'a mut u64,
 }
 
 impl Driver {
@@ -136,7 +139,7 @@ impl Driver {
             journal: &self.journal,
             bug: self.bug,
             facts: &mut self.facts,
-            regrouped: &mut self.regrouped_records,
+            regrouped_records: &mut self.regrouped_records,
         };
         if shard.is_resumable() {
             log.proposal().begin_batch();
@@ -161,24 +164,33 @@ impl Driver {
             if self.bug != Some(Bug::NoBarrier) {
                 barrier.delay_effects(&mut effect);
             }
-            let (to, after) = match effect {
-                Effect::Channel { to, after, .. } => (to.connection, after),
-                Effect::Connection { to, after, .. }
-                | Effect::Session { to, after, .. }
-                | Effect::Stream { to, after, .. } => (to, after),
-                Effect::Fetch { queue, wanted, .. } => {
-                    self.fetches.push_back((queue, wanted));
-                    continue;
-                }
-            };
-            if let Some(output) = self.outputs.get_mut(&to) {
-                output.push_back((after, effect));
-            }
+            enqueue_effect(effect, &mut self.outputs, &mut self.fetches);
         }
         if let Some(index) = barrier.awaited_index() {
             log.proposal().request_commit_through(index);
         }
         Some(result)
+    }
+}
+
+/// Adds `effect` to the output of its connection, or to the pending journal reads.
+fn enqueue_effect(
+    effect: Effect,
+    outputs: &mut BTreeMap<ConnectionId, VecDeque<(u64, Effect)>>,
+    fetches: &mut VecDeque<(QueueId, Vec<FetchRequest>)>,
+) {
+    let (to, after) = match effect {
+        Effect::Channel { to, after, .. } => (to.connection, after),
+        Effect::Connection { to, after, .. }
+        | Effect::Session { to, after, .. }
+        | Effect::Stream { to, after, .. } => (to, after),
+        Effect::Fetch { queue, wanted, .. } => {
+            fetches.push_back((queue, wanted));
+            return;
+        }
+    };
+    if let Some(output) = outputs.get_mut(&to) {
+        output.push_back((after, effect));
     }
 }
 
@@ -220,8 +232,9 @@ impl<'a> GroupLog<'a> {
 impl Log for GroupLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         let index = self.proposal().append(fact, references);
-        if matches!(fact.parts(), [Fact::Stream { .. }, _, ..]) {
-            *self.regrouped += 1;
+        let combines_stream_facts = matches!(fact.parts(), [Fact::Stream { .. }, _, ..]);
+        if combines_stream_facts {
+            *self.regrouped_records += 1;
         }
         // Plant the selected bug: end the proposal in the middle of a message, or keep a fact for
         // the next leader to append again.
@@ -245,7 +258,7 @@ impl Log for GroupLog<'_> {
 
     fn has_room(&self, bytes: u64) -> bool {
         let unwritten = self.proposal.as_ref().map_or(0, Proposal::bytes);
-        let bytes = bytes + 4096 + unwritten + self.leadership.buffered_bytes();
+        let bytes = bytes + MARGIN_BYTES + unwritten + self.leadership.buffered_bytes();
         self.leadership.has_disk_space()
             && match self.journal.space() {
                 Space::Ample => self.journal.fits(bytes) || self.journal.make_room(bytes),

@@ -7,11 +7,14 @@ use menzil_model::wire::Reader;
 
 use super::{CheckResult, ensure};
 
+// The first byte of a message is its kind.
 const APPEND: u8 = 0;
 const HEARTBEAT: u8 = 2;
 const REQUEST_VOTE: u8 = 6;
 const VOTE: u8 = 7;
-const REJECTS: u8 = 2;
+
+/// The bit of the second byte that marks a refused vote.
+const REJECTED_FLAG: u8 = 2;
 
 #[derive(Default)]
 pub(super) struct Elections {
@@ -40,9 +43,11 @@ impl Elections {
         let _floor = reader.varint().expect("a Raft message");
         let term = reader.varint().expect("a Raft message");
         match *kind {
-            REQUEST_VOTE => self.votes(group, from, term, from),
-            VOTE if flags & REJECTS == 0 => self.votes(group, from, term, to),
+            // A candidate votes for itself.
+            REQUEST_VOTE => self.record_vote(group, from, term, from),
+            VOTE if flags & REJECTED_FLAG == 0 => self.record_vote(group, from, term, to),
             VOTE => Ok(()),
+            // Only a leader sends entries and heartbeats.
             _ => self.record_leader(group, term, from),
         }
     }
@@ -54,7 +59,13 @@ impl Elections {
         })
     }
 
-    fn votes(&mut self, group: GroupId, voter: NodeId, term: u64, node: NodeId) -> CheckResult {
+    fn record_vote(
+        &mut self,
+        group: GroupId,
+        voter: NodeId,
+        term: u64,
+        node: NodeId,
+    ) -> CheckResult {
         let first = *self.votes.entry((group, voter, term)).or_insert(node);
         ensure(first == node, || {
             format!("node {voter} votes twice in term {term} of {group:?}")
@@ -64,12 +75,12 @@ impl Elections {
     /// Checks that a replica's term is not below that of its last vote. Otherwise the replica could
     /// vote in that term again.
     pub(super) fn check_term(&self, group: GroupId, node: NodeId, term: u64) -> CheckResult {
-        let mut later = self
+        let mut later_votes = self
             .votes
             .range((group, node, term + 1)..=(group, node, u64::MAX));
-        match later.next() {
-            Some(((_, _, voted), _)) => Err(format!(
-                "node {node} has forgotten its vote in term {voted} of {group:?}"
+        match later_votes.next() {
+            Some(((_, _, vote_term), _)) => Err(format!(
+                "node {node} has forgotten its vote in term {vote_term} of {group:?}"
             )),
             None => Ok(()),
         }

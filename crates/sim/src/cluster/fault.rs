@@ -39,6 +39,15 @@ enum Fault {
     NewPlan,
 }
 
+/// The way in which a node stops.
+#[derive(Clone, Copy)]
+pub(super) enum Crash {
+    /// The process ends, and the other nodes see its connections close.
+    Kill,
+    /// Unsynced writes may be lost, and the other nodes get no notice.
+    PowerCut,
+}
+
 const WEIGHTS: [(Fault, u64); 19] = [
     (Fault::Partition, 8),
     (Fault::Isolation, 2),
@@ -90,10 +99,15 @@ impl Fault {
 
     /// Picks a random fault. A run with a planted bug has only the faults that expose the bug, so
     /// that the run can be short.
-    fn random(bug: Option<Bug>, resumes: bool, has_relay_bug: bool, prng: &mut Prng) -> Self {
+    fn random(
+        bug: Option<Bug>,
+        has_resuming_clients: bool,
+        has_relay_bug: bool,
+        prng: &mut Prng,
+    ) -> Self {
         match bug {
             None if has_relay_bug => Self::Kill,
-            None if resumes => Self::weighted(&RESUMPTION_WEIGHTS, prng),
+            None if has_resuming_clients => Self::weighted(&RESUMPTION_WEIGHTS, prng),
             None => Self::weighted(&WEIGHTS, prng),
             Some(Bug::OldConfirm | Bug::EarlyStream | Bug::StaleFacts | Bug::NoBarrier) => {
                 Self::Isolation
@@ -112,12 +126,13 @@ impl World {
         let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
         // Resuming clients get nothing done unless the cluster has a leader most of the time.
         let has_leader = self.hosts.values().any(|host| !host.drivers.is_empty());
-        if nodes.is_empty() || self.env.scenario.has_resuming_clients && !has_leader {
+        let awaits_leader = self.env.scenario.has_resuming_clients && !has_leader;
+        if nodes.is_empty() || awaits_leader {
             return;
         }
 
         // A node that leads a group is four times as likely to be picked.
-        let likely: Vec<NodeId> = self
+        let weighted_nodes: Vec<NodeId> = self
             .hosts
             .values()
             .filter(|host| !host.drivers.is_empty())
@@ -126,15 +141,39 @@ impl World {
             .collect();
         let prng = &mut self.env.prng;
         let step = self.env.step;
-        let id = prng.pick(&likely);
+        let id = prng.pick(&weighted_nodes);
         let other = prng.pick(&nodes);
-        let resumes = self.env.scenario.has_resuming_clients;
+        let has_resuming_clients = self.env.scenario.has_resuming_clients;
         let steps = prng.pick(&[5, 40, 150, 300]) + prng.below(50);
-        let until = step + if resumes { steps / 2 } else { steps };
+        let until = step
+            + if has_resuming_clients {
+                steps / 2
+            } else {
+                steps
+            };
 
+        let fault = Fault::random(
+            self.env.bug,
+            has_resuming_clients,
+            self.env.relay_bug.is_some(),
+            prng,
+        );
+        let kind = self.apply_fault(fault, id, other, until);
+        self.env
+            .trace_event(format_args!("{kind}: node {id}, {other}, until {until}"));
+        self.env.report.increment(kind, 1);
+        self.env.report.increment("faults and changes", 1);
+        self.start_read_corruption(id);
+    }
+
+    /// Applies `fault` to node `id`. A fault that involves a second node uses `other`.
+    fn apply_fault(&mut self, fault: Fault, id: NodeId, other: NodeId, until: u64) -> &'static str {
+        let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
+        let prng = &mut self.env.prng;
+        let step = self.env.step;
         let host = self.hosts.get_mut(&id).expect("it runs");
         let machine = self.machines.get_mut(&id).expect("it exists");
-        let kind = match Fault::random(self.env.bug, resumes, self.env.relay_bug.is_some(), prng) {
+        match fault {
             Fault::Partition => self.partition(id, other, until),
             Fault::Isolation => self.isolate(id, until),
             Fault::UnreliableNetwork => {
@@ -157,8 +196,8 @@ impl World {
                 host.stalled_until = until + prng.pick(&[0, 200]);
                 "stalled disks"
             }
-            Fault::Kill => self.crash_node(id, false),
-            Fault::PowerCut => self.crash_node(id, true),
+            Fault::Kill => self.crash_node(id, Crash::Kill),
+            Fault::PowerCut => self.crash_node(id, Crash::PowerCut),
             Fault::PowerCutDuringWrites => self.cut_power_during_writes(id),
             Fault::PowerCutAfterCheckpoint => {
                 machine.fails_after_checkpoint = true;
@@ -166,7 +205,7 @@ impl World {
             }
             Fault::PowerCutOfAll => {
                 for id in nodes {
-                    self.crash_node(id, true);
+                    self.crash_node(id, Crash::PowerCut);
                 }
                 "power cuts of all nodes"
             }
@@ -182,7 +221,7 @@ impl World {
                 host.memory_alarm_until = until + 300;
                 "memory alarms"
             }
-            Fault::Rebuild => self.rebuild(),
+            Fault::Rebuild => self.rebuild_followers(),
             Fault::ClockChange => {
                 host.epoch_ms += prng.below(SKEW_MS);
                 machine.epoch_ms = EPOCH_MS + prng.below(SKEW_MS);
@@ -190,7 +229,7 @@ impl World {
             }
             Fault::Transfer => {
                 let mut successors = vec![other];
-                if resumes {
+                if self.env.scenario.has_resuming_clients {
                     successors.extend(nodes);
                 }
                 let count = transfer_leaderships(host, &successors);
@@ -207,25 +246,20 @@ impl World {
                 "idle periods"
             }
             Fault::NewPlan => self.change_plan(),
-        };
-        self.env
-            .trace_event(format_args!("{kind}: node {id}, {other}, until {until}"));
-        self.env.report.increment(kind, 1);
-        self.env.report.increment("faults and changes", 1);
-        self.damage_one(id);
+        }
     }
 
     /// Makes one follower of each group rebuild its replica, even if it is up to date.
-    fn rebuild(&mut self) -> &'static str {
+    fn rebuild_followers(&mut self) -> &'static str {
         for engine in self.hosts.values_mut().map(|host| &mut host.engine) {
             for group in engine.groups() {
                 let followers = engine.status(group).expect("a replica").followers;
                 if !followers.is_empty() {
                     let node = followers[self.env.prng.index(followers.len())].node;
-                    let is_begun = engine.rebuild_follower(group, node);
+                    let has_started = engine.rebuild_follower(group, node);
                     self.env
                         .report
-                        .increment("replicas rebuilt", is_begun.into());
+                        .increment("replicas rebuilt", has_started.into());
                 }
             }
         }
@@ -233,7 +267,7 @@ impl World {
     }
 
     /// Turns on read corruption on one node, once every group has at least three voters.
-    fn damage_one(&mut self, id: NodeId) {
+    fn start_read_corruption(&mut self, id: NodeId) {
         let is_replicated = |group| {
             let mut statuses = self
                 .hosts
@@ -256,7 +290,7 @@ impl World {
     /// partition, one node still reaches both sides.
     fn partition(&mut self, id: NodeId, other: NodeId, until: u64) -> &'static str {
         let prng = &mut self.env.prng;
-        let cuts = &mut self.env.network.blocked_links;
+        let blocked_links = &mut self.env.network.blocked_links;
         let side = if prng.one_in(2) {
             [id, id]
         } else {
@@ -268,7 +302,7 @@ impl World {
             .copied()
             .filter(|node| !side.contains(node))
             .collect();
-        let (kind, outwards, inwards) = match prng.below(5) {
+        let (kind, blocks_outgoing, blocks_incoming) = match prng.below(5) {
             0 => ("one-way partitions", true, false),
             1 => ("one-way partitions", false, true),
             2 => {
@@ -277,14 +311,14 @@ impl World {
             }
             _ => ("clean partitions", true, true),
         };
-        cuts.clear();
+        blocked_links.clear();
         for inside in side {
             for &outside in &rest {
-                if outwards {
-                    cuts.insert((inside, outside));
+                if blocks_outgoing {
+                    blocked_links.insert((inside, outside));
                 }
-                if inwards {
-                    cuts.insert((outside, inside));
+                if blocks_incoming {
+                    blocked_links.insert((outside, inside));
                 }
             }
         }
@@ -319,12 +353,12 @@ impl World {
                 }
             }
         }
-        self.crash_node(id, true);
+        self.crash_node(id, Crash::PowerCut);
         "power cuts during writes"
     }
 
     /// Kills a node or cuts its power. The node restarts after a random delay.
-    pub(super) fn crash_node(&mut self, id: NodeId, cuts_power: bool) -> &'static str {
+    pub(super) fn crash_node(&mut self, id: NodeId, crash: Crash) -> &'static str {
         let prng = &mut self.env.prng;
         let step = self.env.step;
         let machine = self.machines.get_mut(&id).expect("it exists");
@@ -343,7 +377,7 @@ impl World {
         };
         machine.starts_at = step + 1 + prng.pick(delays);
         machine.fails_after_checkpoint = false;
-        if cuts_power {
+        if matches!(crash, Crash::PowerCut) {
             machine.disk.memory.crash(&mut |bound| prng.below(bound));
             return "power cuts";
         }

@@ -14,6 +14,7 @@ use crate::body::{self, MessageNumber};
 /// A queue or an MQTT subscriber.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
+    /// The first of two ordinary queues that are bound to a fanout exchange.
     First,
     Second,
     /// A queue whose consumer is mostly offline.
@@ -29,6 +30,9 @@ pub(super) enum Target {
     Subscriber,
     SlowSubscriber,
 }
+
+/// A set with one bit for each [`Target`].
+type TargetSet = u16;
 
 #[derive(Default)]
 pub(super) struct History {
@@ -63,10 +67,9 @@ pub(super) struct SentMessage {
     pub(super) transaction: MessageNumber,
     pub(super) is_persistent: bool,
     pub(super) is_exactly_once: bool,
-    /// This field and the next two are bit sets of [`Target`].
-    targets: u16,
-    delivered: u16,
-    acknowledged: u16,
+    targets: TargetSet,
+    delivered: TargetSet,
+    acknowledged: TargetSet,
     /// The highest term in which the message was delivered.
     term: u64,
     is_confirmed: bool,
@@ -85,7 +88,7 @@ pub(super) struct Delivery<'a> {
 }
 
 impl Target {
-    fn bit(self) -> u16 {
+    fn bit(self) -> TargetSet {
         1 << self as u16
     }
 }
@@ -187,8 +190,8 @@ impl History {
     }
 
     /// Checks that a majority of some set of voters since the publish has synced the message.
-    /// `what` names the event for the error message.
-    pub(super) fn check_majority(&mut self, number: MessageNumber, what: &str) -> CheckResult {
+    /// `event` appears in the error message.
+    pub(super) fn check_majority(&mut self, number: MessageNumber, event: &str) -> CheckResult {
         let SentMessage {
             group, voters_from, ..
         } = *self.message(number);
@@ -198,9 +201,9 @@ impl History {
                 .filter(|id| self.synced_on.has_synced(**id, number));
             2 * synced_on.count() > voters.len()
         };
-        let since = &self.groups[&group].voters[voters_from..];
-        ensure(since.iter().any(is_majority), || {
-            format!("message {number} of {group:?} is {what} before a majority has synced it")
+        let voter_sets = &self.groups[&group].voters[voters_from..];
+        ensure(voter_sets.iter().any(is_majority), || {
+            format!("message {number} of {group:?} is {event} before a majority has synced it")
         })
     }
 
@@ -217,17 +220,19 @@ impl History {
         })?;
         let is_first = sent.delivered & target.bit() == 0;
         // A deposed leader does not know what its successor has delivered.
-        let is_allowed = delivery.allows_duplicate || delivery.term < sent.term;
-        ensure(is_first || is_allowed && !sent.is_exactly_once, || {
+        let is_from_deposed_leader = delivery.term < sent.term;
+        let may_repeat =
+            !sent.is_exactly_once && (delivery.allows_duplicate || is_from_deposed_leader);
+        ensure(is_first || may_repeat, || {
             format!("message {number} is doubled in {target:?}")
         })?;
         sent.delivered |= target.bit();
         sent.term = sent.term.max(delivery.term);
         let is_ordered = is_first && !matches!(target, Target::Expiring | Target::DeadLetters);
         if is_ordered && let Some(publisher) = sent.publisher {
-            let before = self.newest.insert((publisher, target), number);
-            ensure(before < Some(number), || {
-                format!("message {before:?} overtook message {number} in {target:?}")
+            let previous = self.newest.insert((publisher, target), number);
+            ensure(previous < Some(number), || {
+                format!("message {previous:?} overtook message {number} in {target:?}")
             })?;
         }
         self.check_majority(number, "delivered")?;
@@ -256,21 +261,19 @@ impl History {
         for (number, sent) in self.messages.iter().enumerate() {
             let missing = sent.targets & !sent.acknowledged;
             let must_be_consumed = sent.is_persistent && committed.contains(&sent.transaction);
-            ensure(
-                missing == 0 || !must_be_consumed || !exists(sent.group),
-                || {
-                    let group = sent.group;
-                    let targets = sent.targets;
-                    let kind = if sent.is_confirmed {
-                        "confirmed"
-                    } else {
-                        "partly delivered"
-                    };
-                    format!(
-                        "{kind} message {number} of {group:?} is lost in targets {missing:b} of {targets:b}"
-                    )
-                },
-            )?;
+            let is_lost = must_be_consumed && missing != 0;
+            if is_lost && exists(sent.group) {
+                let group = sent.group;
+                let targets = sent.targets;
+                let kind = if sent.is_confirmed {
+                    "confirmed"
+                } else {
+                    "partly delivered"
+                };
+                return Err(format!(
+                    "{kind} message {number} of {group:?} is lost in targets {missing:b} of {targets:b}"
+                ));
+            }
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use menzil_cluster::{
     Engine, Event, GroupId, Leadership, LogRead, Message, NodeId, RecordCopy, Recovery, Resources,
     TICK_MS, Warning,
 };
+use menzil_core::Shard;
 use menzil_journal::{Damage, Journal, Replay, Space};
 use menzil_model::{Class, Position, RecordIndex, ShardId};
 
@@ -22,6 +23,9 @@ use super::resume::{Move, StoredHandoff};
 use super::storage::{Job, Storage};
 use super::world::{Env, STEP_MS};
 use super::{Bug, CheckResult, ensure, plan};
+
+/// The length of the prefix of each message that enters the hash of the run's trace.
+const HASHED_BYTES_MAX: usize = 16;
 
 pub(super) struct Host {
     pub(super) id: NodeId,
@@ -41,7 +45,7 @@ pub(super) struct Host {
     pub(super) plan_version: Option<usize>,
     pub(super) storage: Storage,
     /// Events for the leadership thread.
-    changes: VecDeque<Event>,
+    leadership_events: VecDeque<Event>,
     reads: VecDeque<LogRead>,
     /// The node's clock at step 0.
     pub(super) epoch_ms: u64,
@@ -104,7 +108,7 @@ impl Host {
             groups_with_known_leader: BTreeSet::new(),
             plan_version: None,
             storage: Storage::default(),
-            changes: VecDeque::new(),
+            leadership_events: VecDeque::new(),
             reads: VecDeque::new(),
             epoch_ms,
             tick_step: 0,
@@ -147,7 +151,7 @@ impl Host {
             });
             self.engine.tick(now_ms);
             if env.scenario.has_resuming_clients {
-                self.note_leaders();
+                self.record_known_leaders();
             }
         }
         self.has_pending_work = self
@@ -169,16 +173,16 @@ impl Host {
                     message.encode(frame);
                     env.elections.record_message(self.id, to, &frame[start..])?;
                     env.trace
-                        .hash_bytes(&frame[start..frame.len().min(start + 16)]);
+                        .hash_bytes(&frame[start..frame.len().min(start + HASHED_BYTES_MAX)]);
                 }
-                Event::Committed(leadership) => self.note_voters(leadership.group, env),
+                Event::Committed(leadership) => self.record_voters(leadership.group, env),
                 Event::Reload(group) => self.storage.jobs.push_back(Job::Reload(group)),
                 Event::SnapshotRequested { group, to } => {
                     self.storage.jobs.push_back(Job::Snapshot(group, to));
                 }
                 Event::FollowerDiskFull { group, node } => {
-                    let is_begun = self.engine.rebuild_follower(group, node);
-                    env.report.increment("replicas rebuilt", is_begun.into());
+                    let has_started = self.engine.rebuild_follower(group, node);
+                    env.report.increment("replicas rebuilt", has_started.into());
                 }
                 Event::Read(read) => self.reads.push_back(read),
                 Event::Warning {
@@ -191,7 +195,7 @@ impl Host {
                     ));
                 }
                 Event::ViewChanged | Event::Warning { .. } => {}
-                change => self.changes.push_back(change),
+                change => self.leadership_events.push_back(change),
             }
         }
         for ((to, _), frame) in frames {
@@ -201,7 +205,7 @@ impl Host {
         Ok(())
     }
 
-    fn note_leaders(&mut self) {
+    fn record_known_leaders(&mut self) {
         let groups = self.engine.groups();
         self.groups_with_known_leader
             .retain(|group| groups.contains(group));
@@ -213,7 +217,7 @@ impl Host {
         }
     }
 
-    fn note_voters(&self, group: GroupId, env: &mut Env) {
+    fn record_voters(&self, group: GroupId, env: &mut Env) {
         if let Some(status) = self.engine.status(group) {
             env.history.record_voters(group, status.members.voters);
         }
@@ -221,68 +225,90 @@ impl Host {
 
     /// Handles the next change of leadership or of the catalog.
     pub(super) fn run_leadership(&mut self, env: &mut Env) -> CheckResult {
-        match self.changes.pop_front() {
+        match self.leadership_events.pop_front() {
             Some(Event::Promoted { leadership, shard }) => {
-                let group = leadership.group;
-                let term = leadership.term;
-                env.trace_event(format_args!(
-                    "node {} leads {group:?} in term {term}",
-                    self.id
-                ));
-                env.elections.record_leader(group, term, self.id)?;
-                self.note_voters(group, env);
-                let Some(shard) = shard else {
-                    self.catalog_leadership = Some(leadership);
-                    return Ok(());
-                };
-                // Only `Bug::StaleFacts` leaves uncommitted facts of the previous leader here.
-                for fact in env.stale_facts.remove(&group).unwrap_or_default() {
-                    leadership.begin_proposal().append_encoded(&fact);
-                }
-                let mut driver = Driver::new(leadership, shard, Arc::clone(&self.journal), env.bug);
-                if env.scenario.has_resuming_clients {
-                    self.prepare_resumption(&mut driver, env)?;
-                }
-                // An empty batch executes the start command that a new driver has queued.
-                driver.run_batch(self.now_ms(env), Vec::new());
-                self.drivers.insert(group, driver);
+                self.become_leader(leadership, shard, env)?;
             }
             Some(Event::TransferPlanned { leadership, to, .. }) => {
                 if let Some(driver) = self.drivers.get_mut(&leadership.group) {
                     driver.planned_move = Some(Move::new(to));
                 }
             }
-            Some(Event::Demoted(leadership)) => {
-                let group = leadership.group;
-                env.trace_event(format_args!("node {} no longer leads {group:?}", self.id));
-                if group == GroupId::CATALOG {
-                    self.catalog_leadership = None;
-                } else if env.bug != Some(Bug::OldConfirm) {
-                    let stale = self
-                        .drivers
-                        .remove(&group)
-                        .into_iter()
-                        .flat_map(|driver| driver.facts)
-                        .filter(|(index, _)| *index > leadership.committed());
-                    env.stale_facts
-                        .insert(group, stale.map(|(_, fact)| fact).collect());
-                }
-            }
+            Some(Event::Demoted(leadership)) => self.step_down(&leadership, env),
             Some(Event::CatalogCommitted { facts, .. }) => {
                 if let Some(version) = facts.iter().filter_map(plan::decode_version).next_back() {
-                    ensure(self.plan_version <= Some(version), || {
-                        "the catalog goes back".into()
-                    })?;
-                    self.plan_version = Some(version);
-                    let plan = &env.plans[version];
-                    self.engine.set_nodes(&plan.nodes);
-                    self.engine
-                        .set_groups(plan.placements.clone(), plan.next_group)
-                        .map_err(|error| error.to_string())?;
+                    self.apply_plan(version, env)?;
                 }
             }
             _ => {}
         }
+        Ok(())
+    }
+
+    /// Starts to lead a group. Only the catalog has no shard.
+    fn become_leader(
+        &mut self,
+        leadership: Arc<Leadership>,
+        shard: Option<Box<Shard>>,
+        env: &mut Env,
+    ) -> CheckResult {
+        let group = leadership.group;
+        let term = leadership.term;
+        env.trace_event(format_args!(
+            "node {} leads {group:?} in term {term}",
+            self.id
+        ));
+        env.elections.record_leader(group, term, self.id)?;
+        self.record_voters(group, env);
+        let Some(shard) = shard else {
+            self.catalog_leadership = Some(leadership);
+            return Ok(());
+        };
+        // Only `Bug::StaleFacts` leaves uncommitted facts of the previous leader here.
+        for fact in env.stale_facts.remove(&group).unwrap_or_default() {
+            leadership.begin_proposal().append_encoded(&fact);
+        }
+        let mut driver = Driver::new(leadership, shard, Arc::clone(&self.journal), env.bug);
+        if env.scenario.has_resuming_clients {
+            self.prepare_resumption(&mut driver, env)?;
+        }
+        // An empty batch executes the start command that a new driver has queued.
+        driver.run_batch(self.now_ms(env), Vec::new());
+        self.drivers.insert(group, driver);
+        Ok(())
+    }
+
+    fn step_down(&mut self, leadership: &Leadership, env: &mut Env) {
+        let group = leadership.group;
+        env.trace_event(format_args!("node {} no longer leads {group:?}", self.id));
+        if group == GroupId::CATALOG {
+            self.catalog_leadership = None;
+            return;
+        }
+        // With this planted bug, the deposed leader continues to serve its clients.
+        if env.bug == Some(Bug::OldConfirm) {
+            return;
+        }
+        let stale = self
+            .drivers
+            .remove(&group)
+            .into_iter()
+            .flat_map(|driver| driver.facts)
+            .filter(|(index, _)| *index > leadership.committed());
+        env.stale_facts
+            .insert(group, stale.map(|(_, fact)| fact).collect());
+    }
+
+    fn apply_plan(&mut self, version: usize, env: &Env) -> CheckResult {
+        ensure(self.plan_version <= Some(version), || {
+            "the catalog goes back".into()
+        })?;
+        self.plan_version = Some(version);
+        let plan = &env.plans[version];
+        self.engine.set_nodes(&plan.nodes);
+        self.engine
+            .set_groups(plan.placements.clone(), plan.next_group)
+            .map_err(|error| error.to_string())?;
         Ok(())
     }
 
@@ -301,6 +327,7 @@ impl Host {
         let now_ms = self.now_ms(env);
         for driver in self.drivers.values_mut() {
             if env.is_recovering {
+                // A higher memory limit lets the queues drain quickly at the end of the run.
                 driver.shard.set_content_bytes_max(1 << 20);
             }
             if driver.has_work(now_ms) && !self.journal.is_reserve_exhausted() {
@@ -312,9 +339,9 @@ impl Host {
     /// Reads a record on behalf of a replica that cannot read its own copy.
     pub(super) fn read_record_for_peer(&self, group: GroupId, fact: u64) -> RecordCopy {
         match self.engine.locate_fact(group, fact) {
-            Some(at) => self
+            Some(location) => self
                 .journal
-                .payload(at.shard, RecordIndex(at.index))
+                .payload(location.shard, RecordIndex(location.index))
                 .map_or(RecordCopy::Damaged, RecordCopy::Found),
             None => RecordCopy::Unknown,
         }

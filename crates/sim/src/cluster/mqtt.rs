@@ -18,6 +18,11 @@ use crate::body::MessageNumber;
 
 const IN_FLIGHT_MAX: usize = 32;
 const RETAINED_TOPIC: &[u8] = b"t/retained";
+const SUBSCRIPTION_QOS: u8 = 2;
+
+// Session expiry intervals.
+const EXPIRES_AT_DISCONNECT: u32 = 0;
+const NEVER_EXPIRES: u32 = u32::MAX;
 
 /// The client-side state of a session.
 #[derive(Default)]
@@ -30,19 +35,19 @@ struct Session {
 #[derive(Default)]
 struct Publisher {
     session: Session,
-    in_flight: Vec<Packet>,
+    in_flight: Vec<InFlightPublish>,
     last_id: u16,
 }
 
 /// A publish whose acknowledgement is not complete.
 #[derive(Clone, Copy)]
-struct Packet {
+struct InFlightPublish {
     id: u16,
     number: MessageNumber,
     qos: u8,
     retain: bool,
     /// Whether PUBREC has arrived. The client then sends PUBREL instead of PUBLISH.
-    is_received: bool,
+    has_pubrec: bool,
 }
 
 struct Subscriber {
@@ -84,8 +89,7 @@ fn send(context: &mut ClientContext<'_>, request: SessionRequest) {
 fn subscribe(context: &mut ClientContext<'_>, filter: &'static [u8]) {
     let filters = vec![Filter {
         filter: Bytes::from_static(filter),
-        // Subscribe with QoS 2.
-        options: Options(2),
+        options: Options(SUBSCRIPTION_QOS),
         refused: None,
     }];
     send(
@@ -98,14 +102,12 @@ fn subscribe(context: &mut ClientContext<'_>, filter: &'static [u8]) {
     );
 }
 
-/// Opens a session. `expiry` is the session expiry interval: 0 asks for a clean session, and
-/// `u32::MAX` for one that never expires.
-fn connect(context: &mut ClientContext<'_>, client_id: String, expiry: u32) {
+fn open_session(context: &mut ClientContext<'_>, client_id: String, expiry: u32) {
     let request = SessionRequest::Open(Box::new(SessionOpen {
         repeats_refused: false,
         client_id: client_id.into(),
         user: Name::from("guest"),
-        clean_start: expiry == 0,
+        clean_start: expiry == EXPIRES_AT_DISCONNECT,
         expiry,
         receive_max: context.env.prng.pick(&[20, 100]),
         will: None,
@@ -122,7 +124,7 @@ fn connect(context: &mut ClientContext<'_>, client_id: String, expiry: u32) {
 impl Session {
     fn connect(&mut self, context: &mut ClientContext<'_>, client_id: String) {
         self.is_open = false;
-        connect(context, client_id, u32::MAX);
+        open_session(context, client_id, NEVER_EXPIRES);
     }
 
     fn receive(
@@ -145,9 +147,9 @@ impl Session {
     }
 }
 
-impl Packet {
+impl InFlightPublish {
     fn send(self, context: &mut ClientContext<'_>) {
-        if self.is_received {
+        if self.has_pubrec {
             return send(context, SessionRequest::Release { packet_id: self.id });
         }
         let publish = TopicPublish {
@@ -186,7 +188,7 @@ impl Publisher {
         if verdict == Verdict::Full || packet.qos == 1 {
             self.in_flight.remove(index);
         } else {
-            self.in_flight[index].is_received = true;
+            self.in_flight[index].has_pubrec = true;
             self.in_flight[index].send(context);
         }
         if verdict == Verdict::Full {
@@ -225,10 +227,8 @@ impl Role for Publisher {
     }
 
     fn act(&mut self, context: &mut ClientContext<'_>) {
-        if !self.session.is_open
-            || context.env.is_recovering
-            || self.in_flight.len() >= IN_FLIGHT_MAX
-        {
+        let can_publish = self.session.is_open && self.in_flight.len() < IN_FLIGHT_MAX;
+        if !can_publish || context.env.is_recovering {
             return;
         }
         let targets = context.env.history.group(context.group).subscribers.clone();
@@ -236,12 +236,12 @@ impl Role for Publisher {
             // The range of packet identifiers is small, so that each is soon reused.
             self.last_id = self.last_id % 500 + 1;
             let qos = context.env.prng.pick(&[1, 2]);
-            let packet = Packet {
+            let packet = InFlightPublish {
                 id: self.last_id,
                 number: context.new_message(&targets),
                 qos,
                 retain: qos == 1 && context.env.prng.one_in(8),
-                is_received: false,
+                has_pubrec: false,
             };
             context.env.history.message(packet.number).is_exactly_once = qos == 2;
             self.in_flight.push(packet);
@@ -257,22 +257,24 @@ impl Role for Publisher {
 impl Subscriber {
     fn receive_publish(
         &mut self,
-        copy: &OwnedTopicDelivery,
+        delivery: &OwnedTopicDelivery,
         context: &mut ClientContext<'_>,
     ) -> CheckResult {
-        let packet_id = copy.packet_id;
+        let packet_id = delivery.packet_id;
         // A QoS 2 packet whose identifier is not released yet is a retransmission, not a new
         // delivery.
-        if !copy.retain && (copy.qos == 1 || self.unreleased.insert(packet_id)) {
+        let is_new_delivery =
+            !delivery.retain && (delivery.qos == 1 || self.unreleased.insert(packet_id));
+        if is_new_delivery {
             let number = context.env.history.record_delivery(Delivery {
-                message: &copy.message,
+                message: &delivery.message,
                 target: self.target,
                 term: context.term,
-                allows_duplicate: copy.qos == 1,
+                allows_duplicate: delivery.qos == 1,
             })?;
             context.env.history.record_ack(number, self.target);
         }
-        let acknowledgement = match copy.qos {
+        let acknowledgement = match delivery.qos {
             1 => SessionRequest::Acknowledge { packet_id },
             _ => SessionRequest::Received {
                 packet_id,
@@ -287,20 +289,15 @@ impl Subscriber {
 impl Role for Subscriber {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
         self.session.connect(context, format!("{:?}", self.target));
-        if !context
-            .env
-            .history
-            .group(context.group)
-            .subscribers
-            .contains(&self.target)
-        {
+        let group = context.env.history.group(context.group);
+        if !group.subscribers.contains(&self.target) {
             subscribe(context, b"t/#");
         }
     }
 
     fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         match self.session.receive(effect, context)? {
-            Some(SessionOutput::Subscribed { codes, .. }) if codes == [2] => {
+            Some(SessionOutput::Subscribed { codes, .. }) if codes == [SUBSCRIPTION_QOS] => {
                 context
                     .env
                     .history
@@ -308,7 +305,7 @@ impl Role for Subscriber {
                     .subscribers
                     .push(self.target);
             }
-            Some(SessionOutput::Copy(copy)) => self.receive_publish(&copy, context)?,
+            Some(SessionOutput::Copy(delivery)) => self.receive_publish(&delivery, context)?,
             Some(SessionOutput::Release { packet_id, .. }) => {
                 self.unreleased.remove(&packet_id);
                 send(context, SessionRequest::Complete { packet_id });
@@ -337,7 +334,7 @@ impl Role for RetainedReader {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
         self.retained_min = context.env.history.group(context.group).retained;
         self.is_done = false;
-        connect(context, "reader".into(), 0);
+        open_session(context, "reader".into(), EXPIRES_AT_DISCONNECT);
         subscribe(context, RETAINED_TOPIC);
     }
 
@@ -346,17 +343,20 @@ impl Role for RetainedReader {
             return Ok(());
         };
         context.should_close |= matches!(output, SessionOutput::Ended(_));
-        if let SessionOutput::Copy(copy) = output {
-            let number = context.env.history.verify_body(&copy.message)?;
-            ensure(!copy.retain || Some(number) >= self.retained_min, || {
-                format!(
-                    "retained message {number} is older than {:?}",
-                    self.retained_min
-                )
-            })?;
+        if let SessionOutput::Copy(delivery) = output {
+            let number = context.env.history.verify_body(&delivery.message)?;
+            ensure(
+                !delivery.retain || Some(number) >= self.retained_min,
+                || {
+                    format!(
+                        "retained message {number} is older than {:?}",
+                        self.retained_min
+                    )
+                },
+            )?;
             self.is_done = true;
             context.should_close = !context.env.is_recovering;
-            if copy.retain {
+            if delivery.retain {
                 context.env.history.check_majority(number, "delivered")?;
             }
         }

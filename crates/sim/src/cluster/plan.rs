@@ -9,6 +9,7 @@ use menzil_cluster::{GroupId, Leadership, Members, NodeId, Placement};
 use menzil_core::Log;
 use menzil_model::{Fact, Name};
 
+use super::fault::Crash;
 use super::world::World;
 use crate::prng::Prng;
 
@@ -74,7 +75,7 @@ impl Plan {
         )
     }
 
-    fn replace(&mut self, old: NodeId, new: NodeId) {
+    fn replace_node(&mut self, old: NodeId, new: NodeId) {
         let members = self
             .placements
             .values_mut()
@@ -110,6 +111,16 @@ impl World {
     /// Makes a random change to the plan. Returns the kind of change, for the report.
     pub(super) fn change_plan(&mut self) -> &'static str {
         let mut plan = self.plan().clone();
+        let kind = self.edit_at_random(&mut plan);
+        let version = self.env.plans.len();
+        self.env
+            .trace_event(format_args!("plan {version}: {plan:?}"));
+        self.env.plans.push(plan);
+        self.apply_plan();
+        kind
+    }
+
+    fn edit_at_random(&mut self, plan: &mut Plan) -> &'static str {
         let groups = plan.virtual_hosts();
         let prng = &mut self.env.prng;
         // A damaged record can be repaired only if there is a second replica.
@@ -120,15 +131,20 @@ impl World {
         };
         let mut members = plan.random_voters(voters_min, prng);
         let new_node = plan.nodes.iter().max().expect("a node") + 1;
-        let kind = match prng.below(12) {
+        let is_replacing_node = self.machines.len() != plan.nodes.len();
+
+        // A choice whose condition does not hold changes a placement instead.
+        match prng.below(12) {
             0..3 if groups.len() < GROUPS_MAX => {
                 let group = plan.next_group;
-                let founders = members.voters.clone();
-                self.env.history.record_voters(group, founders.clone());
+                let initial_voters = members.voters.clone();
+                self.env
+                    .history
+                    .record_voters(group, initial_voters.clone());
                 plan.placements.insert(
                     group,
                     Placement {
-                        initial_voters: founders,
+                        initial_voters,
                         members,
                     },
                 );
@@ -139,8 +155,8 @@ impl World {
                 plan.placements.remove(&prng.pick(&groups));
                 "groups deleted"
             }
-            4 if new_node <= NODE_ID_MAX && self.machines.len() == plan.nodes.len() => {
-                plan.replace(prng.pick(&plan.nodes), new_node);
+            4 if new_node <= NODE_ID_MAX && !is_replacing_node => {
+                plan.replace_node(prng.pick(&plan.nodes), new_node);
                 "nodes replaced"
             }
             choice => {
@@ -150,19 +166,14 @@ impl World {
                     prng.pick(&groups)
                 };
                 if group == GroupId::CATALOG {
+                    // Every node has a replica of the catalog.
                     let others = plan.nodes.iter().filter(|id| !members.contains(**id));
                     members.learners = others.copied().collect();
                 }
                 plan.placements.get_mut(&group).expect("a group").members = members;
                 "placements changed"
             }
-        };
-        let version = self.env.plans.len();
-        self.env
-            .trace_event(format_args!("plan {version}: {plan:?}"));
-        self.env.plans.push(plan);
-        self.apply_plan();
-        kind
+        }
     }
 
     /// Proposes the last plan until it is committed.
@@ -224,10 +235,12 @@ impl World {
                         .is_some_and(|claim| !claim.members.contains(old))
                 })
         };
-        let is_known =
-            self.hosts.len() > 1 && self.operator.committed_version + 1 == self.env.plans.len();
-        if is_known && plan.placements.keys().all(has_left) {
-            self.crash_node(old, false);
+        let is_plan_committed = self.operator.committed_version + 1 == self.env.plans.len();
+        if !is_plan_committed || self.hosts.len() <= 1 {
+            return;
+        }
+        if plan.placements.keys().all(has_left) {
+            self.crash_node(old, Crash::Kill);
             self.machines.remove(&old);
             self.env.trace_event(format_args!("node {old} is removed"));
         }

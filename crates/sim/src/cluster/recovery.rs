@@ -1,9 +1,13 @@
 //! The end of a run: without faults, the cluster must recover within a bounded number of steps.
+//!
+//! The *plan* says which nodes should have a replica of each Raft group. A *machine* is a node's
+//! disk and clock, and a *host* is its running process. *Resuming clients* stay connected when the
+//! leader changes. The *ledger* records their messages, and the *history* those of other clients.
 
 use menzil_cluster::{GroupId, NodeId};
 
+use super::fault::Crash;
 use super::host::Host;
-
 use super::world::World;
 use super::{CheckResult, ensure};
 
@@ -27,9 +31,9 @@ impl World {
             .corrupting_node
             .filter(|id| self.hosts.contains_key(id))
         {
-            self.crash_node(id, false);
+            self.crash_node(id, Crash::Kill);
         }
-        self.recover_without_one()?;
+        self.check_progress_with_one_node_down()?;
         if self.env.scenario.has_resuming_clients {
             self.wait_for(Self::check_resuming_clients)?;
             self.env.ledger.has_publishing_ended = true;
@@ -51,31 +55,34 @@ impl World {
     }
 
     /// Checks that a majority is enough: with one node down, every group commits all its facts.
-    fn recover_without_one(&mut self) -> CheckResult {
+    fn check_progress_with_one_node_down(&mut self) -> CheckResult {
         let nodes: Vec<_> = self.machines.keys().copied().collect();
         let absent = self.env.prng.pick(&nodes);
         // Cut the node's power, and prevent its restart.
-        self.crash_node(absent, true);
+        self.crash_node(absent, Crash::PowerCut);
         self.machines.get_mut(&absent).expect("it exists").starts_at = u64::MAX;
         self.env
             .trace_event(format_args!("node {absent} stays down"));
         for group in self.plan().virtual_hosts() {
             self.wait_for(|world| {
-                let is_idle = |host: &Host| {
+                let has_committed_all = |host: &Host| {
                     host.drivers.get(&group).is_some_and(|driver| {
                         !driver.leadership.is_log_closed()
                             && driver.leadership.committed() == driver.leadership.appended()
                     })
                 };
-                let is_needed = [GroupId::CATALOG, group]
+                let needs_absent_node = [GroupId::CATALOG, group]
                     .into_iter()
                     .any(|group| world.may_lack_majority_without(group, absent));
-                ensure(is_needed || world.hosts.values().any(is_idle), || {
-                    format!(
-                        "{group:?} does not commit without node {absent}{}",
-                        world.statuses(group)
-                    )
-                })
+                ensure(
+                    needs_absent_node || world.hosts.values().any(has_committed_all),
+                    || {
+                        format!(
+                            "{group:?} does not commit without node {absent}{}",
+                            world.describe_replicas(group)
+                        )
+                    },
+                )
             })?;
         }
         if let Some(machine) = self.machines.get_mut(&absent) {
@@ -95,7 +102,7 @@ impl World {
         members.peek().is_none() || members.any(|members| !members.has_quorum(|id| id != node))
     }
 
-    fn statuses(&self, group: GroupId) -> String {
+    fn describe_replicas(&self, group: GroupId) -> String {
         let lines = self
             .hosts
             .values()
@@ -129,7 +136,7 @@ impl World {
         })?;
         for group in plan.placements.keys() {
             self.check_group(*group)
-                .map_err(|error| format!("{group:?} {error}{}", self.statuses(*group)))?;
+                .map_err(|error| format!("{group:?} {error}{}", self.describe_replicas(*group)))?;
         }
         ensure(self.hosts.keys().all(|id| plan.nodes.contains(id)), || {
             "a replaced node is still a member".into()
@@ -164,9 +171,9 @@ impl World {
     fn check_group(&self, group: GroupId) -> CheckResult {
         let members = &self.plan().placements[&group].members;
         let status_of = |host: &Host| host.engine.status(group);
-        let leads =
+        let is_leader =
             |host: &&Host| status_of(host).is_some_and(|status| status.leader == Some(host.id));
-        let leader = self.hosts.values().find(leads).ok_or("has no leader")?;
+        let leader = self.hosts.values().find(is_leader).ok_or("has no leader")?;
         let last_index = status_of(leader).expect("it leads").last_index;
         for id in members.all() {
             let status = self
@@ -185,6 +192,11 @@ impl World {
         if group == GroupId::CATALOG {
             return Ok(());
         }
+        Self::check_drained(leader, group)
+    }
+
+    /// Checks that the leader has no uncommitted facts, queued messages or unsent output.
+    fn check_drained(leader: &Host, group: GroupId) -> CheckResult {
         let driver = leader.drivers.get(&group).ok_or("has no shard")?;
         let leadership = &driver.leadership;
         let shard = &driver.shard;

@@ -1,18 +1,18 @@
 //! AMQP 0-9-1 and MQTT clients that stay connected across changes of leader (ADR 0037). They
-//! exchange bytes with the real relay and protocol session, and the shards keep records and make
-//! handoffs.
+//! exchange bytes with the server's real code. The ledger checks their delivery guarantees.
 //!
 //! ```text
 //! application ◄─► connection (relay) ◄─► served (session) ◄─► driver (shard)
 //!      │                                    │
 //!      └───────────────► ledger ◄───────────┘ ◄─── archive
 //! ```
-//! Entry nodes do not fail, and all byte streams are cut at random places.
 //!
-//! An entry node is the node that holds a client's socket. Its relay forwards the input to the
-//! leader and keeps it for resending. A client's record says how much input the leader has
-//! executed, and a client that has a ticket can be resumed. A handoff is the state that a leader
-//! passes on in a planned transfer.
+//! An *entry node* holds a client's socket, and never fails in this simulation. Its *relay*
+//! forwards the input to the leader, in pieces of random size, and keeps it for resending.
+//!
+//! The leader stores a *record* of how much of each client's input it has executed. A client can
+//! be resumed once it has a *ticket*. A *handoff* is the state that a leader passes to its
+//! successor in a planned transfer.
 
 mod amqp;
 mod connection;
@@ -34,6 +34,7 @@ pub(super) use self::moves::{Move, MovedClient, StoredHandoff};
 use self::protocol::{Application, Session};
 use super::CheckResult;
 use super::client::close_commands;
+use super::driver::Driver;
 use super::host::Host;
 use super::world::{Env, World};
 
@@ -117,7 +118,8 @@ impl ResumingClient {
         let is_open = connection
             .run(hosts, env)
             .map_err(|error| format!("client {id}: {error}"))?;
-        if !is_open || !env.is_recovering && env.prng.one_in(2000) {
+        let leaves_at_random = is_open && !env.is_recovering && env.prng.one_in(2000);
+        if !is_open || leaves_at_random {
             env.trace_event(format_args!("client {id} ends"));
             env.ledger.resumable_clients.remove(&id);
             self.connection = None;
@@ -140,8 +142,8 @@ impl ResumingClient {
 impl World {
     /// Runs a random resuming client, with its entry node and its task on the leader.
     pub(super) fn run_resuming_client(&mut self) -> CheckResult {
-        let at = self.env.prng.index(self.resuming_clients.len());
-        self.resuming_clients[at].run(&mut self.hosts, &mut self.env)
+        let index = self.env.prng.index(self.resuming_clients.len());
+        self.resuming_clients[index].run(&mut self.hosts, &mut self.env)
     }
 
     /// Makes the leaders close the connections, and abandon the records, that have no client.
@@ -151,7 +153,6 @@ impl World {
             .iter()
             .filter_map(|client| client.connection.as_ref())
             .collect();
-        let is_live = |id| live.iter().any(|client| client.id == id);
         for host in self.hosts.values_mut() {
             let now_ms = host.now_ms(&self.env);
             if !host.is_serving(&self.env) {
@@ -159,37 +160,43 @@ impl World {
             }
             // The clients that a deposed leader has lost may be connected to its successor.
             let terms = &self.env.ledger.terms;
-            let drivers = host.drivers.values_mut();
-            for driver in
-                drivers.filter(|driver| terms[&driver.leadership.group] == driver.leadership.term)
-            {
-                driver.moved_connections.retain(|id, _| is_live(*id));
-                let is_lost = |id: &ConnectionId| {
-                    live.iter()
-                        .all(|client| client.leader_side.connection != *id)
-                        && driver
-                            .moved_connections
-                            .values()
-                            .all(|client| client.connection != *id)
-                };
-                let lost: Vec<_> = driver
-                    .progress_reports
-                    .keys()
-                    .copied()
-                    .filter(is_lost)
-                    .collect();
-                for connection in lost {
-                    driver.progress_reports.remove(&connection);
-                    driver.outputs.remove(&connection);
-                    driver.queued_commands.extend(close_commands(connection));
-                }
-                let pending = driver.shard.pending_clients().into_iter();
-                for (id, _) in pending.filter(|(id, _)| !is_live(*id)) {
-                    driver.run_batch_with(now_ms, |shard, now, log, effects| {
-                        shard.abandon_client(now, id, log, effects);
-                    });
+            for driver in host.drivers.values_mut() {
+                let is_current_leader = terms[&driver.leadership.group] == driver.leadership.term;
+                if is_current_leader {
+                    remove_lost_clients(driver, &live, now_ms);
                 }
             }
         }
+    }
+}
+
+/// Removes the connections and records of `driver` that belong to no client in `live`.
+fn remove_lost_clients(driver: &mut Driver, live: &[&Connection], now_ms: u64) {
+    let is_live = |id| live.iter().any(|client| client.id == id);
+    driver.moved_connections.retain(|id, _| is_live(*id));
+    let is_lost = |id: &ConnectionId| {
+        live.iter()
+            .all(|client| client.leader_side.connection != *id)
+            && driver
+                .moved_connections
+                .values()
+                .all(|client| client.connection != *id)
+    };
+    let lost: Vec<_> = driver
+        .progress_reports
+        .keys()
+        .copied()
+        .filter(is_lost)
+        .collect();
+    for connection in lost {
+        driver.progress_reports.remove(&connection);
+        driver.outputs.remove(&connection);
+        driver.queued_commands.extend(close_commands(connection));
+    }
+    let pending = driver.shard.pending_clients().into_iter();
+    for (id, _) in pending.filter(|(id, _)| !is_live(*id)) {
+        driver.run_batch_with(now_ms, |shard, now, log, effects| {
+            shard.abandon_client(now, id, log, effects);
+        });
     }
 }

@@ -61,6 +61,7 @@ pub(super) struct Scenario {
     pub(super) batch_max: u64,
     pub(super) shard: ShardSettings,
     pub(super) journal: menzil_journal::Options,
+    /// The amount of Raft log that is retained for followers.
     pub(super) log_bytes: u64,
     pub(super) spare_bytes: u64,
     pub(super) entry_bytes: usize,
@@ -87,16 +88,16 @@ impl Settings {
 
     /// The command that repeats this run.
     pub fn command(&self) -> String {
-        self.command_of("cluster", self.bug)
+        self.format_command("cluster", self.bug)
     }
 
     /// The command that repeats this run with resuming clients.
     #[doc(hidden)]
     pub fn resuming_command(&self, bug: Option<RelayBug>) -> String {
-        self.command_of("resume", bug)
+        self.format_command("resume", bug)
     }
 
-    fn command_of(&self, mode: &str, bug: Option<impl fmt::Debug>) -> String {
+    fn format_command(&self, mode: &str, bug: Option<impl fmt::Debug>) -> String {
         let bug = bug.map_or_else(String::new, |bug| format!(" --sabotage {bug:?}"));
         let seed = self.seed;
         let steps = self.steps;
@@ -122,28 +123,28 @@ impl Bug {
 }
 
 impl Report {
-    /// Returns the counter named `what`. `operations` counts client requests, except those that set
+    /// Returns the counter named `name`. `operations` counts client requests, except those that set
     /// up a connection.
-    pub fn count(&self, what: &str) -> u64 {
-        self.counts.get(what).copied().unwrap_or(0)
+    pub fn count(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or(0)
     }
 
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
-        for (what, count) in &other.counts {
-            self.increment(what, *count);
+        for (name, count) in &other.counts {
+            self.increment(name, *count);
         }
     }
 
-    pub(super) fn increment(&mut self, what: &'static str, count: u64) {
-        *self.counts.entry(what).or_default() += count;
+    pub(super) fn increment(&mut self, name: &'static str, count: u64) {
+        *self.counts.entry(name).or_default() += count;
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut counts = self.counts.iter();
-        counts.try_for_each(|(what, count)| writeln!(f, "{count:>10} {what}"))
+        counts.try_for_each(|(name, count)| writeln!(f, "{count:>10} {name}"))
     }
 }
 

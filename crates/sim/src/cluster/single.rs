@@ -67,15 +67,20 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
             .into_iter()
             .try_for_each(|effect| publisher.receive(effect, &mut context))?;
         if round == checkpoint_round {
-            let mut payload = Vec::new();
-            shard
-                .freeze()
-                .write(&mut |fact| write_checkpoint_fact(fact, &mut payload));
-            let installed = journal.install_checkpoint(journal.freeze(SHARD), &[&payload]);
-            installed.map_err(|error| error.to_string())?;
+            write_checkpoint(&shard, &journal)?;
         }
     }
     journal.finish().map_err(|error| error.to_string())
+}
+
+fn write_checkpoint(shard: &Shard, journal: &Journal<NodeDisk>) -> CheckResult {
+    let mut payload = Vec::new();
+    shard
+        .freeze()
+        .write(&mut |fact| write_checkpoint_fact(fact, &mut payload));
+    let installed = journal.install_checkpoint(journal.freeze(SHARD), &[&payload]);
+    installed.map_err(|error| error.to_string())?;
+    Ok(())
 }
 
 impl Log for SingleLog<'_> {

@@ -13,6 +13,7 @@ use menzil_core::Frozen;
 use menzil_journal::CheckpointError;
 
 use super::CheckResult;
+use super::driver::Driver;
 use super::host::Host;
 use super::transfer::Transfer;
 use super::world::Env;
@@ -41,8 +42,8 @@ enum Stage {
     Freeze(GroupId),
     /// Captures a leader's state, which its driver holds instead of the engine.
     FreezeLeader(GroupId),
-    /// Waits for the cut, which is the log position that matches the captured state.
-    AwaitCut(Arc<Leadership>, Box<Frozen>),
+    /// Waits for the log position that matches the captured state.
+    AwaitPosition(Arc<Leadership>, Box<Frozen>),
     Install(Box<Checkpoint>),
     Installed(Box<Checkpoint>),
     /// Reports a release to the engine. The flag says whether the shard was removed.
@@ -72,27 +73,27 @@ impl Host {
 
     pub(super) fn run_storage(&mut self, env: &mut Env) -> CheckResult {
         if let Some(stage) = self.storage.stage.take() {
-            self.storage.stage = self.advance(stage, env)?;
+            self.storage.stage = self.run_stage(stage, env)?;
         } else if let Some((group, to, source)) = self.storage.snapshot.take() {
             match SnapshotSender::open(&self.journal, source, &env.scenario.shard) {
                 Ok(outgoing) => env.transfers.push(Transfer::new(self, group, to, outgoing)),
                 Err(_) => self.engine.end_snapshot(group, to, false),
             }
         } else if let Some(job) = self.storage.jobs.pop_front() {
-            self.storage.stage = self.begin(job)?;
+            self.storage.stage = self.begin_job(job)?;
         }
         Ok(())
     }
 
     /// Starts a job. Returns its first stage, or `None` if nothing remains to be done.
-    fn begin(&mut self, job: Job) -> CheckResult<Option<Stage>> {
+    fn begin_job(&mut self, job: Job) -> CheckResult<Option<Stage>> {
         Ok(match job {
             Job::Checkpoint(group) => self
                 .engine
                 .needs_checkpoint(group)
                 .then_some(Stage::Freeze(group)),
             Job::Release(shard) => {
-                let is_removed = unless_full(shard.release(&self.journal))?;
+                let is_removed = tolerate_full_disk(shard.release(&self.journal))?;
                 is_removed.map(|is_removed| Stage::Released(shard, is_removed))
             }
             Job::RenewReserve => {
@@ -115,13 +116,13 @@ impl Host {
                     return Ok(None);
                 };
                 self.storage.snapshot = Some((group, to, source));
-                return self.begin(Job::Checkpoint(group));
+                return self.begin_job(Job::Checkpoint(group));
             }
         })
     }
 
     /// Runs one stage. Returns the next stage, or `None` when the job has ended.
-    fn advance(&mut self, stage: Stage, env: &mut Env) -> CheckResult<Option<Stage>> {
+    fn run_stage(&mut self, stage: Stage, env: &mut Env) -> CheckResult<Option<Stage>> {
         let id = self.id;
         let now_ms = self.now_ms(env);
         Ok(match stage {
@@ -129,21 +130,20 @@ impl Host {
                 Some(checkpoint) => Stage::Install(Box::new(checkpoint)),
                 None => Stage::FreezeLeader(group),
             }),
-            Stage::FreezeLeader(group) => self.drivers.get_mut(&group).map(|driver| {
-                // Execute the queued commands before the state is captured.
-                driver.run_batch(now_ms, Vec::new());
-                let frozen = Box::new(driver.shard.freeze());
-                driver.leadership.begin_proposal().request_checkpoint();
-                Stage::AwaitCut(Arc::clone(&driver.leadership), frozen)
-            }),
-            Stage::AwaitCut(leadership, frozen) => match leadership.take_checkpoint_position() {
-                Some(cut) => Some(Stage::Install(Box::new(Checkpoint::new(cut, *frozen)))),
-                None => {
-                    (!leadership.is_log_closed()).then_some(Stage::AwaitCut(leadership, frozen))
+            Stage::FreezeLeader(group) => self
+                .drivers
+                .get_mut(&group)
+                .map(|driver| freeze_leader(driver, now_ms)),
+            Stage::AwaitPosition(leadership, frozen) => match leadership.take_checkpoint_position()
+            {
+                Some(position) => {
+                    Some(Stage::Install(Box::new(Checkpoint::new(position, *frozen))))
                 }
+                None => (!leadership.is_log_closed())
+                    .then_some(Stage::AwaitPosition(leadership, frozen)),
             },
             Stage::Install(mut checkpoint) => {
-                let installed = unless_full(checkpoint.install(&self.journal))?;
+                let installed = tolerate_full_disk(checkpoint.install(&self.journal))?;
                 if installed.is_none()
                     && let Some((group, to, _)) = self.storage.snapshot.take()
                 {
@@ -177,8 +177,16 @@ impl Host {
     }
 }
 
+fn freeze_leader(driver: &mut Driver, now_ms: u64) -> Stage {
+    // Execute the queued commands before the state is captured.
+    driver.run_batch(now_ms, Vec::new());
+    let frozen = Box::new(driver.shard.freeze());
+    driver.leadership.begin_proposal().request_checkpoint();
+    Stage::AwaitPosition(Arc::clone(&driver.leadership), frozen)
+}
+
 /// Returns `None` if a checkpoint failed for lack of space. Any other failure is a violation.
-fn unless_full<T>(outcome: Result<T, CheckpointError>) -> CheckResult<Option<T>> {
+fn tolerate_full_disk<T>(outcome: Result<T, CheckpointError>) -> CheckResult<Option<T>> {
     match outcome {
         Ok(value) => Ok(Some(value)),
         Err(CheckpointError::Full) => Ok(None),

@@ -67,13 +67,13 @@ pub(super) struct StreamClient {
     sent: u64,
     confirmed: u64,
     /// For each offset that was read: the connection that published its message.
-    read: Vec<u64>,
+    publisher_by_offset: Vec<u64>,
     /// The stream's end, as far as this connection knows it.
     end: Option<u64>,
     /// The offset that this connection reads next.
     position: u64,
     /// The highest truncation offset that any connection has requested.
-    truncated: u64,
+    truncated_offset: u64,
     /// The highest truncation offset that this connection has requested.
     truncated_by_connection: u64,
 }
@@ -87,7 +87,7 @@ impl StreamClient {
     fn check_end(&mut self, end: u64) -> CheckResult {
         self.end = Some(end);
         let confirmed = self.confirmed;
-        let read = self.read.len() as u64;
+        let read = self.publisher_by_offset.len() as u64;
         ensure(end >= confirmed.max(read), || {
             format!(
                 "a stream has lost messages: it ends at {end}, with {confirmed} confirmed and {read} read"
@@ -115,23 +115,47 @@ impl StreamClient {
             ensure(number == Ok(offset), || {
                 format!("offset {offset} has message {number:?}: one is doubled or missing")
             })?;
-            match self.read.get(usize::try_from(offset).expect("an offset")) {
+            match self
+                .publisher_by_offset
+                .get(usize::try_from(offset).expect("an offset"))
+            {
                 Some(known) => ensure(*known == connection, || {
                     format!("offset {offset} is reused")
                 })?,
-                None => self.read.push(connection),
+                None => self.publisher_by_offset.push(connection),
             }
             self.position += 1;
         }
         self.end = self.end.max(Some(self.position));
         Ok(())
     }
+
+    fn publish_batch(&mut self, context: &mut ClientContext<'_>) {
+        let count = 1 + context.env.prng.below(context.env.scenario.batch_max);
+        let entries: Vec<_> = (self.sent..self.sent + count)
+            .map(|number| {
+                let mut entry = Vec::new();
+                let fields = [number, context.connection.0];
+                entry.put_long_string(&fields.map(u64::to_be_bytes).concat());
+                // Publishing IDs start at 1, so a confirmed ID is also a count of messages.
+                (number + 1, entry)
+            })
+            .collect();
+        self.sent += count;
+        for frame in entries.chunks(context.env.prng.pick(&[1, 1, 100])) {
+            send(context, Request::Publish(frame.to_vec()));
+        }
+    }
 }
 
 impl Role for StreamClient {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
-        let oldest = self.truncated;
-        self.position = oldest + context.env.prng.below(self.read.len() as u64 - oldest + 1);
+        let oldest = self.truncated_offset;
+        self.position = oldest
+            + context
+                .env
+                .prng
+                .below(self.publisher_by_offset.len() as u64 - oldest + 1);
         self.sent = self.confirmed;
         self.end = None;
         self.truncated_by_connection = 0;
@@ -201,29 +225,13 @@ impl Role for StreamClient {
         if self.position > self.truncated_by_connection
             && (is_recovering || context.env.prng.one_in(100))
         {
-            self.truncated = self.position;
+            self.truncated_offset = self.position;
             self.truncated_by_connection = self.position;
             send(context, Request::Truncate(self.position));
         }
-        if is_recovering
-            || self.sent > self.confirmed + UNCONFIRMED_MAX
-            || !context.env.prng.one_in(3)
-        {
-            return;
-        }
-        let count = 1 + context.env.prng.below(context.env.scenario.batch_max);
-        let entries: Vec<_> = (self.sent..self.sent + count)
-            .map(|number| {
-                let mut entry = Vec::new();
-                let fields = [number, context.connection.0];
-                entry.put_long_string(&fields.map(u64::to_be_bytes).concat());
-                // Publishing IDs start at 1, so a confirmed ID is also a count of messages.
-                (number + 1, entry)
-            })
-            .collect();
-        self.sent += count;
-        for frame in entries.chunks(context.env.prng.pick(&[1, 1, 100])) {
-            send(context, Request::Publish(frame.to_vec()));
+        let can_publish = !is_recovering && self.sent <= self.confirmed + UNCONFIRMED_MAX;
+        if can_publish && context.env.prng.one_in(3) {
+            self.publish_batch(context);
         }
     }
 

@@ -27,29 +27,39 @@ pub(super) struct Transfer {
     group: GroupId,
     from: NodeId,
     /// The step at which the sending node started.
-    sender_started: u64,
+    sender_start_step: u64,
     to: NodeId,
-    outgoing: SnapshotSender,
+    sender_state: SnapshotSender,
     pieces: VecDeque<Vec<u8>>,
     /// The receiver's state, and the step at which the receiver started.
-    incoming: Option<(SnapshotReceiver, u64)>,
+    receiver_state: Option<(SnapshotReceiver, u64)>,
     /// The completely received snapshot, until it is installed.
     staged: Option<StagedSnapshot>,
 }
 
 impl Transfer {
-    pub(super) fn new(from: &Host, group: GroupId, to: NodeId, outgoing: SnapshotSender) -> Self {
+    pub(super) fn new(
+        from: &Host,
+        group: GroupId,
+        to: NodeId,
+        sender_state: SnapshotSender,
+    ) -> Self {
         Self {
             group,
             from: from.id,
-            sender_started: from.start_step,
+            sender_start_step: from.start_step,
             to,
-            outgoing,
+            sender_state,
             pieces: VecDeque::new(),
-            incoming: None,
+            receiver_state: None,
             staged: None,
         }
     }
+}
+
+enum Progress {
+    Unfinished,
+    Installed,
 }
 
 /// Why a transfer has ended early.
@@ -99,11 +109,11 @@ impl World {
             let from = transfer.from;
             let to = transfer.to;
             let is_sent = match self.advance(&mut transfer) {
-                Ok(false) => {
+                Ok(Progress::Unfinished) => {
                     self.env.transfers.push(transfer);
                     continue;
                 }
-                Ok(true) => true,
+                Ok(Progress::Installed) => true,
                 Err(error) => {
                     self.env.trace_event(format_args!(
                         "snapshot of {group:?} from {from} to {to}: {error}"
@@ -112,34 +122,33 @@ impl World {
                     false
                 }
             };
-            if let Some((incoming, started)) = transfer.incoming
-                && let Some(host) = self.host_unless_restarted(to, started)
+            if let Some((receiver_state, start_step)) = transfer.receiver_state
+                && let Some(host) = self.host_unless_restarted(to, start_step)
             {
-                host.engine.abandon_snapshot(&incoming);
+                host.engine.abandon_snapshot(&receiver_state);
             }
-            if let Some(host) = self.host_unless_restarted(from, transfer.sender_started) {
+            if let Some(host) = self.host_unless_restarted(from, transfer.sender_start_step) {
                 host.engine.end_snapshot(group, to, is_sent);
             }
         }
         Ok(())
     }
 
-    fn host_unless_restarted(&mut self, id: NodeId, started: u64) -> Option<&mut Host> {
+    fn host_unless_restarted(&mut self, id: NodeId, start_step: u64) -> Option<&mut Host> {
         self.hosts
             .get_mut(&id)
-            .filter(|host| host.start_step == started)
+            .filter(|host| host.start_step == start_step)
     }
 
-    /// Runs the sender or the receiver once. Returns whether the snapshot is installed. An error
-    /// only ends the transfer.
-    fn advance(&mut self, transfer: &mut Transfer) -> Result<bool, TransferError> {
+    /// Runs the sender or the receiver once. An error only ends the transfer.
+    fn advance(&mut self, transfer: &mut Transfer) -> Result<Progress, TransferError> {
         if !self.env.prng.one_in(2) {
             return self.receive_piece(transfer);
         }
         if transfer.pieces.is_empty() && transfer.staged.is_none() {
             self.send_piece(transfer)?;
         }
-        Ok(false)
+        Ok(Progress::Unfinished)
     }
 
     fn send_piece(&mut self, transfer: &mut Transfer) -> Result<(), TransferError> {
@@ -147,32 +156,32 @@ impl World {
             group, from, to, ..
         } = *transfer;
         let sender = self
-            .host_unless_restarted(from, transfer.sender_started)
+            .host_unless_restarted(from, transfer.sender_start_step)
             .ok_or(TransferError::SenderDown)?;
         sender
             .engine
-            .check_snapshot_source(group, &transfer.outgoing)?;
+            .check_snapshot_source(group, &transfer.sender_state)?;
         if !self.env.network.is_connected(from, to) {
             return Err(TransferError::NoConnection);
         }
 
-        let mut has_asked = false;
+        let mut has_asked_replicas = false;
         let mut is_lossy = false;
-        let mut ask = |fact| {
+        let mut ask_for_record = |fact| {
             let copy = self.ask_replicas(from, group, fact);
-            has_asked = true;
+            has_asked_replicas = true;
             is_lossy = is_lossy || copy == RecordCopy::Damaged;
             copy
         };
         let piece = transfer
-            .outgoing
-            .next_piece(&self.hosts[&from].journal, &mut ask);
+            .sender_state
+            .next_piece(&self.hosts[&from].journal, &mut ask_for_record);
         // Only a full disk lets the sender free records during a snapshot.
-        let is_allowed = self.env.scenario.has_read_corruption
+        let may_lack_records = self.env.scenario.has_read_corruption
             || self.env.has_lossy_snapshot
             || self.nodes_ever_full.contains(&from);
         assert!(
-            is_allowed || !has_asked,
+            may_lack_records || !has_asked_replicas,
             "a record for a snapshot cannot be read on node {from}"
         );
         self.env.has_lossy_snapshot |= is_lossy;
@@ -180,23 +189,23 @@ impl World {
         Ok(())
     }
 
-    /// Stores the next piece, or installs the complete snapshot. Returns whether it is installed.
-    fn receive_piece(&mut self, transfer: &mut Transfer) -> Result<bool, TransferError> {
+    /// Stores the next piece, or installs the complete snapshot.
+    fn receive_piece(&mut self, transfer: &mut Transfer) -> Result<Progress, TransferError> {
         let Transfer {
             group, from, to, ..
         } = *transfer;
         let host = self.hosts.get_mut(&to).ok_or(TransferError::ReceiverDown)?;
         let begin = || (host.engine.begin_snapshot(), host.start_step);
-        let (incoming, started) = transfer.incoming.get_or_insert_with(begin);
-        if *started != host.start_step {
+        let (receiver_state, start_step) = transfer.receiver_state.get_or_insert_with(begin);
+        if *start_step != host.start_step {
             return Err(TransferError::ReceiverRestarted);
         }
         if host.paused_until > self.env.step {
-            return Ok(false);
+            return Ok(Progress::Unfinished);
         }
 
         if let Some(staged) = transfer.staged.take() {
-            transfer.incoming = None;
+            transfer.receiver_state = None;
             host.engine
                 .install_snapshot(staged)
                 .expect("a snapshot makes a valid replica");
@@ -204,12 +213,12 @@ impl World {
                 "node {to} has a snapshot of {group:?} from {from}"
             ));
             self.env.report.increment("snapshots", 1);
-            return Ok(true);
+            return Ok(Progress::Installed);
         }
         if let Some(piece) = transfer.pieces.pop_front() {
-            transfer.staged = incoming.add_piece(&host.journal, &piece)?;
+            transfer.staged = receiver_state.add_piece(&host.journal, &piece)?;
         }
-        Ok(false)
+        Ok(Progress::Unfinished)
     }
 
     /// Asks the other reachable voters for the record with index `fact`, and returns the best
@@ -279,7 +288,7 @@ impl World {
     ) -> CheckResult<Option<Fetched>> {
         let mut messages = Vec::new();
         for wanted in wanted {
-            let Some(mut records) = self.read(id, group, wanted, repairs) else {
+            let Some(mut records) = self.read_records(id, group, wanted, repairs) else {
                 return Ok(None);
             };
             // The last record is the publish, and those before it are the chunks of its body.
@@ -299,7 +308,7 @@ impl World {
 
     /// Reads a message's records. Returns an empty list if one is damaged on every replica, and
     /// `None` if the read must be retried.
-    fn read(
+    fn read_records(
         &self,
         id: NodeId,
         group: GroupId,

@@ -15,6 +15,7 @@ use super::client::Client;
 use super::disk::NodeDisk;
 use super::driver::Driver;
 use super::elections::Elections;
+use super::fault::Crash;
 use super::history::History;
 use super::host::Host;
 use super::network::Network;
@@ -89,8 +90,8 @@ pub(super) struct Machine {
 }
 
 impl Env {
-    pub(super) fn trace_event(&mut self, what: fmt::Arguments<'_>) {
-        self.trace.record(format_args!("{}: {what}", self.step));
+    pub(super) fn trace_event(&mut self, event: fmt::Arguments<'_>) {
+        self.trace.record(format_args!("{}: {event}", self.step));
     }
 }
 
@@ -200,28 +201,7 @@ impl World {
         self.end_faults();
         self.start_nodes()?;
 
-        let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
-        let is_idle = self.env.step < self.idle_until;
-        let clients = if is_idle {
-            0
-        } else {
-            (self.clients.len() / 2).max(1)
-        };
-        let all_clients = clients + self.resuming_clients.len();
-        for _ in 0..nodes.len() * THREAD_RUNS + all_clients {
-            let choice = self.env.prng.index(nodes.len() * THREAD_RUNS + all_clients);
-            if (clients..all_clients).contains(&choice) {
-                self.run_resuming_client()?;
-            } else if choice < clients {
-                let at = self.env.prng.index(self.clients.len());
-                self.clients[at].run(&mut self.hosts, &mut self.env)?;
-            } else {
-                let id = self.env.prng.pick(&nodes);
-                self.run_thread(id)
-                    .map_err(|error| format!("node {id}: {error}"))?;
-            }
-        }
-
+        self.run_clients_and_threads()?;
         self.run_transfers()?;
         self.run_operator();
         if self.env.scenario.has_resuming_clients {
@@ -232,6 +212,34 @@ impl World {
             self.shut_down_replaced_node();
             self.audit()?;
         }
+        Ok(())
+    }
+
+    /// Runs clients and the threads of nodes in a random order.
+    fn run_clients_and_threads(&mut self) -> CheckResult {
+        let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
+        let is_idle = self.env.step < self.idle_until;
+        let client_runs = if is_idle {
+            0
+        } else {
+            (self.clients.len() / 2).max(1)
+        };
+        let all_client_runs = client_runs + self.resuming_clients.len();
+        let total_runs = nodes.len() * THREAD_RUNS + all_client_runs;
+        for _ in 0..total_runs {
+            let choice = self.env.prng.index(total_runs);
+            if choice < client_runs {
+                let index = self.env.prng.index(self.clients.len());
+                self.clients[index].run(&mut self.hosts, &mut self.env)?;
+            } else if choice < all_client_runs {
+                self.run_resuming_client()?;
+            } else {
+                let id = self.env.prng.pick(&nodes);
+                self.run_thread(id)
+                    .map_err(|error| format!("node {id}: {error}"))?;
+            }
+        }
+
         Ok(())
     }
 
@@ -284,7 +292,7 @@ impl World {
                 Err(StorageError::Full) => {
                     env.trace_event(format_args!("node {id} has no space left"));
                     env.report.increment("stops for lack of space", 1);
-                    self.crash_node(id, false);
+                    self.crash_node(id, Crash::Kill);
                 }
                 Err(error) => return Err(error.to_string()),
                 Ok(_) => {}
@@ -293,7 +301,7 @@ impl World {
                 host.run_storage(env)?;
                 if host.storage.has_just_installed() && self.machines[&id].fails_after_checkpoint {
                     env.trace_event(format_args!("node {id} loses power after a checkpoint"));
-                    self.crash_node(id, true);
+                    self.crash_node(id, Crash::PowerCut);
                 }
             }
             9 if can_write => {

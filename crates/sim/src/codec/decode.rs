@@ -18,6 +18,20 @@ pub(super) struct Frame {
     end: u8,
 }
 
+enum MethodError {
+    Truncated,
+    Invalid(String),
+}
+
+impl From<Truncated> for MethodError {
+    fn from(_: Truncated) -> Self {
+        Self::Truncated
+    }
+}
+
+/// The reply code of an unroutable message.
+const NO_ROUTE: u16 = 312;
+
 /// Removes and returns the first complete frame in the buffer.
 pub(super) fn split_frame(buffer: &mut Vec<u8>) -> Option<Frame> {
     let mut reader = Reader::new(buffer);
@@ -51,17 +65,19 @@ impl Codec {
                 if self.partial_messages.contains_key(&frame.channel) {
                     return Err("a method in the middle of a content".to_owned());
                 }
-                self.method(frame)
-                    .map_err(|Truncated| "it ends early".to_owned())?
+                self.handle_method(frame).map_err(|error| match error {
+                    MethodError::Truncated => "it ends early".to_owned(),
+                    MethodError::Invalid(reason) => reason,
+                })
             }
-            wire::FRAME_HEADER => self.header(frame),
-            wire::FRAME_BODY => self.body(frame),
+            wire::FRAME_HEADER => self.handle_header(frame),
+            wire::FRAME_BODY => self.handle_body(frame),
             wire::FRAME_HEARTBEAT => Ok(()),
             kind => Err(format!("type {kind}")),
         }
     }
 
-    fn header(&mut self, frame: &Frame) -> Result<(), String> {
+    fn handle_header(&mut self, frame: &Frame) -> Result<(), String> {
         let partial = self.partial_messages.get_mut(&frame.channel);
         let Some(partial) = partial.filter(|partial| partial.missing.is_none()) else {
             return Err("a header that nobody waits for".to_owned());
@@ -74,7 +90,7 @@ impl Codec {
         Ok(())
     }
 
-    fn body(&mut self, frame: &Frame) -> Result<(), String> {
+    fn handle_body(&mut self, frame: &Frame) -> Result<(), String> {
         let Some(PartialMessage {
             missing: Some(missing),
             parts,
@@ -83,10 +99,10 @@ impl Codec {
         else {
             return Err("a body that nobody waits for".to_owned());
         };
-        let Some(left) = missing.checked_sub(frame.payload.len() as u64) else {
+        let Some(remaining) = missing.checked_sub(frame.payload.len() as u64) else {
             return Err("more body than announced".to_owned());
         };
-        *missing = left;
+        *missing = remaining;
         parts.push(Bytes::copy_from_slice(&frame.payload));
         self.deliver_if_complete(frame.channel);
         Ok(())
@@ -115,72 +131,24 @@ impl Codec {
         });
     }
 
-    /// Handles a method frame. The outer error means that the frame is truncated, and the inner one
-    /// that the method is invalid or unexpected.
-    fn method(&mut self, frame: &Frame) -> Result<Result<(), String>, Truncated> {
+    fn handle_method(&mut self, frame: &Frame) -> Result<(), MethodError> {
         let mut reader = Reader::new(&frame.payload);
         let id = (reader.u16()?, reader.u16()?);
         if frame.channel == 0 {
-            return Ok(self.connection_method(id, &mut reader));
+            return self
+                .handle_connection_method(id, &mut reader)
+                .map_err(MethodError::Invalid);
         }
-        let method = match id {
-            wire::CHANNEL_CLOSE => {
-                let code = reader.u16()?;
-                let text = reader.short_string()?;
-                ServerMethod::Refused {
-                    why: format!("{code} {}", String::from_utf8_lossy(text)),
-                }
+
+        let method = decode_channel_method(id, &mut reader)?;
+        let channel = frame.channel;
+        match method {
+            ServerMethod::Content { .. } | ServerMethod::Returned { .. } => {
+                self.begin_content(channel, method);
             }
-            wire::BASIC_CANCEL => ServerMethod::Cancelled,
-            wire::BASIC_ACK => ServerMethod::Confirm {
-                sequence: reader.u64()?,
-                multiple: reader.u8()? & 1 == 1,
-                accepted: true,
-            },
-            wire::BASIC_NACK => ServerMethod::Confirm {
-                sequence: reader.u64()?,
-                multiple: reader.u8()? & 1 == 1,
-                accepted: false,
-            },
-            wire::BASIC_DELIVER => {
-                let method = ServerMethod::Content {
-                    consumer_tag: Some(reader.short_string()?.to_vec()),
-                    delivery_tag: reader.u64()?,
-                    redelivered: reader.u8()? & 1 == 1,
-                    body: Vec::new(),
-                };
-                self.begin_content(frame.channel, method);
-                return Ok(Ok(()));
-            }
-            wire::BASIC_GET_OK => {
-                let method = ServerMethod::Content {
-                    consumer_tag: None,
-                    delivery_tag: reader.u64()?,
-                    redelivered: reader.u8()? & 1 == 1,
-                    body: Vec::new(),
-                };
-                self.begin_content(frame.channel, method);
-                return Ok(Ok(()));
-            }
-            wire::BASIC_RETURN => {
-                // Reply code 312 is `NO_ROUTE`.
-                if reader.u16()? != 312 {
-                    return Ok(Err("a return that is not 312".to_owned()));
-                }
-                let method = ServerMethod::Returned { body: Vec::new() };
-                self.begin_content(frame.channel, method);
-                return Ok(Ok(()));
-            }
-            _ => match reply(id, &mut reader)? {
-                Some(reply) => ServerMethod::Reply(reply),
-                None => return Ok(Err(format!("no such method: {id:?}"))),
-            },
-        };
-        self.received.push_back(ServerMessage {
-            channel: frame.channel,
-            method,
-        });
-        Ok(Ok(()))
+            _ => self.received.push_back(ServerMessage { channel, method }),
+        }
+        Ok(())
     }
 
     /// Holds `method` back until its content header and body have arrived.
@@ -195,7 +163,11 @@ impl Codec {
         );
     }
 
-    fn connection_method(&mut self, id: MethodId, reader: &mut Reader<'_>) -> Result<(), String> {
+    fn handle_connection_method(
+        &mut self,
+        id: MethodId,
+        reader: &mut Reader<'_>,
+    ) -> Result<(), String> {
         match (id, self.phase) {
             (wire::CONNECTION_START, Phase::Start) => {
                 encode::write_start_ok(&mut self.outgoing);
@@ -228,8 +200,56 @@ impl Codec {
     }
 }
 
+fn decode_channel_method(
+    id: MethodId,
+    reader: &mut Reader<'_>,
+) -> Result<ServerMethod, MethodError> {
+    Ok(match id {
+        wire::CHANNEL_CLOSE => {
+            let code = reader.u16()?;
+            let text = reader.short_string()?;
+            ServerMethod::Refused {
+                why: format!("{code} {}", String::from_utf8_lossy(text)),
+            }
+        }
+        wire::BASIC_CANCEL => ServerMethod::Cancelled,
+        wire::BASIC_ACK => ServerMethod::Confirm {
+            sequence: reader.u64()?,
+            multiple: read_first_flag(reader)?,
+            accepted: true,
+        },
+        wire::BASIC_NACK => ServerMethod::Confirm {
+            sequence: reader.u64()?,
+            multiple: read_first_flag(reader)?,
+            accepted: false,
+        },
+        wire::BASIC_DELIVER => ServerMethod::Content {
+            consumer_tag: Some(reader.short_string()?.to_vec()),
+            delivery_tag: reader.u64()?,
+            redelivered: read_first_flag(reader)?,
+            body: Vec::new(),
+        },
+        wire::BASIC_GET_OK => ServerMethod::Content {
+            consumer_tag: None,
+            delivery_tag: reader.u64()?,
+            redelivered: read_first_flag(reader)?,
+            body: Vec::new(),
+        },
+        wire::BASIC_RETURN => {
+            if reader.u16()? != NO_ROUTE {
+                return Err(MethodError::Invalid("a return that is not 312".to_owned()));
+            }
+            ServerMethod::Returned { body: Vec::new() }
+        }
+        _ => match decode_reply(id, reader)? {
+            Some(reply) => ServerMethod::Reply(reply),
+            None => return Err(MethodError::Invalid(format!("no such method: {id:?}"))),
+        },
+    })
+}
+
 /// Decodes the reply to a request. Returns `None` if `id` is not a reply.
-fn reply(id: MethodId, reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncated> {
+fn decode_reply(id: MethodId, reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncated> {
     Ok(Some(match id {
         wire::CHANNEL_OPEN_OK => Reply::ChannelOpened,
         wire::CHANNEL_CLOSE_OK => Reply::ChannelClosed,
@@ -265,4 +285,9 @@ fn reply(id: MethodId, reader: &mut Reader<'_>) -> Result<Option<Reply>, Truncat
         wire::TX_ROLLBACK_OK => Reply::TxRollbackOk,
         _ => return Ok(None),
     }))
+}
+
+/// Reads a byte of flags, and returns the flag in its lowest bit.
+fn read_first_flag(reader: &mut Reader<'_>) -> Result<bool, Truncated> {
+    Ok(reader.u8()? & 1 == 1)
 }

@@ -79,7 +79,7 @@ pub(super) fn write_message(out: &mut Vec<u8>, message: &ClientMessage) {
         ClientMessage::OpenChannel(channel) => {
             write_method(out, *channel, wire::CHANNEL_OPEN, |out| {
                 out.put_short_string(b"");
-            })
+            });
         }
         ClientMessage::CloseChannel(channel) => {
             write_method(out, *channel, wire::CHANNEL_CLOSE, write_close_arguments);
@@ -100,11 +100,11 @@ fn write_close_arguments(out: &mut Vec<u8>) {
 }
 
 /// Packs flags into a byte, with the first flag in the lowest bit.
-fn bits(flags: &[bool]) -> u8 {
+fn pack_flags(flags: &[bool]) -> u8 {
     flags
         .iter()
         .enumerate()
-        .map(|(at, flag)| u8::from(*flag) << at)
+        .map(|(bit, flag)| u8::from(*flag) << bit)
         .sum()
 }
 
@@ -115,7 +115,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             out.put_u16(0);
             out.put_short_string(declare.exchange.as_bytes());
             out.put_short_string(declare.kind.as_bytes());
-            out.put_u8(bits(&[
+            out.put_u8(pack_flags(&[
                 declare.passive,
                 declare.durable,
                 declare.auto_delete,
@@ -131,7 +131,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
         } => send(wire::EXCHANGE_DELETE, &|out| {
             out.put_u16(0);
             out.put_short_string(exchange.as_bytes());
-            out.put_u8(bits(&[*if_unused, *nowait]));
+            out.put_u8(pack_flags(&[*if_unused, *nowait]));
         }),
         Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
             let is_bind = matches!(request, Request::ExchangeBind(_));
@@ -145,14 +145,14 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
                 out.put_short_string(bind.destination.as_bytes());
                 out.put_short_string(bind.source.as_bytes());
                 out.put_short_string(bind.routing_key.as_bytes());
-                out.put_u8(bits(&[bind.nowait]));
+                out.put_u8(pack_flags(&[bind.nowait]));
                 out.put_long_string(bind.arguments.as_bytes());
             });
         }
         Request::QueueDeclare(declare) => send(wire::QUEUE_DECLARE, &|out| {
             out.put_u16(0);
             out.put_short_string(declare.queue.as_bytes());
-            out.put_u8(bits(&[
+            out.put_u8(pack_flags(&[
                 declare.passive,
                 declare.durable,
                 declare.exclusive,
@@ -166,7 +166,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             out.put_short_string(bind.queue.as_bytes());
             out.put_short_string(bind.exchange.as_bytes());
             out.put_short_string(bind.routing_key.as_bytes());
-            out.put_u8(bits(&[bind.nowait]));
+            out.put_u8(pack_flags(&[bind.nowait]));
             out.put_long_string(bind.arguments.as_bytes());
         }),
         Request::QueueUnbind(bind) => send(wire::QUEUE_UNBIND, &|out| {
@@ -179,7 +179,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
         Request::QueuePurge { queue, nowait } => send(wire::QUEUE_PURGE, &|out| {
             out.put_u16(0);
             out.put_short_string(queue.as_bytes());
-            out.put_u8(bits(&[*nowait]));
+            out.put_u8(pack_flags(&[*nowait]));
         }),
         Request::QueueDelete {
             queue,
@@ -189,7 +189,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
         } => send(wire::QUEUE_DELETE, &|out| {
             out.put_u16(0);
             out.put_short_string(queue.as_bytes());
-            out.put_u8(bits(&[*if_unused, *if_empty, *nowait]));
+            out.put_u8(pack_flags(&[*if_unused, *if_empty, *nowait]));
         }),
         Request::Qos {
             prefetch_size,
@@ -198,13 +198,13 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
         } => send(wire::BASIC_QOS, &|out| {
             out.put_u32(*prefetch_size);
             out.put_u16(*prefetch_count);
-            out.put_u8(bits(&[*global]));
+            out.put_u8(pack_flags(&[*global]));
         }),
         Request::Consume(consume) => send(wire::BASIC_CONSUME, &|out| {
             out.put_u16(0);
             out.put_short_string(consume.queue.as_bytes());
             out.put_short_string(consume.consumer_tag.as_bytes());
-            out.put_u8(bits(&[
+            out.put_u8(pack_flags(&[
                 consume.no_local,
                 consume.no_ack,
                 consume.exclusive,
@@ -217,20 +217,20 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             nowait,
         } => send(wire::BASIC_CANCEL, &|out| {
             out.put_short_string(consumer_tag.as_bytes());
-            out.put_u8(bits(&[*nowait]));
+            out.put_u8(pack_flags(&[*nowait]));
         }),
         Request::Publish(publish) => write_publish(out, channel, publish),
         Request::Get { queue, no_ack } => send(wire::BASIC_GET, &|out| {
             out.put_u16(0);
             out.put_short_string(queue.as_bytes());
-            out.put_u8(bits(&[*no_ack]));
+            out.put_u8(pack_flags(&[*no_ack]));
         }),
         Request::Ack {
             delivery_tag,
             multiple,
         } => send(wire::BASIC_ACK, &|out| {
             out.put_u64(delivery_tag.0);
-            out.put_u8(bits(&[*multiple]));
+            out.put_u8(pack_flags(&[*multiple]));
         }),
         Request::Reject {
             delivery_tag,
@@ -239,7 +239,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             ..
         } => send(wire::BASIC_REJECT, &|out| {
             out.put_u64(delivery_tag.0);
-            out.put_u8(bits(&[*requeue]));
+            out.put_u8(pack_flags(&[*requeue]));
         }),
         Request::Reject {
             delivery_tag,
@@ -248,7 +248,7 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
             method: Rejection::Nack,
         } => send(wire::BASIC_NACK, &|out| {
             out.put_u64(delivery_tag.0);
-            out.put_u8(bits(&[*multiple, *requeue]));
+            out.put_u8(pack_flags(&[*multiple, *requeue]));
         }),
         Request::Recover { requeue, reply } => {
             let id = if *reply {
@@ -257,11 +257,13 @@ fn write_request(out: &mut Vec<u8>, channel: u16, request: &Request) {
                 wire::BASIC_RECOVER_ASYNC
             };
             send(id, &|out| {
-                out.put_u8(bits(&[*requeue]));
+                out.put_u8(pack_flags(&[*requeue]));
             });
         }
         Request::ConfirmSelect { nowait } => {
-            send(wire::CONFIRM_SELECT, &|out| out.put_u8(bits(&[*nowait])));
+            send(wire::CONFIRM_SELECT, &|out| {
+                out.put_u8(pack_flags(&[*nowait]));
+            });
         }
         Request::TxSelect => send(wire::TX_SELECT, &|_| {}),
         Request::TxCommit => send(wire::TX_COMMIT, &|_| {}),
@@ -277,7 +279,7 @@ fn write_publish(out: &mut Vec<u8>, channel: u16, publish: &Publish) {
         out.put_short_string(publish.exchange.as_bytes());
         out.put_short_string(publish.routing_key.as_bytes());
         // The second flag is `immediate`.
-        out.put_u8(bits(&[publish.mandatory, false]));
+        out.put_u8(pack_flags(&[publish.mandatory, false]));
     });
     let body = publish.body.concat();
     let mut header = Vec::new();

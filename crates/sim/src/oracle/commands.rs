@@ -4,7 +4,7 @@
 //! place in one queue. A potential entry stands for a dead letter that may arrive in a dead-letter
 //! queue at any time.
 
-use menzil_core::{ChannelKey, Command, Rejection, Request};
+use menzil_core::{ChannelKey, Command, Publish, Rejection, Request};
 use menzil_model::{ConnectionId, Properties};
 
 use super::model::{Entry, MessageModel, Presence, Transaction};
@@ -31,7 +31,14 @@ pub(super) enum RequeueKind {
     Released,
     /// The delivery may count. That depends on whether a queue or the disk was full, which a
     /// refused commit does not tell.
-    Either,
+    Unknown,
+}
+
+/// The way in which a message enters a queue.
+#[derive(Clone, Copy)]
+pub(super) enum Arrival {
+    Published,
+    PotentialDeadLetter,
 }
 
 impl Oracle {
@@ -61,19 +68,7 @@ impl Oracle {
 
     fn record_request(&mut self, key: ChannelKey, request: &Request) {
         match request {
-            Request::Publish(publish) => {
-                if let Some(resend) = resend_of(&publish.properties) {
-                    self.update_channel(key, |channel| channel.published.push(Some(resend)));
-                    return self.record_resend(resend);
-                }
-                let number = publish
-                    .body
-                    .first()
-                    .and_then(|part| part.first_chunk::<8>())
-                    .map(|bytes| u64::from_be_bytes(*bytes));
-                let tracked = number.filter(|number| self.message(*number).is_some());
-                self.apply_publish(key, tracked);
-            }
+            Request::Publish(publish) => self.record_publish_request(key, publish),
             Request::Ack {
                 delivery_tag,
                 multiple,
@@ -147,6 +142,21 @@ impl Oracle {
         }
     }
 
+    fn record_publish_request(&mut self, key: ChannelKey, publish: &Publish) {
+        if let Some(resend) = parse_resend_number(&publish.properties) {
+            self.update_channel(key, |channel| channel.published.push(Some(resend)));
+            return self.record_resend(resend);
+        }
+        // A body begins with its message number.
+        let number = publish
+            .body
+            .first()
+            .and_then(|part| part.first_chunk::<8>())
+            .map(|bytes| u64::from_be_bytes(*bytes));
+        let tracked = number.filter(|number| self.message(*number).is_some());
+        self.apply_publish(key, tracked);
+    }
+
     pub(super) fn update_channel(
         &mut self,
         key: ChannelKey,
@@ -183,17 +193,17 @@ impl Oracle {
     /// Adds the message to all its target queues. A queue may still refuse it.
     fn route(&mut self, number: MessageNumber) {
         let now = self.now;
-        let executed = self.command_count;
+        let command_number = self.command_count;
         let Some(message) = self.message_mut(number) else {
             return;
         };
-        message.command_number = executed;
+        message.command_number = command_number;
         let message = message.clone();
         for queue in message.targets.iter().copied() {
             let model = &mut self.queues[queue];
             model.count += 1;
             model.bytes += message.length as u64;
-            self.enqueue(&message, queue, number, now, false);
+            self.enqueue(&message, queue, number, now, Arrival::Published);
         }
     }
 
@@ -205,17 +215,19 @@ impl Oracle {
         queue: QueueNumber,
         number: MessageNumber,
         now: u64,
-        is_potential: bool,
+        arrival: Arrival,
     ) {
+        let is_potential = matches!(arrival, Arrival::PotentialDeadLetter);
         let spec = QUEUES[queue];
         // Dead-lettering removes the per-message TTL, and happens at an unknown time.
         let message_ttl = if is_potential { None } else { message.ttl_ms };
         let ttl = [spec.ttl_ms, message_ttl].into_iter().flatten().min();
         let not_before = message.delay_ms.map(|delay| now + delay);
+        let is_delayed = not_before.is_some();
         let may_expire_at = ttl.map(|ttl| not_before.unwrap_or(now) + ttl);
         let model = &mut self.queues[queue];
         let entry = Entry {
-            durable: (message.is_persistent || not_before.is_some()) && spec.durable,
+            durable: (message.is_persistent || is_delayed) && spec.durable,
             presence: if message.wants_confirm && (message.is_routed || spec.durable) {
                 Presence::Present
             } else {
@@ -231,13 +243,13 @@ impl Oracle {
             is_potential,
             is_rejected: false,
             not_before,
-            is_transient_when_due: not_before.is_some() && !message.is_persistent,
+            is_transient_when_due: is_delayed && !message.is_persistent,
             is_refused: false,
             failures: 0,
             failures_since_start: 0,
             consumer: Vec::new(),
             // For dead letters and delayed messages, only the earliest arrival time is known.
-            expires_at: if is_potential || not_before.is_some() {
+            expires_at: if is_potential || is_delayed {
                 None
             } else {
                 may_expire_at
@@ -248,7 +260,7 @@ impl Oracle {
         };
         model.entries.insert(number, entry);
         for target in spec.dead_letter_queues {
-            self.enqueue(message, *target, number, now, true);
+            self.enqueue(message, *target, number, now, Arrival::PotentialDeadLetter);
         }
     }
 
@@ -267,7 +279,7 @@ impl Oracle {
                 .map(|(tag, _)| *tag)
                 .collect(),
         };
-        let is_waiting = !channel.gets.is_empty();
+        let has_pending_get = !channel.gets.is_empty();
         let entries: Vec<_> = tags
             .iter()
             .filter_map(|tag| channel.unacknowledged.remove(tag))
@@ -290,7 +302,8 @@ impl Oracle {
                 Settlement::Reject if is_dead_lettered(queue) => self.reject(queue, number),
                 Settlement::Reject | Settlement::Acknowledge => self.settle(queue, number),
             }
-            if is_waiting && self.settled.back() == Some(&(self.command_count, queue, number)) {
+            if has_pending_get && self.settled.back() == Some(&(self.command_count, queue, number))
+            {
                 // The settlement waits behind a `basic.get` that is reading the journal, so its
                 // position in the journal is unknown.
                 self.settled.pop_back();
@@ -354,7 +367,7 @@ impl Oracle {
         match kind {
             RequeueKind::Failed => self.record_failed_delivery(queue, number),
             RequeueKind::Released => self.requeue(queue, number),
-            RequeueKind::Either => {
+            RequeueKind::Unknown => {
                 self.requeue(queue, number);
                 if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
                     entry.failures += 1;
@@ -373,11 +386,11 @@ impl Oracle {
         channel.gets.clear();
         let open_transaction = channel.transaction.take().unwrap_or_default();
         let rolled_back = std::mem::take(&mut channel.rolled_back);
-        let held = open_transaction
+        let uncommitted = open_transaction
             .settles
             .into_iter()
             .chain(open_transaction.rejects);
-        for (queue, number) in held.chain(rolled_back) {
+        for (queue, number) in uncommitted.chain(rolled_back) {
             self.return_delivery(queue, number, kind);
         }
     }
@@ -410,7 +423,7 @@ impl Oracle {
             .collect();
         // A purge skips messages awaiting dead-lettering, and removes dead letters and delayed
         // messages only if they have arrived. The outcome for these is unknown.
-        let (ready, unsure): (Vec<_>, Vec<_>) = ready.into_iter().partition(|number| {
+        let (ready, uncertain): (Vec<_>, Vec<_>) = ready.into_iter().partition(|number| {
             let entry = &self.queues[queue].entries[number];
             let may_be_dead_lettered =
                 QUEUES[queue].has_dead_letter_queues() && self.may_be_removed(queue, entry);
@@ -422,7 +435,7 @@ impl Oracle {
                 entry.is_settled = true;
             }
         }
-        for number in unsure {
+        for number in uncertain {
             if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
                 entry.presence = Presence::Uncertain;
             }
@@ -454,19 +467,9 @@ impl Oracle {
             self.reject(queue, number);
         }
         for number in transaction.publishes.clone() {
-            self.route(number);
-            let is_routed = self
-                .message(number)
-                .is_some_and(|message| message.is_routed);
-            for queue in &mut self.queues {
-                if let Some(entry) = queue.entries.get_mut(&number) {
-                    // If any queue refuses a message, the whole transaction is refused.
-                    if entry.durable || is_routed {
-                        entry.presence = Presence::Present;
-                    }
-                }
-            }
+            self.route_committed(number);
         }
+
         // Later settlements are written after the transaction.
         self.command_count += 1;
         self.transaction_count += 1;
@@ -477,6 +480,21 @@ impl Oracle {
                 .pending_replies
                 .push_back(PendingReply::Commit(number));
         });
+    }
+
+    fn route_committed(&mut self, number: MessageNumber) {
+        self.route(number);
+        let is_routed = self
+            .message(number)
+            .is_some_and(|message| message.is_routed);
+        for queue in &mut self.queues {
+            if let Some(entry) = queue.entries.get_mut(&number) {
+                // If any queue refuses a message, the whole transaction is refused.
+                if entry.durable || is_routed {
+                    entry.presence = Presence::Present;
+                }
+            }
+        }
     }
 
     /// Undoes a transaction whose commit the node refused.
@@ -498,7 +516,7 @@ impl Oracle {
             }
         }
         self.settled
-            .retain(|(executed, _, _)| *executed != transaction.command_number);
+            .retain(|(command_number, _, _)| *command_number != transaction.command_number);
         for (queue, number) in &transaction.rejects {
             if let Some(entry) = self.queues[*queue].entries.get_mut(number) {
                 entry.is_settled = false;
@@ -519,7 +537,7 @@ impl Oracle {
 }
 
 /// Returns the number of a resend, which is stored in `correlation_id`.
-fn resend_of(properties: &[u8]) -> Option<MessageNumber> {
+fn parse_resend_number(properties: &[u8]) -> Option<MessageNumber> {
     let number = Properties::parse(Properties::split(properties).1)
         .ok()?
         .correlation_id?;

@@ -13,13 +13,17 @@ use crate::topology::{QUEUES, QueueNumber, dead_letter_source};
 impl Oracle {
     /// Whether the broker may have expired, dropped or dead-lettered the entry.
     pub(super) fn may_be_removed(&self, queue: QueueNumber, entry: &Entry) -> bool {
+        let spec = &QUEUES[queue];
+        let awaits_dead_lettering = entry.is_rejected && spec.has_dead_letter_queues();
+        let may_exceed_delivery_limit = spec
+            .delivery_limit
+            .is_some_and(|limit| entry.failures > limit);
+        let may_be_transient = entry.is_transient_when_due && self.is_expired(entry.not_before);
         self.is_expired(entry.may_expire_at)
             || self.queues[queue].may_be_dropped(queue, entry)
-            || (entry.is_rejected && QUEUES[queue].has_dead_letter_queues())
-            || QUEUES[queue]
-                .delivery_limit
-                .is_some_and(|limit| entry.failures > limit)
-            || (entry.is_transient_when_due && self.is_expired(entry.not_before))
+            || awaits_dead_lettering
+            || may_exceed_delivery_limit
+            || may_be_transient
     }
 
     /// Returns the queue that dead-letters into `queue`, if it may still hold the message.
@@ -45,18 +49,18 @@ impl Oracle {
         }
         let source = dead_letter_source(queue)?;
         let name = QUEUES[source].name;
-        let Some(origin) = self.queues[source].entries.get(&number) else {
+        let Some(source_entry) = self.queues[source].entries.get(&number) else {
             return Some(format!("a dead letter of {name}, which had left it before"));
         };
-        if let Some(holder) = origin.delivered_on {
+        if let Some(holder) = source_entry.delivered_on {
             return Some(format!("doubled: it is out of queue {name} on {holder:?}"));
         }
-        if origin.is_settled && !origin.is_rejected {
+        if source_entry.is_settled && !source_entry.is_rejected {
             return Some(format!(
-                "a dead letter, and it was settled in queue {name} ({origin:?})"
+                "a dead letter, and it was settled in queue {name} ({source_entry:?})"
             ));
         }
-        if !self.may_be_removed(source, origin) {
+        if !self.may_be_removed(source, source_entry) {
             return Some(format!("a dead letter, and it did not die in queue {name}"));
         }
         // The source may itself be a dead-letter queue, so check the whole chain.
@@ -70,8 +74,8 @@ impl Oracle {
         number: MessageNumber,
     ) -> Option<String> {
         let source = self.find_source_queue(queue, number)?;
-        let origin = self.queues[source].entries.get(&number)?;
-        if !self.may_be_removed(source, origin) {
+        let source_entry = self.queues[source].entries.get(&number)?;
+        if !self.may_be_removed(source, source_entry) {
             let name = QUEUES[source].name;
             return Some(format!("a dead letter, and it did not die in queue {name}"));
         }
@@ -94,8 +98,8 @@ impl Oracle {
             }
         }
         self.record_dead_letter(source, number);
-        if let Some(origin) = self.queues[source].entries.get_mut(&number) {
-            origin.is_settled = true;
+        if let Some(source_entry) = self.queues[source].entries.get_mut(&number) {
+            source_entry.is_settled = true;
             self.settled.push_back((self.command_count, source, number));
         }
     }
@@ -109,10 +113,10 @@ impl Oracle {
                 self.remove_permanently(*target, number);
             }
         }
-        let mut from = dead_letter_source(queue);
-        while let Some(source) = from {
+        let mut next_source = dead_letter_source(queue);
+        while let Some(source) = next_source {
             self.queues[source].remove(number);
-            from = dead_letter_source(source);
+            next_source = dead_letter_source(source);
         }
     }
 

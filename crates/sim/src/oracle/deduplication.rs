@@ -1,7 +1,8 @@
 //! Models resent messages: a deduplicating queue must accept each message only once.
 
 use super::Oracle;
-use super::model::{MessageModel, Presence};
+use super::commands::Arrival;
+use super::model::Presence;
 use crate::body::MessageNumber;
 use crate::prng::Prng;
 use crate::topology::QUEUES;
@@ -16,27 +17,29 @@ impl Oracle {
             model.entries.contains_key(number)
                 || (model.is_removed(*number) && !model.maybe_lost.contains(number))
         };
-        let sent = self.messages.iter().enumerate().rev();
-        // The outcome of a publish without a confirm is unknown.
-        let is_answered = |message: &MessageModel| message.wants_confirm || message.is_acked();
-        let sent =
-            sent.filter(|(_, message)| message.targets.contains(&queue) && is_answered(message));
-        let recent: Vec<_> = sent
-            .map(|(at, message)| (at as u64 + 1, message))
-            .filter(|(number, _)| is_known(number))
-            .take(RESEND_CANDIDATES_MAX)
-            .map(|(number, message)| (number, message.length))
-            .collect();
+        let mut recent = Vec::new();
+        for (index, message) in self.messages.iter().enumerate().rev() {
+            let number = index as u64 + 1;
+            // The outcome of a publish without a confirm is unknown.
+            let is_answered = message.wants_confirm || message.is_acked();
+            let has_known_outcome = is_answered && is_known(&number);
+            if has_known_outcome && message.targets.contains(&queue) {
+                recent.push((number, message.length));
+            }
+            if recent.len() == RESEND_CANDIDATES_MAX {
+                break;
+            }
+        }
         (!recent.is_empty()).then(|| recent[prng.index(recent.len())])
     }
 
     /// Records a resend that the node is about to execute.
     pub(super) fn record_resend(&mut self, resend: MessageNumber) {
-        let executed = self.command_count;
+        let command_number = self.command_count;
         let Some(message) = self.message_mut(resend) else {
             return;
         };
-        message.command_number = executed;
+        message.command_number = command_number;
         let Some(number) = message.resend_of else {
             return;
         };
@@ -50,7 +53,7 @@ impl Oracle {
         // The queue lost the original, so it now accepts or refuses the resend as a new message.
         self.queues[queue].removed.remove(&number);
         if let Some(message) = self.message(number).cloned() {
-            self.enqueue(&message, queue, number, self.now, false);
+            self.enqueue(&message, queue, number, self.now, Arrival::Published);
         }
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
             entry.presence = Presence::Uncertain;

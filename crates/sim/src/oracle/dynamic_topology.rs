@@ -47,25 +47,15 @@ impl TopologyModel {
         request: &Request,
         command: u64,
     ) -> Option<ExpectedState> {
-        let (resource, exists, is_durable, is_stable) = match request {
-            Request::QueueDeclare(declare) if !declare.passive => (
-                Resource::Queue(declare.queue.to_string()),
-                true,
-                declare.durable && !declare.exclusive,
-                !declare.exclusive && !declare.auto_delete && declare.arguments.is_empty(),
-            ),
-            Request::QueueDelete { queue, .. } => {
-                (Resource::Queue(queue.to_string()), false, false, true)
+        let resource = match request {
+            Request::QueueDeclare(declare) if !declare.passive => {
+                Resource::Queue(declare.queue.to_string())
             }
-            Request::ExchangeDeclare(declare) if !declare.passive => (
-                Resource::Exchange(declare.exchange.to_string()),
-                true,
-                declare.durable,
-                !declare.auto_delete,
-            ),
-            Request::ExchangeDelete { exchange, .. } => {
-                (Resource::Exchange(exchange.to_string()), false, false, true)
+            Request::QueueDelete { queue, .. } => Resource::Queue(queue.to_string()),
+            Request::ExchangeDeclare(declare) if !declare.passive => {
+                Resource::Exchange(declare.exchange.to_string())
             }
+            Request::ExchangeDelete { exchange, .. } => Resource::Exchange(exchange.to_string()),
             _ => return None,
         };
         let (Resource::Queue(name) | Resource::Exchange(name)) = &resource;
@@ -75,7 +65,20 @@ impl TopologyModel {
         let state = self.known.entry(resource.clone()).or_default();
         state.exists = None;
         state.command = command;
-        is_stable.then_some(ExpectedState {
+        if may_be_deleted_automatically(request) {
+            return None;
+        }
+
+        let exists = matches!(
+            request,
+            Request::QueueDeclare(_) | Request::ExchangeDeclare(_)
+        );
+        let is_durable = match request {
+            Request::QueueDeclare(declare) => declare.durable && !declare.exclusive,
+            Request::ExchangeDeclare(declare) => declare.durable,
+            _ => false,
+        };
+        Some(ExpectedState {
             resource,
             exists,
             is_durable,
@@ -106,5 +109,17 @@ impl TopologyModel {
             let exists = state.exists?;
             Some((resource, exists && state.is_durable))
         })
+    }
+}
+
+/// Whether `request` declares a resource that the broker may delete without a request.
+fn may_be_deleted_automatically(request: &Request) -> bool {
+    match request {
+        Request::QueueDeclare(declare) => {
+            let may_expire = !declare.arguments.is_empty();
+            declare.exclusive || declare.auto_delete || may_expire
+        }
+        Request::ExchangeDeclare(declare) => declare.auto_delete,
+        _ => false,
     }
 }

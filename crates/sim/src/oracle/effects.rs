@@ -22,7 +22,6 @@ struct Delivery<'a> {
     consumer: &'a [u8],
     key: ChannelKey,
     queue: Option<QueueNumber>,
-    number: body::MessageNumber,
     tag: u64,
     redelivered: bool,
     no_ack: bool,
@@ -54,7 +53,6 @@ impl Oracle {
                         consumer: tag,
                         key: *to,
                         queue,
-                        number: 0,
                         tag: delivery_tag.0,
                         redelivered: *redelivered,
                         no_ack,
@@ -80,7 +78,6 @@ impl Oracle {
                         consumer: b"",
                         key: *to,
                         queue,
-                        number: 0,
                         tag: delivery_tag.0,
                         redelivered: *redelivered,
                         no_ack,
@@ -99,51 +96,50 @@ impl Oracle {
                 if *method == TX_COMMIT {
                     self.record_refused_commit(*to);
                 }
-                self.update_channel(*to, |channel| channel.is_refused = true);
-                if refusal.is_hard() {
-                    self.close_connection(to.connection);
-                } else if *refusal == Refusal::NoRoom {
-                    self.close_channel(*to, RequeueKind::Released);
-                } else if *refusal == Refusal::TransactionRefused {
-                    self.close_channel(*to, RequeueKind::Either);
-                } else {
-                    self.close_channel(*to, RequeueKind::Failed);
-                }
+                self.apply_refusal(*to, refusal);
             }
             Output::Reply(_) | Output::Cancelled { .. } | Output::Link(_) => {}
         }
     }
 
-    /// Checks the body of a delivered message and then the delivery. `delivery.number` is a
-    /// placeholder, which is replaced by the number in the body.
-    fn check_outgoing(&mut self, message: &Message, delivery: &Delivery<'_>) {
-        match number_of(message) {
-            Ok(number)
-                if self.message(number).map(|model| model.length as u64)
-                    != Some(message.body_bytes()) =>
-            {
-                self.fail(format!(
-                    "message {number} is delivered with {} bytes",
-                    message.body_bytes()
-                ));
-            }
-            Ok(number) => self.deliver(&Delivery {
-                number,
-                ..*delivery
-            }),
-            Err(violation) => self.fail(violation),
+    /// Closes the channel on which the node refused a request, or its whole connection.
+    fn apply_refusal(&mut self, key: ChannelKey, refusal: &Refusal) {
+        self.update_channel(key, |channel| channel.is_refused = true);
+        if refusal.is_hard() {
+            return self.close_connection(key.connection);
         }
+        let kind = match refusal {
+            Refusal::NoRoom => RequeueKind::Released,
+            Refusal::TransactionRefused => RequeueKind::Unknown,
+            _ => RequeueKind::Failed,
+        };
+        self.close_channel(key, kind);
     }
 
-    fn deliver(&mut self, delivery: &Delivery<'_>) {
+    /// Checks the body of a delivered message and then the delivery.
+    fn check_outgoing(&mut self, message: &Message, delivery: &Delivery<'_>) {
+        let number = match number_of(message) {
+            Ok(number) => number,
+            Err(violation) => return self.fail(violation),
+        };
+        let body_bytes = message.body_bytes();
+        let published_bytes = self.message(number).map(|model| model.length as u64);
+        if published_bytes != Some(body_bytes) {
+            return self.fail(format!(
+                "message {number} is delivered with {body_bytes} bytes"
+            ));
+        }
+        self.check_delivery(number, delivery);
+    }
+
+    fn check_delivery(&mut self, number: body::MessageNumber, delivery: &Delivery<'_>) {
         let Delivery {
             consumer,
             key,
             queue,
-            number,
             tag,
             redelivered,
-            no_ack,
+            ..
         } = *delivery;
         self.update_channel(key, |channel| {
             channel
@@ -176,6 +172,22 @@ impl Oracle {
         if !entry.is_enqueued() {
             self.tally.delayed += 1;
         }
+        self.mark_delivered(queue, number, delivery);
+    }
+
+    fn mark_delivered(
+        &mut self,
+        queue: QueueNumber,
+        number: body::MessageNumber,
+        delivery: &Delivery<'_>,
+    ) {
+        let Delivery {
+            consumer,
+            key,
+            tag,
+            no_ack,
+            ..
+        } = *delivery;
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
             entry.was_sent = true;
             entry.was_sent_since_start = true;
@@ -260,28 +272,27 @@ impl Oracle {
         if spec.has_dead_letter_queues() {
             return false;
         }
-        if spec.rejects_on_overflow
-            || entry.was_sent
-            || (spec.length_max, spec.bytes_max) == (None, None)
-        {
+        let has_limit = spec.length_max.is_some() || spec.bytes_max.is_some();
+        let drops_oldest = has_limit && !spec.rejects_on_overflow;
+        if !drops_oldest || entry.was_sent {
             return false;
         }
-        let later = self.queues[queue].entries.iter().filter(|(later, entry)| {
-            entry.durable
-                && entry.presence == Presence::Present
-                && !entry.was_sent
-                && entry.expires_at.is_none()
-                && self
-                    .message(**later)
-                    .is_some_and(|later| later.is_acked() && later.sent_at > message.acked_at)
-        });
+
         let mut count = 0;
         let mut bytes = message.length as u64;
-        for (later, _) in later {
-            count += 1;
-            bytes += self
-                .message(*later)
-                .map_or(0, |message| message.length as u64);
+        for (other_number, other_entry) in &self.queues[queue].entries {
+            let is_stored = other_entry.durable && other_entry.presence == Presence::Present;
+            let stays_ready = !other_entry.was_sent && other_entry.expires_at.is_none();
+            if !is_stored || !stays_ready {
+                continue;
+            }
+            let Some(other) = self.message(*other_number) else {
+                continue;
+            };
+            if other.is_acked() && other.sent_at > message.acked_at {
+                count += 1;
+                bytes += other.length as u64;
+            }
         }
         spec.length_max.is_some_and(|max| count >= max)
             || spec.bytes_max.is_some_and(|max| count > 0 && bytes > max)

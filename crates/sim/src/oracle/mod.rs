@@ -3,6 +3,9 @@
 //!
 //! Executed commands determine which messages *may* be gone. Replies that clients received
 //! determine which *must* be present or gone. The oracle shares no code or state with the node.
+//!
+//! An *entry* is a message's place in one queue. The *fixed topology* is the set of queues and
+//! exchanges that clients never delete.
 
 mod commands;
 mod dead_letters;
@@ -175,9 +178,9 @@ impl Oracle {
     }
 
     /// Records a violation. Only the first is kept.
-    pub(crate) fn fail(&mut self, what: String) {
+    pub(crate) fn fail(&mut self, violation: String) {
         if self.failure.is_none() {
-            self.failure = Some(what);
+            self.failure = Some(violation);
         }
     }
 
@@ -229,18 +232,18 @@ impl Oracle {
     /// Records the ack or nack that a client received for a publish.
     pub(crate) fn record_confirm(&mut self, number: MessageNumber, accepted: bool) {
         self.logical_time += 1;
-        let moment = self.logical_time;
+        let logical_time = self.logical_time;
         let Some(message) = self.message_mut(number) else {
             return self.fail(format!("a verdict on message {number}, which nobody sent"));
         };
         let is_duplicate = message.confirm_result.replace(accepted).is_some();
-        message.acked_at = moment;
-        let executed = message.command_number;
+        message.acked_at = logical_time;
+        let command_number = message.command_number;
         let is_durable = message.is_durable();
         if is_duplicate {
             return self.fail(format!("a second verdict on message {number}"));
         }
-        if executed == 0 {
+        if command_number == 0 {
             return self.fail(format!(
                 "a verdict on message {number}, which never arrived"
             ));
@@ -252,15 +255,15 @@ impl Oracle {
         self.tally.confirmed += 1;
         self.record_resend_confirm(number);
         if is_durable {
-            self.mark_settlements_durable(executed);
+            self.mark_settlements_durable(command_number);
         }
     }
 
-    /// Marks all settlements before command number `executed` as durable. The journal is written in
+    /// Marks all settlements before `command_number` as durable. The journal is written in
     /// order, so one durable command proves this for all earlier ones.
-    fn mark_settlements_durable(&mut self, executed: u64) {
+    fn mark_settlements_durable(&mut self, command_number: u64) {
         while let Some((settled, queue, number)) = self.settled.front().copied() {
-            if settled >= executed {
+            if settled >= command_number {
                 break;
             }
             self.settled.pop_front();
@@ -279,6 +282,34 @@ impl Oracle {
         parts: &[Bytes],
     ) -> Option<MessageNumber> {
         self.logical_time += 1;
+        let number = self.check_received_body(parts)?;
+        self.tally.delivered += 1;
+        if redelivered {
+            self.tally.redelivered += 1;
+        }
+        let emitted = self
+            .channels
+            .get_mut(&key)
+            .and_then(|channel| channel.in_flight.pop_front());
+        let Some((sent_tag, queue, sent, sent_redelivered)) = emitted else {
+            self.fail(format!("message {number} was received and never sent"));
+            return None;
+        };
+        if (sent_tag, sent, sent_redelivered) != (tag, number, redelivered) {
+            self.fail(format!(
+                "received message {number} with tag {tag} (redelivered: {redelivered}), but what \
+                 was sent is message {sent} with tag {sent_tag} (redelivered: {sent_redelivered})"
+            ));
+            return None;
+        }
+        if let Some(entry) = queue.and_then(|queue| self.queues[queue].entries.get_mut(&number)) {
+            entry.was_received = true;
+        }
+        Some(number)
+    }
+
+    /// Returns the message number if the body is intact, and records a violation otherwise.
+    fn check_received_body(&mut self, parts: &[Bytes]) -> Option<MessageNumber> {
         let (number, length) = match body::verify_body(parts) {
             Ok(found) => found,
             Err(violation) => {
@@ -292,28 +323,6 @@ impl Oracle {
         {
             self.fail(format!("message {number} was received with {length} bytes"));
             return None;
-        }
-        self.tally.delivered += 1;
-        if redelivered {
-            self.tally.redelivered += 1;
-        }
-        let emitted = self
-            .channels
-            .get_mut(&key)
-            .and_then(|channel| channel.in_flight.pop_front());
-        let Some((sent_tag, queue, sent, flag)) = emitted else {
-            self.fail(format!("message {number} was received and never sent"));
-            return None;
-        };
-        if (sent_tag, sent, flag) != (tag, number, redelivered) {
-            self.fail(format!(
-                "received message {number} with tag {tag} (redelivered: {redelivered}), but what \
-                 was sent is message {sent} with tag {sent_tag} (redelivered: {flag})"
-            ));
-            return None;
-        }
-        if let Some(entry) = queue.and_then(|queue| self.queues[queue].entries.get_mut(&number)) {
-            entry.was_received = true;
         }
         Some(number)
     }
@@ -378,11 +387,11 @@ impl Oracle {
     }
 
     fn next_pending_reply(&mut self, key: ChannelKey) -> Option<PendingReply> {
-        let awaited = self.channels.get_mut(&key)?.pending_replies.pop_front();
-        if awaited.is_none() {
+        let pending = self.channels.get_mut(&key)?.pending_replies.pop_front();
+        if pending.is_none() {
             self.fail(format!("an answer on {key:?} that nobody waits for"));
         }
-        awaited
+        pending
     }
 
     /// Records a `tx.commit-ok` that a client received.
@@ -391,12 +400,12 @@ impl Oracle {
             return;
         };
         self.tally.transactions += 1;
-        let moment = self.logical_time;
+        let logical_time = self.logical_time;
         let mut is_durable = false;
         for number in &transaction.publishes {
             if let Some(message) = self.message_mut(*number) {
                 message.confirm_result = Some(true);
-                message.acked_at = moment;
+                message.acked_at = logical_time;
                 is_durable |= message.is_durable();
             }
         }
@@ -451,12 +460,12 @@ impl Oracle {
             // The broker stores only the highest position that it has delivered. An entry that was
             // skipped because its message group was busy lies below it, and so may be flagged as
             // redelivered even after a clean stop.
-            let is_marked = !is_clean || QUEUES[number].is_grouped;
+            let may_flag_undelivered = !is_clean || QUEUES[number].is_grouped;
             for entry in queue.entries.values_mut() {
                 entry.delivered_on = None;
                 entry.was_sent_since_start = false;
                 entry.failures_since_start = 0;
-                entry.may_be_redelivered |= is_marked && had_consumer;
+                entry.may_be_redelivered |= may_flag_undelivered && had_consumer;
             }
             let transient: Vec<_> = queue
                 .entries

@@ -128,6 +128,7 @@ pub(super) struct QueueModel {
     pub(super) maybe_lost: BTreeSet<MessageNumber>,
     /// Whether the queue has had a consumer or a `basic.get`.
     pub(super) had_consumer: bool,
+    /// The total entries and bytes that have been published to the queue.
     pub(super) count: u64,
     pub(super) bytes: u64,
 }
@@ -155,15 +156,16 @@ impl QueueModel {
         if spec.rejects_on_overflow {
             return false;
         }
-        let later = self.count - entry.cumulative_count;
+        let later_count = self.count - entry.cumulative_count;
         let later_bytes = self.bytes - entry.cumulative_bytes;
-        let lowest = [spec.length_max, spec.policy_length_limit]
+        let length_limits = [spec.length_max, spec.policy_length_limit]
             .into_iter()
             .flatten();
-        lowest.min().is_some_and(|max| later >= max)
-            || spec
-                .bytes_max
-                .is_some_and(|max| later_bytes + BODY_BYTES_MAX > max)
+        let may_exceed_length = length_limits.min().is_some_and(|max| later_count >= max);
+        let may_exceed_bytes = spec
+            .bytes_max
+            .is_some_and(|max| later_bytes + BODY_BYTES_MAX > max);
+        may_exceed_length || may_exceed_bytes
     }
 }
 

@@ -54,18 +54,18 @@ impl Oracle {
         self.audit_fan_out(recovered);
         self.audit_transactions(recovered);
         if is_real_restart && self.failure.is_none() {
-            self.resume(recovered);
+            self.adopt_recovered_state(recovered);
         }
     }
 
     fn audit_resources(&mut self, recovered: &RecoveredState) {
-        let wrong = self
+        let violation = self
             .topology
             .expected_resources()
             .find(|(resource, exists)| recovered.resources.contains(resource) != *exists)
             .map(|(resource, exists)| format!("{resource:?} should be there: {exists}"));
-        if let Some(wrong) = wrong {
-            self.fail(wrong);
+        if let Some(violation) = violation {
+            self.fail(violation);
         }
     }
 
@@ -81,7 +81,7 @@ impl Oracle {
             return self.fail(format!("lost: queue {name}"));
         };
         self.tally.audited += found.len() as u64;
-        let mut last = BTreeMap::new();
+        let mut last_by_publisher = BTreeMap::new();
         let mut lowest_priority = u8::MAX;
         let mut seen = BTreeSet::new();
         for (number, redelivered) in found {
@@ -112,7 +112,7 @@ impl Oracle {
                 ));
             }
             lowest_priority = priority;
-            let before = last.insert((message.publisher, priority), *number);
+            let before = last_by_publisher.insert((message.publisher, priority), *number);
             if let Some(before) = before.filter(|before| before > number) {
                 return self.fail(format!(
                     "queue {name} has message {before} before message {number} of one channel"
@@ -124,20 +124,14 @@ impl Oracle {
     /// Checks that each confirmed message is in either its queue or that queue's dead-letter
     /// queues.
     fn audit_dead_letters(&mut self, recovered: &RecoveredState) {
-        let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
-            .map(|queue| {
-                found_in(recovered, queue)
-                    .map(|(number, _)| *number)
-                    .collect()
-            })
-            .collect();
+        let found = messages_by_queue(recovered);
         let is_found = |queue: QueueNumber, number: MessageNumber| found[queue].contains(&number);
         for queue in 0..QUEUES.len() {
-            let twice = found[queue].iter().find_map(|number| {
+            let duplicate = found[queue].iter().find_map(|number| {
                 let other = Self::find_downstream(queue, *number, &is_found)?;
                 Some((*number, other))
             });
-            if let Some((number, other)) = twice {
+            if let Some((number, other)) = duplicate {
                 let source = QUEUES[queue].name;
                 let other = QUEUES[other].name;
                 return self.fail(format!(
@@ -157,13 +151,13 @@ impl Oracle {
         should_check: impl Fn(&Entry) -> bool,
         is_found: &dyn Fn(QueueNumber, MessageNumber) -> bool,
     ) -> Option<String> {
-        let mut promised = self.queues[queue]
+        let mut guaranteed = self.queues[queue]
             .entries
             .iter()
             .filter(|(_, entry)| should_check(entry) && !entry.is_potential)
             .map(|(number, _)| *number)
             .filter(|number| self.is_guaranteed(queue, *number));
-        let (number, lacking) = promised
+        let (number, lacking) = guaranteed
             .find_map(|number| Some((number, self.find_missing(queue, number, is_found)?)))?;
         let entry = self.queues[lacking].entries.get(&number);
         let name = QUEUES[queue].name;
@@ -202,10 +196,12 @@ impl Oracle {
         if is_real_restart {
             return self.redelivered_violation(queue, number, entry, redelivered);
         }
-        if entry.was_received && !redelivered && self.find_source_queue(queue, number).is_none() {
+        let must_be_flagged = entry.was_received && self.find_source_queue(queue, number).is_none();
+        if must_be_flagged && !redelivered {
             return Some("it was delivered and is not flagged redelivered".to_owned());
         }
-        (redelivered && !entry.was_sent && !self.queues[queue].had_consumer)
+        let may_be_flagged = entry.was_sent || self.queues[queue].had_consumer;
+        (redelivered && !may_be_flagged)
             .then(|| "it is flagged redelivered in a queue that nobody ever used".to_owned())
     }
 
@@ -227,7 +223,7 @@ impl Oracle {
                 QUEUES[*queue].durable && (message.is_atomic || !QUEUES[*queue].rejects_on_overflow)
             })
             .filter(|queue| self.is_present(*queue, number))
-            .partition(|queue| is_in(recovered, *queue, number))
+            .partition(|queue| is_recovered_in(recovered, *queue, number))
     }
 
     /// Checks that each message is in all of its target queues or in none.
@@ -275,7 +271,7 @@ impl Oracle {
                     continue;
                 }
                 let settle = format!("settle {number} of {queue}");
-                if is_in(recovered, *queue, *number) {
+                if is_recovered_in(recovered, *queue, *number) {
                     undone.push(settle);
                 } else {
                     done.push(settle);
@@ -290,41 +286,36 @@ impl Oracle {
     }
 
     /// Updates the model to the recovered state, from which the node continues.
-    fn resume(&mut self, recovered: &RecoveredState) {
+    fn adopt_recovered_state(&mut self, recovered: &RecoveredState) {
         self.transactions.clear();
-        let found: Vec<BTreeSet<MessageNumber>> = (0..QUEUES.len())
-            .map(|queue| {
-                found_in(recovered, queue)
-                    .map(|(number, _)| *number)
-                    .collect()
-            })
-            .collect();
+        let found = messages_by_queue(recovered);
         let is_found = |queue: QueueNumber, number: MessageNumber| found[queue].contains(&number);
         // A source queue has a lower number than its dead-letter queues, so it is updated first.
         for queue in 0..QUEUES.len() {
             let numbers: Vec<_> = self.queues[queue].entries.keys().copied().collect();
             for number in numbers {
-                self.resume_entry(queue, number, &is_found);
+                self.adopt_entry(queue, number, &is_found);
             }
         }
     }
 
     /// Updates one entry after a restart. The audit ran on a copy, so the running node may not yet
     /// have moved a dead letter that the audit found, and may later move one that it did not find.
-    fn resume_entry(
+    fn adopt_entry(
         &mut self,
         queue: QueueNumber,
         number: MessageNumber,
         is_found: &dyn Fn(QueueNumber, MessageNumber) -> bool,
     ) {
-        let is_here = is_found(queue, number);
-        let letters = QUEUES[queue].dead_letter_queues;
+        let is_in_queue = is_found(queue, number);
+        let dead_letter_queues = QUEUES[queue].dead_letter_queues;
         let may_await_dead_lettering = Self::find_downstream(queue, number, is_found).is_some()
-            && letters
+            && dead_letter_queues
                 .iter()
                 .any(|target| self.queues[*target].is_potential_dead_letter(number));
         let source = self.find_source_queue(queue, number);
-        if !is_here && !may_await_dead_lettering && source.is_none() {
+        let is_recovered = is_in_queue || may_await_dead_lettering;
+        if !is_recovered && source.is_none() {
             let model = &mut self.queues[queue];
             let entry = model.entries.get(&number);
             if entry.is_some_and(|entry| entry.presence == Presence::Present || entry.is_refused) {
@@ -339,17 +330,14 @@ impl Oracle {
         };
         // A dead letter that arrived and was removed, for example by a purge, does not arrive
         // again.
-        if is_here
-            || may_await_dead_lettering
-            || source.is_some_and(|source| is_found(source, number))
-        {
+        if is_recovered || source.is_some_and(|source| is_found(source, number)) {
             entry.presence = Presence::Present;
         }
         entry.is_settled = false;
-        entry.is_recovered = is_here || may_await_dead_lettering;
-        entry.is_rejected &= !is_here;
-        entry.is_refused &= !is_here;
-        if is_here && let Some(limit) = QUEUES[queue].delivery_limit {
+        entry.is_recovered = is_recovered;
+        entry.is_rejected &= !is_in_queue;
+        entry.is_refused &= !is_in_queue;
+        if is_in_queue && let Some(limit) = QUEUES[queue].delivery_limit {
             // A recovered entry cannot have exceeded the delivery limit.
             entry.failures = entry.failures.min(limit);
         }
@@ -372,6 +360,16 @@ impl Oracle {
     }
 }
 
+fn messages_by_queue(recovered: &RecoveredState) -> Vec<BTreeSet<MessageNumber>> {
+    (0..QUEUES.len())
+        .map(|queue| {
+            found_in(recovered, queue)
+                .map(|(number, _)| *number)
+                .collect()
+        })
+        .collect()
+}
+
 fn found_in(
     recovered: &RecoveredState,
     queue: QueueNumber,
@@ -379,6 +377,6 @@ fn found_in(
     recovered.queues.get(&queue).into_iter().flatten()
 }
 
-fn is_in(recovered: &RecoveredState, queue: QueueNumber, number: MessageNumber) -> bool {
+fn is_recovered_in(recovered: &RecoveredState, queue: QueueNumber, number: MessageNumber) -> bool {
     found_in(recovered, queue).any(|(found, _)| *found == number)
 }

@@ -23,6 +23,7 @@ pub(super) const FAN_OUT: [Target; 3] = [Target::First, Target::Second, Target::
 /// The exchange whose binding changes.
 pub(super) const REBOUND_EXCHANGE: &str = "amq.direct";
 
+/// Returns the name of a queue, which is one letter: `a` for the first target, and so on.
 pub(super) fn name_of(target: Target) -> Name {
     Name::truncated_from(&[b'a' + target as u8])
 }
@@ -32,12 +33,12 @@ pub(super) fn request(context: &ClientContext<'_>, request: Request) -> Input {
     Input::Command(Command::Request { channel, request })
 }
 
-pub(super) fn binding(exchange: &'static str, target: Target, nowait: bool) -> QueueBind {
+pub(super) fn binding(exchange: &'static str, target: Target) -> QueueBind {
     QueueBind {
         queue: name_of(target),
         exchange: Name::from(exchange),
         routing_key: name_of(target),
-        nowait,
+        nowait: false,
         arguments: Table::empty(),
     }
 }
@@ -46,7 +47,12 @@ pub(super) fn binding(exchange: &'static str, target: Target, nowait: bool) -> Q
 pub(super) fn open(context: &mut ClientContext<'_>, requests: impl IntoIterator<Item = Request>) {
     let opened = Command::ChannelOpened(channel_of(context));
     context.inputs.push(Input::Command(opened));
-    let bindings = FAN_OUT.map(|target| Request::QueueBind(binding("amq.fanout", target, true)));
+    let bindings = FAN_OUT.map(|target| {
+        Request::QueueBind(QueueBind {
+            nowait: true,
+            ..binding("amq.fanout", target)
+        })
+    });
     let topology = QUEUES.map(declaration).into_iter().chain(bindings);
     for next in topology.chain(requests) {
         let input = request(context, next);
@@ -64,12 +70,12 @@ fn channel_of(context: &ClientContext<'_>) -> ChannelKey {
 fn declaration(target: Target) -> Request {
     let mut arguments = TableBuilder::new();
     if matches!(target, Target::Work | Target::Expiring) {
-        let dead = name_of(Target::DeadLetters);
+        let dead_letter_queue = name_of(Target::DeadLetters);
         arguments = arguments
             .field("x-dead-letter-exchange", Value::LongString(b""))
             .field(
                 "x-dead-letter-routing-key",
-                Value::LongString(dead.as_bytes()),
+                Value::LongString(dead_letter_queue.as_bytes()),
             );
     }
     if target == Target::Expiring {

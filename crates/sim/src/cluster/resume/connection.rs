@@ -24,8 +24,8 @@ pub(super) struct Connection {
     pub(super) application: Box<dyn Application>,
     /// What the client has sent and the entry node has not read.
     socket: Vec<u8>,
-    /// What the client has not read: whole messages, or `None` where a leader crashed.
-    unread: VecDeque<Option<Vec<u8>>>,
+    /// What the client has not read yet.
+    unread: VecDeque<ClientEvent>,
     /// The relay, or `None` while the client is connected to the leader's own node.
     pub(super) relay: Option<Box<dyn Relay>>,
     /// Whether the leader has registered the client, so that a later leader can resume it.
@@ -37,11 +37,20 @@ pub(super) struct Connection {
     /// The client does nothing before this step.
     paused_until: u64,
     /// The step until which the leader's output is delayed.
-    output_held_until: u64,
-    progress_held_until: u64,
+    output_delayed_until: u64,
+    progress_delayed_until: u64,
     /// With [`RelayBug::StaleTag`]: each channel's last tag at the last crash.
     stale_tags: BTreeMap<u16, u64>,
 }
+
+enum ClientEvent {
+    /// Whole messages from the broker.
+    Output(Vec<u8>),
+    LeaderCrashed,
+}
+
+/// The client stops writing while its socket holds this many bytes.
+const SOCKET_BYTES_MAX: usize = 20_000;
 
 /// The state of a connection's leader.
 #[derive(Clone, Copy, PartialEq)]
@@ -84,8 +93,8 @@ impl Connection {
             leader_side: LeaderConnection::new(node, term, connection, session),
             is_moved: false,
             paused_until: 0,
-            output_held_until: 0,
-            progress_held_until: 0,
+            output_delayed_until: 0,
+            progress_delayed_until: 0,
             stale_tags: BTreeMap::new(),
         })
     }
@@ -129,11 +138,11 @@ impl Connection {
         };
         for unread in self.unread.drain(..count.min(self.unread.len())) {
             match unread {
-                Some(bytes) => self.application.read(&bytes, env)?,
-                None => self.application.on_leader_crash(&env.ledger),
+                ClientEvent::Output(bytes) => self.application.read(&bytes, env)?,
+                ClientEvent::LeaderCrashed => self.application.on_leader_crash(&env.ledger),
             }
         }
-        if self.socket.len() < 20_000 {
+        if self.socket.len() < SOCKET_BYTES_MAX {
             for mut frame in self.application.act(env)? {
                 plant_stale_tag(&mut frame, &self.stale_tags);
                 self.socket.append(&mut frame);
@@ -204,17 +213,21 @@ impl Connection {
             out.to_client = std::mem::take(&mut self.leader_side.output);
             return self.send(out);
         };
-        for until in [&mut self.output_held_until, &mut self.progress_held_until] {
+        for until in [
+            &mut self.output_delayed_until,
+            &mut self.progress_delayed_until,
+        ] {
             if !env.is_recovering && env.prng.one_in(25) {
                 *until = env.step + env.prng.pick(&[3, 10, 30]);
             }
         }
-        if env.step >= self.progress_held_until && env.relay_bug != Some(RelayBug::ResentPublish) {
+        if env.step >= self.progress_delayed_until && env.relay_bug != Some(RelayBug::ResentPublish)
+        {
             for progress in self.leader_side.progress.drain(..) {
                 relay.on_progress(&progress);
             }
         }
-        if env.step >= self.output_held_until {
+        if env.step >= self.output_delayed_until {
             let bytes = take_random_prefix(&mut self.leader_side.output, &mut env.prng);
             relay.on_leader_output(now_ms, &bytes, &mut out);
         }
@@ -233,7 +246,7 @@ impl Connection {
     pub(super) fn send(&mut self, mut out: RelayOutput) {
         self.leader_side.input.append(&mut out.to_leader);
         if !out.to_client.is_empty() {
-            self.unread.push_back(Some(out.to_client));
+            self.unread.push_back(ClientEvent::Output(out.to_client));
         }
     }
 
@@ -246,7 +259,7 @@ impl Connection {
     ) -> CheckResult<bool> {
         let group = self.group;
         let term = self.leader_side.term;
-        let later = hosts.iter_mut().find_map(|(node, host)| {
+        let successor = hosts.iter_mut().find_map(|(node, host)| {
             if !host.is_serving(env) {
                 return None;
             }
@@ -254,7 +267,7 @@ impl Connection {
             let is_later = driver.leadership.term > term && !driver.leadership.is_log_closed();
             is_later.then_some((*node, driver))
         });
-        let Some((node, driver)) = later else {
+        let Some((node, driver)) = successor else {
             return Ok(true);
         };
         if !env.prng.one_in(2) {
@@ -269,9 +282,11 @@ impl Connection {
         if let Some((_, progress)) = pending.find(|(id, _)| *id == self.id) {
             return self.resume_after_crash(node, driver, progress, env);
         }
+        // The leader's record of a client may be gone after a close, a full disk or a restart.
+        let has_leader_restarted = env.ledger.restart_terms.get(&group) > Some(&term);
         let is_expected = self.application.has_sent_close()
             || env.ledger.has_had_full_disk
-            || env.ledger.restart_terms.get(&group) > Some(&term);
+            || has_leader_restarted;
         env.report.increment("connections without a record", 1);
         ensure(is_expected, || format!("node {node} has no record"))?;
         Ok(false)
@@ -327,11 +342,7 @@ impl Connection {
             }
         };
         if env.relay_bug == Some(RelayBug::StaleTag) {
-            let state = ClientState::decode(&mut Reader::new(&state)).expect("an AMQP state");
-            let channels = state.channels.iter();
-            self.stale_tags = channels
-                .map(|channel| (channel.progress.channel, channel.last_tag))
-                .collect();
+            self.stale_tags = decode_last_tags(&state);
         }
         env.report.increment("connections resumed", 1);
         env.report.increment(
@@ -349,7 +360,7 @@ impl Connection {
         );
         self.leader_side.input.clear();
         self.is_moved = false;
-        self.unread.push_back(None);
+        self.unread.push_back(ClientEvent::LeaderCrashed);
         self.send(out);
         Ok(true)
     }
@@ -362,6 +373,15 @@ impl Connection {
         let is_idle = self.socket.is_empty() && self.leader_side.input.is_empty();
         ensure(is_idle, || format!("client {id} has unread input"))
     }
+}
+
+/// Returns the last delivery tag of each channel in an encoded [`ClientState`].
+fn decode_last_tags(state: &[u8]) -> BTreeMap<u16, u64> {
+    let state = ClientState::decode(&mut Reader::new(state)).expect("an AMQP state");
+    let channels = state.channels.iter();
+    channels
+        .map(|channel| (channel.progress.channel, channel.last_tag))
+        .collect()
 }
 
 /// Gives a `basic.ack` with a stale tag the first tag of the current leader.

@@ -56,6 +56,7 @@ pub(super) enum Queue {
     FirstWork,
     SecondWork,
     Limited,
+    /// The transient queue of a client that sends messages to itself.
     Own,
 }
 
@@ -77,8 +78,9 @@ pub(super) struct SentMessage {
     /// The first message of the transaction, or this message if there is no transaction.
     pub(super) transaction: MessageNumber,
     pub(super) is_returned: bool,
-    fate: PublishOutcome,
+    outcome: PublishOutcome,
     is_archived: bool,
+    /// The state of the message in each queue, indexed by [`Queue`].
     copies: [QueuedCopy; 4],
 }
 
@@ -121,7 +123,7 @@ impl Ledger {
             is_persistent: route != Route::Echo,
             transaction: number,
             is_returned: false,
-            fate: PublishOutcome::Unknown,
+            outcome: PublishOutcome::Unknown,
             is_archived: false,
             copies: Default::default(),
         });
@@ -141,7 +143,7 @@ impl Ledger {
         (0..).zip(&self.messages).filter_map(move |(number, sent)| {
             let is_stored = sent.group == group
                 && sent.route == Route::Topic
-                && sent.fate == PublishOutcome::Stored;
+                && sent.outcome == PublishOutcome::Stored;
             (is_stored && number >= first).then_some(number)
         })
     }
@@ -158,18 +160,19 @@ impl Ledger {
     pub(super) fn set_outcome(
         &mut self,
         number: MessageNumber,
-        fate: PublishOutcome,
+        outcome: PublishOutcome,
     ) -> CheckResult {
         let sent = self.message(number);
-        sent.fate = fate;
+        sent.outcome = outcome;
         let was_delivered = sent.copies.iter().any(|copy| copy.was_delivered);
-        if sent.route == Route::FanOut && fate == PublishOutcome::Stored {
+        if sent.route == Route::FanOut && outcome == PublishOutcome::Stored {
             let group = sent.group;
             self.bound_groups.insert(group);
         }
-        ensure(fate != PublishOutcome::NotStored || !was_delivered, || {
-            format!("message {number} was delivered, but is refused or rolled back")
-        })
+        ensure(
+            outcome != PublishOutcome::NotStored || !was_delivered,
+            || format!("message {number} was delivered, but is refused or rolled back"),
+        )
     }
 
     /// Records a delivery, and checks that the message may be delivered or redelivered.
@@ -180,9 +183,9 @@ impl Ledger {
         holder: Holder,
         is_redelivered: bool,
     ) -> CheckResult {
-        let is_absent = self.message(number).fate == PublishOutcome::NotStored;
+        let is_absent = self.message(number).outcome == PublishOutcome::NotStored;
         let copy = self.queued_copy(number, queue);
-        let fault = if is_absent {
+        let violation = if is_absent {
             "although it is refused or not committed"
         } else if copy.is_removed {
             "after its acknowledgement was committed"
@@ -196,7 +199,7 @@ impl Ledger {
             return Ok(());
         };
         Err(format!(
-            "message {number} is delivered from {queue:?} {fault}"
+            "message {number} is delivered from {queue:?} {violation}"
         ))
     }
 
@@ -210,19 +213,19 @@ impl Ledger {
         group: GroupId,
         archived: &[MessageNumber],
     ) -> CheckResult {
-        let mut newest = BTreeMap::new();
+        let mut newest_by_publisher = BTreeMap::new();
         for &number in archived {
             let sent = self.message(number);
             ensure(!sent.is_archived, || {
                 format!("message {number} is stored twice")
             })?;
             sent.is_archived = true;
-            ensure(sent.fate != PublishOutcome::NotStored, || {
+            ensure(sent.outcome != PublishOutcome::NotStored, || {
                 format!("message {number} is stored although it is refused or not committed")
             })?;
-            let before = newest.insert(sent.publisher, number);
-            ensure(before < Some(number), || {
-                format!("message {before:?} is stored before message {number}")
+            let previous = newest_by_publisher.insert(sent.publisher, number);
+            ensure(previous < Some(number), || {
+                format!("message {previous:?} is stored before message {number}")
             })?;
         }
         self.archives_checked.insert(group);
@@ -240,7 +243,7 @@ impl Ledger {
             .collect();
         for (number, sent) in self.messages.iter().enumerate() {
             let is_stored =
-                sent.fate == PublishOutcome::Stored || committed.contains(&sent.transaction);
+                sent.outcome == PublishOutcome::Stored || committed.contains(&sent.transaction);
             let is_consumed = |queue: Queue| sent.copies[queue as usize].is_acknowledged;
             let is_complete = match sent.route {
                 Route::FanOut | Route::Topic => {

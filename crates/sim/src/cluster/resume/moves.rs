@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use menzil_cluster::{ClosedLog, GroupId, LogPosition, NodeId};
+use menzil_cluster::{ClosedLog, GroupId, Leadership, LogPosition, NodeId};
 use menzil_core::resume::{ClientId, RelayOutput};
 use menzil_core::{Handoff, HandoffExport, Log, Shard};
 use menzil_model::{ConnectionId, Name};
@@ -91,19 +91,19 @@ impl World {
             return Ok(());
         }
 
-        let mut quiesced = Vec::new();
+        let mut movable = Vec::new();
         for client in connections_of(&mut self.resuming_clients, group, driver) {
             client.leader_side.take_effects(driver)?;
             let is_ready =
                 client.leader_side.session.can_suspend() && !client.leader_side.must_rebuild;
-            if is_ready && (client.has_ticket || client.relay.is_none()) && !self.env.prng.one_in(8)
-            {
-                quiesced.push(client);
+            let can_move = is_ready && (client.has_ticket || client.relay.is_none());
+            if can_move && !self.env.prng.one_in(8) {
+                movable.push(client);
             }
         }
 
         let export = driver.run_batch_with(now_ms, |shard, _, log, _| {
-            let ids: Vec<_> = quiesced
+            let ids: Vec<_> = movable
                 .into_iter()
                 .filter_map(|client| client.prepare_export(shard, log))
                 .collect();
@@ -147,17 +147,30 @@ impl World {
                 clients.insert(client.id, client.suspend(driver, &self.env)?);
             }
         }
-        let unread = exported.export.pending_disk_reads();
+        let pending_reads = exported.export.pending_disk_reads();
         let mut repairs = 0;
-        let read = self.read_messages(node, group, unread, &mut repairs)?;
+        let messages = self.read_messages(node, group, pending_reads, &mut repairs)?;
         let handoff = Rc::new(StoredHandoff {
             position: exported.log.position,
             shard: exported
                 .export
-                .encode(read.ok_or("a handoff's messages are unreadable")?)?,
+                .encode(messages.ok_or("a handoff's messages are unreadable")?)?,
             clients,
         });
 
+        self.send_handoff(node, successor, &leadership, handoff);
+        Ok(())
+    }
+
+    /// Sends the handoff, which is sometimes lost, and completes or cancels the transfer.
+    fn send_handoff(
+        &mut self,
+        node: NodeId,
+        successor: NodeId,
+        leadership: &Leadership,
+        handoff: Rc<StoredHandoff>,
+    ) {
+        let group = leadership.group;
         let is_sent = self.env.network.is_connected(node, successor) && !self.env.prng.one_in(8);
         if is_sent && let Some(host) = self.hosts.get_mut(&successor) {
             host.handoffs.insert(group, Rc::clone(&handoff));
@@ -166,13 +179,12 @@ impl World {
         // The old leader keeps a copy, because it may be elected again.
         host.handoffs.insert(group, handoff);
         if is_sent || self.env.prng.one_in(2) {
-            host.engine.complete_transfer(&leadership);
+            host.engine.complete_transfer(leadership);
         } else {
-            host.engine.cancel_transfer(&leadership);
+            host.engine.cancel_transfer(leadership);
         }
         self.env
             .trace_event(format_args!("node {node} hands {group:?} over: {is_sent}"));
-        Ok(())
     }
 }
 
@@ -206,16 +218,16 @@ impl Connection {
     /// Suspends the session for a move. A client of the leader's own node gets a relay, which keeps
     /// its unexecuted input.
     fn suspend(&mut self, driver: &mut Driver, env: &Env) -> CheckResult<MovedClient> {
-        let served = &mut self.leader_side;
+        let leader_side = &mut self.leader_side;
         let now_ms = env.step * STEP_MS;
-        served.send_committed(driver)?;
-        let suspended = served.session.suspend(now_ms);
+        leader_side.send_committed(driver)?;
+        let suspended = leader_side.session.suspend(now_ms);
         let suspended = suspended.ok_or("a quiesced session cannot be suspended")?;
-        let mut input = [suspended.input, std::mem::take(&mut served.input)].concat();
+        let mut input = [suspended.input, std::mem::take(&mut leader_side.input)].concat();
         self.is_moved = true;
         if let Some(mut relay) = suspended.relay {
             let mut out = RelayOutput {
-                to_client: std::mem::take(&mut served.output),
+                to_client: std::mem::take(&mut leader_side.output),
                 to_leader: Vec::new(),
             };
             relay.on_client_input(now_ms, &std::mem::take(&mut input), &mut out);
@@ -244,6 +256,7 @@ impl Host {
         let term = driver.leadership.term;
         let latest = env.ledger.terms.entry(group).or_default();
         *latest = term.max(*latest);
+        // A node that has known no leader since its start cannot rule out a restart of the cluster.
         let is_restarted = self.groups_with_known_leader.insert(group);
         if is_restarted {
             let latest = env.ledger.restart_terms.entry(group).or_default();

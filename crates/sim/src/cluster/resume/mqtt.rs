@@ -21,6 +21,8 @@ use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
 
 const RECEIVE_MAX: u8 = 20;
+const UNFINISHED_PUBLISHES_MAX: usize = 20;
+const NO_PROPERTIES: &[u8] = &[0];
 /// The identifiers of CONNECT properties.
 const SESSION_EXPIRY_INTERVAL: u8 = 0x11;
 const RECEIVE_MAXIMUM: u8 = 0x21;
@@ -39,15 +41,14 @@ pub(super) struct MqttApplication {
     number: u64,
     /// Whether the session is stored. A clean one loses its messages in a crash.
     is_persistent: bool,
-    written: Vec<Vec<u8>>,
+    outgoing_packets: Vec<Vec<u8>>,
     last_packet_id: u16,
     /// The publishes without an answer, oldest first.
     unanswered: VecDeque<(u16, MessageNumber)>,
     /// The packet identifiers that await PUBCOMP or SUBACK.
-    awaited: BTreeSet<u16>,
-    /// The deliveries in flight by packet identifier, each with the type of the packet that the
-    /// client sends next. The type is `None` while the client waits for PUBREL.
-    held: BTreeMap<u16, Option<u8>>,
+    awaited_ids: BTreeSet<u16>,
+    /// The deliveries in flight by packet identifier.
+    deliveries: BTreeMap<u16, DeliveryState>,
     /// Each message received, with the crashes that the client had seen by then.
     received: BTreeMap<MessageNumber, u64>,
     /// The number of the first message that the subscription covers. The client must receive every
@@ -57,6 +58,13 @@ pub(super) struct MqttApplication {
     is_closed: bool,
 }
 
+#[derive(Clone, Copy)]
+enum DeliveryState {
+    /// The client sends the packet with this first byte next.
+    MustSend(u8),
+    AwaitingPubRel,
+}
+
 impl MqttApplication {
     /// Connects with a will that holds the client's number, and subscribes to everything.
     pub(super) fn new(group: GroupId, number: u64, env: &mut Env) -> Self {
@@ -64,17 +72,24 @@ impl MqttApplication {
             group,
             number,
             is_persistent: env.prng.one_in(2),
-            written: Vec::new(),
+            outgoing_packets: Vec::new(),
             last_packet_id: 0,
             unanswered: VecDeque::new(),
-            awaited: BTreeSet::new(),
-            held: BTreeMap::new(),
+            awaited_ids: BTreeSet::new(),
+            deliveries: BTreeMap::new(),
             received: BTreeMap::new(),
             first_expected: None,
             crashes: 0,
             is_closed: false,
         };
-        let expiry_s = u8::from(client.is_persistent);
+        client.connect();
+        client.subscribe();
+        client
+    }
+
+    fn connect(&mut self) {
+        let number = self.number;
+        let expiry_s = u8::from(self.is_persistent);
         // The properties begin with their length in bytes.
         let properties = [
             8,
@@ -88,25 +103,32 @@ impl MqttApplication {
             RECEIVE_MAX,
         ];
         let will = [
-            &[0],
-            &*length_prefixed(b"will"),
+            NO_PROPERTIES,
+            &length_prefixed(b"will"),
             &length_prefixed(&body::body(number, 8)),
         ]
         .concat();
         let id = length_prefixed(number.to_string().as_bytes());
-        client.write(
+        self.write(
             CONNECT,
             // Version 5, with Clean Start, a will of QoS 1 and no keep-alive.
             &[b"\0\x04MQTT\x05\x0E\0\0", &properties, &id, &will],
         );
-        let packet_id = client.next_packet_id();
-        client.awaited.insert(packet_id);
-        client.write(
+    }
+
+    fn subscribe(&mut self) {
+        let packet_id = self.next_packet_id();
+        self.awaited_ids.insert(packet_id);
+        self.write(
             SUBSCRIBE,
-            // The packet has no properties, and subscribes to `+` with QoS 2.
-            &[&packet_id.to_be_bytes(), &[0], &length_prefixed(b"+"), &[2]],
+            // The packet subscribes to `+` with QoS 2.
+            &[
+                &packet_id.to_be_bytes(),
+                NO_PROPERTIES,
+                &length_prefixed(b"+"),
+                &[2],
+            ],
         );
-        client
     }
 
     fn write(&mut self, first: u8, parts: &[&[u8]]) {
@@ -114,7 +136,7 @@ impl MqttApplication {
         let rest = parts.concat();
         packet.put_varint(rest.len() as u64);
         packet.extend(rest);
-        self.written.push(packet);
+        self.outgoing_packets.push(packet);
     }
 
     fn next_packet_id(&mut self) -> u16 {
@@ -134,7 +156,7 @@ impl MqttApplication {
             &[
                 &length_prefixed(b"data"),
                 &packet_id.to_be_bytes(),
-                &[0],
+                NO_PROPERTIES,
                 &payload,
             ],
         );
@@ -143,7 +165,7 @@ impl MqttApplication {
     }
 
     fn on_packet(&mut self, packet: &Packet<'_>, env: &mut Env) -> CheckResult {
-        let is_full = env.ledger.has_had_full_disk;
+        let has_had_full_disk = env.ledger.has_had_full_disk;
         let is_expected = match packet {
             Packet::Publish(publish) => return self.on_publish(publish, env),
             Packet::ConnAck(_) => true,
@@ -158,23 +180,26 @@ impl MqttApplication {
                     env.report.increment("MQTT messages acknowledged", 1);
                 }
                 if matches!(packet, Packet::PubRec(_)) && !ack.reason.is_error() {
-                    self.awaited.insert(id);
+                    self.awaited_ids.insert(id);
                     self.write(PUBREL, &[&id.to_be_bytes()]);
                 }
-                ack.reason == ReasonCode::Success || is_full
+                ack.reason == ReasonCode::Success || has_had_full_disk
             }
             Packet::PubRel(ack) => {
                 // The delivery must be in flight, with its PUBREC already sent.
-                let previous = self.held.insert(ack.packet_id.number(), Some(PUBCOMP));
-                previous == Some(None)
+                let previous = self
+                    .deliveries
+                    .insert(ack.packet_id.number(), DeliveryState::MustSend(PUBCOMP));
+                matches!(previous, Some(DeliveryState::AwaitingPubRel))
             }
             Packet::PubComp(ack) => {
-                self.awaited.remove(&ack.packet_id.number()) && ack.reason == ReasonCode::Success
+                self.awaited_ids.remove(&ack.packet_id.number())
+                    && ack.reason == ReasonCode::Success
             }
             Packet::SubAck(ack) => {
                 let is_granted = matches!(ack.codes, [2]);
                 self.first_expected = is_granted.then(|| env.ledger.next_number());
-                self.awaited.remove(&ack.packet_id.number()) && self.first_expected.is_some()
+                self.awaited_ids.remove(&ack.packet_id.number()) && self.first_expected.is_some()
             }
             _ => false,
         };
@@ -182,7 +207,7 @@ impl MqttApplication {
         let is_refusal = matches!(packet, Packet::SubAck(_) | Packet::Disconnect(_));
         self.is_closed =
             !is_expected || matches!(packet, Packet::ConnAck(connack) if connack.code != 0);
-        ensure(is_expected || is_refusal && is_full, || {
+        ensure(is_expected || (is_refusal && has_had_full_disk), || {
             format!("unexpected {packet:?}")
         })
     }
@@ -191,11 +216,12 @@ impl MqttApplication {
         let is_exactly_once = publish.qos.number() == 2;
         if let Some(id) = publish.packet_id {
             let next = if is_exactly_once { PUBREC } else { PUBACK };
-            ensure(self.held.insert(id.number(), Some(next)).is_none(), || {
-                format!("{id:?} is in flight")
-            })?;
+            let previous = self
+                .deliveries
+                .insert(id.number(), DeliveryState::MustSend(next));
+            ensure(previous.is_none(), || format!("{id:?} is in flight"))?;
         }
-        ensure(self.held.len() <= RECEIVE_MAX.into(), || {
+        ensure(self.deliveries.len() <= RECEIVE_MAX.into(), || {
             "the Receive Maximum is exceeded".into()
         })?;
         let (number, _) = body::verify_body(&[Bytes::from(publish.payload.to_vec())])?;
@@ -230,28 +256,30 @@ impl MqttApplication {
 
 impl Application for MqttApplication {
     fn act(&mut self, env: &mut Env) -> CheckResult<Vec<Vec<u8>>> {
-        for (id, next) in self.held.clone() {
+        for (id, state) in self.deliveries.clone() {
             if !env.is_recovering && env.prng.one_in(4) {
                 break;
             }
-            let Some(next) = next else { continue };
+            let DeliveryState::MustSend(next) = state else {
+                continue;
+            };
             self.write(next, &[&id.to_be_bytes()]);
             if next == PUBREC {
-                self.held.insert(id, None);
+                self.deliveries.insert(id, DeliveryState::AwaitingPubRel);
             } else {
-                self.held.remove(&id);
+                self.deliveries.remove(&id);
             }
         }
-        if env.ledger.bound_groups.contains(&self.group)
-            && self.first_expected.is_some()
-            && !env.is_recovering
-            && self.unanswered.len() + self.awaited.len() < 20
-        {
+        let is_subscribed = self.first_expected.is_some();
+        let is_set_up = is_subscribed && env.ledger.bound_groups.contains(&self.group);
+        let unfinished = self.unanswered.len() + self.awaited_ids.len();
+        let can_publish = is_set_up && unfinished < UNFINISHED_PUBLISHES_MAX;
+        if can_publish && !env.is_recovering {
             for _ in 0..env.prng.pick(&[0, 0, 0, 0, 1, 2]) {
                 self.publish(env);
             }
         }
-        Ok(std::mem::take(&mut self.written))
+        Ok(std::mem::take(&mut self.outgoing_packets))
     }
 
     fn read(&mut self, mut bytes: &[u8], env: &mut Env) -> CheckResult {
@@ -281,13 +309,17 @@ impl Application for MqttApplication {
     }
 
     fn check_done(&self, ledger: &Ledger) -> CheckResult {
-        let counts = [self.unanswered.len(), self.awaited.len(), self.held.len()];
+        let counts = [
+            self.unanswered.len(),
+            self.awaited_ids.len(),
+            self.deliveries.len(),
+        ];
         ensure(counts == [0; 3], || {
             format!("{counts:?} unanswered, awaited, held")
         })?;
         let first = self.first_expected.ok_or("it has no subscription")?;
-        let mut due = ledger.stored_topic_messages(self.group, first);
-        let missing = due.find(|number| !self.received.contains_key(number));
+        let mut expected = ledger.stored_topic_messages(self.group, first);
+        let missing = expected.find(|number| !self.received.contains_key(number));
         ensure(missing.is_none(), || {
             format!("a subscriber lacks message {missing:?}")
         })

@@ -55,16 +55,16 @@ impl LeaderConnection {
         node: NodeId,
         term: u64,
         connection: ConnectionId,
-        origin: ResumeSource<'_>,
+        source: ResumeSource<'_>,
     ) {
-        self.session.restore(connection, origin);
+        self.session.restore(connection, source);
         self.node = node;
         self.term = term;
         self.connection = connection;
         self.output.clear();
         self.progress.clear();
         self.registration_index = None;
-        self.must_rebuild = matches!(origin, ResumeSource::Crash(_));
+        self.must_rebuild = matches!(source, ResumeSource::Crash(_));
     }
 
     /// Executes some input and sends the committed output. `client` is `None` for a client of the
@@ -87,8 +87,8 @@ impl LeaderConnection {
             } else if !self.input.is_empty() && driver.shard.parked_bytes(self.connection).is_none()
             {
                 let bytes = take_random_prefix(&mut self.input, &mut env.prng);
-                let record = self.session.execute(driver, now_ms, &bytes, client, env)?;
-                self.registration_index = self.registration_index.or(record);
+                let index = self.session.execute(driver, now_ms, &bytes, client, env)?;
+                self.registration_index = self.registration_index.or(index);
             }
         }
         self.send_committed(driver)
@@ -109,7 +109,7 @@ impl LeaderConnection {
         let committed = driver.leadership.committed();
         if self
             .registration_index
-            .is_some_and(|record| committed < record)
+            .is_some_and(|index| committed < index)
         {
             return Ok(());
         }

@@ -22,7 +22,7 @@ pub(in crate::cluster::resume) struct AmqpApplication {
     group: GroupId,
     slots: Vec<Slot>,
     /// Whole frames for the socket.
-    written: Vec<Vec<u8>>,
+    outgoing_frames: Vec<Vec<u8>>,
     is_open: bool,
     is_blocked: bool,
     has_sent_close: bool,
@@ -34,10 +34,28 @@ struct Slot {
     role: Role,
     /// The channels with this number, oldest first. There are two if the client has reopened the
     /// channel without waiting for `channel.close-ok`.
-    openings: VecDeque<Channel>,
+    channels: VecDeque<Channel>,
     /// Frames that are not written yet.
     frames: VecDeque<Vec<u8>>,
 }
+
+impl Slot {
+    /// Decides whether to open the channel, sometimes before its previous close is answered.
+    fn should_open_channel(&self, env: &mut Env) -> bool {
+        let Some(previous) = self.channels.front() else {
+            return true;
+        };
+        // After a full disk, the broker may close the channel while the client reopens it.
+        if self.channels.len() > 1 || env.ledger.has_had_full_disk {
+            return false;
+        }
+        let may_reopen_early = previous.has_sent_close && previous.uses_pipelining;
+        may_reopen_early && env.prng.one_in(4)
+    }
+}
+
+/// A channel makes no new requests while it has this many unwritten frames.
+const UNWRITTEN_FRAMES_MAX: usize = 200;
 
 /// The parts of a received message that the client uses.
 pub(super) struct Content {
@@ -49,13 +67,13 @@ impl AmqpApplication {
     pub(in crate::cluster::resume) fn new(group: GroupId, roles: &[Role]) -> Self {
         let slot = |role: &Role| Slot {
             role: *role,
-            openings: VecDeque::new(),
+            channels: VecDeque::new(),
             frames: VecDeque::new(),
         };
         Self {
             group,
             slots: roles.iter().map(slot).collect(),
-            written: vec![handshake()],
+            outgoing_frames: vec![handshake()],
             is_open: false,
             is_blocked: false,
             has_sent_close: false,
@@ -69,21 +87,12 @@ impl AmqpApplication {
             return Ok(());
         }
         for (number, slot) in (1..).zip(&mut self.slots) {
-            let reopens = |last: &Channel| last.has_sent_close && last.uses_pipelining;
-            // Open the channel, sometimes before its previous close is answered. That is avoided
-            // after a full disk, because the broker may then close the channel while the client
-            // reopens it.
-            if slot.openings.is_empty()
-                || slot.openings.len() == 1
-                    && reopens(&slot.openings[0])
-                    && !env.ledger.has_had_full_disk
-                    && env.prng.one_in(4)
-            {
-                slot.openings
+            if slot.should_open_channel(env) {
+                slot.channels
                     .push_back(Channel::new(self.group, number, slot.role, env));
             }
-            let channel = slot.openings.back_mut().expect("an opening");
-            if slot.frames.len() < 200 {
+            let channel = slot.channels.back_mut().expect("an opening");
+            if slot.frames.len() < UNWRITTEN_FRAMES_MAX {
                 channel.act(env)?;
             }
             slot.frames.append(&mut channel.frames);
@@ -92,7 +101,7 @@ impl AmqpApplication {
             let at = env.prng.index(self.slots.len());
             let frames = &mut self.slots[at].frames;
             let count = frames.len().min(env.prng.pick(&[1, 2, 30]));
-            self.written.extend(frames.drain(..count));
+            self.outgoing_frames.extend(frames.drain(..count));
         }
         if !env.is_recovering && env.prng.one_in(600) {
             self.close();
@@ -102,24 +111,24 @@ impl AmqpApplication {
 
     fn close(&mut self) {
         let frames = self.slots.iter_mut().flat_map(|slot| slot.frames.drain(..));
-        self.written.extend(frames);
+        self.outgoing_frames.extend(frames);
         let close = Method::ConnectionClose(ConnectionClose {
             reply_code: 200,
             reply_text: b"",
             class_id: 0,
             method_id: 0,
         });
-        self.written.push(method_frame(0, &close));
+        self.outgoing_frames.push(method_frame(0, &close));
         self.has_sent_close = true;
     }
 
     /// Reads one method, with its content if it has any, and advances `rest` past it.
     fn read_message(&mut self, rest: &mut &[u8], env: &mut Env) -> CheckResult {
         let frame = next_frame(rest, METHOD)?;
-        let number = |at: usize| u16::from_be_bytes([frame.payload[at], frame.payload[at + 1]]);
+        let read_u16 = |at: usize| u16::from_be_bytes([frame.payload[at], frame.payload[at + 1]]);
         let id = MethodId {
-            class: number(0),
-            method: number(2),
+            class: read_u16(0),
+            method: read_u16(2),
         };
         let method = Method::decode(id, &frame.payload[4..]).map_err(|error| error.to_string())?;
         let Some(at) = frame.channel.checked_sub(1) else {
@@ -134,14 +143,14 @@ impl AmqpApplication {
             None
         };
         let slot = &mut self.slots[usize::from(at)];
-        let is_reopened = slot.openings.len() > 1;
+        let is_reopened = slot.channels.len() > 1;
         let channel = slot
-            .openings
+            .channels
             .front_mut()
             .ok_or_else(|| format!("{id} on a closed channel"))?;
         channel.receive(method, content, is_reopened, env)?;
         slot.frames.append(&mut channel.frames);
-        slot.openings.pop_front_if(|channel| channel.is_closed);
+        slot.channels.pop_front_if(|channel| channel.is_closed);
         Ok(())
     }
 
@@ -149,6 +158,7 @@ impl AmqpApplication {
         match method {
             Method::ConnectionOpenOk(_) => self.is_open = true,
             Method::ConnectionBlocked(_) | Method::ConnectionUnblocked(_) => {
+                // The two notifications must alternate.
                 self.is_blocked = !self.is_blocked;
                 let is_blocked = matches!(method, Method::ConnectionBlocked(_));
                 ensure(is_blocked == self.is_blocked, || "a notice repeats".into())?;
@@ -156,19 +166,7 @@ impl AmqpApplication {
             }
             Method::ConnectionCloseOk(_) => {
                 self.is_closed = true;
-                // The close-ok proves that earlier publishes without confirms are stored, unless a
-                // full disk may have dropped them.
-                if env.ledger.has_had_full_disk {
-                    return Ok(());
-                }
-                for channel in self.channels() {
-                    if channel.role != Role::Plain || channel.is_closing() {
-                        continue;
-                    }
-                    for number in &channel.published {
-                        env.ledger.set_outcome(*number, PublishOutcome::Stored)?;
-                    }
-                }
+                self.record_unconfirmed_as_stored(env)?;
             }
             Method::ConnectionClose(close) => {
                 self.is_closed = true;
@@ -182,15 +180,32 @@ impl AmqpApplication {
         Ok(())
     }
 
+    /// Records that the publishes without confirms are stored. `connection.close-ok` proves this,
+    /// unless a full disk may have dropped them.
+    fn record_unconfirmed_as_stored(&mut self, env: &mut Env) -> CheckResult {
+        if env.ledger.has_had_full_disk {
+            return Ok(());
+        }
+        for channel in self.channels() {
+            if channel.role != Role::Plain || channel.is_closing() {
+                continue;
+            }
+            for number in &channel.published {
+                env.ledger.set_outcome(*number, PublishOutcome::Stored)?;
+            }
+        }
+        Ok(())
+    }
+
     fn channels(&mut self) -> impl Iterator<Item = &mut Channel> {
-        self.slots.iter_mut().flat_map(|slot| &mut slot.openings)
+        self.slots.iter_mut().flat_map(|slot| &mut slot.channels)
     }
 }
 
 impl Application for AmqpApplication {
     fn act(&mut self, env: &mut Env) -> CheckResult<Vec<Vec<u8>>> {
         self.write(env)?;
-        Ok(std::mem::take(&mut self.written))
+        Ok(std::mem::take(&mut self.outgoing_frames))
     }
 
     fn read(&mut self, mut bytes: &[u8], env: &mut Env) -> CheckResult {
@@ -223,7 +238,7 @@ impl Application for AmqpApplication {
         ensure(!self.is_blocked, || "the client stays blocked".into())?;
         self.slots.iter().try_for_each(|slot| {
             ensure(slot.frames.is_empty(), || "frames are unwritten".into())?;
-            slot.openings
+            slot.channels
                 .front()
                 .ok_or("a channel is not open")?
                 .check_done()

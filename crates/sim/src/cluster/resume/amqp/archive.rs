@@ -1,10 +1,12 @@
-//! Reads the queue that has kept every message of the resuming clients. A second copy of a message
-//! in another queue could pass for a redelivery; here it cannot.
+//! Reads the *archive*, a queue that keeps a copy of each fanned-out message until the run ends.
+//!
+//! The archive reveals messages that were stored twice. In a queue that is consumed during the run,
+//! a second copy could be mistaken for a redelivery.
 
 use menzil_core::{ChannelKey, Command, Effect, Output, Reply, Request};
 use menzil_model::{ChannelId, DeliveryTag};
 
-use super::requests::{self, ARCHIVE};
+use super::requests::{self, ARCHIVE, AckMode, WITH_REPLY};
 use crate::body::MessageNumber;
 use crate::cluster::CheckResult;
 use crate::cluster::client::{ClientContext, Role};
@@ -16,8 +18,7 @@ use crate::cluster::resume::ledger::message_number;
 #[derive(Default)]
 pub(in crate::cluster) struct ArchiveReader {
     has_started: bool,
-    /// The length of the queue.
-    count: Option<usize>,
+    queue_length: Option<usize>,
     received: Vec<MessageNumber>,
     is_done: bool,
 }
@@ -33,13 +34,13 @@ impl Role for ArchiveReader {
         };
         match output {
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => {
-                self.count = Some(message_count as usize);
+                self.queue_length = Some(message_count as usize);
             }
             Output::Deliver { message, .. } => self.received.push(message_number(&message)?),
             Output::Refused { .. } => context.should_close = true,
             _ => {}
         }
-        if self.count == Some(self.received.len()) && !self.is_done {
+        if self.queue_length == Some(self.received.len()) && !self.is_done {
             self.is_done = true;
             let ledger = &mut context.env.ledger;
             let group = context.group;
@@ -60,8 +61,8 @@ impl Role for ArchiveReader {
             self.has_started = true;
             let opened = Command::ChannelOpened(channel_of(context));
             context.inputs.push(Input::Command(opened));
-            let consume = requests::consume(ARCHIVE, b"archive", false, false);
-            for method in [requests::declare(ARCHIVE, b"", false), consume] {
+            let consume = requests::consume(ARCHIVE, b"archive", AckMode::Manual, WITH_REPLY);
+            for method in [requests::declare(ARCHIVE, b"", WITH_REPLY), consume] {
                 let request = menzil_amqp::to_shard_request(method, &mut || 0);
                 send(context, request.expect("a request"));
             }

@@ -26,7 +26,7 @@ pub(super) struct Channel {
     /// Whether the channel sends requests and publishes behind an unanswered request.
     pub(super) uses_pipelining: bool,
     /// Whether the channel was opened after the faults ended, and so consumes quickly.
-    pub(super) is_final: bool,
+    pub(super) opened_after_faults: bool,
     /// Frames that are not written yet.
     pub(super) frames: VecDeque<Vec<u8>>,
     /// The requests that are planned but not sent yet.
@@ -56,6 +56,12 @@ pub(super) struct Channel {
     pub(super) is_closed: bool,
 }
 
+#[derive(Clone, Copy)]
+enum Confirm {
+    Ack,
+    Nack,
+}
+
 impl Channel {
     pub(super) fn new(group: GroupId, number: u16, role: Role, env: &mut Env) -> Self {
         let mut channel = Self {
@@ -65,7 +71,7 @@ impl Channel {
             role,
             style: Style::random(role, env),
             uses_pipelining: role != Role::Echo && env.prng.one_in(3),
-            is_final: env.is_recovering,
+            opened_after_faults: env.is_recovering,
             frames: VecDeque::new(),
             planned_requests: VecDeque::new(),
             pending_requests: VecDeque::new(),
@@ -133,17 +139,17 @@ impl Channel {
             }
             (Method::BasicReturn(_), Some(content)) => self.on_return(content.number, env),
             (Method::BasicAck(fields), _) => {
-                self.on_confirm(fields.delivery_tag, fields.multiple, true, env)
+                self.on_confirm(fields.delivery_tag, fields.multiple, Confirm::Ack, env)
             }
             (Method::BasicNack(fields), _) => {
-                self.on_confirm(fields.delivery_tag, fields.multiple, false, env)
+                self.on_confirm(fields.delivery_tag, fields.multiple, Confirm::Nack, env)
             }
             // An executed close may have deleted the queue of a consumer that is then rebuilt.
             (Method::BasicCancel(_), _) => {
                 ensure(self.has_sent_close, || "a consumer is cancelled".into())
             }
             (Method::ChannelClose(close), _) => {
-                self.check_reason(&String::from_utf8_lossy(close.reply_text), env)?;
+                self.check_close_reason(&String::from_utf8_lossy(close.reply_text), env)?;
                 self.is_closed_by_broker = true;
                 self.is_closed = !self.has_sent_close;
                 if !is_reopened {
@@ -177,12 +183,13 @@ impl Channel {
             .pop_front()
             .ok_or_else(|| format!("{id} answers no request"))?;
         // A reply has the method number after its request's. `get-empty` follows `get-ok`.
-        let step = if matches!(reply, Method::BasicGetEmpty(_)) {
+        let method_offset = if matches!(reply, Method::BasicGetEmpty(_)) {
             2
         } else {
             1
         };
-        let is_its_reply = id.class == request.id.class && id.method == request.id.method + step;
+        let is_its_reply =
+            id.class == request.id.class && id.method == request.id.method + method_offset;
         ensure(is_its_reply, || format!("{id} answers {}", request.id))?;
         match reply {
             Method::QueueDeclareOk(fields)
@@ -193,19 +200,7 @@ impl Channel {
             Method::BasicCancelOk(_) => self.last_uncounted_tag = self.last_tag,
             _ => {}
         }
-        // The reply proves that the preceding publishes are stored. After a full disk only a commit
-        // proves it, because other publishes may have been dropped.
-        let is_certain = request.id == TxCommit::ID || !env.ledger.has_had_full_disk;
-        for number in request.stored_messages {
-            if request.id == TxRollback::ID {
-                env.ledger.set_outcome(number, PublishOutcome::NotStored)?;
-            } else if is_certain {
-                env.ledger.set_outcome(number, PublishOutcome::Stored)?;
-            }
-        }
-        for number in request.removed_messages {
-            env.ledger.queued_copy(number, self.role.queue()).is_removed = true;
-        }
+        self.record_outcomes(&request, env)?;
         env.report
             .increment("commits", (request.id == TxCommit::ID).into());
         self.is_closed = request.id == ChannelClose::ID;
@@ -215,6 +210,24 @@ impl Channel {
                 self.unconfirmed
             )
         })
+    }
+
+    /// Records in the ledger what the reply to `request` proves about earlier messages.
+    fn record_outcomes(&self, request: &Request, env: &mut Env) -> CheckResult {
+        // The reply proves that the preceding publishes are stored. After a full disk only a commit
+        // proves it, because other publishes may have been dropped.
+        let is_certain = request.id == TxCommit::ID || !env.ledger.has_had_full_disk;
+        for &number in &request.stored_messages {
+            if request.id == TxRollback::ID {
+                env.ledger.set_outcome(number, PublishOutcome::NotStored)?;
+            } else if is_certain {
+                env.ledger.set_outcome(number, PublishOutcome::Stored)?;
+            }
+        }
+        for &number in &request.removed_messages {
+            env.ledger.queued_copy(number, self.role.queue()).is_removed = true;
+        }
+        Ok(())
     }
 
     fn on_delivery(
@@ -238,7 +251,9 @@ impl Channel {
             .record_delivery(number, queue, holder, is_redelivered)?;
         env.report.increment("redeliveries", is_redelivered.into());
         self.expected_messages.remove(&number);
-        if queue != Queue::Own || content.reply_to.is_some() {
+        // Direct replies are consumed without acknowledgements.
+        let is_direct_reply = queue == Queue::Own && content.reply_to.is_none();
+        if !is_direct_reply {
             self.unsettled.push_back((tag, number));
         }
         self.reply_to.extend(content.reply_to);
@@ -246,8 +261,9 @@ impl Channel {
             .unsettled
             .iter()
             .filter(|(tag, _)| *tag > self.last_uncounted_tag);
-        let is_within = self.style == Style::Polls || counted.count() <= self.prefetch.into();
-        ensure(is_within, || {
+        let is_within_prefetch =
+            self.style == Style::Polls || counted.count() <= self.prefetch.into();
+        ensure(is_within_prefetch, || {
             format!("the prefetch count of {} is exceeded", self.prefetch)
         })
     }
@@ -267,9 +283,10 @@ impl Channel {
         &mut self,
         sequence: u64,
         multiple: bool,
-        is_ack: bool,
+        confirm: Confirm,
         env: &mut Env,
     ) -> CheckResult {
+        let is_ack = matches!(confirm, Confirm::Ack);
         ensure(self.unconfirmed.contains_key(&sequence), || {
             format!("publish {sequence} gets a second confirm")
         })?;
@@ -281,21 +298,21 @@ impl Channel {
             .collect();
         for (sequence, number) in covered {
             self.unconfirmed.remove(&sequence);
-            let is_full = env.ledger.has_had_full_disk;
+            let has_had_full_disk = env.ledger.has_had_full_disk;
             let sent = env.ledger.message(number);
             let route = sent.route;
             // The relay refuses the publishes that are behind a request which closes the channel.
             let is_expected = if is_ack {
                 sent.is_returned == (route == Route::Nowhere)
             } else {
-                route == Route::Limited || is_full || self.uses_pipelining
+                route == Route::Limited || has_had_full_disk || self.uses_pipelining
             };
             ensure(is_expected, || {
                 format!("message {number} to {route:?} gets a wrong confirm; an ack: {is_ack}")
             })?;
             if is_ack {
                 env.ledger.set_outcome(number, PublishOutcome::Stored)?;
-            } else if !is_full {
+            } else if !has_had_full_disk {
                 env.ledger.set_outcome(number, PublishOutcome::NotStored)?;
             }
             let counter = if is_ack {
@@ -310,7 +327,7 @@ impl Channel {
 
     /// Checks that `reason`, with which the broker closed the channel, is justified by what the
     /// client was doing.
-    fn check_reason(&self, reason: &str, env: &mut Env) -> CheckResult {
+    fn check_close_reason(&self, reason: &str, env: &mut Env) -> CheckResult {
         let is_from_relay = reason.contains("the leader of the virtual host changed");
         let mut unanswered = self.pending_requests.iter();
         let is_expected = if reason.ends_with("were requeued") {
@@ -343,7 +360,7 @@ impl Channel {
             self.unsettled.len() + self.acknowledged.len(),
             self.expected_messages.len() + self.reply_to.len(),
         ];
-        ensure(counts == [0; 5] && self.is_final, || {
+        ensure(counts == [0; 5] && self.opened_after_faults, || {
             let role = self.role;
             format!(
                 "{role:?} waits: {counts:?} unsent, unanswered, unconfirmed, unsettled, awaited"

@@ -20,6 +20,10 @@ pub(super) const ARCHIVE: &[u8] = b"archive";
 pub(super) const FAN_OUT: &[u8] = b"amq.fanout";
 pub(super) const DIRECT: &[u8] = b"amq.direct";
 
+// The values of a method's `nowait` flag.
+pub(super) const WITH_REPLY: bool = false;
+const WITHOUT_REPLY: bool = true;
+
 /// A method to send on a channel, and what its reply will prove.
 pub(super) struct Request {
     pub(super) id: MethodId,
@@ -72,18 +76,19 @@ pub(super) fn topology(nowait: bool) -> Vec<Request> {
         .field("x-max-length", Value::I64(4))
         .field("x-overflow", Value::LongString(b"reject-publish"))
         .build();
-    let limited = declare(name_of(Queue::Limited), limit.as_bytes(), true);
+    let limited = declare(name_of(Queue::Limited), limit.as_bytes(), WITHOUT_REPLY);
     let mut requests = vec![Request::new(&limited)];
     for queue in [
         name_of(Queue::FirstWork),
         name_of(Queue::SecondWork),
         ARCHIVE,
     ] {
+        let is_last = queue == ARCHIVE;
         let bindings = [
-            bind(queue, b"amq.topic", b"data", true),
-            bind(queue, FAN_OUT, b"", nowait || queue != ARCHIVE),
+            bind(queue, b"amq.topic", b"data", WITHOUT_REPLY),
+            bind(queue, FAN_OUT, b"", nowait || !is_last),
         ];
-        requests.push(Request::new(&declare(queue, b"", true)));
+        requests.push(Request::new(&declare(queue, b"", WITHOUT_REPLY)));
         requests.extend(bindings.iter().map(Request::new));
     }
     requests
@@ -103,18 +108,30 @@ pub(super) fn declare<'a>(queue: &'a [u8], arguments: &'a [u8], nowait: bool) ->
     })
 }
 
-/// Declares a transient auto-delete queue, or with `passive` looks any queue up.
-pub(super) fn declare_auto_delete(queue: &[u8], passive: bool) -> Method<'_> {
+/// Declares a transient auto-delete queue.
+pub(super) fn declare_auto_delete(queue: &[u8]) -> Method<'_> {
+    Method::QueueDeclare(auto_delete_fields(queue))
+}
+
+/// Looks a queue up without creating it.
+pub(super) fn declare_passively(queue: &[u8]) -> Method<'_> {
     Method::QueueDeclare(QueueDeclare {
+        passive: true,
+        ..auto_delete_fields(queue)
+    })
+}
+
+fn auto_delete_fields(queue: &[u8]) -> QueueDeclare<'_> {
+    QueueDeclare {
         ticket: 0,
         queue,
-        passive,
+        passive: false,
         durable: false,
         exclusive: false,
         auto_delete: true,
         nowait: false,
         arguments: b"",
-    })
+    }
 }
 
 /// Declares a transient auto-delete exchange.
@@ -156,10 +173,17 @@ pub(super) fn qos(prefetch_count: u16) -> Method<'static> {
     })
 }
 
+/// Whether a consumer acknowledges its deliveries itself.
+#[derive(Clone, Copy)]
+pub(super) enum AckMode {
+    Manual,
+    Automatic,
+}
+
 pub(super) fn consume<'a>(
     queue: &'a [u8],
     tag: &'a [u8],
-    no_ack: bool,
+    ack_mode: AckMode,
     nowait: bool,
 ) -> Method<'a> {
     Method::BasicConsume(BasicConsume {
@@ -167,7 +191,7 @@ pub(super) fn consume<'a>(
         queue,
         consumer_tag: tag,
         no_local: false,
-        no_ack,
+        no_ack: matches!(ack_mode, AckMode::Automatic),
         exclusive: false,
         nowait,
         arguments: b"",

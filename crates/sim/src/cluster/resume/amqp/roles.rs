@@ -14,8 +14,10 @@ use menzil_model::Properties;
 use menzil_model::wire::Writer as _;
 
 use super::channel::Channel;
-use super::requests::{self, ARCHIVE, DIRECT, FAN_OUT, Request, method_frame, name_of};
-use crate::body;
+use super::requests::{
+    self, ARCHIVE, AckMode, DIRECT, FAN_OUT, Request, WITH_REPLY, method_frame, name_of,
+};
+use crate::body::{self, MessageNumber};
 use crate::cluster::CheckResult;
 use crate::cluster::resume::ledger::{PublishOutcome, Queue, Route};
 use crate::cluster::world::Env;
@@ -39,7 +41,7 @@ pub(in crate::cluster::resume) const CLIENTS: [&[Role]; 3] = [
 ];
 
 const OUTSTANDING_MAX: usize = 40;
-const TAG: &[u8] = b"consumer";
+const CONSUMER_TAG: &[u8] = b"consumer";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::cluster::resume) enum Role {
@@ -88,20 +90,30 @@ impl Channel {
     /// Queues the requests that open the channel and prepare it for its role.
     pub(super) fn queue_setup_requests(&mut self, env: &mut Env) {
         let nowait = env.prng.one_in(2);
-        let key = self.id.to_string();
-        let prefetch = match self.style {
+        self.prefetch = match self.style {
             _ if self.role == Role::Echo => 2,
-            _ if self.is_final => 200,
+            _ if self.opened_after_faults => 200,
             Style::AcknowledgesAll => 1,
             _ => env.prng.pick(&[2, 10, 50]),
         };
-        self.prefetch = prefetch;
+        let role_requests = self.build_role_requests(nowait, env);
+
+        let open = Method::ChannelOpen(ChannelOpen { out_of_band: b"" });
+        self.planned_requests.push_back(Request::new(&open));
+        self.planned_requests.extend(requests::topology(nowait));
+        self.planned_requests.extend(role_requests);
+    }
+
+    fn build_role_requests(&self, nowait: bool, env: &mut Env) -> Vec<Request> {
+        let resource_name = self.id.to_string();
+        let prefetch = self.prefetch;
+        // An empty consumer tag makes the broker generate one.
         let tag = if nowait || self.style == Style::Usual {
-            TAG
+            CONSUMER_TAG
         } else {
             b""
         };
-        let consume = requests::consume(name_of(self.role.queue()), tag, false, nowait);
+        let consume = requests::consume(name_of(self.role.queue()), tag, AckMode::Manual, nowait);
         let confirms = Method::ConfirmSelect(ConfirmSelect { nowait });
         let transactions = Method::TxSelect(TxSelect {});
         let methods = match self.role {
@@ -113,25 +125,20 @@ impl Channel {
             Role::Plain | Role::Consumer(_) => Vec::new(),
             Role::TransactionalConsumer(_) => vec![transactions, requests::qos(prefetch), consume],
             Role::Echo => vec![
-                requests::declare_exchange(key.as_bytes()),
+                requests::declare_exchange(resource_name.as_bytes()),
                 if env.prng.one_in(2) {
-                    requests::declare(b"", b"", false)
+                    requests::declare(b"", b"", WITH_REPLY)
                 } else {
-                    requests::declare_auto_delete(key.as_bytes(), false)
+                    requests::declare_auto_delete(resource_name.as_bytes())
                 },
-                requests::bind(b"", key.as_bytes(), b"any", nowait),
+                requests::bind(b"", resource_name.as_bytes(), b"any", nowait),
                 requests::qos(prefetch),
                 consume,
-                requests::consume(DIRECT_REPLY_TO, b"", true, false),
+                requests::consume(DIRECT_REPLY_TO, b"", AckMode::Automatic, WITH_REPLY),
                 confirms,
             ],
         };
-
-        let open = Method::ChannelOpen(ChannelOpen { out_of_band: b"" });
-        self.planned_requests.push_back(Request::new(&open));
-        self.planned_requests.extend(requests::topology(nowait));
-        self.planned_requests
-            .extend(methods.iter().map(Request::new));
+        methods.iter().map(Request::new).collect()
     }
 
     /// Sends the queued requests, and then a random mix of acknowledgements, publishes and other
@@ -142,10 +149,8 @@ impl Channel {
         {
             self.send(request);
         }
-        if self.is_closing()
-            || !self.planned_requests.is_empty()
-            || self.frames.len() > OUTSTANDING_MAX
-        {
+        let has_backlog = !self.planned_requests.is_empty() || self.frames.len() > OUTSTANDING_MAX;
+        if self.is_closing() || has_backlog {
             return Ok(());
         }
         self.settle(env);
@@ -167,6 +172,16 @@ impl Channel {
         !self.is_closing() && (self.uses_pipelining || self.pending_requests.is_empty())
     }
 
+    /// Decides whether to close the channel. After the faults have ended, each older channel is
+    /// replaced by one that consumes quickly.
+    fn should_close(&self, env: &mut Env) -> bool {
+        if env.is_recovering {
+            !self.opened_after_faults && self.expected_messages.is_empty()
+        } else {
+            env.prng.one_in(150)
+        }
+    }
+
     fn send_random_request(&mut self, env: &mut Env) -> CheckResult {
         let has_work = !self.published.is_empty() || !self.acknowledged.is_empty();
         let is_transactional = matches!(
@@ -175,9 +190,7 @@ impl Channel {
         );
         let method = if is_transactional && has_work && env.prng.one_in(2) {
             return self.end_transaction(env);
-        } else if env.is_recovering && !self.is_final && self.expected_messages.is_empty()
-            || !env.is_recovering && env.prng.one_in(150)
-        {
+        } else if self.should_close(env) {
             Method::ChannelClose(ChannelClose {
                 reply_code: 200,
                 reply_text: b"",
@@ -211,16 +224,17 @@ impl Channel {
         let queue = name_of(self.role.queue());
         if self.style == Style::Usual && env.prng.one_in(2) {
             let cancel = Method::BasicCancel(BasicCancel {
-                consumer_tag: TAG,
+                consumer_tag: CONSUMER_TAG,
                 nowait: false,
             });
-            let consume = requests::consume(queue, TAG, false, env.prng.one_in(2));
+            let consume =
+                requests::consume(queue, CONSUMER_TAG, AckMode::Manual, env.prng.one_in(2));
             self.planned_requests
                 .extend([cancel, consume].iter().map(Request::new));
         } else {
             self.send(Request {
                 declares_consumed_queue: self.style != Style::Polls,
-                ..Request::new(&requests::declare_auto_delete(queue, true))
+                ..Request::new(&requests::declare_passively(queue))
             });
         }
     }
@@ -264,31 +278,7 @@ impl Channel {
             Role::Transactions => sent.transaction = *self.published.first().unwrap_or(&number),
             _ => self.sequence += 1,
         }
-        let key = self.id.to_string();
-
-        let (exchange, routing_key): (&[u8], &[u8]) = match (route, reply_address) {
-            (_, Some(address)) => (b"", address),
-            (Route::FanOut | Route::Topic, _) => (FAN_OUT, b""),
-            (Route::Limited, _) => (b"", name_of(Queue::Limited)),
-            (Route::Nowhere, _) => (DIRECT, b"nowhere"),
-            (Route::Echo, _) => (key.as_bytes(), b""),
-        };
-        let properties = Properties {
-            delivery_mode: Some(if sent.is_persistent { 2 } else { 1 }),
-            reply_to: (route == Route::Echo && reply_address.is_none()).then_some(DIRECT_REPLY_TO),
-            ..Properties::default()
-        };
-        let method = BasicPublish {
-            ticket: 0,
-            exchange,
-            routing_key,
-            mandatory: true,
-            immediate: false,
-        };
-        let length = 8 + env.prng.pick(&[0, 10, 10, 10, 30, 30, 30, 300]);
-        let length = if env.prng.one_in(100) { 4500 } else { length };
-        let body = body::body(number, length);
-        self.write_message(method, &properties, &body, env.prng.pick(&[200, 4088]));
+        self.write_publish(number, reply_address, env);
 
         env.operations += 1;
         match self.role {
@@ -305,6 +295,42 @@ impl Channel {
             Role::Transactions => env.ledger.set_outcome(number, PublishOutcome::NotStored),
             _ => Ok(()),
         }
+    }
+
+    /// Builds the message `number`, with a body of random size, and queues its frames.
+    fn write_publish(
+        &mut self,
+        number: MessageNumber,
+        reply_address: Option<&[u8]>,
+        env: &mut Env,
+    ) {
+        let sent = env.ledger.message(number);
+        let route = sent.route;
+        let resource_name = self.id.to_string();
+        let (exchange, routing_key): (&[u8], &[u8]) = match (route, reply_address) {
+            (_, Some(address)) => (b"", address),
+            (Route::FanOut | Route::Topic, _) => (FAN_OUT, b""),
+            (Route::Limited, _) => (b"", name_of(Queue::Limited)),
+            (Route::Nowhere, _) => (DIRECT, b"nowhere"),
+            (Route::Echo, _) => (resource_name.as_bytes(), b""),
+        };
+        let properties = Properties {
+            delivery_mode: Some(if sent.is_persistent { 2 } else { 1 }),
+            reply_to: (route == Route::Echo && reply_address.is_none()).then_some(DIRECT_REPLY_TO),
+            ..Properties::default()
+        };
+        let method = BasicPublish {
+            ticket: 0,
+            exchange,
+            routing_key,
+            mandatory: true,
+            immediate: false,
+        };
+        let length = size_of::<MessageNumber>() + env.prng.pick(&[0, 10, 10, 10, 30, 30, 30, 300]);
+        let length = if env.prng.one_in(100) { 4500 } else { length };
+        let body = body::body(number, length);
+        let frame_payload_bytes = env.prng.pick(&[200, 4088]);
+        self.write_message(method, &properties, &body, frame_payload_bytes);
     }
 
     fn write_message(
@@ -333,19 +359,22 @@ impl Channel {
 
     /// Settles some deliveries. Others stay unsettled long enough to see a change of leader.
     fn settle(&mut self, env: &mut Env) {
-        let is_quick = self.is_final || self.style == Style::AcknowledgesAll;
-        let keeps_some = !is_quick && !matches!(self.role, Role::TransactionalConsumer(_));
-        let kept = if keeps_some {
+        let settles_promptly = self.opened_after_faults || self.style == Style::AcknowledgesAll;
+        let keeps_some = !settles_promptly && !matches!(self.role, Role::TransactionalConsumer(_));
+        let unsettled_min = if keeps_some {
             usize::from(self.prefetch / 2).min(3)
         } else {
             0
         };
-        while self.unsettled.len() > kept && (self.is_final || !env.prng.one_in(3)) {
-            let at = env.prng.index(self.unsettled.len());
-            let multiple = is_quick || env.prng.one_in(4);
-            let requeue = matches!(self.role, Role::Consumer(_)) && !is_quick && env.prng.one_in(8);
-            let (mut delivery_tag, _) = self.unsettled[at];
-            let mut range = if multiple { 0..=at } else { at..=at };
+        while self.unsettled.len() > unsettled_min
+            && (self.opened_after_faults || !env.prng.one_in(3))
+        {
+            let index = env.prng.index(self.unsettled.len());
+            let multiple = settles_promptly || env.prng.one_in(4);
+            let requeue =
+                matches!(self.role, Role::Consumer(_)) && !settles_promptly && env.prng.one_in(8);
+            let (mut delivery_tag, _) = self.unsettled[index];
+            let mut range = if multiple { 0..=index } else { index..=index };
             if self.style == Style::AcknowledgesAll {
                 delivery_tag = 0;
                 range = 0..=0;

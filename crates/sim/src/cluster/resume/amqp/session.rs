@@ -24,9 +24,9 @@ pub(in crate::cluster::resume) struct LeaderSession {
     connection: ConnectionId,
     session: AmqpSession,
     /// The session's own output, which follows the effects of its batch.
-    sends: Vec<Outgoing>,
+    pending_output: Vec<Outgoing>,
     /// The encoded result of the handshake, from which the session is restored after a crash.
-    ticket: Vec<u8>,
+    handshake_state: Vec<u8>,
     /// The client's channels and consumers. After a crash, the new leader rebuilds them from this
     /// state. In a planned move, it initializes the relay of a client that had none.
     state: Option<ClientState>,
@@ -44,8 +44,8 @@ impl LeaderSession {
             session: AmqpSession::new(Arc::clone(&config), connection, 0),
             config,
             connection,
-            sends: Vec::new(),
-            ticket: Vec::new(),
+            pending_output: Vec::new(),
+            handshake_state: Vec::new(),
             state: None,
             unsettled: BTreeMap::new(),
         }
@@ -62,8 +62,8 @@ impl LeaderSession {
         {
             if let Action::Open { .. } = action {
                 inbound.opened(0, Ok(()), &mut actions);
-                let ticket = SuspendedSession::without_channels(inbound);
-                self.ticket = ticket.expect("an open connection").encode();
+                let handshake_state = SuspendedSession::without_channels(inbound);
+                self.handshake_state = handshake_state.expect("an open connection").encode();
             } else {
                 inbound.authenticated(0, Ok(Name::from("guest")), &mut actions);
             }
@@ -95,17 +95,19 @@ impl LeaderSession {
         let channel = channel.channel.number();
         let tag = delivery_tag.0;
         let first = if *multiple { 0 } else { tag };
+        // Tag 0 stands for all unsettled deliveries.
         let last = if tag == 0 { u64::MAX } else { tag };
         let deliveries: Vec<_> = self
             .unsettled
             .range((channel, first)..=(channel, last))
             .map(|((_, tag), number)| (*tag, *number))
             .collect();
-        for (covered, number) in deliveries {
-            self.unsettled.remove(&(channel, covered));
-            ensure(ledger.settled.contains(&(channel, covered, number)), || {
-                format!("tag {tag} settles another message: {number}, with tag {covered}")
-            })?;
+        for (covered_tag, number) in deliveries {
+            self.unsettled.remove(&(channel, covered_tag));
+            ensure(
+                ledger.settled.contains(&(channel, covered_tag, number)),
+                || format!("tag {tag} settles another message: {number}, with tag {covered_tag}"),
+            )?;
         }
         Ok(())
     }
@@ -131,17 +133,17 @@ impl Session for LeaderSession {
                     self.check_settlement(&command, &env.ledger)?;
                     commands.push(command);
                 }
-                Action::Send(outgoing) => self.sends.push(outgoing),
+                Action::Send(outgoing) => self.pending_output.push(outgoing),
                 _ => {}
             }
         }
-        let record = driver.run_batch_with(now_ms, |shard, now, log, effects| {
+        let registration_index = driver.run_batch_with(now_ms, |shard, now, log, effects| {
             commands
                 .into_iter()
                 .filter_map(|command| execute(shard, now, command, client, log, effects))
                 .max()
         });
-        Ok(record.flatten())
+        Ok(registration_index.flatten())
     }
 
     fn handle(&mut self, effect: Effect) -> CheckResult {
@@ -172,7 +174,7 @@ impl Session for LeaderSession {
     }
 
     fn transmit(&mut self, committed: u64) -> (Vec<u8>, u64) {
-        for outgoing in self.sends.drain(..) {
+        for outgoing in self.pending_output.drain(..) {
             self.session.send(outgoing);
         }
         self.session.committed(committed);
@@ -206,11 +208,12 @@ impl Session for LeaderSession {
         })
     }
 
-    fn restore(&mut self, connection: ConnectionId, origin: ResumeSource<'_>) {
-        let session = match origin {
+    fn restore(&mut self, connection: ConnectionId, source: ResumeSource<'_>) {
+        let session = match source {
             ResumeSource::Move(state) => SuspendedSession::decode(state).expect("a session"),
             ResumeSource::Crash(state) => {
-                let mut session = SuspendedSession::decode(&self.ticket).expect("a ticket");
+                let mut session =
+                    SuspendedSession::decode(&self.handshake_state).expect("a ticket");
                 let state = ClientState::decode(&mut Reader::new(state)).expect("a state");
                 session.add_channels(&state);
                 self.state = Some(state);
@@ -219,7 +222,7 @@ impl Session for LeaderSession {
             }
         };
         self.connection = connection;
-        self.sends.clear();
+        self.pending_output.clear();
         self.session = AmqpSession {
             inbound: session.restore_inbound(Arc::clone(&self.config), connection, 0),
             outbound: session.restore_outbound(0),

@@ -25,9 +25,9 @@ pub(in crate::cluster::resume) struct LeaderSession {
     inbound: Inbound,
     outbound: Outbound,
     /// The encoded parameters of the CONNECT packet, from which the session is restored.
-    ticket: Vec<u8>,
+    encoded_parameters: Vec<u8>,
     /// Whether the shard records this client's progress, so that the client can be resumed.
-    has_record: bool,
+    is_registered: bool,
     /// The client's packets in flight. After a crash, the new leader rebuilds the session from
     /// them. In a planned move, they initialize the relay of a client that had none.
     in_flight: Option<ClientInFlight>,
@@ -51,8 +51,8 @@ impl LeaderSession {
             inbound: Inbound::new(Arc::clone(&config), connection, 0),
             outbound: Outbound::new(0),
             config,
-            ticket: Vec::new(),
-            has_record: false,
+            encoded_parameters: Vec::new(),
+            is_registered: false,
             in_flight: None,
         }
     }
@@ -64,7 +64,7 @@ impl LeaderSession {
         inbound.receive(0, bytes, &mut || 0, &mut actions);
         if matches!(actions.0.last(), Some(Action::Authenticate(_))) {
             let parameters = inbound.parameters(&self.outbound);
-            self.ticket = parameters.expect("a CONNECT").encode();
+            self.encoded_parameters = parameters.expect("a CONNECT").encode();
             let admission = Admission::Granted {
                 user: Name::from("guest"),
                 data: None,
@@ -78,7 +78,7 @@ impl LeaderSession {
     }
 
     fn parameters(&self) -> Parameters {
-        Parameters::decode(&self.ticket).expect("a ticket")
+        Parameters::decode(&self.encoded_parameters).expect("a ticket")
     }
 }
 
@@ -98,14 +98,14 @@ impl Session for LeaderSession {
         let actions = self.decode(bytes);
         let connection = self.inbound.connection();
         let leadership = Arc::clone(&driver.leadership);
-        let mut record = None;
-        let mut awaited = None;
+        let mut registration_index = None;
+        let mut awaited_index = None;
         driver.run_batch_with(now_ms, |shard, now, log, effects| {
-            let after = leadership.appended() + 1;
+            let next_index = leadership.appended() + 1;
             for action in actions {
                 match action {
                     Action::Request(request) => {
-                        let opens = matches!(request, SessionRequest::Open(_));
+                        let is_open_request = matches!(request, SessionRequest::Open(_));
                         shard.execute(
                             now,
                             Command::Session {
@@ -115,17 +115,17 @@ impl Session for LeaderSession {
                             log,
                             effects,
                         );
-                        if opens && let Some(client) = client {
-                            record = shard.register_client(connection, client, log);
-                            self.has_record = record.is_some();
+                        if is_open_request && let Some(client) = client {
+                            registration_index = shard.register_client(connection, client, log);
+                            self.is_registered = registration_index.is_some();
                         }
                     }
-                    Action::Publish(publish) if self.has_record => {
+                    Action::Publish(publish) if self.is_registered => {
                         let publish = publish.borrowed();
                         shard.publish_topic_with_progress(
-                            now, connection, after, &publish, log, effects,
+                            now, connection, next_index, &publish, log, effects,
                         );
-                        awaited = Some(after);
+                        awaited_index = Some(next_index);
                     }
                     Action::Publish(publish) => {
                         shard.publish_topic(now, connection, &publish.borrowed(), log, effects);
@@ -137,10 +137,10 @@ impl Session for LeaderSession {
         });
         // The acknowledgements wait for this index, so the log must reach it even if the publishes
         // stored nothing.
-        if let Some(index) = awaited {
+        if let Some(index) = awaited_index {
             leadership.begin_proposal().request_commit_through(index);
         }
-        Ok(record)
+        Ok(registration_index)
     }
 
     fn handle(&mut self, effect: Effect) -> CheckResult {
@@ -149,21 +149,21 @@ impl Session for LeaderSession {
     }
 
     fn transmit(&mut self, committed: u64) -> (Vec<u8>, u64) {
-        let mut sending = SendBuffer::default();
+        let mut buffer = SendBuffer::default();
         let mut bytes = Vec::new();
         self.outbound.committed(committed);
         self.outbound.flush();
         self.outbound.check_invariants();
-        self.outbound.hand_over(&mut sending);
+        self.outbound.hand_over(&mut buffer);
         let mut credit = self.outbound.take_credit();
-        while sending.pending_bytes() > 0 {
+        while buffer.pending_bytes() > 0 {
             let mut slices = Vec::new();
             let before = bytes.len();
-            sending.transmit(&mut slices);
+            buffer.transmit(&mut slices);
             for slice in &slices {
                 bytes.extend_from_slice(slice);
             }
-            credit += sending.advance(bytes.len() - before);
+            credit += buffer.advance(bytes.len() - before);
         }
         (bytes, credit)
     }
@@ -195,8 +195,8 @@ impl Session for LeaderSession {
         })
     }
 
-    fn restore(&mut self, connection: ConnectionId, origin: ResumeSource<'_>) {
-        let (ResumeSource::Move(state) | ResumeSource::Crash(state)) = origin;
+    fn restore(&mut self, connection: ConnectionId, source: ResumeSource<'_>) {
+        let (ResumeSource::Move(state) | ResumeSource::Crash(state)) = source;
         let parameters = self.parameters();
         let state = SuspendedState::decode(state).expect("a state");
         self.outbound = Outbound::restore(&self.config, &parameters, &state, 0);
@@ -208,8 +208,8 @@ impl Session for LeaderSession {
             &state,
             0,
         );
-        self.has_record = true;
-        self.in_flight = matches!(origin, ResumeSource::Crash(_)).then_some(state.in_flight);
+        self.is_registered = true;
+        self.in_flight = matches!(source, ResumeSource::Crash(_)).then_some(state.in_flight);
     }
 
     fn rebuild(&mut self, driver: &mut Driver, now_ms: u64, client: ClientId) -> CheckResult {
