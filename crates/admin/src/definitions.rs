@@ -71,7 +71,7 @@ impl fmt::Display for ImportError {
         }
         match self.entry {
             Some(EntryLocation(section, index)) => {
-                write!(f, "{section}[{index}] {:?}", self.place)?
+                write!(f, "{section}[{index}] {:?}", self.place)?;
             }
             None => f.write_str(&self.place)?,
         }

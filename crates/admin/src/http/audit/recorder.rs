@@ -116,7 +116,7 @@ fn add_field(record: &mut PendingRecord, field: &Field, value: Option<Value>) {
         (AuditUsage::Presence, Some(value)) if is_empty(&value) => {}
         (AuditUsage::Presence, Some(_)) => record.add_detail(field.name, true),
         (AuditUsage::Value, Some(Value::Array(items))) => {
-            record.add_detail(field.name, items.len())
+            record.add_detail(field.name, items.len());
         }
         (AuditUsage::Value, Some(value)) => record.add_detail(field.name, value),
     }
