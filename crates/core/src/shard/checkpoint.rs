@@ -8,6 +8,8 @@
 //! queue keeps its entries in blocks called *index pages*, which are *packed* (compactly encoded)
 //! where possible.
 
+mod size;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::fact::{
@@ -22,10 +24,8 @@ use super::replication::resume;
 use super::{Queues, Shard};
 use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
-use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
-use crate::queue::{
-    ArrivalTimes, DeduplicationSnapshot, DormantSession, IndexPageContent, Queue, QueueItem,
-};
+use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock};
+use crate::queue::{ArrivalTimes, DeduplicationSnapshot, IndexPageContent, Queue, QueueItem};
 use crate::stream::Stream;
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
@@ -37,18 +37,6 @@ const QUEUES_PER_COPY: usize = 500;
 
 /// The number of queue slots that one step of [`Shard::checkpoint_bytes`] examines.
 pub const QUEUES_PER_SCAN: usize = 1000;
-
-/// The checkpoint size of one deduplication key.
-const DEDUPLICATION_KEY_BYTES: u64 = 20;
-
-/// The typical checkpoint size of an entry that waits to be dead-lettered.
-const PENDING_DEAD_LETTER_BYTES: u64 = 16;
-
-/// The estimated checkpoint size of an empty shard.
-const BASE_BYTES: u64 = 4096;
-
-/// The estimated checkpoint size of a queue, exchange, binding or policy, without its arguments.
-const OBJECT_BYTES: usize = 320;
 
 /// A snapshot of a shard's durable state.
 #[derive(Debug)]
@@ -443,52 +431,6 @@ impl Shard {
             .for_each_retained_record(&mut |first, count| visit(first, count, 1));
     }
 
-    /// Estimates the size of a checkpoint in bytes, erring on the high side.
-    pub fn checkpoint_bytes(&self) -> u64 {
-        let mut bytes = self.checkpoint_bytes_of_topology();
-        let mut first_slot = 0;
-        while let Some(batch_bytes) = self.checkpoint_bytes_of_queues(first_slot) {
-            bytes += batch_bytes;
-            first_slot += QUEUES_PER_SCAN;
-        }
-        bytes
-    }
-
-    /// Estimates the checkpoint size of the queues in [`QUEUES_PER_SCAN`] slots of the queue table,
-    /// starting at `first_slot`. Returns `None` past the last slot.
-    pub fn checkpoint_bytes_of_queues(&self, first_slot: usize) -> Option<u64> {
-        let queues = self
-            .queues
-            .by_id
-            .values_in_slots(first_slot, QUEUES_PER_SCAN)?;
-        let bytes = queues.map(queue_checkpoint_bytes);
-        let dormant = self
-            .queues
-            .by_id
-            .dormant_in_slots(first_slot, QUEUES_PER_SCAN)
-            .map(DormantSession::checkpoint_bytes);
-        Some(bytes.chain(dormant).sum())
-    }
-
-    /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.
-    pub fn checkpoint_bytes_of_topology(&self) -> u64 {
-        let objects = self.queues.by_id.len()
-            + self.topology.exchange_count()
-            + self.topology.binding_count();
-        let policies: usize = self
-            .policies
-            .all()
-            .map(|policy| OBJECT_BYTES + policy.pattern.len() + policy.definition.as_bytes().len())
-            .sum();
-        let other_state = self.sessions.retained_checkpoint_bytes()
-            + self.forwarded.checkpoint_bytes()
-            + self.audit.checkpoint_bytes()
-            + self.resumption.checkpoint_bytes();
-        let definitions =
-            (OBJECT_BYTES * objects + policies) as u64 + self.topology.arguments_bytes();
-        BASE_BYTES + definitions + other_state
-    }
-
     /// Prepares a clean shutdown: records exactly how far each queue has delivered, so that
     /// messages that were never delivered are not flagged as redelivered after the restart.
     pub fn stop(&mut self, log: &mut dyn Log) {
@@ -613,21 +555,4 @@ fn write_entries(
 
 fn pack_items(items: &[QueueItem]) -> Option<Packed> {
     Packed::pack(items.iter().map(|item| item.to_stored_entry()))
-}
-
-/// Estimates the checkpoint size of a queue's arguments and contents.
-fn queue_checkpoint_bytes(queue: &Queue) -> u64 {
-    let arguments = queue.definition.arguments.as_bytes().len() as u64;
-    let keys = DEDUPLICATION_KEY_BYTES * queue.durable_dedup_key_count();
-    let dead_letters = PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
-    let session = queue.role.session().map_or(0, session_checkpoint_bytes);
-    let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
-    arguments
-        + queue.index.checkpoint_bytes()
-        + queue.arrivals.size_bytes()
-        + keys
-        + dead_letters
-        + session
-        + stream
-        + queue.annotation_bytes()
 }

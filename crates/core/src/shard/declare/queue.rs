@@ -1,19 +1,16 @@
-//! Declaring, deleting, purging and binding queues.
+//! Declaring, deleting and purging queues.
 //!
 //! Replies wait for the commit of `topology_index`, the journal index of the latest change to the
 //! topology, so that a client never sees a durable change that a crash could undo.
 
-use menzil_model::fact::{
-    Binding, Destination, ExchangeDefinition, QueueDefinition, RemovalReason,
-};
+mod binding;
+
+use menzil_model::fact::{QueueDefinition, RemovalReason};
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
-use super::exchange::{
-    DeletedObject, ResolvedBinding, cascade_deleted_exchanges, ensure_disk_space,
-};
+use super::exchange::{DeletedObject, cascade_deleted_exchanges, ensure_disk_space};
 use crate::api::{
-    ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply,
-    generated_name,
+    ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueDeclare, Refusal, Reply, generated_name,
 };
 use crate::arguments::{
     ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
@@ -21,12 +18,8 @@ use crate::arguments::{
 use crate::delivery::Consumer;
 use crate::mqtt::SHARED_QUEUE_PREFIX;
 use crate::queue::{Queue, Settings, arguments_compared_on_redeclare, queue_type};
-use crate::retention::ReplayRequester;
-use crate::shard::clients::direct_reply::is_direct_reply_name;
-use crate::shard::clients::method_ids::QUEUE_BIND;
 use crate::shard::deliver::consume::send_cancel_notifications;
-use crate::shard::{Clients, NO_COMMIT_WAIT, Queues, Shard};
-use crate::topology::{Topology, check_binding};
+use crate::shard::{Clients, NO_COMMIT_WAIT, Shard};
 
 /// The maximum length of `x-name-prefix`.
 const NAME_PREFIX_BYTES_MAX: usize = 64;
@@ -323,105 +316,6 @@ impl Shard {
         );
         Ok(())
     }
-
-    pub(crate) fn bind_queue(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        bind: &QueueBind,
-    ) -> Result<(), Refusal> {
-        let name = self.clients.resolve_binding_queue_name(key, bind)?;
-        if self.topology.exchange(bind.exchange.as_bytes()).is_none() {
-            return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
-        }
-        let (id, name) = self.find_queue_by_exact_name(key, name)?;
-        let is_shared_subscription = self
-            .queues
-            .by_id
-            .get(&id)
-            .is_some_and(|queue| queue.role.shared_subscription_filter().is_some());
-        if is_shared_subscription {
-            // A shared subscription's queue cannot be bound, because its messages need an MQTT
-            // topic.
-            return Err(Refusal::ReservedPrefix(Object::Queue(name)));
-        }
-
-        let (resolved, exchange) =
-            self.queues
-                .build_queue_binding(&self.topology, bind, id, name)?;
-        let binding = &resolved.binding;
-        check_binding(
-            exchange,
-            binding.destination,
-            binding.key.as_bytes(),
-            &bind.arguments,
-        )?;
-        let requester = ReplayRequester {
-            channel: Some(key),
-            nowait: bind.nowait,
-            reply: Reply::QueueBindOk,
-            method: QUEUE_BIND,
-        };
-        self.add_binding_and_replay(cx, resolved, requester)
-    }
-
-    pub(crate) fn unbind_queue(
-        &mut self,
-        cx: &mut Context<'_>,
-        key: ChannelKey,
-        bind: &QueueBind,
-    ) -> Result<(), Refusal> {
-        let name = self.clients.resolve_binding_queue_name(key, bind)?;
-        // As in RabbitMQ, unbinding what does not exist succeeds even if another connection owns
-        // the queue. Only the owner may remove a binding that exists.
-        if let Some(id) = self.topology.queue(name.as_bytes())
-            && let Ok((ResolvedBinding { binding, durable }, _)) =
-                self.queues
-                    .build_queue_binding(&self.topology, bind, id, name.clone())
-            && self.topology.has_binding(&binding)
-        {
-            // This lookup serves only to check the owner.
-            self.find_queue_by_exact_name(key, name)?;
-            self.remove_binding(cx, key, binding, durable);
-        }
-        cx.send_reply(key, false, self.topology_index, Reply::QueueUnbindOk);
-        Ok(())
-    }
-}
-
-impl Queues {
-    /// Builds a binding to the queue `id`, and returns it with its source exchange.
-    pub(crate) fn build_queue_binding<'a>(
-        &self,
-        topology: &'a Topology,
-        bind: &QueueBind,
-        id: QueueId,
-        name: Name,
-    ) -> Result<(ResolvedBinding, &'a ExchangeDefinition), Refusal> {
-        let exchange = topology
-            .exchange(bind.exchange.as_bytes())
-            .ok_or_else(|| Refusal::NotFound(Object::Exchange(bind.exchange.clone())))?;
-        let uses_queue_name_as_key = bind.queue.is_empty() && bind.routing_key.is_empty();
-        let binding = Binding {
-            source: exchange.id,
-            destination: Destination::Queue(id),
-            key: if uses_queue_name_as_key {
-                name
-            } else {
-                bind.routing_key.clone()
-            },
-            arguments: bind.arguments.clone(),
-        };
-        let is_durable = self
-            .by_id
-            .get(&id)
-            .is_some_and(|queue| queue.definition.durable);
-        let resolved = ResolvedBinding {
-            binding,
-            durable: exchange.durable && is_durable,
-        };
-        Ok((resolved, exchange))
-    }
 }
 
 impl Clients {
@@ -434,23 +328,6 @@ impl Clients {
             .get(&key)
             .and_then(|channel| channel.last_queue.clone())
             .ok_or(Refusal::NoQueueDeclared)
-    }
-
-    /// Resolves the queue name of a bind or unbind. Refuses reply-to names and the default
-    /// exchange.
-    fn resolve_binding_queue_name(
-        &self,
-        key: ChannelKey,
-        bind: &QueueBind,
-    ) -> Result<Name, Refusal> {
-        let name = self.resolve_queue_name(key, &bind.queue)?;
-        if is_direct_reply_name(name.as_bytes()) {
-            return Err(Refusal::ReplyQueueBinding);
-        }
-        if bind.exchange.is_empty() {
-            return Err(Refusal::DefaultExchange);
-        }
-        Ok(name)
     }
 
     /// Remembers the channel's last declared queue and sends `queue.declare-ok` with its counts.
