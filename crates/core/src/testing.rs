@@ -20,7 +20,7 @@ pub struct MemoryScratch(Mutex<StoredIndexPages>);
 #[derive(Debug, Default)]
 struct StoredIndexPages {
     pages: BTreeMap<u64, Packed>,
-    next: u64,
+    last_location: u64,
 }
 
 impl MemoryScratch {
@@ -43,8 +43,8 @@ impl Scratch for MemoryScratch {
     fn store(&self, page: &[u8]) -> Option<u64> {
         let mut stored = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (packed, _) = Packed::read(page).ok()?;
-        stored.next += 1;
-        let location = stored.next;
+        stored.last_location += 1;
+        let location = stored.last_location;
         stored.pages.insert(location, packed);
         Some(location)
     }

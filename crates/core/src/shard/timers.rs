@@ -31,15 +31,7 @@ impl Shard {
     /// The result is 0 if unfinished work should continue at once, and `None` if nothing is
     /// scheduled.
     pub fn deadline(&self) -> Option<u64> {
-        if self.queues.pending_releases.has_pending_releases()
-            || self.dead_letter_state.has_pending_work()
-            || !self.queues.grown_queues.is_empty()
-            || !self.streams.pending_streams.is_empty()
-            || self.replays.can_advance()
-            || self.is_applying_policies()
-            || self.resumption.has_unclaimed_queues()
-            || self.lockout.has_timers_to_restart()
-        {
+        if self.has_unfinished_work() {
             return Some(0);
         }
 
@@ -56,15 +48,21 @@ impl Shard {
             .min()
     }
 
+    fn has_unfinished_work(&self) -> bool {
+        self.queues.pending_releases.has_pending_releases()
+            || self.dead_letter_state.has_pending_work()
+            || !self.queues.grown_queues.is_empty()
+            || !self.streams.pending_streams.is_empty()
+            || self.replays.can_advance()
+            || self.is_applying_policies()
+            || self.resumption.has_unclaimed_queues()
+            || self.lockout.has_timers_to_restart()
+    }
+
     /// Whether any recovered message or deduplication key would live longer if the clock went back.
     pub fn depends_on_time(&self) -> bool {
         self.sessions.retained_deadline().is_some()
-            || self.queues.by_id.values().any(|queue| {
-                (queue.index.next_expiry().is_some() && !queue.role.is_database_ingest_queue())
-                    || queue.index.delayed_count() > 0
-                    || queue.durable_dedup_key_count() > 0
-                    || (queue.role.is_delay_or_retention_queue() && queue.index.len() > 0)
-            })
+            || self.queues.by_id.values().any(queue_depends_on_time)
     }
 
     /// Sets how far the shard's clock is ahead of the wall clock. This is separate from the other
@@ -133,13 +131,13 @@ impl Shard {
     pub(crate) fn expire_due_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         // A store is an exchange's internal queue. Its delayed messages are routed when they are
         // due, and its retained messages also have a maximum age.
-        if id.is_store()
+        let is_delay_queue = id.is_store()
             && self
                 .queues
                 .by_id
                 .get(&id)
-                .is_some_and(Queue::holds_delayed_messages)
-        {
+                .is_some_and(Queue::holds_delayed_messages);
+        if is_delay_queue {
             self.route_due_messages(cx, id);
             return false;
         }
@@ -190,8 +188,8 @@ impl Shard {
         true
     }
 
-    /// Like [`Shard::journal_and_apply`], but does not request a disk sync. For facts that no reply
-    /// waits for, such as the removal of entries.
+    /// Like [`Shard::journal_and_apply`], but does not request a disk sync. Use it for facts that
+    /// no reply waits for, such as the removal of entries.
     pub(crate) fn journal_without_fsync(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
         if durable {
             self.queues.settle_batch.write_to_journal(log);
@@ -218,14 +216,13 @@ impl Queues {
 
     /// Whether the queue has been unused for its `x-expires` period.
     fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
-        self.by_id.get(&id).is_some_and(|queue| {
-            queue.consumers.has_no_consumers()
-                && queue.role.shared_subscription_filter().is_none()
-                && queue
-                    .settings
-                    .expires
-                    .is_some_and(|period| queue.unused_since + period <= now)
-        })
+        let Some(queue) = self.by_id.get(&id) else {
+            return false;
+        };
+        let is_unused =
+            queue.consumers.has_no_consumers() && queue.role.shared_subscription_filter().is_none();
+        let has_elapsed = |period: u64| queue.unused_since + period <= now;
+        is_unused && queue.settings.expires.is_some_and(has_elapsed)
     }
 
     /// Updates the queue's deadline in the shard's timers.
@@ -246,4 +243,13 @@ impl Queues {
             queue.timer = Some(at);
         }
     }
+}
+
+fn queue_depends_on_time(queue: &Queue) -> bool {
+    let has_expiring_messages =
+        queue.index.next_expiry().is_some() && !queue.role.is_database_ingest_queue();
+    has_expiring_messages
+        || queue.index.delayed_count() > 0
+        || queue.durable_dedup_key_count() > 0
+        || (queue.role.is_delay_or_retention_queue() && queue.index.len() > 0)
 }

@@ -23,18 +23,12 @@ impl StreamConsumerArguments {
         let start = reader.get("x-stream-offset", OFFSET_FORMS, |value| {
             parse_start_offset(value, now)
         })?;
-        let values = reader.get(
+        let filter_values = reader.get(
             "x-stream-filter",
             "a string or an array of strings",
             as_string_list,
         )?;
-        let unfiltered = reader.get("x-stream-match-unfiltered", "true or false", |value| {
-            if let Value::Bool(flag) = value {
-                Some(flag)
-            } else {
-                None
-            }
-        })?;
+        let match_unfiltered = reader.get("x-stream-match-unfiltered", "true or false", as_bool)?;
         let read_name = |argument| {
             reader.get(argument, "a name of 1 to 255 bytes", |value| {
                 Name::new(as_string(value)?).filter(|name| !name.is_empty())
@@ -43,12 +37,15 @@ impl StreamConsumerArguments {
         // This lookup only validates the argument. Shovels and federation links pass their reserved
         // names in `forwarding::ARGUMENT` instead.
         reader.get(CONSUMER_NAME, UNRESERVED_NAME, |value| {
-            (!as_string(value).is_some_and(forwarding::is_link_name)).then_some(())
+            let is_reserved = as_string(value).is_some_and(forwarding::is_link_name);
+            if is_reserved { None } else { Some(value) }
         })?;
         let name = read_name(CONSUMER_NAME)?.or(read_name(forwarding::ARGUMENT)?);
         Ok(Self {
             start: start.unwrap_or(StartOffset::Next),
-            filter: values.and_then(|values| StreamFilter::new(values, unfiltered == Some(true))),
+            filter: filter_values.and_then(|filter_values| {
+                StreamFilter::new(filter_values, match_unfiltered == Some(true))
+            }),
             name,
         })
     }
@@ -66,23 +63,23 @@ struct StreamArgumentReader<'a> {
 }
 
 impl<'a> StreamArgumentReader<'a> {
-    /// Parses the argument `name` with `read`. Returns `Ok(None)` if the argument is absent. If
-    /// `read` rejects the value, the error quotes `wanted` as the expected form.
+    /// Parses the argument `name` with `parse`. Returns `Ok(None)` if the argument is absent. If
+    /// `parse` rejects the value, the error quotes `expected` as the expected form.
     fn get<T>(
         &self,
         name: &'static str,
-        wanted: &str,
-        read: impl FnOnce(Value<'a>) -> Option<T>,
+        expected: &str,
+        parse: impl FnOnce(Value<'a>) -> Option<T>,
     ) -> Result<Option<T>, Refusal> {
         let Some(value) = self.table.find(name.as_bytes()) else {
             return Ok(None);
         };
-        let Some(parsed) = read(value) else {
+        let Some(parsed) = parse(value) else {
             return Err(invalid_argument(
                 Object::Queue(self.stream.clone()),
                 name,
                 value,
-                wanted,
+                expected,
             ));
         };
         Ok(Some(parsed))
@@ -106,6 +103,14 @@ fn parse_start_offset(value: Value<'_>, now: u64) -> Option<StartOffset> {
     })
 }
 
+fn as_bool(value: Value<'_>) -> Option<bool> {
+    if let Value::Bool(flag) = value {
+        Some(flag)
+    } else {
+        None
+    }
+}
+
 fn as_string_list(value: Value<'_>) -> Option<Vec<&[u8]>> {
     if let Value::Array(items) = value {
         items.map(as_string).collect()
@@ -118,7 +123,7 @@ fn as_string_list(value: Value<'_>) -> Option<Vec<&[u8]>> {
 /// RabbitMQ.
 pub(crate) fn to_queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamError> {
     let mut table = TableBuilder::new().field("x-queue-type", Value::LongString(b"stream"));
-    for (argument, is_number) in CREATE_ARGUMENTS {
+    for (argument, kind) in CREATE_ARGUMENTS {
         let names_argument = |key: &[u8]| argument.as_bytes().strip_prefix(b"x-") == Some(key);
         let Some((_, text)) = arguments.iter().find(|(key, _)| names_argument(key)) else {
             continue;
@@ -127,11 +132,9 @@ pub(crate) fn to_queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamE
         if argument == "x-max-age" && interval_to_milliseconds(text) == Some(0) {
             continue;
         }
-        let number = || str::from_utf8(text).ok()?.parse().ok().map(Value::I64);
-        let value = if is_number {
-            number()
-        } else {
-            Some(Value::LongString(text))
+        let value = match kind {
+            ArgumentKind::Integer => parse_integer(text).map(Value::I64),
+            ArgumentKind::Text => Some(Value::LongString(text)),
         };
         let invalid = StreamError::Invalid("a size or count among the arguments is not an integer");
         table = table.field(argument, value.ok_or(invalid)?);
@@ -139,14 +142,23 @@ pub(crate) fn to_queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamE
     Ok(table.build())
 }
 
-/// The supported arguments of `Create`, each with whether its value is a number.
-const CREATE_ARGUMENTS: [(&str, bool); 6] = [
-    ("x-max-length-bytes", true),
-    ("x-max-age", false),
-    ("x-stream-max-segment-size-bytes", true),
-    ("x-stream-filter-size-bytes", true),
-    ("x-initial-cluster-size", true),
-    ("x-queue-leader-locator", false),
+fn parse_integer(text: &[u8]) -> Option<i64> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+enum ArgumentKind {
+    Integer,
+    Text,
+}
+
+/// The queue arguments that `Create` supports. The command names them without the prefix `x-`.
+const CREATE_ARGUMENTS: [(&str, ArgumentKind); 6] = [
+    ("x-max-length-bytes", ArgumentKind::Integer),
+    ("x-max-age", ArgumentKind::Text),
+    ("x-stream-max-segment-size-bytes", ArgumentKind::Integer),
+    ("x-stream-filter-size-bytes", ArgumentKind::Integer),
+    ("x-initial-cluster-size", ArgumentKind::Integer),
+    ("x-queue-leader-locator", ArgumentKind::Text),
 ];
 
 /// Converts stream protocol properties to an AMQP table of strings. Keys are truncated to 255

@@ -12,7 +12,8 @@ use crate::queue::ConsumerId;
 pub(crate) struct StreamClient {
     pub(crate) publishers: BTreeMap<u8, StreamPublisher>,
     pub(crate) subscriptions: BTreeMap<u8, (QueueId, ConsumerId)>,
-    /// The names of the streams in use, also for stored offsets, so that a deletion can be reported.
+    /// The names of the streams in use, also for stored offsets, so that a deletion can be
+    /// reported.
     pub(crate) streams: BTreeMap<QueueId, Name>,
     /// The size limit of the chunks that are delivered on this connection.
     pub(crate) chunk_bytes: u64,

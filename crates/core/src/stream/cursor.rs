@@ -3,8 +3,8 @@
 //! An *entry* holds one message or a batch of messages. Its `sequence` is the offset after its last
 //! message, and its `expires_at` field holds the time at which it was appended.
 //!
-//! Invariant: the read-ahead window holds every retained entry from the position up to `loaded`,
-//! and its size is less than two disk reads (`disk_read_bytes` each) plus one entry.
+//! Invariant: the read-ahead window holds every retained entry from the position up to
+//! `window_end`. Its size is less than two disk reads (`disk_read_bytes` each) plus one entry.
 
 use std::collections::VecDeque;
 
@@ -13,13 +13,16 @@ use menzil_model::Sequence;
 use super::{BatchMetadata, LoadedEntry};
 use crate::queue::{QueueIndex, QueueItem};
 
+/// The number of entries for which an empty window keeps its allocation.
+const EMPTY_WINDOW_CAPACITY: usize = 4;
+
 /// A reader's position and read-ahead window.
 #[derive(Debug, Default)]
 pub(crate) struct Cursor {
     /// The next offset to deliver.
     pub(crate) next_offset: u64,
     /// The offset up to which entries have been added to `window`.
-    loaded: u64,
+    window_end: u64,
     window: VecDeque<ReadAheadEntry>,
     window_bytes: u64,
     /// The number of entries in `window` whose message is being read from disk.
@@ -32,14 +35,13 @@ pub(crate) struct Cursor {
 #[derive(Debug)]
 struct ReadAheadEntry {
     /// The offset after the entry's last message.
-    end: u64,
-    /// When the entry was appended.
-    time: u64,
+    end_offset: u64,
+    appended_at: u64,
     /// The journal index of the entry's record.
     index: u64,
     bytes: u64,
     /// Whether a disk read for the entry is in progress.
-    is_requested: bool,
+    is_being_read: bool,
     /// `None` while the message is being read from disk, or if the read failed.
     message: Option<LoadedEntry>,
 }
@@ -47,8 +49,8 @@ struct ReadAheadEntry {
 /// The stream entry at a reader's position, with its message in memory.
 pub(crate) struct EntryAtCursor<'a> {
     pub(crate) loaded: &'a LoadedEntry,
-    /// The entry's first offset; `end` is the offset after its last message.
     pub(crate) start_offset: u64,
+    /// The offset after the entry's last message.
     pub(crate) end_offset: u64,
     /// When the entry was appended, in milliseconds since 1970.
     pub(crate) appended_at: u64,
@@ -62,7 +64,7 @@ impl Cursor {
     pub(crate) fn new(next: u64, end: u64) -> Self {
         Self {
             next_offset: next,
-            loaded: next.min(end),
+            window_end: next.min(end),
             ..Self::default()
         }
     }
@@ -76,7 +78,7 @@ impl Cursor {
         entry: &LoadedEntry,
         disk_read_bytes: u64,
     ) {
-        if self.loaded == start && self.window_bytes < disk_read_bytes {
+        if self.window_end == start && self.window_bytes < disk_read_bytes {
             self.push_read_ahead_entry(item, Some(entry.clone()));
         }
     }
@@ -91,11 +93,12 @@ impl Cursor {
         disk_read_bytes: u64,
         mut load: impl FnMut(&QueueItem) -> Option<LoadedEntry>,
     ) {
-        if self.pending_reads > 0 || self.loaded >= end || self.window_bytes >= disk_read_bytes {
+        let has_enough_entries = self.window_end >= end || self.window_bytes >= disk_read_bytes;
+        if self.pending_reads > 0 || has_enough_entries {
             return;
         }
         let bytes_max = self.window_bytes + disk_read_bytes;
-        for item in index.ready_items_after(Sequence(self.loaded)) {
+        for item in index.ready_items_after(Sequence(self.window_end)) {
             let entry = load(&item);
             if entry.is_none() {
                 self.pending_reads += 1;
@@ -109,18 +112,18 @@ impl Cursor {
 
     /// The offset up to which the reader has its entries, or has requested them.
     pub(crate) fn read_ahead_end(&self) -> u64 {
-        self.loaded
+        self.window_end
     }
 
     fn push_read_ahead_entry(&mut self, item: &QueueItem, message: Option<LoadedEntry>) {
-        self.loaded = item.sequence.0;
+        self.window_end = item.sequence.0;
         self.window_bytes += item.message_memory_bytes();
         self.window.push_back(ReadAheadEntry {
-            end: item.sequence.0,
-            time: item.expires_at.unwrap_or_default(),
+            end_offset: item.sequence.0,
+            appended_at: item.expires_at.unwrap_or_default(),
             index: item.origin.index,
             bytes: item.message_memory_bytes(),
-            is_requested: message.is_none(),
+            is_being_read: message.is_none(),
             message,
         });
     }
@@ -134,20 +137,22 @@ impl Cursor {
         let Some((first, _)) = messages.first() else {
             return;
         };
-        let from = self.window.partition_point(|slot| slot.end < first.0);
+        let from = self
+            .window
+            .partition_point(|entry| entry.end_offset < first.0);
         let mut messages = messages.iter().peekable();
-        for slot in self.window.range_mut(from..) {
+        for entry in self.window.range_mut(from..) {
             // Both lists are sorted, so skip the results that precede this entry.
             while messages
-                .next_if(|(sequence, _)| sequence.0 < slot.end)
+                .next_if(|(sequence, _)| sequence.0 < entry.end_offset)
                 .is_some()
             {}
             let Some((sequence, message)) = messages.peek() else {
                 return;
             };
-            if slot.is_requested && sequence.0 == slot.end {
-                slot.is_requested = false;
-                slot.message = message.clone();
+            if entry.is_being_read && sequence.0 == entry.end_offset {
+                entry.is_being_read = false;
+                entry.message = message.clone();
                 self.pending_reads -= 1;
             }
         }
@@ -157,30 +162,32 @@ impl Cursor {
     /// that are consumed or unreadable, and moves the position past messages that no longer exist.
     /// `first` is the stream's first retained offset.
     pub(crate) fn peek(&mut self, first: u64) -> Option<EntryAtCursor<'_>> {
-        let is_done = |slot: &mut ReadAheadEntry| {
-            !slot.is_requested && (slot.end <= self.next_offset || slot.message.is_none())
+        let can_free = |entry: &mut ReadAheadEntry| {
+            let is_consumed = entry.end_offset <= self.next_offset;
+            let is_unreadable = entry.message.is_none();
+            !entry.is_being_read && (is_consumed || is_unreadable)
         };
-        while let Some(slot) = self.window.pop_front_if(is_done) {
-            self.window_bytes -= slot.bytes;
+        while let Some(entry) = self.window.pop_front_if(can_free) {
+            self.window_bytes -= entry.bytes;
         }
-        let Some(slot) = self.window.front() else {
+        let Some(entry) = self.window.front() else {
             self.missed_count += first.saturating_sub(self.next_offset);
             self.next_offset = self.next_offset.max(first);
-            self.loaded = self.loaded.max(first);
+            self.window_end = self.window_end.max(first);
             return None;
         };
-        let loaded = slot.message.as_ref()?;
+        let loaded = entry.message.as_ref()?;
         let messages =
             BatchMetadata::from_message(&loaded.message).map_or(1, |batch| batch.messages);
-        let start = slot.end.saturating_sub(messages);
+        let start = entry.end_offset.saturating_sub(messages);
         self.missed_count += start.saturating_sub(self.next_offset);
         self.next_offset = self.next_offset.max(start);
         Some(EntryAtCursor {
             loaded,
             start_offset: start,
-            end_offset: slot.end,
-            appended_at: slot.time,
-            index: slot.index,
+            end_offset: entry.end_offset,
+            appended_at: entry.appended_at,
+            index: entry.index,
         })
     }
 
@@ -192,7 +199,7 @@ impl Cursor {
     /// Frees the window's memory if it is empty.
     pub(crate) fn shrink(&mut self) {
         if self.window.is_empty() {
-            self.window.shrink_to(4);
+            self.window.shrink_to(EMPTY_WINDOW_CAPACITY);
         }
     }
 }

@@ -49,13 +49,18 @@ pub(crate) struct CompressedBatch {
 
 /// A decompression in progress.
 pub(crate) struct Decompression {
-    kind: u8,
+    compression: u8,
     decoder: Decoder,
     /// The output so far, which consists of encoded messages.
     records: Vec<u8>,
-    size: usize,
+    declared_bytes: usize,
     /// The CPU cost of decompression not yet reported to the caller, in steps of [`crate::budget`].
     steps: u64,
+}
+
+enum Progress {
+    Unfinished,
+    Finished,
 }
 
 enum Decoder {
@@ -67,11 +72,11 @@ enum Decoder {
     Zstd(Box<FrameDecoder>, Reader<Bytes>),
 }
 
-/// Compressed input that returns `WouldBlock` once `allowed` bytes are consumed, which pauses the
+/// Compressed input that returns `WouldBlock` once `allowed_bytes` are consumed, which pauses the
 /// decoder.
 struct ByteLimitedReader {
     data: Bytes,
-    allowed: usize,
+    allowed_bytes: usize,
 }
 
 impl CompressedBatch {
@@ -92,10 +97,10 @@ impl Decompression {
         // is therefore charged in advance.
         let is_input_unlimited = matches!(batch.compression, SNAPPY | LZ4);
         Self {
-            kind: batch.compression,
+            compression: batch.compression,
             decoder: Decoder::Idle(batch.data.clone()),
             records: Vec::with_capacity(batch.uncompressed_bytes as usize),
-            size: batch.uncompressed_bytes as usize,
+            declared_bytes: batch.uncompressed_bytes as usize,
             steps: if is_input_unlimited {
                 batch.data.len() as u64
             } else {
@@ -108,23 +113,23 @@ impl Decompression {
     /// which is empty if the data is corrupt.
     pub(crate) fn decompress_next_part(&mut self) -> (u64, Option<Bytes>) {
         let records = match self.decode_next_part() {
-            Some(true) => {
-                self.records.truncate(self.size);
+            Some(Progress::Finished) => {
+                self.records.truncate(self.declared_bytes);
                 Some(Bytes::from(std::mem::take(&mut self.records)))
             }
-            Some(false) => None,
+            Some(Progress::Unfinished) => None,
             None => Some(Bytes::new()),
         };
         (std::mem::take(&mut self.steps), records)
     }
 
-    /// Decodes the next part. Returns whether it was the last, or `None` if the data is corrupt.
-    fn decode_next_part(&mut self) -> Option<bool> {
-        let before = self.records.len();
+    /// Decodes the next part. Returns `None` if the data is corrupt.
+    fn decode_next_part(&mut self) -> Option<Progress> {
+        let length_before = self.records.len();
         let records = &mut self.records;
-        let wanted = PART_BYTES.min(self.size.saturating_sub(before) as u64);
+        let part_bytes = PART_BYTES.min(self.declared_bytes.saturating_sub(length_before) as u64);
         // A read that yields less than was asked for has reached the end of its frame.
-        let is_short = |bytes: usize| (bytes as u64) < wanted;
+        let is_frame_end = |bytes: usize| (bytes as u64) < part_bytes;
         // The remaining input, if the decoder has reached the end of its frame.
         let rest = match &mut self.decoder {
             Decoder::Idle(data) => {
@@ -133,22 +138,22 @@ impl Decompression {
                 None
             }
             Decoder::Gzip(decoder) => {
-                decoder.get_mut().allowed = GZIP_PART_INPUT_BYTES;
-                let read = decoder.by_ref().take(wanted).read_to_end(records);
-                let used = GZIP_PART_INPUT_BYTES - decoder.get_ref().allowed;
+                decoder.get_mut().allowed_bytes = GZIP_PART_INPUT_BYTES;
+                let read = decoder.by_ref().take(part_bytes).read_to_end(records);
+                let used = GZIP_PART_INPUT_BYTES - decoder.get_ref().allowed_bytes;
                 self.steps += used as u64 * GZIP_STEPS_PER_INPUT_BYTE;
                 match read {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-                    read => is_short(read.ok()?).then(Bytes::new),
+                    read => is_frame_end(read.ok()?).then(Bytes::new),
                 }
             }
             Decoder::Snappy(decoder) => {
-                let read = decoder.by_ref().take(wanted).read_to_end(records);
-                is_short(read.ok()?).then(Bytes::new)
+                let read = decoder.by_ref().take(part_bytes).read_to_end(records);
+                is_frame_end(read.ok()?).then(Bytes::new)
             }
             Decoder::Lz4(decoder) => {
-                let read = decoder.by_ref().take(wanted).read_to_end(records);
-                is_short(read.ok()?).then(|| decoder.get_ref().get_ref().clone())
+                let read = decoder.by_ref().take(part_bytes).read_to_end(records);
+                is_frame_end(read.ok()?).then(|| decoder.get_ref().get_ref().clone())
             }
             Decoder::Zstd(decoder, input) => {
                 self.steps += 1 << ZSTD_BLOCK_LOG;
@@ -158,38 +163,52 @@ impl Decompression {
                 has_ended.then(|| input.get_ref().clone())
             }
         };
-        self.steps += (self.records.len() - before) as u64;
+        self.steps += (self.records.len() - length_before) as u64;
         if let Some(rest) = rest {
             self.decoder = Decoder::Idle(rest);
         }
-        let is_input_used = matches!(&self.decoder, Decoder::Idle(rest) if rest.is_empty());
-        Some(is_input_used || self.records.len() >= self.size)
+        let is_input_exhausted = matches!(&self.decoder, Decoder::Idle(rest) if rest.is_empty());
+        if is_input_exhausted || self.records.len() >= self.declared_bytes {
+            Some(Progress::Finished)
+        } else {
+            Some(Progress::Unfinished)
+        }
     }
 
     /// Creates the decoder for the frame at the start of `data`; `None` if its header is invalid.
     fn start_frame(&mut self, data: Bytes) -> Option<Decoder> {
         self.steps += START_STEPS;
-        Some(match (self.kind, &*data) {
+        Some(match (self.compression, &*data) {
             (GZIP, _) => {
-                let input = ByteLimitedReader { data, allowed: 0 };
+                let input = ByteLimitedReader {
+                    data,
+                    allowed_bytes: 0,
+                };
                 Decoder::Gzip(Box::new(MultiGzDecoder::new(input)))
             }
             (SNAPPY, _) => Decoder::Snappy(Box::new(snap::read::FrameDecoder::new(data.reader()))),
-            // LZ4 and Zstandard have the same skippable frames (RFC 8878 §3.1.2).
+            // This magic number begins a skippable frame in LZ4 and Zstandard (RFC 8878 §3.1.2).
             (_, [0x50..=0x5F, 0x2A, 0x4D, 0x18, rest @ ..]) => {
                 let (length, rest) = rest.split_first_chunk()?;
-                Decoder::Idle(data.slice_ref(rest.get(u32::from_le_bytes(*length) as usize..)?))
+                let after_frame = rest.get(u32::from_le_bytes(*length) as usize..)?;
+                Decoder::Idle(data.slice_ref(after_frame))
             }
             (LZ4, header) => {
-                // The decoder fills a buffer of the block size that the header names. The size code
-                // is in bits 4 to 6 of the sixth byte, and each increment quadruples the size.
-                let block_code = header.get(5).map_or(0, |descriptor| descriptor >> 4 & 7);
-                self.steps += 64 << (2 * block_code);
+                self.steps += lz4_buffer_steps(header);
                 Decoder::Lz4(Box::new(lz4_flex::frame::FrameDecoder::new(data.reader())))
             }
-            _ => new_zstd_decoder(data, self.size.saturating_sub(self.records.len()))?,
+            _ => new_zstd_decoder(data, self.declared_bytes.saturating_sub(self.records.len()))?,
         })
     }
+}
+
+/// Returns the CPU cost of filling the LZ4 decoder's buffer, which has the frame's block size.
+fn lz4_buffer_steps(header: &[u8]) -> u64 {
+    const BYTES_PER_STEP: u64 = 4;
+    // The size code is in bits 4 to 6 of the sixth byte. The codes 4 to 7 mean 64 KiB to 4 MiB.
+    let size_code = header.get(5).map_or(0, |descriptor| (descriptor >> 4) & 7);
+    let block_bytes = 256_u64 << (2 * size_code);
+    block_bytes / BYTES_PER_STEP
 }
 
 /// Creates a Zstandard decoder. A decoder produces nothing until its window is full, and `size`
@@ -197,7 +216,7 @@ impl Decompression {
 /// (RFC 8878 §3.1.1.1).
 fn new_zstd_decoder(data: Bytes, size: usize) -> Option<Decoder> {
     const SINGLE_SEGMENT: u8 = 0x20;
-    let log = size
+    let window_log = size
         .checked_next_power_of_two()?
         .ilog2()
         .max(ZSTD_BLOCK_LOG);
@@ -208,10 +227,10 @@ fn new_zstd_decoder(data: Bytes, size: usize) -> Option<Decoder> {
     input.read_exact(&mut head).ok()?;
     let [.., descriptor, window] = &mut head;
     if *descriptor & SINGLE_SEGMENT == 0 {
-        *window = (*window).min(u8::try_from((log - ZSTD_WINDOW_LOG_MIN) << 3).ok()?);
+        *window = (*window).min(u8::try_from((window_log - ZSTD_WINDOW_LOG_MIN) << 3).ok()?);
     }
     let mut decoder = FrameDecoder::new();
-    decoder.set_max_window_size(1 << log);
+    decoder.set_max_window_size(1 << window_log);
     decoder
         .init(Read::chain(head.as_slice(), &mut input))
         .ok()?;
@@ -228,21 +247,26 @@ impl Read for ByteLimitedReader {
 
 impl BufRead for ByteLimitedReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.allowed == 0 {
+        if self.allowed_bytes == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        Ok(self.data.get(..self.allowed).unwrap_or(&self.data))
+        Ok(self.data.get(..self.allowed_bytes).unwrap_or(&self.data))
     }
 
     fn consume(&mut self, count: usize) {
         self.data.advance(count);
-        self.allowed -= count;
+        self.allowed_bytes -= count;
     }
 }
 
 impl fmt::Debug for Decompression {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Decompression({} of {})", self.records.len(), self.size)
+        write!(
+            f,
+            "Decompression({} of {})",
+            self.records.len(),
+            self.declared_bytes
+        )
     }
 }
 

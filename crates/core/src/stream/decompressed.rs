@@ -46,6 +46,7 @@ struct CachedBatch {
 /// A reader's references to a cached sub-entry batch, which keep it in the cache.
 #[derive(Debug, Default)]
 pub(crate) struct CachedBatchHandle {
+    /// Counts this reader in `CachedBatch::readers`.
     readers: Option<Arc<()>>,
     /// Prevents the eviction of a batch that the reader waits for.
     pin: Option<DecompressedRecords>,
@@ -68,12 +69,13 @@ impl DecompressionCache {
         budget: &mut CpuBudget,
     ) -> Option<Bytes> {
         let key = (stream, batch.offset);
-        let found = self.batches.iter().rposition(|cached| cached.key == key);
-        let cached = match found {
-            Some(at) => self.batches.remove(at)?,
+        let cached_position = self.batches.iter().rposition(|cached| cached.key == key);
+        let cached = match cached_position {
+            Some(position) => self.batches.remove(position)?,
             None => self.start_decompression(stream, batch)?,
         };
-        if found.is_none() {
+        let has_just_started = cached_position.is_none();
+        if has_just_started {
             self.decompress_within_budget(budget, CpuBudget::is_exhausted);
         }
         let records = cached.records.get().cloned();
@@ -118,8 +120,8 @@ impl DecompressionCache {
         let mut total_bytes = bytes + self.batches.iter().map(|cached| cached.bytes).sum::<u64>();
         while total_bytes > BYTES_MAX || self.batches.len() >= BATCHES_MAX {
             let is_unpinned = |cached: &CachedBatch| Arc::strong_count(&cached.records) == 1;
-            let at = self.batches.iter().position(is_unpinned)?;
-            total_bytes -= self.batches.remove(at)?.bytes;
+            let position = self.batches.iter().position(is_unpinned)?;
+            total_bytes -= self.batches.remove(position)?.bytes;
         }
         let records = DecompressedRecords::default();
         self.running = Some((Arc::clone(&records), Decompression::new(batch)));

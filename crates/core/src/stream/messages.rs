@@ -20,6 +20,12 @@ use crate::budget::CpuBudget;
 /// The CPU cost of skipping an entry or a message, in the steps of [`crate::budget`].
 const SKIP_STEPS: u64 = 16;
 
+/// The compression code of a sub-entry batch that is not compressed.
+const NO_COMPRESSION: u8 = 0;
+
+/// The estimated size of an encoded header that is added to a message.
+const ADDED_HEADER_BYTES: usize = 32;
+
 /// Iterates over the messages of a stored stream entry, with their offsets. If a sub-entry batch
 /// cannot be decoded, its remaining messages yield a single `None`, at the batch's last offset.
 #[derive(Debug)]
@@ -27,7 +33,7 @@ pub struct StreamMessages {
     /// The stream's name, which becomes the routing key of unpacked messages.
     stream: Name,
     /// The entry's only message, if the entry is not a stream protocol batch.
-    single: Option<Arc<Message>>,
+    single_message: Option<Arc<Message>>,
     /// The protocol entries that have not been read yet.
     entries: Bytes,
     /// The current sub-entry batch, if it is compressed.
@@ -35,7 +41,7 @@ pub struct StreamMessages {
     /// The encoded messages of the current sub-entry batch; `None` until they are decompressed.
     records: Option<Bytes>,
     /// The position of the next message in `records`, and the number of messages left.
-    record_at: usize,
+    record_position: usize,
     records_left: u16,
     /// The offset of the next message.
     offset: u64,
@@ -53,11 +59,11 @@ impl StreamMessages {
         let batch = BatchMetadata::from_message(entry);
         Self {
             stream: stream.clone(),
-            single: batch.is_none().then(|| Arc::clone(entry)),
+            single_message: batch.is_none().then(|| Arc::clone(entry)),
             entries: batch.map(|_| contiguous_body(entry)).unwrap_or_default(),
             compressed: None,
             records: None,
-            record_at: 0,
+            record_position: 0,
             records_left: 0,
             offset: end.saturating_sub(batch.map_or(1, |batch| batch.messages)),
             from,
@@ -80,8 +86,10 @@ impl StreamMessages {
         cache: &mut DecompressionCache,
         budget: &mut CpuBudget,
     ) -> bool {
-        if self.advance_to_next_entry().is_some()
-            && let (None, Some((batch, handle))) = (&self.records, &mut self.compressed)
+        let has_next_entry = self.advance_to_next_entry().is_some();
+        if has_next_entry
+            && self.records.is_none()
+            && let Some((batch, handle)) = &mut self.compressed
         {
             self.records = cache.get(stream, batch, handle, budget);
             return self.records.is_some();
@@ -107,16 +115,15 @@ impl StreamMessages {
                 self.cost_steps += SKIP_STEPS;
             } else {
                 self.records_left = entry.messages;
-                self.record_at = 0;
+                self.record_position = 0;
                 (self.records, self.compressed) = match entry.sub_batch {
                     None => (Some(self.entries.slice_ref(entry.bytes)), None),
-                    // The compression code 0 means that the sub-entry batch is not compressed.
-                    Some((0, _)) => (Some(self.entries.slice_ref(entry.data)), None),
-                    Some((kind, size)) => {
+                    Some((NO_COMPRESSION, _)) => (Some(self.entries.slice_ref(entry.data)), None),
+                    Some((compression, uncompressed_bytes)) => {
                         let batch = CompressedBatch {
                             offset: self.offset,
-                            compression: kind,
-                            uncompressed_bytes: size,
+                            compression,
+                            uncompressed_bytes,
                             data: self.entries.slice_ref(entry.data),
                         };
                         (None, Some((batch, CachedBatchHandle::default())))
@@ -134,22 +141,18 @@ impl Iterator for StreamMessages {
     type Item = (u64, Option<Arc<Message>>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Some(message) = self.single.take() {
+        if let Some(message) = self.single_message.take() {
             return Some((self.offset, Some(message)));
         }
         loop {
             self.advance_to_next_entry()?;
-            let decompress = || {
-                self.compressed
-                    .as_ref()
-                    .map(|(batch, _)| batch.decompress())
-            };
-            let records = self
-                .records
-                .get_or_insert_with(|| decompress().unwrap_or_default());
-            let rest = records.get(self.record_at..).unwrap_or_default();
+            let records = self.records.get_or_insert_with(|| match &self.compressed {
+                Some((batch, _)) => batch.decompress(),
+                None => Bytes::new(),
+            });
+            let rest = records.get(self.record_position..).unwrap_or_default();
             let record = Reader::new(rest).long_string().ok();
-            self.record_at += record.map_or(0, |record| size_of::<u32>() + record.len());
+            self.record_position += record.map_or(0, |record| size_of::<u32>() + record.len());
 
             // If a record cannot be decoded, the rest of its batch is skipped.
             let count = if record.is_some() {
@@ -171,7 +174,8 @@ impl Iterator for StreamMessages {
     }
 }
 
-/// The header of a copied message whose filter value is unknown. Such a message passes every filter.
+/// The header of a copied message whose filter value is unknown. Such a message passes every
+/// filter.
 pub(super) const UNKNOWN_FILTER_HEADER: &[u8] = b"x-stream-filter-unknown";
 
 /// What a stream protocol batch records about the filter values of its messages.
@@ -230,7 +234,7 @@ fn properties_with_header<'a>(message: &'a Message, header: &'a [u8], value: Val
     let other_headers = properties
         .header_fields()
         .filter(|(name, _)| *name != header);
-    let mut headers = Vec::with_capacity(message.properties().len() + 32);
+    let mut headers = Vec::with_capacity(message.properties().len() + ADDED_HEADER_BYTES);
     for (name, value) in other_headers.chain([(header, value)]) {
         headers.put_short_string(name);
         write_value(&mut headers, value);

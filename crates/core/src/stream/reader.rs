@@ -1,8 +1,8 @@
 //! The readers of a shard's streams. None of this state is durable.
 //!
-//! A *reader* is an AMQP consumer or a stream protocol subscription. A stream's *rotation* is the
-//! round-robin order in which its readers are served. A *named* consumer has its offset stored by
-//! the broker, so that it can resume there.
+//! A *reader* is an AMQP consumer or a stream protocol subscription. The readers of a stream are
+//! served in round-robin order. A *named* consumer has its offset stored by the broker, so that it
+//! can resume there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,6 +19,10 @@ use crate::queue::{ConsumerId, ConsumerRef};
 
 /// The minimum size of one disk read, however many readers share the memory budget.
 const DISK_READ_BYTES_MIN: u64 = 4 << 10;
+const DISK_READ_BYTES_MAX: u64 = 2 * READ_BATCH_BYTES_MAX;
+
+/// The number of disk reads whose results a reader may hold in memory.
+const READS_PER_READER: u64 = 2;
 
 /// The total size of the read-ahead entries that may be kept for readers that cannot accept a
 /// message.
@@ -81,12 +85,12 @@ impl Streams {
         id: ConsumerId,
     ) -> Option<&mut Reader> {
         let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
-        let is_named = matches!(&reader.protocol, ReaderProtocol::Consumer { progress, .. } if progress.is_some());
+        let is_named = reader.is_named_consumer();
         if is_named || !reader.is_scheduled {
-            let rotation = self.round_robins.entry(stream).or_default();
-            rotation.enqueue_reader(id, reader);
-            if is_named && rotation.changed_consumers.last() != Some(&id) {
-                rotation.changed_consumers.push(id);
+            let round_robin = self.round_robins.entry(stream).or_default();
+            round_robin.enqueue_reader(id, reader);
+            if is_named && round_robin.changed_consumers.last() != Some(&id) {
+                round_robin.changed_consumers.push(id);
             }
         }
         Some(reader)
@@ -132,11 +136,10 @@ impl Streams {
         self.reader_count -= readers.len() as u64;
     }
 
-    /// Returns the size of one disk read. Each reader holds up to two reads in memory, and all
-    /// readers share `budget_bytes`.
+    /// Returns the size of one disk read. All readers share `budget_bytes`.
     pub(crate) fn disk_read_bytes(&self, budget_bytes: u64) -> u64 {
-        (budget_bytes / 2 / self.reader_count.max(1))
-            .clamp(DISK_READ_BYTES_MIN, 2 * READ_BATCH_BYTES_MAX)
+        let share = budget_bytes / READS_PER_READER / self.reader_count.max(1);
+        share.clamp(DISK_READ_BYTES_MIN, DISK_READ_BYTES_MAX)
     }
 }
 
@@ -148,6 +151,7 @@ pub(crate) struct Reader {
     /// The number of messages that were delivered to the reader.
     pub(crate) delivered: u64,
     pub(crate) protocol: ReaderProtocol,
+    /// Whether the reader is in [`ReaderRoundRobin::waiting`].
     pub(crate) is_scheduled: bool,
 }
 
@@ -190,6 +194,13 @@ impl Reader {
         self.cursor = Cursor::new(self.cursor.next_offset, end);
         if let ReaderProtocol::Consumer { messages, .. } = &mut self.protocol {
             *messages = None;
+        }
+    }
+
+    fn is_named_consumer(&self) -> bool {
+        match &self.protocol {
+            ReaderProtocol::Consumer { progress, .. } => progress.is_some(),
+            ReaderProtocol::Subscription(_) => false,
         }
     }
 
@@ -254,16 +265,16 @@ impl ConsumerOffsetTracker {
         }
         self.has_changed = false;
 
-        let resumes_at = match (self.unacked.first().copied(), self.lowest_requeued) {
+        let first_unprocessed = match (self.unacked.first().copied(), self.lowest_requeued) {
             (Some(unacked), Some(requeued)) => unacked.min(requeued),
             (Some(offset), None) | (None, Some(offset)) => offset,
             (None, None) => next,
         };
-        if resumes_at <= self.resume_offset {
+        if first_unprocessed <= self.resume_offset {
             return None;
         }
-        self.resume_offset = resumes_at;
-        Some(resumes_at - 1)
+        self.resume_offset = first_unprocessed;
+        Some(first_unprocessed - 1)
     }
 }
 
@@ -320,21 +331,21 @@ impl StreamFilter {
     pub(crate) fn matches(&self, entry: &Message) -> bool {
         // As in RabbitMQ, an empty filter value counts as none.
         let is_wanted = |value: &[u8]| {
-            self.values.contains(value) || value.is_empty() && self.matches_unfiltered
+            self.values.contains(value) || (value.is_empty() && self.matches_unfiltered)
         };
         if let Some(batch) = BatchMetadata::from_message(entry) {
-            return batch.has_unfiltered && self.matches_unfiltered
+            return (batch.has_unfiltered && self.matches_unfiltered)
                 || batch.filter_values().any(is_wanted);
         }
-        let mut is_unknown = false;
+        let mut has_unknown_value = false;
         for (name, value) in Properties::of_stored(entry.properties()).header_fields() {
             if name == b"x-stream-filter-value"
                 && let Value::LongString(value) = value
             {
                 return is_wanted(value);
             }
-            is_unknown |= name == UNKNOWN_FILTER_HEADER;
+            has_unknown_value |= name == UNKNOWN_FILTER_HEADER;
         }
-        is_unknown || self.matches_unfiltered
+        has_unknown_value || self.matches_unfiltered
     }
 }

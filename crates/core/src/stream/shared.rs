@@ -16,7 +16,7 @@ use crate::queue::QueueItem;
 const ENTRIES_MAX: usize = 16 << 10;
 
 /// An entry is kept only if this many entries of its size would fit in the memory limit.
-const ENTRY_SHARE_MAX: u64 = 8;
+const FITTING_ENTRIES_MIN: u64 = 8;
 
 /// A stream, and the offset after the last message of one of its entries.
 type Key = (QueueId, u64);
@@ -26,7 +26,7 @@ type Key = (QueueId, u64);
 pub(crate) struct SharedEntries {
     entries: BTreeMap<Key, SharedEntry>,
     /// The keys in the order of insertion, including those of entries that were released since.
-    order: VecDeque<Key>,
+    insertion_order: VecDeque<Key>,
     bytes: u64,
 }
 
@@ -60,14 +60,14 @@ impl SharedEntries {
         loaded: Option<LoadedEntry>,
         bytes_max: u64,
     ) {
-        if !Self::could_hold(ENTRY_SHARE_MAX, item, bytes_max) {
+        if !Self::could_hold(FITTING_ENTRIES_MIN, item, bytes_max) {
             return;
         }
         let key = (stream, item.sequence.0);
         let bytes = item.message_memory_bytes();
         self.remove(key);
-        while (self.bytes + bytes > bytes_max || self.order.len() >= ENTRIES_MAX)
-            && let Some(oldest) = self.order.pop_front()
+        while (self.bytes + bytes > bytes_max || self.insertion_order.len() >= ENTRIES_MAX)
+            && let Some(oldest) = self.insertion_order.pop_front()
         {
             self.remove(oldest);
         }
@@ -77,7 +77,7 @@ impl SharedEntries {
             loaded,
         };
         self.entries.insert(key, entry);
-        self.order.push_back(key);
+        self.insertion_order.push_back(key);
         self.bytes += bytes;
     }
 
@@ -93,7 +93,7 @@ impl SharedEntries {
 
     /// Drops the stream's entries that end at or before `offset`.
     pub(crate) fn release_through(&mut self, stream: QueueId, offset: u64) {
-        if self.order.is_empty() {
+        if self.insertion_order.is_empty() {
             return;
         }
         let keys = (stream, 0)..=(stream, offset);
@@ -101,7 +101,7 @@ impl SharedEntries {
             self.bytes -= entry.bytes;
         }
         if self.entries.is_empty() {
-            self.order = VecDeque::new();
+            self.insertion_order = VecDeque::new();
         }
     }
 
@@ -118,7 +118,7 @@ impl SharedEntries {
     pub(crate) fn check_invariants(&self, has_readers: impl Fn(QueueId) -> bool) {
         let sizes = self.entries.values().map(|entry| entry.bytes);
         assert_eq!(self.bytes, sizes.sum::<u64>());
-        assert!(self.entries.len() <= self.order.len());
+        assert!(self.entries.len() <= self.insertion_order.len());
         assert!(self.entries.keys().all(|(stream, _)| has_readers(*stream)));
     }
 

@@ -24,19 +24,22 @@ const REWRITE_ENTRIES: usize = 64;
 /// The entries are also rewritten once they take this much memory.
 const REWRITE_BYTES: u64 = 24 << 10;
 
+/// A tail that reaches this length without being rewritten is discarded.
+const TAIL_ENTRIES_MAX: usize = 2 * REWRITE_ENTRIES;
+
 /// The memory limit for the entries that await defragmentation, over all streams of a shard.
 const TOTAL_BYTES_MAX: u64 = 8 << 20;
 
 /// Stream entries are defragmented if they are on average at least this many journal records apart.
-const RECORDS_APART: u64 = 4;
+const FRAGMENTED_DISTANCE_MIN: u64 = 4;
 
 /// Stream entries that arrive at this rate or less are defragmented, because each has its own
 /// journal commit and padding.
-const ENTRIES_PER_MS: u64 = 8;
+const SLOW_ENTRIES_PER_MS_MAX: u64 = 8;
 
 /// Only batches appended within this many milliseconds are merged, so a seek by time can start at
 /// most that much too early.
-const MERGED_MS: u64 = 1000;
+const MERGE_SPAN_MS: u64 = 1000;
 
 /// The newest small entries of each stream, buffered to be rewritten as one journal record. A
 /// replication follower has none.
@@ -71,13 +74,9 @@ impl DefragmentationBuffers {
             return;
         };
         let message = if is_small { message } else { None };
-        // Discard the tail if this entry cannot continue it, or if the tail has grown too long
-        // without being rewritten.
-        if message.is_none()
-            || tail.end_offset() != start
-            || tail.entries.len() >= 2 * REWRITE_ENTRIES
-        {
-            self.take(id);
+        let continues_tail = message.is_some() && tail.end_offset() == start;
+        if !continues_tail || tail.entries.len() >= TAIL_ENTRIES_MAX {
+            self.take_tail(id);
         }
         if let Some(message) = message
             && let Some(tail) = self.by_stream.get_mut(&id)
@@ -113,7 +112,7 @@ impl DefragmentationBuffers {
         if tail.entries.len() < REWRITE_ENTRIES && tail.bytes < REWRITE_BYTES {
             return None;
         }
-        self.take(id)
+        self.take_tail(id)
             .filter(DefragmentationBuffer::is_fragmented_in_journal)
     }
 
@@ -125,17 +124,17 @@ impl DefragmentationBuffers {
             .get(&id)
             .is_some_and(|tail| last > tail.start_offset)
         {
-            self.take(id);
+            self.take_tail(id);
         }
     }
 
     pub(crate) fn remove(&mut self, id: QueueId) {
-        self.take(id);
+        self.take_tail(id);
         self.by_stream.remove(&id);
     }
 
     /// Empties a stream's buffer and returns its content. Buffering continues for that stream.
-    fn take(&mut self, id: QueueId) -> Option<DefragmentationBuffer> {
+    fn take_tail(&mut self, id: QueueId) -> Option<DefragmentationBuffer> {
         let tail = std::mem::take(self.by_stream.get_mut(&id)?);
         self.bytes -= tail.bytes;
         Some(tail)
@@ -154,16 +153,21 @@ impl DefragmentationBuffer {
         let mut merged = Vec::new();
         let mut rest = self.entries.as_slice();
         while let Some((first, _)) = rest.first() {
-            let until = first.expires_at.map(|at| at.saturating_add(MERGED_MS));
+            let appended_at_max = first.expires_at.map(|at| at.saturating_add(MERGE_SPAN_MS));
             let mut batch = BatchBuilder::default();
             let mut bytes = 0;
-            let parts = rest.iter().take_while(|(item, message)| {
+            let mut part_count = 0;
+            for (item, message) in rest {
                 bytes += message.inline_body().len();
-                item.expires_at <= until
-                    && bytes <= bytes_max
-                    && batch.add_stored_batch(message).is_some()
-            });
-            let (parts, after) = rest.split_at(parts.count().max(1));
+                let fits = item.expires_at <= appended_at_max && bytes <= bytes_max;
+                let was_added = fits && batch.add_stored_batch(message).is_some();
+                if !was_added {
+                    break;
+                }
+                part_count += 1;
+            }
+
+            let (parts, after) = rest.split_at(part_count.max(1));
             match parts {
                 // Two or more parts become one batch. A single entry is kept as it is.
                 [_, .., (last, _)] => merged.push((*last, batch.build(bytes_max))),
@@ -181,9 +185,11 @@ impl DefragmentationBuffer {
         else {
             return false;
         };
-        let time = |item: &QueueItem| item.expires_at.unwrap_or_default();
+        let appended_at = |item: &QueueItem| item.expires_at.unwrap_or_default();
         let count = self.entries.len() as u64;
-        last.origin.index.saturating_sub(first.origin.index) >= RECORDS_APART * count
-            || time(last).saturating_sub(time(first)) * ENTRIES_PER_MS >= count
+        let span_records = last.origin.index.saturating_sub(first.origin.index);
+        let span_ms = appended_at(last).saturating_sub(appended_at(first));
+        span_records >= FRAGMENTED_DISTANCE_MIN * count
+            || span_ms * SLOW_ENTRIES_PER_MS_MAX >= count
     }
 }

@@ -23,7 +23,7 @@ pub(crate) enum MatchMode {
 pub(crate) struct HeaderCriteria<'a> {
     pub(crate) mode: MatchMode,
     /// Whether arguments that start with `x-` are conditions.
-    with_x: bool,
+    includes_x_arguments: bool,
     /// Whether an empty string matches any value of the header.
     empty_matches_any: bool,
     arguments: &'a Table,
@@ -32,7 +32,7 @@ pub(crate) struct HeaderCriteria<'a> {
 impl<'a> HeaderCriteria<'a> {
     /// Parses a binding's arguments. An unknown `x-match` value counts as `all`.
     pub(crate) fn from_arguments(arguments: &'a Table, empty_matches_any: bool) -> Self {
-        let (mode, with_x) = match arguments.find(X_MATCH) {
+        let (mode, includes_x_arguments) = match arguments.find(X_MATCH) {
             Some(Value::LongString(b"any")) => (MatchMode::Any, false),
             Some(Value::LongString(b"any-with-x")) => (MatchMode::Any, true),
             Some(Value::LongString(b"all-with-x")) => (MatchMode::All, true),
@@ -40,7 +40,7 @@ impl<'a> HeaderCriteria<'a> {
         };
         Self {
             mode,
-            with_x,
+            includes_x_arguments,
             empty_matches_any,
             arguments,
         }
@@ -48,12 +48,12 @@ impl<'a> HeaderCriteria<'a> {
 
     /// Returns header names and their required values. `Void` only requires the header to exist.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = (&'a [u8], Value<'a>)> + use<'a> {
-        let with_x = self.with_x;
+        let includes_x_arguments = self.includes_x_arguments;
         let empty_matches_any = self.empty_matches_any;
         let arguments: &'a Table = self.arguments;
         let conditions = arguments.fields().filter(move |(name, _)| match *name {
             X_MATCH | X_REPLAY_FROM => false,
-            name => with_x || !name.starts_with(b"x-"),
+            name => includes_x_arguments || !name.starts_with(b"x-"),
         });
         conditions.map(move |(name, value)| {
             let is_any = empty_matches_any && matches!(value, Value::LongString(b""));
@@ -118,19 +118,26 @@ pub fn check_binding(
 ) -> Result<(), Refusal> {
     check_binding_key(exchange, destination, key)?;
     // With `all-with-x` or `any-with-x`, `x-` arguments are header names and can be anything.
-    // `x-empty-matches-any` does not affect this test, so it is passed as false.
-    if exchange.routes_as() != ExchangeKind::Headers
-        || !HeaderCriteria::from_arguments(arguments, false).with_x
-    {
+    let matches_x_arguments =
+        exchange.routes_as() == ExchangeKind::Headers && includes_x_arguments(arguments);
+    if !matches_x_arguments {
         check_binding_extensions(exchange, arguments)?;
     }
-    // Only the syntax of `x-replay-from` is checked here, so the call assumes that the exchange
-    // retains messages and passes 0 as the time.
-    ReplayStart::from_arguments(arguments, exchange, true, 0)?;
+    // Only the syntax of `x-replay-from` is checked here, so these values are placeholders.
+    let retains_messages = true;
+    let now = 0;
+    ReplayStart::from_arguments(arguments, exchange, retains_messages, now)?;
     if exchange.routes_as() == ExchangeKind::Headers {
         check_x_match(arguments)?;
     }
     Ok(())
+}
+
+fn includes_x_arguments(arguments: &Table) -> bool {
+    matches!(
+        arguments.find(X_MATCH),
+        Some(Value::LongString(b"all-with-x" | b"any-with-x"))
+    )
 }
 
 fn check_binding_extensions(

@@ -1,8 +1,8 @@
 //! The binding index of a headers exchange (AMQP 0-9-1 §3.1.3.4).
 //!
-//! Each distinct condition (a header name, with or without a value) has a number. A message is
-//! converted once into the numbers of the conditions that it satisfies. An `any` binding is listed
-//! under each of its conditions. An `all` binding is a set of numbers, and matches if that is a
+//! Each distinct condition (a header name, with or without a value) has an ID. A message is
+//! converted once into the IDs of the conditions that it satisfies. An `any` binding is listed
+//! under each of its conditions. An `all` binding is a set of IDs, and matches if that is a
 //! subset of the message's set ([`SubsetIndex`]). Bindings that require a header value which the
 //! message does not have are never examined.
 
@@ -32,9 +32,9 @@ pub(crate) struct HeadersIndex {
 #[derive(Clone, Debug, Default)]
 struct HeaderConditions {
     /// An id for the header name, used to detect a header that is repeated in a message.
-    number: u64,
+    name_id: u64,
     /// The condition that the header is present, if a binding has it.
-    present: Option<usize>,
+    presence_condition: Option<usize>,
     /// The conditions on the header's value, by canonical encoding.
     values: Map<Box<[u8]>, usize>,
 }
@@ -42,7 +42,7 @@ struct HeaderConditions {
 #[derive(Clone, Debug, Default)]
 struct Condition {
     /// The number of bindings with this condition.
-    uses: usize,
+    use_count: usize,
     /// The `any` bindings with this condition, keyed by binding slot.
     match_any: Map<usize, IndexedBinding>,
 }
@@ -61,11 +61,11 @@ pub(crate) struct HeadersMatchBuffers {
 /// A message header that at least one binding tests.
 #[derive(Clone, Copy, Debug)]
 struct HeaderToMatch {
-    header: u64,
+    name_id: u64,
     position: usize,
-    present: Option<usize>,
+    presence_condition: Option<usize>,
     /// The condition that the header's value satisfies, if any.
-    equal: Option<usize>,
+    value_condition: Option<usize>,
 }
 
 impl HeadersIndex {
@@ -79,23 +79,23 @@ impl HeadersIndex {
     /// Adds a binding and returns its position in the index, which is needed to remove it.
     pub(crate) fn insert(&mut self, arguments: &Table, entry: IndexedBinding) -> usize {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
-        let mut set = Vec::new();
+        let mut condition_ids = Vec::new();
         for (name, value) in criteria.conditions() {
-            set.push(self.intern_condition(name, value));
+            condition_ids.push(self.intern_condition(name, value));
         }
-        set.sort_unstable();
-        set.dedup();
+        condition_ids.sort_unstable();
+        condition_ids.dedup();
 
-        for number in &set {
-            if let Some(condition) = self.conditions.get_mut(*number) {
-                condition.uses += 1;
+        for id in &condition_ids {
+            if let Some(condition) = self.conditions.get_mut(*id) {
+                condition.use_count += 1;
                 if criteria.mode == MatchMode::Any {
                     condition.match_any.insert(entry.binding, entry);
                 }
             }
         }
         match criteria.mode {
-            MatchMode::All => self.match_all.insert(&set, entry),
+            MatchMode::All => self.match_all.insert(&condition_ids, entry),
             // An `any` binding is removed by its slot, so its position is unused.
             MatchMode::Any => 0,
         }
@@ -109,18 +109,18 @@ impl HeadersIndex {
         position: usize,
     ) -> Option<IndexedBinding> {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
-        let set = self.condition_ids_of_binding(&criteria);
+        let condition_ids = self.condition_ids_of_binding(&criteria);
         let moved = match criteria.mode {
-            MatchMode::All => self.match_all.remove(&set, position),
+            MatchMode::All => self.match_all.remove(&condition_ids, position),
             MatchMode::Any => None,
         };
 
         let mut has_unused = false;
-        for number in set {
-            if let Some(condition) = self.conditions.get_mut(number) {
+        for id in condition_ids {
+            if let Some(condition) = self.conditions.get_mut(id) {
                 condition.match_any.remove(&binding);
-                condition.uses -= 1;
-                has_unused |= condition.uses == 0;
+                condition.use_count -= 1;
+                has_unused |= condition.use_count == 0;
             }
         }
         if has_unused {
@@ -131,12 +131,12 @@ impl HeadersIndex {
         moved
     }
 
-    /// Returns the number of a condition, creating the condition if needed.
+    /// Returns the ID of a condition, creating the condition if needed.
     fn intern_condition(&mut self, name: &[u8], value: Value<'_>) -> usize {
         if !self.names.contains_key(name) {
             self.names_created += 1;
             let header = HeaderConditions {
-                number: self.names_created,
+                name_id: self.names_created,
                 ..HeaderConditions::default()
             };
             self.names.insert(Box::from(name), header);
@@ -146,7 +146,7 @@ impl HeadersIndex {
         match (self.names.get_mut(name), required_value(value)) {
             // The name was inserted above, so this arm is never reached.
             (None, _) => new_condition(),
-            (Some(header), None) => *header.present.get_or_insert_with(new_condition),
+            (Some(header), None) => *header.presence_condition.get_or_insert_with(new_condition),
             (Some(header), Some(value)) => {
                 *header.values.entry(value).or_insert_with(new_condition)
             }
@@ -156,69 +156,73 @@ impl HeadersIndex {
     fn find_condition(&self, name: &[u8], value: Value<'_>) -> Option<usize> {
         let header = self.names.get(name)?;
         match required_value(value) {
-            None => header.present,
+            None => header.presence_condition,
             Some(value) => header.values.get(&value).copied(),
         }
     }
 
-    /// Returns the condition numbers of an existing binding, in ascending order.
+    /// Returns the condition IDs of an existing binding, in ascending order.
     fn condition_ids_of_binding(&self, criteria: &HeaderCriteria<'_>) -> Vec<usize> {
-        let mut set: Vec<usize> = criteria
+        let mut condition_ids: Vec<usize> = criteria
             .conditions()
             .filter_map(|(name, value)| self.find_condition(name, value))
             .collect();
-        set.sort_unstable();
-        set.dedup();
-        set
+        condition_ids.sort_unstable();
+        condition_ids.dedup();
+        condition_ids
     }
 
     /// Removes a condition if no binding uses it.
     fn remove_condition_if_unused(&mut self, name: &[u8], value: Value<'_>) {
-        let Some(number) = self.find_condition(name, value) else {
+        let Some(id) = self.find_condition(name, value) else {
             return;
         };
         if self
             .conditions
-            .get(number)
-            .is_some_and(|condition| condition.uses > 0)
+            .get(id)
+            .is_some_and(|condition| condition.use_count > 0)
         {
             return;
         }
-        self.conditions.remove(number);
+        self.conditions.remove(id);
         if let Some(header) = self.names.get_mut(name) {
             match required_value(value) {
-                None => header.present = None,
+                None => header.presence_condition = None,
                 Some(value) => {
                     header.values.remove(&value);
                 }
             }
-            if header.present.is_none() && header.values.is_empty() {
+            if header.presence_condition.is_none() && header.values.is_empty() {
                 self.names.remove(name);
             }
         }
     }
 
-    /// Calls `found` for every binding that matches the headers. An `any` binding is reported once
-    /// per satisfied condition.
+    /// Calls `on_match` for every binding that matches the headers. An `any` binding is reported
+    /// once per satisfied condition.
     pub(crate) fn for_each_match(
         &self,
         headers: Fields<'_>,
         scratch: &mut HeadersMatchBuffers,
-        mut found: impl FnMut(IndexedBinding),
+        mut on_match: impl FnMut(IndexedBinding),
     ) {
         self.find_satisfied_conditions(headers, scratch);
-        for number in &scratch.satisfied {
-            if let Some(condition) = self.conditions.get(*number) {
+        for id in &scratch.satisfied {
+            if let Some(condition) = self.conditions.get(*id) {
                 scratch.visits += condition.match_any.len() as u64;
-                condition.match_any.values().copied().for_each(&mut found);
+                condition
+                    .match_any
+                    .values()
+                    .copied()
+                    .for_each(&mut on_match);
             }
         }
         scratch.visits +=
             self.match_all
-                .find_subsets(&scratch.satisfied, &mut scratch.subsets, found);
+                .find_subsets(&scratch.satisfied, &mut scratch.subsets, on_match);
     }
 
-    /// Fills `scratch.satisfied` with the numbers of the conditions that the headers satisfy, in
+    /// Fills `scratch.satisfied` with the IDs of the conditions that the headers satisfy, in
     /// ascending order. If a header is repeated, the last one counts. `BCC` is private to the
     /// publisher and never matches.
     fn find_satisfied_conditions(&self, headers: Fields<'_>, scratch: &mut HeadersMatchBuffers) {
@@ -242,25 +246,30 @@ impl HeadersIndex {
                 continue;
             }
             canonical.clear();
-            let equal = if header.values.is_empty() || matches!(value, Value::Void) {
+            let value_condition = if header.values.is_empty() || matches!(value, Value::Void) {
                 None
             } else {
                 put_canonical_value(canonical, value, ValueSource::Message);
                 header.values.get(canonical.as_slice()).copied()
             };
             fields.push(HeaderToMatch {
-                header: header.number,
+                name_id: header.name_id,
                 position,
-                present: header.present,
-                equal,
+                presence_condition: header.presence_condition,
+                value_condition,
             });
         }
 
         // Keep only the last occurrence of each header.
-        fields.sort_unstable_by_key(|field| (field.header, std::cmp::Reverse(field.position)));
-        fields.dedup_by_key(|field| field.header);
+        fields.sort_unstable_by_key(|field| (field.name_id, std::cmp::Reverse(field.position)));
+        fields.dedup_by_key(|field| field.name_id);
         for field in fields {
-            satisfied.extend(field.present.into_iter().chain(field.equal));
+            satisfied.extend(
+                field
+                    .presence_condition
+                    .into_iter()
+                    .chain(field.value_condition),
+            );
         }
         satisfied.sort_unstable();
     }
@@ -273,11 +282,11 @@ impl HeadersIndex {
         position: usize,
     ) -> bool {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
-        let set = self.condition_ids_of_binding(&criteria);
+        let condition_ids = self.condition_ids_of_binding(&criteria);
         match criteria.mode {
-            MatchMode::All => self.match_all.get(&set, position) == Some(entry),
-            MatchMode::Any => set.iter().all(|number| {
-                let condition = self.conditions.get(*number);
+            MatchMode::All => self.match_all.get(&condition_ids, position) == Some(entry),
+            MatchMode::Any => condition_ids.iter().all(|id| {
+                let condition = self.conditions.get(*id);
                 condition.is_some_and(|condition| {
                     condition.match_any.get(&entry.binding) == Some(&entry)
                 })
@@ -289,18 +298,18 @@ impl HeadersIndex {
     /// the exchange's bindings.
     pub(crate) fn check_invariants<'a>(&self, bindings: impl Iterator<Item = &'a Table>) {
         self.match_all.check_invariants();
-        let mut uses: Map<usize, usize> = Map::default();
+        let mut use_counts: Map<usize, usize> = Map::default();
         let mut match_all = 0;
         let mut match_any = 0;
         for arguments in bindings {
             let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
-            let set = self.condition_ids_of_binding(&criteria);
+            let condition_ids = self.condition_ids_of_binding(&criteria);
             match criteria.mode {
                 MatchMode::All => match_all += 1,
-                MatchMode::Any => match_any += set.len(),
+                MatchMode::Any => match_any += condition_ids.len(),
             }
-            for number in set {
-                *uses.entry(number).or_default() += 1;
+            for id in condition_ids {
+                *use_counts.entry(id).or_default() += 1;
             }
         }
 
@@ -309,16 +318,24 @@ impl HeadersIndex {
             match_all,
             "sets are bindings for all conditions"
         );
-        assert_eq!(self.conditions.len(), uses.len(), "conditions are used");
-        for (number, condition) in self.conditions.iter() {
-            assert_eq!(uses.get(&number), Some(&condition.uses), "uses are counted");
+        assert_eq!(
+            self.conditions.len(),
+            use_counts.len(),
+            "conditions are used"
+        );
+        for (id, condition) in self.conditions.iter() {
+            assert_eq!(
+                use_counts.get(&id),
+                Some(&condition.use_count),
+                "uses are counted"
+            );
             match_any -= condition.match_any.len();
         }
         assert_eq!(match_any, 0, "lists hold bindings for any condition");
         let named: usize = self
             .names
             .values()
-            .map(|header| header.values.len() + usize::from(header.present.is_some()))
+            .map(|header| header.values.len() + usize::from(header.presence_condition.is_some()))
             .sum();
         assert_eq!(named, self.conditions.len(), "each condition has a name");
     }

@@ -124,7 +124,7 @@ impl BindingIndex {
         &mut self,
         binding: &Binding,
         entry: IndexedBinding,
-        name: &Name,
+        destination_name: &Name,
         creation_order: u64,
     ) -> usize {
         match self {
@@ -137,7 +137,7 @@ impl BindingIndex {
                 .unwrap_or_default(),
             Self::Headers(headers) => headers.insert(&binding.arguments, entry),
             Self::SingleDestination(single) => {
-                single.insert(binding, entry, name, creation_order);
+                single.insert(binding, entry, destination_name, creation_order);
                 0
             }
         }
@@ -178,19 +178,19 @@ impl BindingIndex {
         }
     }
 
-    /// Calls `found` for every matching binding whose destination still exists, possibly more than
-    /// once. The default exchange has no bindings: the caller looks up its queues by name.
+    /// Calls `on_match` for every matching binding whose destination still exists, possibly more
+    /// than once. The default exchange has no bindings: the caller looks up its queues by name.
     pub(crate) fn for_each_match(
         &self,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
         filter: DestinationFilter<'_>,
         scratch: &mut BindingMatchBuffers,
-        mut found: impl FnMut(IndexedBinding),
+        mut on_match: impl FnMut(IndexedBinding),
     ) {
-        let mut found = |entry: IndexedBinding| {
+        let mut on_match = |entry: IndexedBinding| {
             if filter.accepts_destination(entry.node) {
-                found(entry);
+                on_match(entry);
             }
         };
         match self {
@@ -198,27 +198,27 @@ impl BindingIndex {
             Self::Direct(by_key) => {
                 for key in keys.iter() {
                     if let Some(entries) = by_key.get(key) {
-                        entries.iter().for_each(&mut found);
+                        entries.iter().for_each(&mut on_match);
                     }
                 }
             }
-            Self::Fanout(entries) => entries.iter().for_each(found),
+            Self::Fanout(entries) => entries.iter().for_each(on_match),
             Self::Topic(trie) => {
                 for key in keys.iter() {
                     trie.for_each_match(key, &mut scratch.trie, |entries| {
-                        entries.iter().for_each(&mut found);
+                        entries.iter().for_each(&mut on_match);
                     });
                 }
             }
             Self::Headers(index) => {
                 let headers = properties.header_fields();
-                index.for_each_match(headers, &mut scratch.headers, found);
+                index.for_each_match(headers, &mut scratch.headers, on_match);
             }
             Self::SingleDestination(single) => {
                 if let Some(chosen) =
                     single.choose_destination(keys, properties, filter, &mut scratch.single)
                 {
-                    found(chosen);
+                    on_match(chosen);
                 }
             }
         }

@@ -4,8 +4,6 @@
 //! A rule refers to its exchange by name, so it applies whenever an exchange of that name exists.
 //! It is not a binding: it does not keep a message from an alternate exchange, or an exchange from
 //! being deleted.
-//!
-//! The code also calls an ingest queue a *backlog*.
 
 use menzil_model::{Map, Name, QueueId};
 
@@ -19,13 +17,13 @@ use super::{TopicSyntax, Topology, Trie, TrieScratch};
 pub(crate) struct IngestRouteIndex(Map<Name, Trie<Vec<QueueId>>>);
 
 impl IngestRouteIndex {
-    pub(crate) fn add_rule(&mut self, exchange: &Name, binding_key: &Name, backlog: QueueId) {
+    pub(crate) fn add_rule(&mut self, exchange: &Name, binding_key: &Name, ingest_queue: QueueId) {
         let keys = self
             .0
             .entry(exchange.clone())
             .or_insert_with(|| Trie::new(TopicSyntax::AMQP));
-        if let Some(backlogs) = keys.get_or_insert_default(binding_key.as_bytes()) {
-            backlogs.push(backlog);
+        if let Some(ingest_queues) = keys.get_or_insert_default(binding_key.as_bytes()) {
+            ingest_queues.push(ingest_queue);
         }
     }
 
@@ -50,7 +48,8 @@ impl IngestRouteIndex {
         let Some(rules) = self.0.get(&exchange.definition.name) else {
             return;
         };
-        let mut add = |backlogs: &Vec<QueueId>| add_missing_ingest_queues(queues, backlogs);
+        let mut add =
+            |ingest_queues: &Vec<QueueId>| add_missing_ingest_queues(queues, ingest_queues);
         match exchange.index {
             BindingIndex::Default | BindingIndex::Direct(_) | BindingIndex::Topic(_) => {
                 for key in keys.iter() {
@@ -71,9 +70,10 @@ impl Topology {
     /// Adds rules that copy messages to a database, as pairs of exchange name and binding key.
     /// Cached routes are invalidated even if `bindings` is empty, because there may be a rule on
     /// MQTT topics.
-    pub(crate) fn add_ingest_rules(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
+    pub(crate) fn add_ingest_rules(&mut self, bindings: &[(Name, Name)], ingest_queue: QueueId) {
         for (exchange, binding_key) in bindings {
-            self.ingest_rules.add_rule(exchange, binding_key, backlog);
+            self.ingest_rules
+                .add_rule(exchange, binding_key, ingest_queue);
         }
         self.invalidate_routes();
     }
@@ -86,10 +86,10 @@ impl Topology {
 }
 
 /// Appends each database ingest queue to `queues`, unless it is already there.
-pub(crate) fn add_missing_ingest_queues(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
-    for backlog in backlogs {
-        if !queues.contains(backlog) {
-            queues.push(*backlog);
+pub(crate) fn add_missing_ingest_queues(queues: &mut Vec<QueueId>, ingest_queues: &[QueueId]) {
+    for ingest_queue in ingest_queues {
+        if !queues.contains(ingest_queue) {
+            queues.push(*ingest_queue);
         }
     }
 }

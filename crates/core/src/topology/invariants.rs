@@ -101,7 +101,11 @@ impl Topology {
             .iter()
             .filter_map(|slot| {
                 let record = self.bindings.get(slot)?;
-                Some((&record.binding, record.index_entry(slot), record.index?))
+                Some((
+                    &record.binding,
+                    record.index_entry(slot),
+                    record.index_position?,
+                ))
             })
             .collect()
     }
@@ -119,11 +123,12 @@ impl Topology {
             Destination::Exchange(record.binding.source)
         );
         assert_eq!(target.destination, record.binding.destination);
-        assert_eq!(source.outgoing.get(record.outgoing), Some(slot));
-        assert_eq!(target.incoming.get(record.incoming), Some(slot));
+        assert_eq!(source.outgoing.get(record.outgoing_position), Some(slot));
+        assert_eq!(target.incoming.get(record.incoming_position), Some(slot));
         assert!(
             self.is_binding_dead(slot)
-                || record.index.is_some() == (source.is_declared() && target.is_declared()),
+                || record.index_position.is_some()
+                    == (source.is_declared() && target.is_declared()),
             "a binding acts once both ends are declared"
         );
     }

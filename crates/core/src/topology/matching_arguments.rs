@@ -28,24 +28,24 @@ impl Exchange {
 
 impl Topology {
     /// Sets the matching arguments that policies give an exchange, and indexes its bindings again
-    /// if the arguments changed. Other arguments in `given` are ignored, and the exchange's own
+    /// if the arguments changed. Other arguments are ignored, and the exchange's own
     /// arguments take precedence. Returns `None` if nothing changed or the exchange does not exist.
     pub(crate) fn set_matching_arguments<'a>(
         &mut self,
         id: ExchangeId,
-        given: impl Iterator<Item = (&'static str, Value<'a>)>,
+        from_policies: impl Iterator<Item = (&'static str, Value<'a>)>,
     ) -> Option<()> {
         let slot = *self.node_slots.get(&Destination::Exchange(id))?;
         let exchange = self.nodes.get_mut(slot)?.exchange_mut()?;
         let kind = exchange.definition.routes_as();
         let declared = &exchange.definition.arguments;
         let applies = |name: &str| {
-            let is_of_kind = (name == EMPTY_MATCHES_ANY && kind == ExchangeKind::Headers)
+            let suits_exchange_type = (name == EMPTY_MATCHES_ANY && kind == ExchangeKind::Headers)
                 || (name == MAX_WEIGHT_ARGUMENT && kind == ExchangeKind::ConsistentHash);
-            is_of_kind && declared.find(name.as_bytes()).is_none()
+            suits_exchange_type && declared.find(name.as_bytes()).is_none()
         };
         let mut table = TableBuilder::new();
-        for (name, value) in given {
+        for (name, value) in from_policies {
             if applies(name) {
                 table = table.field(name, value);
             }
@@ -65,7 +65,7 @@ impl Topology {
     fn replace_index(&mut self, slot: usize, mut index: BindingIndex) -> Option<()> {
         for binding_slot in self.nodes.get(slot)?.outgoing.iter() {
             if let Some(record) = self.bindings.get_mut(binding_slot)
-                && record.index.is_some()
+                && record.index_position.is_some()
             {
                 let name = self
                     .nodes
@@ -74,7 +74,7 @@ impl Topology {
                     .cloned()
                     .unwrap_or_else(Name::empty);
                 let entry = record.index_entry(binding_slot);
-                record.index =
+                record.index_position =
                     Some(index.insert(&record.binding, entry, &name, record.creation_order));
             }
         }

@@ -2,9 +2,9 @@
 //!
 //! The topology holds no messages, consumers or permission rules. Exchanges and queues are nodes of
 //! a graph, and bindings are its edges. Nodes and bindings are identified by their slots in slabs.
-//! A binding is inactive until both ends are declared, because facts may refer to objects that are
-//! not declared yet. Each exchange keeps its active bindings in an [`index`], which finds the
-//! matching ones without scanning the rest.
+//! A binding is inactive until both ends are declared, because journal records may refer to objects
+//! that are not declared yet. Each exchange keeps its active bindings in an [`index`], which finds
+//! the matching ones without scanning the rest.
 //!
 //! The cost of a removal depends only on what is removed: each binding records its position in the
 //! three lists that contain it, and an item that moves into a gap has its position updated. The
@@ -122,12 +122,12 @@ struct BindingRecord {
     /// The slot of the destination node.
     target: usize,
     /// The position in the source's outgoing list.
-    outgoing: usize,
+    outgoing_position: usize,
     /// The position in the destination's incoming list.
-    incoming: usize,
+    incoming_position: usize,
     /// The position in the source exchange's routing index. `None` until both source and
     /// destination are declared.
-    index: Option<usize>,
+    index_position: Option<usize>,
     /// The creation order. Older bindings have lower values.
     creation_order: u64,
 }
@@ -298,27 +298,32 @@ impl Topology {
             source,
             target,
             // The list positions are set below, once the binding has a slot.
-            outgoing: 0,
-            incoming: 0,
-            index: None,
+            outgoing_position: 0,
+            incoming_position: 0,
+            index_position: None,
             creation_order: self.bindings_created,
         });
         self.bindings_created += 1;
         self.binding_slots.insert(&lookup_key, slot);
 
+        self.attach_binding(slot, source, target);
+        self.index_binding_if_declared(slot);
+        true
+    }
+
+    /// Adds a binding to the lists of its source and destination nodes.
+    fn attach_binding(&mut self, slot: usize, source: usize, target: usize) {
         if let (Some(node), Some(record)) =
             (self.nodes.get_mut(source), self.bindings.get_mut(slot))
         {
-            record.outgoing = node.outgoing.push(slot);
+            record.outgoing_position = node.outgoing.push(slot);
         }
         if let (Some(node), Some(record)) =
             (self.nodes.get_mut(target), self.bindings.get_mut(slot))
         {
-            record.incoming = node.incoming.push(slot);
+            record.incoming_position = node.incoming.push(slot);
         }
         self.increment_source_count(source, target);
-        self.index_binding_if_declared(slot);
-        true
     }
 
     /// Removes a binding. Returns false if it did not exist.
@@ -424,7 +429,7 @@ impl Topology {
         let Some(target) = self.nodes.get(record.target) else {
             return;
         };
-        if record.index.is_some() || !target.is_declared() {
+        if record.index_position.is_some() || !target.is_declared() {
             return;
         }
         let entry = record.index_entry(slot);
@@ -433,7 +438,7 @@ impl Topology {
         };
         let source = self.nodes.get_mut(record.source);
         if let Some(exchange) = source.and_then(TopologyNode::exchange_mut) {
-            record.index = Some(exchange.index.insert(
+            record.index_position = Some(exchange.index.insert(
                 &record.binding,
                 entry,
                 &name,

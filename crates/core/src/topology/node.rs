@@ -128,9 +128,9 @@ impl Exchange {
 
     pub(crate) fn new(definition: ExchangeDefinition, definition_slot: usize) -> Self {
         let index = BindingIndex::new(&definition);
-        let store = Retention::for_exchange(&definition)
+        let retention_queue = Retention::for_exchange(&definition)
             .map(|_| QueueId::store_of(definition.id, StorePurpose::Retention));
-        let delays = definition
+        let delay_queue = definition
             .delays()
             .then(|| QueueId::store_of(definition.id, StorePurpose::Delay));
         let mut exchange = Self {
@@ -141,8 +141,8 @@ impl Exchange {
             index,
             policy_arguments: Table::empty(),
             alternate: None,
-            retention_queue: store,
-            delay_queue: delays,
+            retention_queue,
+            delay_queue,
         };
         // No policy applies yet, so this reads only the `alternate-exchange` argument.
         exchange.set_alternate_exchange(None);
@@ -152,9 +152,9 @@ impl Exchange {
     /// Enables or disables retention. Returns true if the setting changed.
     pub(crate) fn set_retention(&mut self, is_enabled: bool) -> bool {
         let id = self.definition.id;
-        let store = is_enabled.then(|| QueueId::store_of(id, StorePurpose::Retention));
-        let has_changed = self.retention_queue != store;
-        self.retention_queue = store;
+        let retention_queue = is_enabled.then(|| QueueId::store_of(id, StorePurpose::Retention));
+        let has_changed = self.retention_queue != retention_queue;
+        self.retention_queue = retention_queue;
         has_changed
     }
 

@@ -88,7 +88,7 @@ impl WeightedDestinations {
     /// `compare_names` compares two destinations to break a tie.
     pub(crate) fn select_destination(
         &self,
-        key: u64,
+        key_hash: u64,
         is_live: impl Fn(usize) -> bool,
         compare_names: impl Fn(usize, usize) -> Ordering,
     ) -> Option<usize> {
@@ -100,7 +100,7 @@ impl WeightedDestinations {
                 if !is_live(member) {
                     continue;
                 }
-                let draw = rendezvous_hash(key, hash);
+                let draw = rendezvous_hash(key_hash, hash);
                 let is_better = highest.is_none_or(|(best_draw, best_member)| {
                     draw > best_draw
                         || (draw == best_draw && compare_names(member, best_member).is_lt())
@@ -118,7 +118,6 @@ impl WeightedDestinations {
                 draw,
                 member,
                 weight: *weight,
-                has_other_weights: self.by_weight.len() > 1,
             };
             if best.is_none_or(|best| score.scores_higher_than(&best, &compare_names)) {
                 best = Some(score);
@@ -134,8 +133,6 @@ struct RendezvousScore {
     draw: u64,
     member: usize,
     weight: u16,
-    /// Whether the exchange also has destinations with other weights.
-    has_other_weights: bool,
 }
 
 impl RendezvousScore {
@@ -147,9 +144,6 @@ impl RendezvousScore {
         other: &Self,
         compare_names: impl Fn(usize, usize) -> Ordering,
     ) -> bool {
-        if !self.has_other_weights {
-            return true;
-        }
         // Cross-multiply to compare the two quotients without a division.
         let left = u128::from(negative_log2(self.draw)) * u128::from(other.weight);
         let right = u128::from(negative_log2(other.draw)) * u128::from(self.weight);
@@ -162,8 +156,8 @@ impl RendezvousScore {
 
 /// Mixes the hashes of a key and a destination into a pseudo-random number. Every input bit affects
 /// every output bit. The constants are those of the `SplitMix64` finalizer.
-fn rendezvous_hash(key: u64, member: u64) -> u64 {
-    let mixed = key ^ member;
+fn rendezvous_hash(key_hash: u64, member_hash: u64) -> u64 {
+    let mixed = key_hash ^ member_hash;
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)

@@ -1,7 +1,8 @@
-//! Removal of bindings, queues and exchanges.
+//! Removal of bindings, queues and exchanges. A *node* is a queue or an exchange, and a *slot* is
+//! the index of a node or a binding in the topology's tables.
 //!
 //! A node can have any number of bindings, and freeing them all at once would stall the shard.
-//! Deletion therefore releases the name and marks the node as undeclared. Its bindings become
+//! Deletion therefore releases the name and marks the node as deleted. Its bindings become
 //! *dead*: they route nothing and are not listed. Their memory is freed in steps, with a pause
 //! after each. Every new binding also frees a dead one, so dead bindings cannot accumulate. The
 //! emptied tables of a large node can only be freed as a whole, and go to the I/O driver's
@@ -131,7 +132,7 @@ impl Topology {
     /// last binding that was freed.
     fn cleanup_with_budget(&mut self, budget: usize) -> Option<usize> {
         let mut remaining = budget;
-        let mut last = None;
+        let mut last_freed_slot = None;
         while remaining > 0
             && let Some(slot) = self.removal.deleted_nodes.front().copied()
         {
@@ -140,7 +141,7 @@ impl Topology {
                 let cost = record.map_or(1, |record| binding_cleanup_cost(&record.binding));
                 remaining = remaining.saturating_sub(cost);
                 self.remove_binding(binding);
-                last = Some(binding);
+                last_freed_slot = Some(binding);
             } else {
                 remaining -= 1;
                 self.removal.deleted_nodes.pop_front();
@@ -155,7 +156,7 @@ impl Topology {
             // Release the capacity of the empty list.
             self.removal.deleted_nodes = VecDeque::new();
         }
-        last
+        last_freed_slot
     }
 
     /// Returns the filter that excludes deleted destinations.
@@ -263,22 +264,21 @@ impl Topology {
             .get(record.target)
             .is_some_and(|node| node.is_deleted);
         if let Some(node) = self.nodes.get_mut(record.source) {
-            let moved = node.outgoing.remove(record.outgoing);
+            let moved = node.outgoing.remove(record.outgoing_position);
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
-                moved.outgoing = record.outgoing;
+                moved.outgoing_position = record.outgoing_position;
             }
             if is_target_deleted && !node.is_deleted {
                 node.dead_outgoing -= 1;
             }
-            if let Some(position) = record.index
+            if let Some(position) = record.index_position
                 && let NodeRole::Exchange(exchange) = &mut node.role
-                && let Some(moved) =
-                    exchange
-                        .index
-                        .remove(&record.binding, record.index_entry(slot), position)
-                && let Some(moved) = self.bindings.get_mut(moved.binding)
             {
-                moved.index = Some(position);
+                let entry = record.index_entry(slot);
+                let moved = exchange.index.remove(&record.binding, entry, position);
+                if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved.binding)) {
+                    moved.index_position = Some(position);
+                }
             }
         }
     }
@@ -286,9 +286,9 @@ impl Topology {
     /// Removes a binding from its destination's list and source counts.
     fn detach_from_target(&mut self, record: &BindingRecord) {
         if let Some(node) = self.nodes.get_mut(record.target) {
-            let moved = node.incoming.remove(record.incoming);
+            let moved = node.incoming.remove(record.incoming_position);
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
-                moved.incoming = record.incoming;
+                moved.incoming_position = record.incoming_position;
             }
             if let Some(sources) = &mut node.source_counts {
                 sources.remove(record.source);

@@ -49,9 +49,9 @@ pub(crate) struct SingleDestinationIndex {
     member_slots: Map<usize, usize>,
     /// The destinations' slots in `members`, sorted by kind and name. Not used for consistent
     /// hashing.
-    order: Vec<usize>,
+    by_name: Vec<usize>,
     /// The destinations, grouped by weight. Used only for consistent hashing.
-    placement: WeightedDestinations,
+    by_weight: WeightedDestinations,
 }
 
 /// A queue or exchange that is bound to the hash or random exchange.
@@ -62,8 +62,8 @@ struct BoundDestination {
     name: Name,
     /// The bindings to this destination, oldest first.
     bindings: SmallVec<[DestinationBinding; 1]>,
-    /// The destination's weight and its position in `placement`. Set only for consistent hashing.
-    placed_at: Option<(u16, usize)>,
+    /// The destination's weight and its position in `by_weight`. Set only for consistent hashing.
+    weight_and_position: Option<(u16, usize)>,
 }
 
 /// A binding to a destination.
@@ -113,9 +113,13 @@ impl SingleDestinationIndex {
             rule,
             members: Slab::default(),
             member_slots: Map::default(),
-            order: Vec::new(),
-            placement: WeightedDestinations::default(),
+            by_name: Vec::new(),
+            by_weight: WeightedDestinations::default(),
         }
+    }
+
+    fn uses_weights(&self) -> bool {
+        matches!(self.rule, SelectionRule::Consistent { .. })
     }
 
     /// Adds a binding, given its destination's name and its creation order.
@@ -170,19 +174,19 @@ impl SingleDestinationIndex {
             kind,
             name: name.clone(),
             bindings: SmallVec::new(),
-            placed_at: None,
+            weight_and_position: None,
         });
         self.member_slots.insert(entry.node, slot);
-        if !matches!(self.rule, SelectionRule::Consistent { .. }) {
+        if !self.uses_weights() {
             let position = self.position_in_name_order(slot);
-            self.order.insert(position.min(self.order.len()), slot);
+            self.by_name.insert(position.min(self.by_name.len()), slot);
         }
         slot
     }
 
-    /// Returns a destination's position in `order`, or where it would be inserted.
+    /// Returns a destination's position in `by_name`, or where it would be inserted.
     fn position_in_name_order(&self, slot: usize) -> usize {
-        self.order
+        self.by_name
             .partition_point(|other| self.compare_by_name(*other, slot) == Ordering::Less)
     }
 
@@ -219,10 +223,10 @@ impl SingleDestinationIndex {
         let is_last = member.bindings.is_empty();
         self.update_weight(member_slot);
         if is_last {
-            if !matches!(self.rule, SelectionRule::Consistent { .. }) {
+            if !self.uses_weights() {
                 let position = self.position_in_name_order(member_slot);
-                if self.order.get(position) == Some(&member_slot) {
-                    self.order.remove(position);
+                if self.by_name.get(position) == Some(&member_slot) {
+                    self.by_name.remove(position);
                 }
             }
             self.member_slots.remove(&node_slot);
@@ -230,31 +234,31 @@ impl SingleDestinationIndex {
         }
     }
 
-    /// Sets a destination's weight in `placement` to that of its oldest binding.
+    /// Sets a destination's weight in `by_weight` to that of its oldest binding.
     fn update_weight(&mut self, slot: usize) {
-        if !matches!(self.rule, SelectionRule::Consistent { .. }) {
+        if !self.uses_weights() {
             return;
         }
         let Some(member) = self.members.get_mut(slot) else {
             return;
         };
         let weight = member.bindings.first().map(|first| first.weight);
-        if member.placed_at.map(|(weight, _)| weight) == weight {
+        if member.weight_and_position.map(|(weight, _)| weight) == weight {
             return;
         }
 
         let hash = hash_of_destination(member.kind, member.name.as_bytes());
         // Removal from the old weight's list moves another member into the gap, so that member's
         // position must be updated.
-        if let Some((weight, position)) = member.placed_at.take()
-            && let Some(moved) = self.placement.remove(weight, position)
+        if let Some((weight, position)) = member.weight_and_position.take()
+            && let Some(moved) = self.by_weight.remove(weight, position)
             && let Some(moved) = self.members.get_mut(moved.member)
         {
-            moved.placed_at = Some((weight, position));
+            moved.weight_and_position = Some((weight, position));
         }
         if let (Some(weight), Some(member)) = (weight, self.members.get_mut(slot)) {
             let placed = WeightedDestination { hash, member: slot };
-            member.placed_at = Some((weight, self.placement.insert(weight, placed)));
+            member.weight_and_position = Some((weight, self.by_weight.insert(weight, placed)));
         }
     }
 
@@ -270,7 +274,7 @@ impl SingleDestinationIndex {
             SelectionRule::Consistent { source, .. } => {
                 let key = hash_of_message(source, keys, properties, scratch);
                 let is_live = |slot| filter.accepts_all() || self.is_member_live(slot, filter);
-                self.placement
+                self.by_weight
                     .select_destination(key, is_live, |left, right| {
                         self.compare_by_name(left, right)
                     })?
@@ -313,7 +317,7 @@ impl SingleDestinationIndex {
         scratch: &mut SelectionState,
     ) -> Option<IndexedBinding> {
         // The route must not be cached: it depends on the publisher and on the consumers.
-        scratch.used_random |= self.order.len() > 1;
+        scratch.used_random |= self.by_name.len() > 1;
         let is_candidate = |slot: &usize| {
             let Some(member) = self.members.get(*slot) else {
                 return false;
@@ -324,7 +328,7 @@ impl SingleDestinationIndex {
         scratch.candidates.clear();
         scratch
             .candidates
-            .extend(self.order.iter().copied().filter(is_candidate));
+            .extend(self.by_name.iter().copied().filter(is_candidate));
         let position = scratch.rng.next_random_below(scratch.candidates.len());
         Some(self.members.get(*scratch.candidates.get(position)?)?.entry)
     }
@@ -385,15 +389,15 @@ impl SingleDestinationIndex {
         choose: impl FnOnce(usize, &mut SelectionState) -> Option<usize>,
     ) -> Option<usize> {
         if filter.accepts_all() {
-            let position = choose(self.order.len(), scratch)?;
-            return self.order.get(position).copied();
+            let position = choose(self.by_name.len(), scratch)?;
+            return self.by_name.get(position).copied();
         }
 
         // The buffer is taken out for the call, because `choose` borrows all of `scratch`.
         let mut candidates = std::mem::take(&mut scratch.candidates);
         candidates.clear();
         candidates.extend(
-            self.order
+            self.by_name
                 .iter()
                 .copied()
                 .filter(|slot| self.is_member_live(*slot, filter)),
@@ -417,35 +421,35 @@ impl SingleDestinationIndex {
         is_listed == self.weight_of(binding).is_some()
     }
 
-    /// Panics if `members`, `order` and `placement` disagree.
+    /// Panics if `members`, `by_name` and `by_weight` disagree.
     pub(crate) fn check_invariants(&self) {
         assert_eq!(
             self.members.len(),
             self.member_slots.len(),
             "members are found"
         );
-        let consistent = matches!(self.rule, SelectionRule::Consistent { .. });
+        let uses_weights = self.uses_weights();
         for (slot, member) in self.members.iter() {
             assert_eq!(self.member_slots.get(&member.entry.node), Some(&slot));
             assert!(!member.bindings.is_empty(), "a member has a binding");
-            let placed = member.placed_at.map(|(weight, position)| {
-                let placed = self.placement.get(weight, position);
+            let placed = member.weight_and_position.map(|(weight, position)| {
+                let placed = self.by_weight.get(weight, position);
                 (weight, placed.map(|placed| placed.member))
             });
             let expected = match member.bindings.first() {
-                Some(first) if consistent => Some((first.weight, Some(slot))),
+                Some(first) if uses_weights => Some((first.weight, Some(slot))),
                 _ => None,
             };
             assert_eq!(placed, expected, "the oldest binding sets the weight");
         }
 
-        let counted = if consistent {
-            self.placement.len()
+        let counted = if uses_weights {
+            self.by_weight.len()
         } else {
-            self.order.len()
+            self.by_name.len()
         };
         assert_eq!(counted, self.members.len(), "each member is there once");
-        let mut pairs = self.order.iter().zip(self.order.iter().skip(1));
+        let mut pairs = self.by_name.iter().zip(self.by_name.iter().skip(1));
         assert!(
             pairs.all(|(left, right)| self.compare_by_name(*left, *right) == Ordering::Less),
             "members are in order"
@@ -460,19 +464,19 @@ fn hash_of_message(
     properties: &Properties<'_>,
     scratch: &mut SelectionState,
 ) -> u64 {
-    let text = |text: Option<&[u8]>| text.map_or(MISSING_VALUE_HASH, hash_of_key);
+    let hash_text = |text: Option<&[u8]>| text.map_or(MISSING_VALUE_HASH, hash_of_key);
     scratch.used_properties |= *source != HashSource::RoutingKey;
     match source {
-        HashSource::RoutingKey => text(keys.iter().next()),
+        HashSource::RoutingKey => hash_text(keys.iter().next()),
         HashSource::Header(name) => {
             let fields = properties.header_fields();
             hash_of_header(fields, name, &mut scratch.value)
         }
-        HashSource::Property(HashProperty::CorrelationId) => text(properties.correlation_id),
-        HashSource::Property(HashProperty::MessageId) => text(properties.message_id),
+        HashSource::Property(HashProperty::CorrelationId) => hash_text(properties.correlation_id),
+        HashSource::Property(HashProperty::MessageId) => hash_text(properties.message_id),
         HashSource::Property(HashProperty::Timestamp) => {
             let seconds = properties.timestamp.map(|seconds| seconds.to_string());
-            text(seconds.as_deref().map(str::as_bytes))
+            hash_text(seconds.as_deref().map(str::as_bytes))
         }
     }
 }

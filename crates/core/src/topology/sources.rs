@@ -67,7 +67,7 @@ impl Topology {
             node.incoming.len()
         };
         let listed = self
-            .source_of_each(node)
+            .incoming_source_slots(node)
             .take(uncounted)
             .map(|source| (source, 1));
         counted.chain(listed)
@@ -91,14 +91,14 @@ impl Topology {
 
     pub(super) fn count_sources(&self, node: &TopologyNode) -> SourceCounts {
         let mut counts = SourceCounts::default();
-        for source in self.source_of_each(node) {
+        for source in self.incoming_source_slots(node) {
             counts.add(source);
         }
         counts
     }
 
     /// Iterates over the source slot of each incoming binding.
-    fn source_of_each<'a>(&'a self, node: &'a TopologyNode) -> impl Iterator<Item = usize> {
+    fn incoming_source_slots<'a>(&'a self, node: &'a TopologyNode) -> impl Iterator<Item = usize> {
         node.incoming
             .iter()
             .filter_map(|binding| Some(self.bindings.get(binding)?.source))

@@ -97,13 +97,13 @@ impl<T: Copy> SubsetIndex<T> {
         self.nodes.get(current)?.values.get(position)
     }
 
-    /// Calls `found` with the values of every subset of `given`, which must be sorted. Returns the
-    /// number of nodes visited.
+    /// Calls `on_match` with the values of every subset of `superset`, which must be sorted.
+    /// Returns the number of nodes visited.
     pub(crate) fn find_subsets(
         &self,
-        given: &[usize],
+        superset: &[usize],
         scratch: &mut SubsetSearchBuffers,
-        mut found: impl FnMut(T),
+        mut on_match: impl FnMut(T),
     ) -> u64 {
         let mut visits = 0;
         scratch.stack.clear();
@@ -113,8 +113,8 @@ impl<T: Copy> SubsetIndex<T> {
             let Some(node) = self.nodes.get(current) else {
                 continue;
             };
-            node.values.iter().for_each(&mut found);
-            let rest = given.get(from..).unwrap_or_default();
+            node.values.iter().for_each(&mut on_match);
+            let rest = superset.get(from..).unwrap_or_default();
             // Iterate over the node's children or the remaining numbers, whichever are fewer, so
             // that neither many headers nor many children require a full scan.
             if node.children.len() <= rest.len() {
@@ -153,9 +153,9 @@ impl<T: Copy> SubsetIndex<T> {
     /// Panics if a node is unused or the tree structure is broken.
     pub(crate) fn check_invariants(&self) {
         let mut children = 0;
-        for (number, node) in self.nodes.iter() {
+        for (slot, node) in self.nodes.iter() {
             let vacant = node.values.is_empty() && node.children.is_empty();
-            assert!(number == self.root || !vacant, "a node serves no set");
+            assert!(slot == self.root || !vacant, "a node serves no set");
             for child in node.children.values() {
                 children += 1;
                 assert!(self.nodes.get(*child).is_some(), "a child is gone");

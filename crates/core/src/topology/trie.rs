@@ -57,12 +57,9 @@ struct Node<V> {
     value: Option<V>,
     /// Whether this node is a multi-word wildcard.
     is_multi_wildcard: bool,
-    /// The children for literal words.
-    words: Map<Box<[u8]>, usize>,
-    /// The child for the wildcard that matches exactly one word.
-    one: Option<usize>,
-    /// The child for the wildcard that matches zero or more words.
-    many: Option<usize>,
+    literal_children: Map<Box<[u8]>, usize>,
+    single_wildcard_child: Option<usize>,
+    multi_wildcard_child: Option<usize>,
 }
 
 impl<V> Node<V> {
@@ -70,14 +67,17 @@ impl<V> Node<V> {
         Self {
             value: None,
             is_multi_wildcard,
-            words: Map::default(),
-            one: None,
-            many: None,
+            literal_children: Map::default(),
+            single_wildcard_child: None,
+            multi_wildcard_child: None,
         }
     }
 
     fn is_unused(&self) -> bool {
-        self.value.is_none() && self.words.is_empty() && self.one.is_none() && self.many.is_none()
+        self.value.is_none()
+            && self.literal_children.is_empty()
+            && self.single_wildcard_child.is_none()
+            && self.multi_wildcard_child.is_none()
     }
 }
 
@@ -98,8 +98,8 @@ pub(crate) struct TrieMatchBuffers {
 impl<V: Default> Trie<V> {
     pub(crate) fn new(syntax: TopicSyntax) -> Self {
         let mut nodes = Slab::default();
-        // The root stands for the empty pattern, so it is not a wildcard.
-        let root = nodes.insert(Node::new(false));
+        let is_multi_wildcard = false;
+        let root = nodes.insert(Node::new(is_multi_wildcard));
         Self {
             syntax,
             nodes,
@@ -161,11 +161,11 @@ impl<V: Default> Trie<V> {
     fn child(&self, node: usize, word: &[u8]) -> Option<usize> {
         let node = self.nodes.get(node)?;
         if word == self.syntax.multi_wildcard {
-            node.many
+            node.multi_wildcard_child
         } else if word == self.syntax.single_wildcard {
-            node.one
+            node.single_wildcard_child
         } else {
-            node.words.get(word).copied()
+            node.literal_children.get(word).copied()
         }
     }
 
@@ -175,11 +175,11 @@ impl<V: Default> Trie<V> {
         let child = self.nodes.insert(Node::new(is_multi_wildcard));
         let node = self.nodes.get_mut(node)?;
         if is_multi_wildcard {
-            node.many = Some(child);
+            node.multi_wildcard_child = Some(child);
         } else if is_single_wildcard {
-            node.one = Some(child);
+            node.single_wildcard_child = Some(child);
         } else {
-            node.words.insert(Box::from(word), child);
+            node.literal_children.insert(Box::from(word), child);
         }
         Some(child)
     }
@@ -189,11 +189,11 @@ impl<V: Default> Trie<V> {
             return;
         };
         if word == self.syntax.multi_wildcard {
-            node.many = None;
+            node.multi_wildcard_child = None;
         } else if word == self.syntax.single_wildcard {
-            node.one = None;
+            node.single_wildcard_child = None;
         } else {
-            node.words.remove(word);
+            node.literal_children.remove(word);
         }
     }
 
@@ -228,7 +228,7 @@ impl<V: Default> Trie<V> {
         let mut words = self.syntax.split_words(key);
         if let Some(word) = words.next()
             && let Some(root) = self.nodes.get(self.root)
-            && let Some(child) = root.words.get(word)
+            && let Some(child) = root.literal_children.get(word)
         {
             scratch.visits += 1;
             self.add_reachable_node(*child, scratch);
@@ -266,10 +266,10 @@ impl<V: Default> Trie<V> {
             if node.is_multi_wildcard {
                 self.add_reachable_node(current, scratch);
             }
-            if let Some(child) = node.one {
+            if let Some(child) = node.single_wildcard_child {
                 self.add_reachable_node(child, scratch);
             }
-            if let Some(child) = node.words.get(word) {
+            if let Some(child) = node.literal_children.get(word) {
                 self.add_reachable_node(*child, scratch);
             }
         }
@@ -286,7 +286,7 @@ impl<V: Default> Trie<V> {
                 break;
             }
             scratch.next.push(current);
-            next = node.many;
+            next = node.multi_wildcard_child;
         }
     }
 
@@ -300,12 +300,16 @@ impl<V: Default> Trie<V> {
     /// Panics if a node is unused or the tree structure is broken.
     pub(crate) fn check_invariants(&self) {
         let mut children = 0;
-        for (number, node) in self.nodes.iter() {
+        for (slot, node) in self.nodes.iter() {
             assert!(
-                number == self.root || !node.is_unused(),
+                slot == self.root || !node.is_unused(),
                 "a node serves no pattern"
             );
-            let linked = node.words.values().chain(&node.one).chain(&node.many);
+            let linked = node
+                .literal_children
+                .values()
+                .chain(&node.single_wildcard_child)
+                .chain(&node.multi_wildcard_child);
             for child in linked {
                 children += 1;
                 let child = self.nodes.get(*child);

@@ -67,9 +67,9 @@ struct ReachedDestinations {
     visited: VisitedSet,
     queues: Vec<QueueId>,
     /// The internal queues in which the visited exchanges retain messages for replay, each once.
-    stores: Vec<QueueId>,
+    retention_queues: Vec<QueueId>,
     /// The internal queues in which delayed exchanges must hold the message, each once.
-    delays: Vec<QueueId>,
+    delay_queues: Vec<QueueId>,
     /// The slots of the exchanges, in the order first reached.
     exchanges: Vec<usize>,
     /// Whether an exchange on the route decides by the message's headers.
@@ -90,12 +90,12 @@ impl Targets {
 
     /// Returns the internal queues in which exchanges must retain the last message for replay.
     pub fn stores(&self) -> &[QueueId] {
-        &self.reached.stores
+        &self.reached.retention_queues
     }
 
     /// Returns the internal queues in which delayed exchanges must hold the last routed message.
     pub fn delays(&self) -> &[QueueId] {
-        &self.reached.delays
+        &self.reached.delay_queues
     }
 
     /// Returns the slots of the exchanges that the last message visited, in order.
@@ -118,8 +118,8 @@ impl Targets {
         let Some(visited) = topology.nodes.get(slot).and_then(TopologyNode::exchange) else {
             return false;
         };
-        let delay_store = QueueId::store_of(exchange, StorePurpose::Delay);
-        !visited.is_broker_only && !self.delays().contains(&delay_store)
+        let delay_queue = QueueId::store_of(exchange, StorePurpose::Delay);
+        !visited.is_broker_only && !self.delays().contains(&delay_queue)
     }
 
     /// Seeds the generator that random exchanges use.
@@ -154,8 +154,8 @@ impl ReachedDestinations {
     fn clear(&mut self) {
         self.visited.clear();
         self.queues.clear();
-        self.stores.clear();
-        self.delays.clear();
+        self.retention_queues.clear();
+        self.delay_queues.clear();
         self.exchanges.clear();
         self.used_headers = false;
     }
@@ -250,19 +250,19 @@ impl Topology {
             reached.add(*slot, start);
         }
 
-        let mut next = 0;
-        while let Some(slot) = reached.exchanges.get(next).copied() {
-            next += 1;
+        let mut visit_count = 0;
+        while let Some(slot) = reached.exchanges.get(visit_count).copied() {
+            visit_count += 1;
             let Some(exchange) = self.nodes.get(slot).and_then(TopologyNode::exchange) else {
                 continue;
             };
             // An event or trace exchange routes only what the broker publishes directly to it.
-            // `next > 1` means that the message came through another exchange.
-            if exchange.is_broker_only && (mode != RouteMode::BrokerEvent || next > 1) {
+            let is_direct_broker_event = mode == RouteMode::BrokerEvent && visit_count == 1;
+            if exchange.is_broker_only && !is_direct_broker_event {
                 continue;
             }
             match exchange.delay_queue {
-                Some(store) if mode == RouteMode::Delayed => reached.delays.push(store),
+                Some(queue) if mode == RouteMode::Delayed => reached.delay_queues.push(queue),
                 _ => {
                     self.route_through_exchange(
                         exchange, keys, properties, is_local, reached, scratch,
@@ -290,21 +290,17 @@ impl Topology {
         scratch: &mut BindingMatchBuffers,
     ) {
         let definition = &exchange.definition;
-        // Besides headers exchanges, federation reads `x-received-from`, and a recent-history
-        // exchange reads `x-recent-history-no-store`.
-        reached.used_headers |= matches!(exchange.index, BindingIndex::Headers(_))
-            || definition.kind == ExchangeKind::FederationUpstream
-            || (exchange.retention_queue.is_some() && exchange.is_recent_history_exchange());
+        reached.used_headers |= reads_headers(exchange);
         if definition.kind == ExchangeKind::FederationUpstream
             && !federation::may_forward_message(&definition.arguments, properties)
         {
             return;
         }
 
-        if let Some(store) = exchange.retention_queue
+        if let Some(queue) = exchange.retention_queue
             && !(exchange.is_recent_history_exchange() && has_no_store_header(properties))
         {
-            reached.stores.push(store);
+            reached.retention_queues.push(queue);
         }
         // An ingest rule is not a binding, so it does not count as a match below.
         if !self.ingest_rules.is_empty() {
@@ -316,6 +312,27 @@ impl Topology {
             );
         }
 
+        let has_match =
+            self.add_matching_destinations(exchange, keys, properties, is_local, reached, scratch);
+
+        if !has_match
+            && let Some(name) = &exchange.alternate
+            && let Some(slot) = self.exchange_names.get(name)
+        {
+            self.add_reached_node(*slot, reached);
+        }
+    }
+
+    /// Adds the destinations of the matching bindings to `reached`. Returns whether there were any.
+    fn add_matching_destinations(
+        &self,
+        exchange: &Exchange,
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
+        is_local: Option<HasLocalConsumer<'_>>,
+        reached: &mut ReachedDestinations,
+        scratch: &mut BindingMatchBuffers,
+    ) -> bool {
         let mut has_match = false;
         if matches!(exchange.index, BindingIndex::Default) {
             for key in keys.iter() {
@@ -346,13 +363,7 @@ impl Topology {
                 },
             );
         }
-
-        if !has_match
-            && let Some(name) = &exchange.alternate
-            && let Some(slot) = self.exchange_names.get(name)
-        {
-            self.add_reached_node(*slot, reached);
-        }
+        has_match
     }
 
     fn add_reached_node(&self, slot: usize, reached: &mut ReachedDestinations) {
@@ -369,3 +380,11 @@ fn has_no_store_header(properties: &Properties<'_>) -> bool {
 }
 
 const NO_STORE: &[u8] = b"x-recent-history-no-store";
+
+/// Whether the exchange decides by headers. Besides headers exchanges, federation reads
+/// `x-received-from`, and a recent-history exchange reads `x-recent-history-no-store`.
+fn reads_headers(exchange: &Exchange) -> bool {
+    matches!(exchange.index, BindingIndex::Headers(_))
+        || exchange.definition.kind == ExchangeKind::FederationUpstream
+        || (exchange.retention_queue.is_some() && exchange.is_recent_history_exchange())
+}

@@ -64,7 +64,7 @@ impl HashProperty {
 
 /// Checks the arguments of a new consistent hash exchange, in RabbitMQ's order.
 pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result<(), Refusal> {
-    let text = |argument: &'static [u8]| match arguments.find(argument) {
+    let find_string = |argument: &'static [u8]| match arguments.find(argument) {
         None => Ok(None),
         Some(Value::LongString(text)) => Ok(Some(text)),
         Some(value) => Err(Refusal::InvalidType {
@@ -73,7 +73,10 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
             kind: value.type_name(),
         }),
     };
-    match (text(HASH_HEADER_ARGUMENT)?, text(HASH_PROPERTY_ARGUMENT)?) {
+    match (
+        find_string(HASH_HEADER_ARGUMENT)?,
+        find_string(HASH_PROPERTY_ARGUMENT)?,
+    ) {
         (Some(_), Some(_)) => return Err(Refusal::HashTwice),
         (None, Some(property)) if HashProperty::from_name(property).is_none() => {
             return Err(Refusal::HashProperty(Name::truncated_from(property)));
@@ -125,7 +128,7 @@ pub(crate) fn check_binding_key(
 
 /// Parses a binding key as a weight.
 pub(crate) fn parse_weight(key: &[u8]) -> Result<u16, Refusal> {
-    let (negative, digits) = match key {
+    let (is_negative, digits) = match key {
         [b'-', digits @ ..] => (true, digits),
         [b'+', digits @ ..] | digits => (false, digits),
     };
@@ -142,7 +145,7 @@ pub(crate) fn parse_weight(key: &[u8]) -> Result<u16, Refusal> {
     });
     match u16::try_from(number) {
         Ok(0) => Err(Refusal::WeightTooLow),
-        _ if negative => Err(Refusal::WeightTooLow),
+        _ if is_negative => Err(Refusal::WeightTooLow),
         Ok(weight) if weight <= WEIGHT_MAX => Ok(weight),
         _ => Err(Refusal::WeightTooHigh {
             weight_max: WEIGHT_MAX,

@@ -1,6 +1,7 @@
 //! Stores the offsets of named stream consumers before the broker confirms their acknowledgements.
 //! Such a confirmation is the reply to a transaction's commit, a STOMP receipt or a settled AMQP
-//! 1.0 disposition.
+//! 1.0 disposition. A *named* consumer has its offset stored by the broker, and a *reader* holds
+//! a consumer's position in the stream.
 //!
 //! Invariant: such a reply waits for the journal record of the offset, and is refused if a full
 //! disk keeps the offset from being stored.
@@ -22,7 +23,7 @@ impl Shard {
         log: &mut dyn Log,
         settlements: &[UncommittedSettlement],
     ) -> u64 {
-        self.readers_of(settlements)
+        self.settled_stream_consumers(settlements)
             .into_iter()
             .filter_map(|(stream, consumer)| self.commit_offset(log, stream, consumer))
             .max()
@@ -65,7 +66,7 @@ impl Shard {
         }
 
         let readers = if let ChannelMode::Transaction(transaction) = &channel.mode {
-            self.readers_of(&transaction.settlements)
+            self.settled_stream_consumers(&transaction.settlements)
         } else {
             channel
                 .consumers
@@ -73,29 +74,32 @@ impl Shard {
                 .filter_map(|id| Some((self.clients.consumers.get(id)?.queue, *id)))
                 .collect()
         };
-        let mut index = 0;
+        let mut commit_index = 0;
         for (id, consumer) in readers {
             if let Some(tracker) = self.offset_tracker(id, consumer)
                 && let Some(stream) = self.queues.stream_state(id)
                 && !stream.consumer_offsets.contains_key(&tracker.name)
             {
                 // The stored offset is that of the last processed message. For a consumer that
-                // starts at 0, it wraps around to the marker `BEFORE_FIRST`.
+                // starts at 0, it wraps around to the marker `OFFSET_BEFORE_FIRST`.
                 let offset = tracker.resume_offset.wrapping_sub(1);
                 if !self.store_offset(id, tracker.name.clone(), Some(offset), log) {
                     return Err(Refusal::NoRoom);
                 }
-                index = self
+                commit_index = self
                     .queues
                     .stream_state(id)
-                    .map_or(index, |stream| stream.last_change_index);
+                    .map_or(commit_index, |stream| stream.last_change_index);
             }
         }
-        Ok(index)
+        Ok(commit_index)
     }
 
     /// Returns the stream consumers whose deliveries are settled, including cancelled consumers.
-    fn readers_of(&self, settlements: &[UncommittedSettlement]) -> BTreeSet<(QueueId, ConsumerId)> {
+    fn settled_stream_consumers(
+        &self,
+        settlements: &[UncommittedSettlement],
+    ) -> BTreeSet<(QueueId, ConsumerId)> {
         settlements
             .iter()
             .filter_map(|settlement| {

@@ -42,10 +42,11 @@ impl Shard {
         if let Some(consumer) = *consumer {
             self.set_forwarder_offset_owner(log, id, &progress.name, consumer);
         }
-        consumer.is_none() && progress.unacked.is_empty()
+        let is_cancelled = consumer.is_none();
+        is_cancelled && progress.unacked.is_empty()
     }
 
-    /// Checks a `basic.consume` for a stream.
+    /// Checks a `basic.consume` for a stream, and returns its parsed arguments.
     pub(crate) fn check_stream_consumer(
         &self,
         cx: &Context<'_>,
@@ -85,7 +86,7 @@ impl Queues {
     ) -> u64 {
         let name = arguments.name.as_ref();
         match name.and_then(|name| self.stream_state(id)?.consumer_offsets.get(name)) {
-            // The marker `BEFORE_FIRST` wraps around to offset 0.
+            // The marker `OFFSET_BEFORE_FIRST` wraps around to offset 0.
             Some(last) => last.wrapping_add(1),
             None => self.resolve_start_offset(settings, id, arguments.start),
         }
@@ -105,22 +106,22 @@ impl Streams {
         let Some((queue, stream)) = queues.stream(id) else {
             return;
         };
-        let stored = arguments
+        let stored_offset = arguments
             .name
             .as_ref()
             .and_then(|name| stream.consumer_offsets.get(name));
-        let next = queues.consumer_start_offset(settings, id, &arguments);
+        let next_offset = queues.consumer_start_offset(settings, id, &arguments);
         let progress = arguments.name.map(|name| ConsumerOffsetTracker {
             name,
             unacked: BTreeSet::new(),
             lowest_requeued: None,
-            resume_offset: next,
+            resume_offset: next_offset,
             has_changed: false,
-            is_new: stored.is_none(),
-            is_resumed: stored.is_some(),
+            is_new: stored_offset.is_none(),
+            is_resumed: stored_offset.is_some(),
         });
         let reader = Reader {
-            cursor: Cursor::new(next, queue.stream_end_offset()),
+            cursor: Cursor::new(next_offset, queue.stream_end_offset()),
             filter: arguments.filter,
             delivered: 0,
             is_scheduled: false,
@@ -169,11 +170,11 @@ impl Streams {
         let consumer = clients.channels.get(&key)?.consumers.values().next()?;
         // Only the consumer of a shovel or a federation link has message identifiers.
         clients.consumers.get(consumer)?.id_generator.as_ref()?;
-        let next = self.readers.get(&id)?.get(consumer)?.cursor.next_offset;
+        let next_offset = self.readers.get(&id)?.get(consumer)?.cursor.next_offset;
         Some(
             queue
                 .stream_end_offset()
-                .saturating_sub(next.max(stream.first_offset)),
+                .saturating_sub(next_offset.max(stream.first_offset)),
         )
     }
 
@@ -184,7 +185,7 @@ impl Streams {
         &mut self,
         queues: &mut Queues,
         delivery: &Delivery,
-        verdict: Settlement,
+        settlement: Settlement,
     ) -> bool {
         let queue = queues
             .by_id
@@ -192,7 +193,7 @@ impl Streams {
         let Some(queue) = queue.filter(|queue| queue.role.is_stream()) else {
             return false;
         };
-        if verdict == Settlement::Acknowledge {
+        if settlement == Settlement::Acknowledge {
             queue.counters.acknowledged += 1;
             queues.counters.acknowledged += 1;
         }
@@ -206,12 +207,9 @@ impl Streams {
         {
             let offset = delivery.sequence.0;
             progress.unacked.remove(&offset);
-            if matches!(verdict, Settlement::Requeue | Settlement::Fail) {
-                progress.lowest_requeued = Some(
-                    progress
-                        .lowest_requeued
-                        .map_or(offset, |other| other.min(offset)),
-                );
+            if matches!(settlement, Settlement::Requeue | Settlement::Fail) {
+                let lowest = progress.lowest_requeued.unwrap_or(offset);
+                progress.lowest_requeued = Some(lowest.min(offset));
             } else {
                 progress.has_changed = true;
             }

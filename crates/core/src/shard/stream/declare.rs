@@ -18,13 +18,13 @@ use crate::stream::{Pairs, StreamError, to_queue_arguments};
 use crate::topology::{RoutingKeys, Targets, Topology};
 
 /// The most partitions of a super stream by default, as in RabbitMQ.
-const PARTITIONS_MAX: usize = 1000;
+const DEFAULT_PARTITIONS_MAX: usize = 1000;
 
 /// An upper bound on the journal bytes for declaring and binding one partition, without its
 /// arguments.
 const PARTITION_BYTES: u64 = 640;
 
-const SUPER_STREAM: &str = "x-super-stream";
+const SUPER_STREAM_ARGUMENT: &str = "x-super-stream";
 const PARTITION_ORDER_ARGUMENT: &str = "x-stream-partition-order";
 
 impl Shard {
@@ -42,8 +42,8 @@ impl Shard {
             check_equivalent_settings(&queue.definition, &declare)?;
             return Err(StreamError::StreamExists);
         }
-        // The first argument counts the other queues that the same request creates.
-        self.check_room_for_queue(0, &declare.queue)?;
+        let other_new_queues = 0;
+        self.check_room_for_queue(other_new_queues, &declare.queue)?;
         self.settings.rules.check_queue(&declare)?;
         self.create_queue_unchecked(cx, &declare)?;
         Ok(())
@@ -58,16 +58,7 @@ impl Shard {
         binding_keys: &[&[u8]],
         arguments: &Pairs<'_>,
     ) -> Result<(), StreamError> {
-        let partitions_max = self.settings.rules.partitions_max.unwrap_or(PARTITIONS_MAX);
-        if partitions.len() != binding_keys.len() || partitions.len() > partitions_max {
-            return Err(StreamError::Invalid(
-                "a super stream has at most stream_partitions_max partitions, each with one binding key",
-            ));
-        }
-
-        if partitions.iter().collect::<Set<_>>().len() < partitions.len() {
-            return Err(StreamError::Invalid("two partitions have the same name"));
-        }
+        self.check_partitions(partitions, binding_keys)?;
         let exchange = validate_new_name(name)?;
         if self.topology.exchange(name).is_some()
             || partitions
@@ -79,42 +70,49 @@ impl Shard {
 
         self.check_room_for_exchange(&exchange)?;
         let source = ExchangeId(self.next_exchange);
-        let mut facts = vec![Fact::ExchangeDeclared(ExchangeDefinition {
-            id: source,
-            name: exchange,
-            kind: ExchangeKind::Direct,
-            durable: true,
-            auto_delete: false,
-            internal: false,
-            arguments: TableBuilder::new()
-                .field(SUPER_STREAM, Value::Bool(true))
-                .build(),
-        })];
-        let mut bytes = PARTITION_BYTES;
+        let mut facts = vec![Fact::ExchangeDeclared(super_stream_exchange(
+            source, exchange,
+        ))];
+        let mut record_bytes = PARTITION_BYTES;
         for (order, (partition, key)) in (0_u16..).zip(partitions.iter().zip(binding_keys)) {
             let declare = stream_queue_declaration(partition, arguments)?;
             self.settings.rules.check_queue(&declare)?;
             self.check_room_for_queue(order.into(), &declare.queue)?;
             let id = QueueId(self.next_queue + u64::from(order));
-            bytes += PARTITION_BYTES + declare.arguments.as_bytes().len() as u64;
+            record_bytes += PARTITION_BYTES + declare.arguments.as_bytes().len() as u64;
             facts.push(Fact::QueueDeclared(build_queue_definition(id, &declare)));
-            facts.push(Fact::Bound(Binding {
-                source,
-                destination: Destination::Queue(id),
-                key: Name::new(key)
-                    .ok_or(StreamError::Invalid("a binding key exceeds 255 bytes"))?,
-                arguments: TableBuilder::new()
-                    .field(PARTITION_ORDER_ARGUMENT, Value::I64(order.into()))
-                    .build(),
-            }));
+            facts.push(Fact::Bound(partition_binding(source, id, key, order)?));
         }
 
-        if !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
+        if !cx.log.may_grow(record_bytes) || !cx.log.has_room_for_record(record_bytes) {
             return Err(StreamError::NoRoom);
         }
         let write_to_journal = true;
         self.journal_and_apply(cx, Fact::Group(facts), write_to_journal);
         self.queues.counters.queues_created += partitions.len() as u64;
+        Ok(())
+    }
+
+    /// Checks the number of partitions, and that each has a distinct name and one binding key.
+    fn check_partitions(
+        &self,
+        partitions: &[&[u8]],
+        binding_keys: &[&[u8]],
+    ) -> Result<(), StreamError> {
+        let partitions_max = self
+            .settings
+            .rules
+            .partitions_max
+            .unwrap_or(DEFAULT_PARTITIONS_MAX);
+        if partitions.len() != binding_keys.len() || partitions.len() > partitions_max {
+            return Err(StreamError::Invalid(
+                "a super stream has at most stream_partitions_max partitions, each with one binding key",
+            ));
+        }
+
+        if partitions.iter().collect::<Set<_>>().len() < partitions.len() {
+            return Err(StreamError::Invalid("two partitions have the same name"));
+        }
         Ok(())
     }
 
@@ -137,7 +135,10 @@ impl Shard {
         name: &[u8],
     ) -> Result<(), StreamError> {
         if let Some(exchange) = self.topology.exchange(name)
-            && exchange.arguments.find(SUPER_STREAM.as_bytes()).is_none()
+            && exchange
+                .arguments
+                .find(SUPER_STREAM_ARGUMENT.as_bytes())
+                .is_none()
         {
             return Err(StreamError::Invalid(
                 "the exchange is not a super stream: it lacks the argument x-super-stream",
@@ -197,6 +198,36 @@ impl Queues {
         let queues = targets.queues().iter().copied();
         Some(queues.filter(|id| self.stream(*id).is_some()).collect())
     }
+}
+
+fn super_stream_exchange(id: ExchangeId, name: Name) -> ExchangeDefinition {
+    ExchangeDefinition {
+        id,
+        name,
+        kind: ExchangeKind::Direct,
+        durable: true,
+        auto_delete: false,
+        internal: false,
+        arguments: TableBuilder::new()
+            .field(SUPER_STREAM_ARGUMENT, Value::Bool(true))
+            .build(),
+    }
+}
+
+fn partition_binding(
+    source: ExchangeId,
+    partition: QueueId,
+    key: &[u8],
+    order: u16,
+) -> Result<Binding, StreamError> {
+    Ok(Binding {
+        source,
+        destination: Destination::Queue(partition),
+        key: Name::new(key).ok_or(StreamError::Invalid("a binding key exceeds 255 bytes"))?,
+        arguments: TableBuilder::new()
+            .field(PARTITION_ORDER_ARGUMENT, Value::I64(order.into()))
+            .build(),
+    })
 }
 
 /// Returns a binding's `x-stream-partition-order`, which may be a number or a string.

@@ -10,7 +10,7 @@ use crate::api::{Context, Effects, Log, generated_name};
 use crate::stream::StreamConsumerArguments;
 
 /// With this consumer argument, a generated consumer tag states the consumer's position.
-const STREAM_ID: &str = "x-menzil-stream-id";
+const STREAM_ID_ARGUMENT: &str = "x-menzil-stream-id";
 
 impl Shard {
     /// Returns a number that distinguishes a stream from earlier and later ones with the same name.
@@ -39,7 +39,7 @@ impl Shard {
         stream_arguments: Option<&StreamConsumerArguments>,
         entropy: u128,
     ) -> Option<(Name, u64)> {
-        arguments.find(STREAM_ID.as_bytes())?;
+        arguments.find(STREAM_ID_ARGUMENT.as_bytes())?;
         let start = self
             .queues
             .consumer_start_offset(&self.settings, id, stream_arguments?);
@@ -47,7 +47,7 @@ impl Shard {
         let (queue, stream) = self.queues.stream(id)?;
         let start = start.max(stream.first_offset);
         let end = queue.stream_end_offset();
-        let prefix = format!("{STREAM_ID}:{identity:016x}:{start}:{end}:");
+        let prefix = format!("{STREAM_ID_ARGUMENT}:{identity:016x}:{start}:{end}:");
         Some((generated_name(prefix, entropy), stream.last_change_index))
     }
 }

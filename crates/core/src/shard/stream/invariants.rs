@@ -38,10 +38,16 @@ impl Streams {
     /// Asserts that a reader is in the stream's round-robin list once if `is_scheduled` is set,
     /// and otherwise not at all. The list may also have removed readers, which are skipped.
     fn check_reader_round_robin(&self, stream: QueueId) {
-        let rotation = self.round_robins.get(&stream);
-        assert!(rotation.is_some(), "a stream has readers but no rotation");
+        let round_robin = self.round_robins.get(&stream);
+        assert!(
+            round_robin.is_some(),
+            "a stream has readers but no rotation"
+        );
         let mut waiting = BTreeSet::new();
-        for id in rotation.into_iter().flat_map(|rotation| &rotation.waiting) {
+        for id in round_robin
+            .into_iter()
+            .flat_map(|round_robin| &round_robin.waiting)
+        {
             assert!(waiting.insert(id), "a reader is in the rotation twice");
         }
         for (id, reader) in self.readers_of(stream) {
@@ -99,7 +105,7 @@ impl Streams {
                 clients.connections.contains_key(connection),
                 "a stream client has no connection"
             );
-            let mut used: BTreeSet<_> = client
+            let mut used_streams: BTreeSet<_> = client
                 .publishers
                 .values()
                 .map(|publisher| publisher.stream)
@@ -107,9 +113,13 @@ impl Streams {
             for (stream, id) in client.subscriptions.values() {
                 let reader = self.readers.get(stream).and_then(|readers| readers.get(id));
                 assert!(reader.is_some(), "a subscription has no reader");
-                used.insert(*stream);
+                used_streams.insert(*stream);
             }
-            assert!(used.iter().all(|id| client.streams.contains_key(id)));
+            assert!(
+                used_streams
+                    .iter()
+                    .all(|id| client.streams.contains_key(id))
+            );
             assert!(
                 client
                     .streams

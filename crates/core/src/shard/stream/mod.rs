@@ -68,9 +68,9 @@ impl Shard {
             .iter()
             .map(|(item, _)| item.message_memory_bytes())
             .sum();
-        let is_intact = tail.start_offset >= stream.first_offset
+        let is_current_tail = tail.start_offset >= stream.first_offset
             && tail.end_offset() == queue.stream_end_offset();
-        if !is_intact || !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
+        if !is_current_tail || !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
             return None;
         }
 
@@ -81,9 +81,10 @@ impl Shard {
         let mut facts = Vec::with_capacity(1 + entries.len());
         facts.push(Fact::Stream { queue: id, change });
         for (item, message) in entries {
-            facts.push(build_rewrite_record(id, &item, message));
+            facts.push(build_rewrite_fact(id, &item, message));
         }
-        Some(self.journal_and_apply(cx, Fact::Group(facts), true))
+        let write_to_journal = true;
+        Some(self.journal_and_apply(cx, Fact::Group(facts), write_to_journal))
     }
 
     /// Delivers to a stream's readers and schedules retention, after the stream has changed.
@@ -104,11 +105,9 @@ impl Shard {
         if let Some(queue) = self.queues.by_id.get(&id)
             && let Some(last) = last_entry_to_drop_for_size(queue, DROP_BATCH_MAX)
         {
-            self.journal_without_fsync(
-                log,
-                build_truncation_record(id, last, RemovalReason::Overflow),
-                true,
-            );
+            let fact = build_truncation_fact(id, last, RemovalReason::Overflow);
+            let write_to_journal = true;
+            self.journal_without_fsync(log, fact, write_to_journal);
         }
         self.queues.exceeds_stream_size_limit(id)
     }
@@ -116,19 +115,18 @@ impl Shard {
     /// Drops the entries of a stream that are older than its age limit.
     pub(crate) fn enforce_stream_age_limit(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let last = self.queues.by_id.get(&id).and_then(|queue| {
-            let oldest = cx.now.checked_sub(queue.settings.stream?.age_max?)?;
-            queue.index.last_entry_before_time(oldest + 1)
+            let expired_through = cx.now.checked_sub(queue.settings.stream?.age_max?)?;
+            queue.index.last_entry_before_time(expired_through + 1)
         });
         if let Some(last) = last {
-            self.journal_without_fsync(
-                cx.log,
-                build_truncation_record(id, last, RemovalReason::Expired),
-                true,
-            );
+            let fact = build_truncation_fact(id, last, RemovalReason::Expired);
+            let write_to_journal = true;
+            self.journal_without_fsync(cx.log, fact, write_to_journal);
         }
     }
 
-    /// Removes the messages before an offset, and returns how many. `None` without such a stream.
+    /// Removes the messages before an offset, and returns how many. Returns `None` if the stream
+    /// does not exist.
     pub fn truncate_stream(
         &mut self,
         now: u64,
@@ -142,11 +140,9 @@ impl Shard {
         let count = before.saturating_sub(stream.first_offset);
         if count > 0 {
             let mut cx = Context { now, log, effects };
-            self.journal_and_apply(
-                &mut cx,
-                build_truncation_record(id, Sequence(before), RemovalReason::Purged),
-                true,
-            );
+            let fact = build_truncation_fact(id, Sequence(before), RemovalReason::Purged);
+            let write_to_journal = true;
+            self.journal_and_apply(&mut cx, fact, write_to_journal);
             if let Some(readers) = self.streams.readers.get_mut(&id) {
                 for reader in readers.values_mut() {
                     reader.skip_to_offset(before);
@@ -202,21 +198,22 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
-        if let StreamChange::Regrouped { from } = change
-            && from >= queue.stream_end_offset()
-        {
-            // `from` is beyond the stream's end if the records of the last messages were damaged.
-            queue.advance_sequence_past(Sequence(from));
-        } else if let StreamChange::Regrouped { from } = change {
-            let range = Range {
-                first: Sequence(from.saturating_add(1)),
-                last: Sequence(u64::MAX),
-            };
-            let mut removed = RemovedEntryCounter {
-                count: 0,
-                releases: &mut self.pending_releases,
-            };
-            queue.index.remove_sequence_ranges(&[range], &mut removed);
+        if let StreamChange::Regrouped { from } = change {
+            if from >= queue.stream_end_offset() {
+                // `from` is beyond the stream's end if the records of the last messages were
+                // damaged.
+                queue.advance_sequence_past(Sequence(from));
+            } else {
+                let range = Range {
+                    first: Sequence(from.saturating_add(1)),
+                    last: Sequence(u64::MAX),
+                };
+                let mut removed = RemovedEntryCounter {
+                    count: 0,
+                    releases: &mut self.pending_releases,
+                };
+                queue.index.remove_sequence_ranges(&[range], &mut removed);
+            }
         }
         if let Some(stream) = queue.role.stream_mut() {
             stream.apply_change(index, change);
@@ -257,13 +254,13 @@ impl Queues {
             StartOffset::Last => stream.last_entry_offset,
             StartOffset::Next => queue.stream_end_offset(),
             StartOffset::Offset(offset) => offset,
-            StartOffset::Time(at) => {
+            StartOffset::Time(time_ms) => {
                 // Convert the client's wall-clock time to the shard's clock, which may be ahead of
                 // it.
-                let at = at.saturating_add(settings.clock_lead_ms);
+                let time_ms = time_ms.saturating_add(settings.clock_lead_ms);
                 queue
                     .index
-                    .last_entry_before_time(at)
+                    .last_entry_before_time(time_ms)
                     .map_or(0, |sequence| sequence.0)
             }
         };
@@ -272,7 +269,7 @@ impl Queues {
 }
 
 /// Returns the journal fact that stores an existing entry again.
-fn build_rewrite_record(queue: QueueId, item: &QueueItem, message: Arc<Message>) -> Fact {
+fn build_rewrite_fact(queue: QueueId, item: &QueueItem, message: Arc<Message>) -> Fact {
     let entry = Entry {
         queue,
         sequence: item.sequence,
@@ -292,7 +289,7 @@ fn build_rewrite_record(queue: QueueId, item: &QueueItem, message: Arc<Message>)
 }
 
 /// Returns the journal fact that removes the messages before the offset `end`.
-fn build_truncation_record(queue: QueueId, end: Sequence, why: RemovalReason) -> Fact {
+fn build_truncation_fact(queue: QueueId, end: Sequence, why: RemovalReason) -> Fact {
     let ranges = Ranges::from_slice(&[Range {
         first: Sequence(0),
         last: end,

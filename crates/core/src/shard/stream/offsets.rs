@@ -22,7 +22,8 @@ use crate::stream::{
 use crate::topology::Topology;
 
 impl Shard {
-    /// Sets or removes the stored offset of a named consumer. Returns false if the disk is full.
+    /// Sets or removes the stored offset of a named consumer. Returns false only if the disk is
+    /// full. A request for a reserved name or a missing stream is ignored.
     pub fn store_offset(
         &mut self,
         id: QueueId,
@@ -30,7 +31,7 @@ impl Shard {
         offset: Option<u64>,
         log: &mut dyn Log,
     ) -> bool {
-        // Such a name is reserved for recording the owner of a link's offset.
+        // The journal records the owner of a link's offset under a reserved consumer name.
         if parse_offset_owner_key(&name).is_some() {
             return true;
         }
@@ -38,11 +39,12 @@ impl Shard {
             return true;
         };
 
-        let current = stream.consumer_offsets.get(&name).copied();
-        if current == offset {
+        let stored_offset = stream.consumer_offsets.get(&name).copied();
+        if stored_offset == offset {
             return true;
         }
-        if current.is_none() && !log.may_grow(name.as_bytes().len() as u64) {
+        let is_new_name = stored_offset.is_none();
+        if is_new_name && !log.may_grow(name.as_bytes().len() as u64) {
             let stream = queue.definition.name.clone();
             self.monitoring
                 .warnings_mut()
@@ -58,7 +60,7 @@ impl Shard {
             changes.push(set_offset_owner_change(&name, None));
         }
 
-        if current.is_none()
+        if is_new_name
             && !is_link_name(name.as_bytes())
             && let Some(name) = consumer_offset_to_evict(stream)
         {

@@ -18,7 +18,25 @@ use crate::stream::{
     Streams,
 };
 
-const SKIPPED: &str = "this publishing ID was refused, and later ones are stored: use a new ID";
+const SKIPPED_ID_ERROR: &str =
+    "this publishing ID was refused, and later ones are stored: use a new ID";
+
+/// The common result of consecutive publishes.
+struct BatchOutcome {
+    /// The number of publishes that the result applies to.
+    count: usize,
+    /// The journal index that their confirm waits for, or the reason for their refusal.
+    result: Result<u64, StreamError>,
+}
+
+impl BatchOutcome {
+    fn refused(count: usize, error: StreamError) -> Self {
+        Self {
+            count,
+            result: Err(error),
+        }
+    }
+}
 
 impl Shard {
     /// Appends a publisher's entries to its stream, and confirms or refuses each. Returns the last
@@ -26,7 +44,7 @@ impl Shard {
     pub fn publish_to_stream(
         &mut self,
         now: u64,
-        (connection, number): (ConnectionId, u8),
+        (connection, publisher_id): (ConnectionId, u8),
         mut publishes: &[StreamPublish<'_>],
         log: &mut dyn Log,
         effects: &mut dyn Effects,
@@ -37,54 +55,30 @@ impl Shard {
             .streams
             .clients
             .get_mut(&connection)
-            .and_then(|client| client.publishers.remove(&number));
+            .and_then(|client| client.publishers.remove(&publisher_id));
         let mut last_error = None;
         while !publishes.is_empty() {
             let last_id = publisher
                 .as_ref()
                 .and_then(|publisher| self.queues.last_publishing_id(publisher));
-            // Message tracing needs the stream's end offset from before the append.
-            let traced = if self.monitoring.has_recorder()
-                && let Some(publisher) = &publisher
-                && let Some(queue) = self.queues.by_id.get(&publisher.stream)
-            {
-                Some((publisher.stream, queue.stream_end_offset()))
-            } else {
-                None
-            };
-            let (count, result) = match &mut publisher {
-                Some(publisher) => self.append_batch(&mut cx, publisher, publishes),
-                None => (publishes.len(), Err(StreamError::NoPublisher)),
-            };
+            let BatchOutcome { count, result } =
+                self.append_and_monitor_batch(&mut cx, connection, publisher.as_mut(), publishes);
             let (answered, rest) = publishes.split_at(count);
             publishes = rest;
-            if let Some((stream, end)) = traced {
-                self.record_stream_publishes(connection, stream, answered, end, result.is_ok());
-            }
-            self.queues
-                .count_stream_publishes(publisher.as_mut(), answered, result.is_ok());
-            let mut ids: Vec<_> = answered.iter().map(|publish| publish.id).collect();
-            // The Rust stream client stops reading a confirm at a publishing ID that was already
-            // confirmed. So each ID is listed once, and those of duplicates last, as in RabbitMQ.
-            if publisher
-                .as_ref()
-                .is_some_and(|publisher| !publisher.name.is_empty())
-            {
-                ids.sort_unstable_by_key(|id| (Some(*id) <= last_id, *id));
-                ids.dedup();
-            }
+
+            let ids = ids_to_confirm(publisher.as_ref(), answered, last_id);
             // A confirm waits for the commit of this journal index. An error, with index 0, is sent
             // at once.
-            let after = *result.as_ref().unwrap_or(&0);
+            let commit_index = *result.as_ref().unwrap_or(&0);
             let error = result.err();
             if error.is_some() {
                 last_error.clone_from(&error);
             }
             cx.send_to_stream_client(
                 connection,
-                after,
+                commit_index,
                 StreamOutput::Confirm {
-                    publisher: number,
+                    publisher: publisher_id,
                     ids,
                     error,
                 },
@@ -94,22 +88,53 @@ impl Shard {
         if let Some(publisher) = publisher
             && let Some(client) = self.streams.clients.get_mut(&connection)
         {
-            client.publishers.insert(number, publisher);
+            client.publishers.insert(publisher_id, publisher);
         }
         self.process_pending_work(&mut cx);
         last_error
     }
 
-    /// Stores or refuses one batch from the start of `publishes`. Returns how many it handled, and
-    /// either the journal index that their confirm waits for or the error.
+    /// Stores or refuses one batch, and reports it to message tracing and the statistics.
+    fn append_and_monitor_batch(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        mut publisher: Option<&mut StreamPublisher>,
+        publishes: &[StreamPublish<'_>],
+    ) -> BatchOutcome {
+        // Message tracing needs the stream's end offset from before the append.
+        let traced_stream_end = if self.monitoring.has_recorder()
+            && let Some(publisher) = &publisher
+            && let Some(queue) = self.queues.by_id.get(&publisher.stream)
+        {
+            Some((publisher.stream, queue.stream_end_offset()))
+        } else {
+            None
+        };
+        let outcome = match &mut publisher {
+            Some(publisher) => self.append_batch(cx, publisher, publishes),
+            None => BatchOutcome::refused(publishes.len(), StreamError::NoPublisher),
+        };
+
+        let (answered, _) = publishes.split_at(outcome.count);
+        let is_stored = outcome.result.is_ok();
+        if let Some((stream, end)) = traced_stream_end {
+            self.record_stream_publishes(connection, stream, answered, end, is_stored);
+        }
+        self.queues
+            .count_stream_publishes(publisher, answered, is_stored);
+        outcome
+    }
+
+    /// Stores or refuses one batch from the start of `publishes`.
     fn append_batch(
         &mut self,
         cx: &mut Context<'_>,
         publisher: &mut StreamPublisher,
         publishes: &[StreamPublish<'_>],
-    ) -> (usize, Result<u64, StreamError>) {
+    ) -> BatchOutcome {
         let Some(stream) = self.queues.stream_state(publisher.stream) else {
-            return (publishes.len(), Err(StreamError::NoPublisher));
+            return BatchOutcome::refused(publishes.len(), StreamError::NoPublisher);
         };
         let is_named = !publisher.name.is_empty();
         let mut last_id = self.queues.last_publishing_id(publisher);
@@ -120,35 +145,19 @@ impl Shard {
         let bytes_max = self.settings.rules.batch_bytes_max;
         for publish in publishes {
             let is_duplicate = is_named && last_id.is_some_and(|last| publish.id <= last);
-            let error = if let Err(reason) = publish.entry.validate(bytes_max) {
-                Some(StreamError::Invalid(reason))
-            } else if !is_duplicate
-                && publisher
-                    .disk_refused_id
-                    .is_some_and(|gap| publish.id > gap)
-            {
-                // An earlier message was refused for lack of room, and must be stored first.
-                Some(StreamError::NoRoom)
-            } else if is_duplicate && publisher.refused_ids.was_skipped(publish.id) {
-                Some(StreamError::Invalid(SKIPPED))
-            } else {
-                None
+            let error = match publish.entry.validate(bytes_max) {
+                Ok(()) => publishing_id_error(publisher, publish.id, is_duplicate),
+                Err(reason) => Some(StreamError::Invalid(reason)),
             };
             match error {
+                // A batch has one result, so a refused entry is left for the next batch.
+                Some(_) if count > 0 => break,
                 // Storing the later entries would make this one a duplicate when it is sent again.
-                Some(error @ StreamError::Invalid(_))
-                    if count == 0 && is_named && !is_duplicate =>
-                {
-                    let ids = publishes.iter().map(|publish| publish.id);
-                    for id in ids.filter(|id| Some(*id) > last_id) {
-                        publisher.refused_ids.record_refused(id);
-                    }
-                    return (publishes.len(), Err(error));
+                Some(error @ StreamError::Invalid(_)) if is_named && !is_duplicate => {
+                    record_refused_ids(publisher, publishes, last_id);
+                    return BatchOutcome::refused(publishes.len(), error);
                 }
-                // A batch has one result, so a refused entry either is answered alone or ends the
-                // batch before it.
-                Some(error) if count == 0 => return (1, Err(error)),
-                Some(_) => break,
+                Some(error) => return BatchOutcome::refused(1, error),
                 None if is_duplicate => duplicates += 1,
                 None => {
                     batch.add(publish);
@@ -171,18 +180,14 @@ impl Shard {
             // All were duplicates, whose originals may not be committed yet.
             Some(_) | None => Ok(rules::confirm_commit_index(0, stream.last_change_index)),
         };
-        if let Some(queue) = self.queues.by_id.get_mut(&publisher.stream) {
-            if result.is_ok() {
-                queue.counters.deduplicated += duplicates;
-                self.queues.counters.deduplicated += duplicates;
-            } else {
-                queue.counters.refused += batch.messages;
-                queue.counters.refused_for_disk += batch.messages;
-                // The publisher must send this ID again before any later ID is accepted.
-                publisher.disk_refused_id = if is_named { first_id } else { None };
-            }
+        if result.is_ok() {
+            self.queues
+                .count_stream_duplicates(publisher.stream, duplicates);
+        } else {
+            self.queues
+                .record_disk_refusal(publisher, batch.messages, first_id);
         }
-        (count, result)
+        BatchOutcome { count, result }
     }
 
     /// Stores a batch as one stream entry. Returns the journal index that its confirm waits for.
@@ -195,7 +200,8 @@ impl Shard {
     ) -> Result<u64, StreamError> {
         let id = publisher.stream;
         let message = batch.build(self.settings.chunk_bytes);
-        if !rules::fits_on_disk(cx.log, true, message.total_bytes()) {
+        let write_to_journal = true;
+        if !rules::fits_on_disk(cx.log, write_to_journal, message.total_bytes()) {
             return Err(StreamError::NoRoom);
         }
         let queue = self.queues.by_id.get(&id).ok_or(StreamError::NoStream)?;
@@ -230,7 +236,6 @@ impl Shard {
             Fact::Group([published].into_iter().chain(changes).collect())
         };
         self.queues.schedule_queue(id);
-        let write_to_journal = true;
         let index = self.journal_and_apply(cx, fact, write_to_journal);
         Ok(rules::confirm_commit_index(index, 0))
     }
@@ -241,13 +246,13 @@ impl Streams {
         &mut self,
         queues: &Queues,
         connection: ConnectionId,
-        number: u8,
+        publisher_id: u8,
         name: Name,
         stream: QueueId,
     ) -> Result<(), StreamError> {
         let client = self.register_client_on_stream(queues, connection, stream)?;
         let has_name = |other: &StreamPublisher| other.stream == stream && other.name == name;
-        if client.publishers.contains_key(&number) {
+        if client.publishers.contains_key(&publisher_id) {
             client.forget_stream_if_unused(stream);
             return Err(StreamError::Invalid(
                 "the publisher ID is in use on this connection",
@@ -267,16 +272,25 @@ impl Streams {
             confirmed: 0,
             errored: 0,
         };
-        client.publishers.insert(number, publisher);
+        client.publishers.insert(publisher_id, publisher);
         Ok(())
     }
 
-    /// Removes a publisher. Returns `None` if the connection has no publisher with that ID.
-    pub(super) fn delete_publisher(&mut self, connection: ConnectionId, number: u8) -> Option<()> {
-        let client = self.clients.get_mut(&connection)?;
-        let publisher = client.publishers.remove(&number)?;
+    pub(super) fn delete_publisher(
+        &mut self,
+        connection: ConnectionId,
+        publisher_id: u8,
+    ) -> Result<(), StreamError> {
+        let client = self
+            .clients
+            .get_mut(&connection)
+            .ok_or(StreamError::NoPublisher)?;
+        let publisher = client
+            .publishers
+            .remove(&publisher_id)
+            .ok_or(StreamError::NoPublisher)?;
         client.forget_stream_if_unused(publisher.stream);
-        Some(())
+        Ok(())
     }
 }
 
@@ -321,6 +335,29 @@ impl Queues {
         Ok(changes)
     }
 
+    fn count_stream_duplicates(&mut self, stream: QueueId, count: u64) {
+        if let Some(queue) = self.by_id.get_mut(&stream) {
+            queue.counters.deduplicated += count;
+            self.counters.deduplicated += count;
+        }
+    }
+
+    /// Counts the messages of a batch that did not fit on the disk. A named publisher must send
+    /// `first_id` again before any later ID is accepted.
+    fn record_disk_refusal(
+        &mut self,
+        publisher: &mut StreamPublisher,
+        messages: u64,
+        first_id: Option<u64>,
+    ) {
+        if let Some(queue) = self.by_id.get_mut(&publisher.stream) {
+            queue.counters.refused += messages;
+            queue.counters.refused_for_disk += messages;
+            let is_named = !publisher.name.is_empty();
+            publisher.disk_refused_id = if is_named { first_id } else { None };
+        }
+    }
+
     fn count_stream_publishes(
         &mut self,
         publisher: Option<&mut StreamPublisher>,
@@ -346,6 +383,56 @@ impl Queues {
                 &mut publisher.errored
             };
             *counter += publishes.len() as u64;
+        }
+    }
+}
+
+/// Returns the publishing IDs for a confirm. `last_id` is the last ID stored before `publishes`.
+fn ids_to_confirm(
+    publisher: Option<&StreamPublisher>,
+    publishes: &[StreamPublish<'_>],
+    last_id: Option<u64>,
+) -> Vec<u64> {
+    let mut ids: Vec<_> = publishes.iter().map(|publish| publish.id).collect();
+    // The Rust stream client stops reading a confirm at a publishing ID that was already
+    // confirmed. So each ID is listed once, and those of duplicates last, as in RabbitMQ.
+    if publisher.is_some_and(|publisher| !publisher.name.is_empty()) {
+        let is_duplicate = |id| last_id.is_some_and(|last| id <= last);
+        ids.sort_unstable_by_key(|id| (is_duplicate(*id), *id));
+        ids.dedup();
+    }
+    ids
+}
+
+/// Returns the error for a publishing ID that cannot be accepted because of an earlier refusal.
+fn publishing_id_error(
+    publisher: &StreamPublisher,
+    id: u64,
+    is_duplicate: bool,
+) -> Option<StreamError> {
+    if !is_duplicate
+        && publisher
+            .disk_refused_id
+            .is_some_and(|refused| id > refused)
+    {
+        // An earlier message was refused for lack of disk space, and must be stored first.
+        Some(StreamError::NoRoom)
+    } else if is_duplicate && publisher.refused_ids.was_skipped(id) {
+        Some(StreamError::Invalid(SKIPPED_ID_ERROR))
+    } else {
+        None
+    }
+}
+
+/// Records that the publishing IDs above `last_id` were refused.
+fn record_refused_ids(
+    publisher: &mut StreamPublisher,
+    publishes: &[StreamPublish<'_>],
+    last_id: Option<u64>,
+) {
+    for publish in publishes {
+        if last_id.is_none_or(|last| publish.id > last) {
+            publisher.refused_ids.record_refused(publish.id);
         }
     }
 }

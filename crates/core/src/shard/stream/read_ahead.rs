@@ -54,7 +54,7 @@ impl Streams {
             return 0;
         };
         let read_bytes_max = self.disk_read_bytes_max(settings);
-        let bytes_max = queues.content_memory.shared_stream_bytes_max();
+        let cache_bytes_max = queues.content_memory.shared_stream_bytes_max();
         let mut requests = Vec::new();
         let mut shared_count = 0;
         cursor.read_ahead(
@@ -70,7 +70,7 @@ impl Streams {
                 if has_other_readers {
                     // An entry without a message tells the other readers that the read is already
                     // requested.
-                    self.shared_entries.insert(id, item, None, bytes_max);
+                    self.shared_entries.insert(id, item, None, cache_bytes_max);
                 }
                 None
             },
@@ -94,15 +94,18 @@ impl Streams {
             .iter()
             .map(|(sequence, message)| (*sequence, message.as_ref().map(LoadedEntry::new)))
             .collect();
-        let mut slowest = u64::MAX;
+        let mut slowest_position = u64::MAX;
         for reader in readers.values_mut() {
             reader.cursor.store_fetched_messages(&entries);
             if reader.is_active() {
-                slowest = slowest.min(reader.cursor.read_ahead_end());
+                slowest_position = slowest_position.min(reader.cursor.read_ahead_end());
             }
         }
-        self.shared_entries.release_through(id, slowest);
-        for (sequence, entry) in entries.iter().filter(|(sequence, _)| sequence.0 > slowest) {
+        self.shared_entries.release_through(id, slowest_position);
+        for (sequence, entry) in entries
+            .iter()
+            .filter(|(sequence, _)| sequence.0 > slowest_position)
+        {
             self.shared_entries
                 .complete_read((id, sequence.0), entry.as_ref());
         }
@@ -127,25 +130,29 @@ impl Streams {
         let end = item.sequence.0;
 
         // Find the positions of the slowest reader, and of the nearest one that lacks the entry.
-        let mut slowest = u64::MAX;
-        let mut nearest = None;
+        let mut slowest_position = u64::MAX;
+        let mut nearest_position = None;
         for reader in readers.values_mut().filter(|reader| reader.is_active()) {
             reader
                 .cursor
                 .buffer_appended_entry(start, item, &entry, read_bytes_max);
             let position = reader.cursor.read_ahead_end();
-            slowest = slowest.min(position);
+            slowest_position = slowest_position.min(position);
             if position < end {
-                nearest = nearest.max(Some(position));
+                nearest_position = nearest_position.max(Some(position));
             }
         }
 
-        self.shared_entries.release_through(id, slowest);
+        self.shared_entries.release_through(id, slowest_position);
         // The distance is estimated from the size of this entry.
-        let entries_behind = nearest.map(|position| (end - position).div_ceil(end - start));
-        let bytes_max = queues.content_memory.shared_stream_bytes_max();
-        if entries_behind.is_some_and(|count| SharedEntries::could_hold(count, item, bytes_max)) {
-            self.shared_entries.insert(id, item, Some(entry), bytes_max);
+        let entries_behind =
+            nearest_position.map(|position| (end - position).div_ceil(end - start));
+        let cache_bytes_max = queues.content_memory.shared_stream_bytes_max();
+        if entries_behind
+            .is_some_and(|count| SharedEntries::could_hold(count, item, cache_bytes_max))
+        {
+            self.shared_entries
+                .insert(id, item, Some(entry), cache_bytes_max);
         }
     }
 

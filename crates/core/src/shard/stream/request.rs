@@ -68,30 +68,24 @@ impl Shard {
             Ok(_) => StreamOutcome::Done,
             Err(error) => StreamOutcome::Failed(error.clone()),
         };
-        // The protocol answers `Credit` only on failure, and never answers `StoreOffset` or
-        // `Updated`.
-        let is_answered = if let StreamAction::Credit { .. } = action {
-            result.is_err()
-        } else {
-            !matches!(
-                action,
-                StreamAction::StoreOffset { .. } | StreamAction::Updated { .. }
-            )
-        };
-        if is_answered {
+        if needs_reply(action, &outcome) {
             let stream_index = self
                 .queues
                 .commit_index_before_reply(&self.topology, action);
             // The reply also waits until the last declaration or deletion is committed.
-            let after = self.topology_index.max(stream_index);
-            cx.send_to_stream_client(connection, after, StreamOutput::Reply { tag, result });
+            let commit_index = self.topology_index.max(stream_index);
+            cx.send_to_stream_client(
+                connection,
+                commit_index,
+                StreamOutput::Reply { tag, result },
+            );
         }
 
         if let StreamAction::Subscribe { subscription, .. } = action
             && outcome == StreamOutcome::Done
         {
-            // The election follows the reply, so that the client knows its subscription before it
-            // is activated.
+            // A single active consumer is elected after the reply, so that the client knows its
+            // subscription before it is activated.
             self.streams
                 .elect_active_after_subscribe(&mut cx, connection, *subscription);
         }
@@ -146,9 +140,7 @@ impl Shard {
                 )?;
             }
             StreamAction::DeletePublisher { publisher } => {
-                self.streams
-                    .delete_publisher(connection, publisher)
-                    .ok_or(StreamError::NoPublisher)?;
+                self.streams.delete_publisher(connection, publisher)?;
             }
             StreamAction::QuerySequence { name, stream } => {
                 let (_, stream) = find_stream(stream)?;
@@ -373,17 +365,21 @@ impl Streams {
     }
 
     /// Ends a connection's publishers and subscriptions on one stream, and tells its client. The
-    /// notification waits for the commit of the journal index `topology_index`. Returns `None` if
-    /// the connection does not use the stream.
+    /// notification waits for the commit of the journal index `topology_index`.
     fn detach_client_from_stream(
         &mut self,
         topology_index: u64,
         cx: &mut Context<'_>,
         connection: ConnectionId,
         stream: QueueId,
-    ) -> Option<()> {
-        let client = self.clients.get_mut(&connection)?;
-        let name = client.streams.remove(&stream)?;
+    ) {
+        let Some(client) = self.clients.get_mut(&connection) else {
+            return;
+        };
+        let Some(name) = client.streams.remove(&stream) else {
+            return;
+        };
+
         client
             .publishers
             .retain(|_, publisher| publisher.stream != stream);
@@ -395,7 +391,6 @@ impl Streams {
             self.unsubscribe(cx, connection, number);
         }
         cx.send_to_stream_client(connection, topology_index, StreamOutput::Unavailable(name));
-        Some(())
     }
 }
 
@@ -465,22 +460,22 @@ impl Queues {
                 routing_key,
                 super_stream,
             } => {
-                let exchange = permits(Subject::exchange(super_stream, Write));
+                let exchange_result = permits(Subject::exchange(super_stream, Write));
                 let streams = names(self.route_to_streams(topology, super_stream, routing_key));
                 all_permitted(
                     streams
                         .map(|name| permits(Subject::Queue(name, Write)))
-                        .chain([exchange]),
+                        .chain([exchange_result]),
                 )
             }
             StreamAction::Partitions { super_stream } => {
-                let exchange =
+                let exchange_result =
                     may_read_or_write(|right| permits(Subject::exchange(super_stream, right)));
                 let streams = names(self.super_stream_partitions(topology, super_stream));
                 all_permitted(
                     streams
                         .map(|name| may_read_or_write_stream(name, permits))
-                        .chain([exchange]),
+                        .chain([exchange_result]),
                 )
             }
             StreamAction::CreateSuper {
@@ -501,6 +496,17 @@ impl Queues {
     }
 }
 
+/// The protocol answers `Credit` only on failure, and never answers `StoreOffset` or `Updated`.
+fn needs_reply(action: &StreamAction<'_>, outcome: &StreamOutcome) -> bool {
+    if let StreamAction::Credit { .. } = action {
+        return matches!(outcome, StreamOutcome::Failed(_));
+    }
+    !matches!(
+        action,
+        StreamAction::StoreOffset { .. } | StreamAction::Updated { .. }
+    )
+}
+
 /// Parses the name of a publisher or consumer, which the stream protocol calls a reference.
 pub(super) fn parse_client_reference(name: &[u8]) -> Result<Name, StreamError> {
     Name::new(name).ok_or(StreamError::Invalid(
@@ -510,12 +516,12 @@ pub(super) fn parse_client_reference(name: &[u8]) -> Result<Name, StreamError> {
 
 /// Whether all permissions are granted; `None` if any is not yet known. Evaluates every check, so
 /// that the unknown ones are looked up together.
-fn all_permitted(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
-    let answers: Vec<_> = answers.collect();
-    if answers.contains(&None) {
+fn all_permitted(results: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+    let results: Vec<_> = results.collect();
+    if results.contains(&None) {
         return None;
     }
-    Some(!answers.contains(&Some(false)))
+    Some(!results.contains(&Some(false)))
 }
 
 fn may_read_or_write(mut permits: impl FnMut(Right) -> Option<bool>) -> Option<bool> {
@@ -532,9 +538,9 @@ fn may_manage_super_stream<'a>(
     partitions: impl Iterator<Item = &'a [u8]>,
     permits: PermissionCheck<'_>,
 ) -> Option<bool> {
-    let exchange_answers =
+    let exchange_results =
         [Configure, Read].map(|right| permits(Subject::exchange(exchange, right)));
-    let stream_answers = partitions
+    let stream_results = partitions
         .flat_map(|name| [Configure, Write].map(|right| permits(Subject::Queue(name, right))));
-    all_permitted(stream_answers.chain(exchange_answers))
+    all_permitted(stream_results.chain(exchange_results))
 }

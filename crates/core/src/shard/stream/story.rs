@@ -1,4 +1,4 @@
-//! The steps of traced messages that are published with the stream protocol.
+//! Message tracing for messages that are published with the stream protocol.
 
 use menzil_amqp1_codec::from_stream;
 use menzil_model::fact::Entry;
@@ -33,7 +33,8 @@ impl Shard {
             .iter()
             .map(|publish| u64::from(publish.entry.messages))
             .sum();
-        if is_stored && end_before + count != queue.stream_end_offset() {
+        let has_duplicates = is_stored && end_before + count != queue.stream_end_offset();
+        if has_duplicates {
             return;
         }
 

@@ -1,4 +1,6 @@
 //! Subscriptions of the stream protocol, and their groups with a single active consumer.
+//! A client identifies each of its subscriptions by a *number*. The subscription's *reader* holds
+//! its position in the stream.
 //!
 //! Invariant: at most one member of a group is active, being activated or being deactivated. The
 //! next member is activated only after the previous one's client has answered its deactivation, so
@@ -16,6 +18,13 @@ use crate::stream::{
     ActiveConsumerState, Cursor, Pairs, Reader, ReaderProtocol, StartOffset, StreamError,
     StreamFilter, StreamOutput, Streams, Subscription, table_of,
 };
+
+/// A request that the broker sends to a member of a single active consumer group.
+#[derive(Clone, Copy)]
+enum ConsumerUpdate {
+    Activate,
+    Deactivate,
+}
 
 impl Streams {
     /// Schedules delivery to a connection's subscriptions when the connection has credit again. A
@@ -160,17 +169,24 @@ impl Streams {
         let current = members
             .iter()
             .find(|(_, member)| member.active_state != ActiveConsumerState::Inactive);
-        let (id, is_active) = match current {
-            None => (chosen, true),
-            Some((id, member))
-                if *id != chosen && member.active_state == ActiveConsumerState::Active =>
-            {
-                (*id, false)
-            }
-            // The chosen member is already active, or a client has yet to answer an update.
-            Some(_) => return None,
+        let Some(&(current_id, current)) = current else {
+            return self.send_consumer_update(cx, stream, chosen, ConsumerUpdate::Activate);
         };
+        let awaits_reply = current.active_state != ActiveConsumerState::Active;
+        if current_id == chosen || awaits_reply {
+            return None;
+        }
+        self.send_consumer_update(cx, stream, current_id, ConsumerUpdate::Deactivate)
+    }
 
+    /// Sends an update to a member's client. Returns `None` if either no longer exists.
+    fn send_consumer_update(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: QueueId,
+        id: ConsumerId,
+        update: ConsumerUpdate,
+    ) -> Option<()> {
         let member = self
             .readers
             .get_mut(&stream)?
@@ -180,6 +196,7 @@ impl Streams {
         client.last_correlation_id = client.last_correlation_id.wrapping_add(1);
         let subscription = member.number;
         let correlation = client.last_correlation_id;
+        let is_active = matches!(update, ConsumerUpdate::Activate);
         member.active_state = if is_active {
             ActiveConsumerState::Activating(correlation)
         } else {
@@ -260,7 +277,8 @@ impl Shard {
                 .map(|(_, value)| *value)
         };
         let name = parse_client_reference(property(b"name").unwrap_or_default())?;
-        let group = (property(b"single-active-consumer") == Some(b"true")).then_some(name);
+        let is_single_active = property(b"single-active-consumer") == Some(b"true");
+        let group = is_single_active.then_some(name);
         if group.as_ref().is_some_and(Name::is_empty) {
             return Err(StreamError::Invalid(
                 "a single active consumer needs the property name",
@@ -274,7 +292,7 @@ impl Shard {
             number,
             credit: credit.into(),
             start,
-            active_state: if group.is_some() {
+            active_state: if is_single_active {
                 ActiveConsumerState::Inactive
             } else {
                 ActiveConsumerState::Active

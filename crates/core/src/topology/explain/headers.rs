@@ -17,32 +17,36 @@ pub(super) fn find_near_miss(
     headers: Fields<'_>,
     budget: &mut ComparisonBudget,
 ) -> Option<(u32, Vec<Miss>)> {
-    let mut met = 0;
-    let mut missed = Vec::new();
+    let mut met_count = 0;
+    let mut unmet = Vec::new();
     for (name, wanted) in criteria.conditions() {
         // Each condition scans all headers, so their encoded size is charged to the work budget.
         if !budget.spend(1 + headers.rest().len()) {
             return None;
         }
         match explain_unmet_condition(name, wanted, headers, budget) {
-            None => met += 1,
-            Some(miss) => missed.push(miss),
+            None => met_count += 1,
+            Some(miss) => unmet.push(miss),
         }
     }
 
-    missed.sort_by_key(|(cost, _)| *cost);
-    let penalty = if met == 0 { COST_NOTHING_MATCHED } else { 0 };
+    unmet.sort_by_key(|(cost, _)| *cost);
+    let penalty = if met_count == 0 {
+        COST_NOTHING_MATCHED
+    } else {
+        0
+    };
     match criteria.mode {
         // With `x-match=any`, one condition is enough, so report the one that is closest to being
         // met.
         MatchMode::Any => {
-            let (cost, miss) = missed.into_iter().next()?;
+            let (cost, miss) = unmet.into_iter().next()?;
             (cost < COST_MISSING_HEADER).then(|| (cost + penalty, vec![miss]))
         }
         MatchMode::All => {
-            let cost: u32 = missed.iter().map(|(cost, _)| *cost).sum();
-            let is_near = missed.len() == 1 || cost <= COST_SUM_MAX;
-            let misses = missed.into_iter().map(|(_, miss)| miss).collect();
+            let cost: u32 = unmet.iter().map(|(cost, _)| *cost).sum();
+            let is_near = unmet.len() == 1 || cost <= COST_SUM_MAX;
+            let misses = unmet.into_iter().map(|(_, miss)| miss).collect();
             (is_near && cost > 0).then_some((cost + penalty, misses))
         }
     }
@@ -84,6 +88,18 @@ fn explain_unmet_condition(
 
     // A condition without a value requires only that the header is present.
     let wanted_text = wanted_text?;
+    explain_different_value(header, wanted, wanted_text, given, budget)
+}
+
+/// Returns how the message's value, `given`, differs from the binding's, and the cost. Returns
+/// `None` if the values match.
+fn explain_different_value(
+    header: Name,
+    wanted: Value<'_>,
+    wanted_text: String,
+    given: Value<'_>,
+    budget: &mut ComparisonBudget,
+) -> Option<(u32, Miss)> {
     if canonical_bytes(wanted, ValueSource::Binding) == canonical_bytes(given, ValueSource::Message)
         && !matches!(given, Value::Void)
     {

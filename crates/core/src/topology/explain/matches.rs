@@ -24,12 +24,12 @@ impl Topology {
         properties: &Properties<'_>,
         is_reached: impl Fn(QueueId) -> bool,
     ) -> Bindings {
-        let mut found = Bindings::default();
+        let mut bindings = Bindings::default();
         let Ok(trace) = self.trace_route(exchange, keys, properties) else {
-            return found;
+            return bindings;
         };
 
-        let was_chosen = |taken: &MatchedBinding| match &taken.to {
+        let was_chosen = |binding: &MatchedBinding| match &binding.to {
             Object::Queue(name) => self.queue(name.as_bytes()).is_some_and(&is_reached),
             Object::Exchange(_) => true,
         };
@@ -38,31 +38,31 @@ impl Topology {
                 .choice
                 .is_some_and(|choice| choice.by == ChosenBy::Chance);
             if !is_random {
-                found.omitted += visit.matched_count.saturating_sub(visit.matched.len());
+                bindings.omitted += visit.matched_count.saturating_sub(visit.matched.len());
             }
 
             let matched = visit
                 .matched
                 .into_iter()
-                .filter(|taken| !is_random || was_chosen(taken))
-                .map(|taken| (Some((taken.key, taken.arguments)), taken.to));
+                .filter(|binding| !is_random || was_chosen(binding))
+                .map(|binding| (Some((binding.key, binding.arguments)), binding.to));
             // An alternate exchange is listed like a binding without a key or arguments.
             let alternate = visit
                 .alternate
                 .filter(|alternate| alternate.is_taken)
                 .map(|alternate| (None, Object::Exchange(alternate.exchange)));
             for (condition, destination) in matched.chain(alternate) {
-                if found.listed.len() == BINDINGS_MAX {
-                    found.omitted += 1;
+                if bindings.listed.len() == BINDINGS_MAX {
+                    bindings.omitted += 1;
                     continue;
                 }
-                found.listed.push(Binding {
+                bindings.listed.push(Binding {
                     source: visit.exchange.clone(),
                     condition,
                     destination,
                 });
             }
         }
-        found
+        bindings
     }
 }

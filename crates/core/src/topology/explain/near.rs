@@ -2,7 +2,8 @@
 //!
 //! The topology may be behind a lock, so the bindings are copied in small batches (slices) and
 //! compared with the message between the reads. The default exchange has an *implicit binding* for
-//! each queue, whose key is the queue's name.
+//! each queue, whose key is the queue's name. A *slot* is the index of a binding or a queue in the
+//! topology's tables.
 
 use menzil_model::fact::Destination;
 use menzil_model::{ExchangeId, Name, Properties, Table};
@@ -19,10 +20,10 @@ use super::{MatchedBinding, Miss, NEAR_MISSES_MAX, Near, SLICE_ITEMS, TopologyRe
 /// A search among the bindings that an exchange had when the route was traced.
 pub(super) struct NearMissSearch {
     source: ExchangeId,
-    compared: Compared,
+    comparison: Comparison,
     /// The length of the exchange's list of bindings or, for the default exchange, of the table of
     /// nodes.
-    positions: usize,
+    position_count: usize,
     /// The number of bindings that had been created when the route was traced. Later bindings are
     /// skipped, because the trace cannot tell whether they match.
     bindings_created: u64,
@@ -30,7 +31,7 @@ pub(super) struct NearMissSearch {
 
 /// What is compared with the message.
 #[derive(Clone, Copy)]
-enum Compared {
+enum Comparison {
     QueueNames,
     BindingKeys { is_topic: bool },
     Headers { empty_matches_any: bool },
@@ -55,23 +56,23 @@ impl NearMissSearch {
     pub(super) fn for_exchange(topology: &Topology, exchange: &Exchange) -> Option<Self> {
         let source = exchange.definition.id;
         let node = topology.find_node(Destination::Exchange(source))?;
-        let mut positions = node.outgoing.len();
-        let compared = match exchange.index {
+        let mut position_count = node.outgoing.len();
+        let comparison = match exchange.index {
             BindingIndex::Default => {
-                positions = topology.nodes.slot_upper_bound();
-                Compared::QueueNames
+                position_count = topology.nodes.slot_upper_bound();
+                Comparison::QueueNames
             }
-            BindingIndex::Direct(_) => Compared::BindingKeys { is_topic: false },
-            BindingIndex::Topic(_) => Compared::BindingKeys { is_topic: true },
-            BindingIndex::Headers(_) => Compared::Headers {
+            BindingIndex::Direct(_) => Comparison::BindingKeys { is_topic: false },
+            BindingIndex::Topic(_) => Comparison::BindingKeys { is_topic: true },
+            BindingIndex::Headers(_) => Comparison::Headers {
                 empty_matches_any: empty_string_matches_any(&exchange.definition_with_policies()),
             },
             BindingIndex::Fanout(_) | BindingIndex::SingleDestination(_) => return None,
         };
         Some(Self {
             source,
-            compared,
-            positions,
+            comparison,
+            position_count,
             bindings_created: topology.bindings_created,
         })
     }
@@ -86,14 +87,15 @@ impl NearMissSearch {
         budget: &mut ComparisonBudget,
     ) -> Vec<Near> {
         let mut near: Vec<NearCandidate> = Vec::new();
-        for from in (0..self.positions).step_by(SLICE_ITEMS) {
+        for from in (0..self.position_count).step_by(SLICE_ITEMS) {
             if budget.is_exhausted() {
                 break;
             }
             for candidate in reader.read(|topology| self.copy_slice(topology, from)) {
-                // A binding that matched is not a near miss.
-                let position = matched.binary_search_by_key(&candidate.slot, |entry| entry.binding);
-                if position.is_err()
+                let has_matched = matched
+                    .binary_search_by_key(&candidate.slot, |entry| entry.binding)
+                    .is_ok();
+                if !has_matched
                     && let Some((cost, misses)) = self.compare(&candidate, keys, properties, budget)
                 {
                     near.push(NearCandidate {
@@ -124,8 +126,8 @@ impl NearMissSearch {
 
     /// Copies the bindings at up to `SLICE_ITEMS` positions, starting at `from`.
     fn copy_slice(&self, topology: &Topology, from: usize) -> Vec<Candidate> {
-        let positions = from..self.positions.min(from + SLICE_ITEMS);
-        if matches!(self.compared, Compared::QueueNames) {
+        let positions = from..self.position_count.min(from + SLICE_ITEMS);
+        if matches!(self.comparison, Comparison::QueueNames) {
             let queues = positions.filter_map(|slot| {
                 let node = topology.nodes.get(slot).filter(|node| !node.is_deleted)?;
                 let NodeRole::Queue(name) = &node.role else {
@@ -159,7 +161,7 @@ impl NearMissSearch {
     /// Whether the slot has an active binding that existed when the route was traced.
     fn existed_at_trace(&self, topology: &Topology, slot: usize) -> bool {
         topology.bindings.get(slot).is_some_and(|record| {
-            record.index.is_some() && record.creation_order < self.bindings_created
+            record.index_position.is_some() && record.creation_order < self.bindings_created
         })
     }
 
@@ -171,10 +173,10 @@ impl NearMissSearch {
         properties: &Properties<'_>,
         budget: &mut ComparisonBudget,
     ) -> Option<(u32, Vec<Miss>)> {
-        let is_topic = match self.compared {
-            Compared::QueueNames => false,
-            Compared::BindingKeys { is_topic } => is_topic,
-            Compared::Headers { empty_matches_any } => {
+        let is_topic = match self.comparison {
+            Comparison::QueueNames => false,
+            Comparison::BindingKeys { is_topic } => is_topic,
+            Comparison::Headers { empty_matches_any } => {
                 let criteria =
                     HeaderCriteria::from_arguments(&candidate.arguments, empty_matches_any);
                 return headers::find_near_miss(criteria, properties.header_fields(), budget);
@@ -190,12 +192,12 @@ impl NearMissSearch {
 
     /// Describes the candidate, if it still exists.
     fn describe(&self, topology: &Topology, candidate: Candidate) -> Option<MatchedBinding> {
-        if matches!(self.compared, Compared::QueueNames) {
+        if matches!(self.comparison, Comparison::QueueNames) {
             topology.queue(candidate.key.as_bytes())?;
             return Some(implicit_binding(candidate.key));
         }
-        let taken = topology.describe_binding(candidate.slot)?;
+        let binding = topology.describe_binding(candidate.slot)?;
         self.existed_at_trace(topology, candidate.slot)
-            .then_some(taken)
+            .then_some(binding)
     }
 }

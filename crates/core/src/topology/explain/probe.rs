@@ -25,15 +25,21 @@ pub struct Probe {
 
 impl Topology {
     /// Simulates routing a message with this routing key. The result leaves out queues and
-    /// exchanges whose names start with `ignored`. Returns `None` if the exchange does not exist.
-    pub fn probe(&self, exchange: &Name, key: &Name, ignored: Option<&str>) -> Option<Probe> {
+    /// exchanges whose names start with `ignored_prefix`. Returns `None` if the exchange does not
+    /// exist.
+    pub fn probe(
+        &self,
+        exchange: &Name,
+        key: &Name,
+        ignored_prefix: Option<&str>,
+    ) -> Option<Probe> {
         let mut targets = Targets::new();
         let from = self.exchange(exchange.as_bytes())?.id;
         let keys = RoutingKeys::one(key.as_bytes());
         let _routed = self.route(from, &keys, &Properties::default(), &mut targets);
 
         let is_included = |name: &Name| {
-            ignored.is_none_or(|prefix| !name.as_bytes().starts_with(prefix.as_bytes()))
+            ignored_prefix.is_none_or(|prefix| !name.as_bytes().starts_with(prefix.as_bytes()))
         };
         let is_routed = targets.queues().iter().any(|id| {
             let node = self.find_node(menzil_model::fact::Destination::Queue(*id));
@@ -69,7 +75,7 @@ impl Topology {
         let properties = Properties::default();
         let mut targets = Targets::new();
         let mut scratch = BindingMatchBuffers::default();
-        let mut found = Vec::new();
+        let mut binding_slots = Vec::new();
         // The message is routed only to learn which exchanges it visits.
         if let Some(from) = self.exchange(exchange.as_bytes()) {
             let _routed = self.route(from.id, &keys, &properties, &mut targets);
@@ -83,7 +89,7 @@ impl Topology {
                 visited.index,
                 BindingIndex::Direct(_) | BindingIndex::Topic(_)
             ) {
-                let add = |entry: IndexedBinding| found.push(entry.binding);
+                let add = |entry: IndexedBinding| binding_slots.push(entry.binding);
                 visited.index.for_each_match(
                     &keys,
                     &properties,
@@ -93,7 +99,7 @@ impl Topology {
                 );
             }
         }
-        found
+        binding_slots
             .into_iter()
             .filter_map(|slot| self.binding_view(slot))
             .take(count)

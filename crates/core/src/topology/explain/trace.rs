@@ -28,8 +28,7 @@ pub(super) struct RouteTrace {
 
 /// The visit of one exchange.
 pub(super) struct RouteTraceStep {
-    /// The exchange's slot.
-    node: usize,
+    exchange_slot: usize,
     /// The matching bindings, in ascending order of their slots.
     pub(super) matched_bindings: Vec<IndexedBinding>,
     /// Whether the exchange follows only one of the matching bindings, chosen at random.
@@ -51,7 +50,7 @@ struct Traversal<'a, 'k, 'p> {
     /// The slots in `to_visit`.
     seen: Set<usize>,
     /// The message's `x-delay`, in milliseconds.
-    delay: Option<u64>,
+    delay_ms: Option<u64>,
     trace: RouteTrace,
 }
 
@@ -70,13 +69,12 @@ impl RouteTrace {
         let certain = self.certain_exchanges();
         let mut queues = Vec::new();
         for step in &self.steps {
-            let by_chance = step.by_chance || !certain.contains(&step.node);
-            queues.extend(step.matched_bindings.iter().filter_map(
-                |entry| match entry.destination {
-                    Destination::Queue(id) => Some((id, by_chance)),
-                    Destination::Exchange(_) => None,
-                },
-            ));
+            let by_chance = step.by_chance || !certain.contains(&step.exchange_slot);
+            for binding in &step.matched_bindings {
+                if let Destination::Queue(id) = binding.destination {
+                    queues.push((id, by_chance));
+                }
+            }
         }
         // A route without a random choice sorts first, so it is the one that is kept for its queue.
         queues.sort_unstable();
@@ -86,11 +84,15 @@ impl RouteTrace {
 
     /// Returns the slots of the exchanges that the message reaches without a random choice.
     fn certain_exchanges(&self) -> Set<usize> {
-        let mut unreached: Map<_, _> = self.steps.iter().map(|step| (step.node, step)).collect();
+        let mut unreached: Map<_, _> = self
+            .steps
+            .iter()
+            .map(|step| (step.exchange_slot, step))
+            .collect();
         let mut pending = Vec::from_iter(self.steps.first());
         let mut certain = Set::default();
         while let Some(step) = pending.pop() {
-            if certain.insert(step.node) && !step.by_chance {
+            if certain.insert(step.exchange_slot) && !step.by_chance {
                 let next = step
                     .matched_bindings
                     .iter()
@@ -130,7 +132,7 @@ impl Topology {
                 was_delayed: false,
             }],
             seen: Set::from_iter([start]),
-            delay: message_delay_ms(properties),
+            delay_ms: message_delay_ms(properties),
             trace: RouteTrace {
                 steps: Vec::new(),
                 is_truncated: false,
@@ -178,14 +180,10 @@ impl Traversal<'_, '_, '_> {
     fn visit_exchange(&mut self, exchange: &Exchange, pending: PendingVisit) {
         let topology = self.topology;
         let definition = &exchange.definition;
-        let wait = self.wait_at(exchange, pending.was_delayed);
+        let wait = self.delay_at(exchange, pending.was_delayed);
         let was_delayed = pending.was_delayed || matches!(wait, Some(Wait::For(_)));
 
-        // As in real routing, a message stops at an exchange that is reserved for the broker, and
-        // at a federation exchange whose hop limit or loop check refuses it.
-        let is_stopped = exchange.is_broker_only
-            || (definition.kind == ExchangeKind::FederationUpstream
-                && !may_forward_message(&definition.arguments, self.properties));
+        let is_stopped = self.stops_at(exchange);
         let (matched, choice) = if is_stopped {
             (Vec::new(), None)
         } else {
@@ -200,22 +198,7 @@ impl Traversal<'_, '_, '_> {
             _ => None,
         };
 
-        for entry in &matched {
-            if matches!(entry.destination, Destination::Exchange(_)) {
-                self.schedule_visit(
-                    entry.node,
-                    Arrival::Exchange(definition.name.clone()),
-                    was_delayed,
-                );
-            }
-        }
-        if let Some(slot) = alternate {
-            self.schedule_visit(
-                slot,
-                Arrival::AlternateOf(definition.name.clone()),
-                was_delayed,
-            );
-        }
+        self.schedule_next_visits(&definition.name, &matched, alternate, was_delayed);
 
         let is_listed = self.trace.steps.len() < LISTED_MAX;
         self.trace.is_truncated |= !is_listed || matched.len() > LISTED_MAX;
@@ -236,7 +219,7 @@ impl Traversal<'_, '_, '_> {
             (visit, NearMissSearch::for_exchange(topology, exchange))
         });
         self.trace.steps.push(RouteTraceStep {
-            node: pending.slot,
+            exchange_slot: pending.slot,
             by_chance: is_random && matched.len() > 1,
             matched_bindings: matched,
             alternate,
@@ -244,15 +227,42 @@ impl Traversal<'_, '_, '_> {
         });
     }
 
+    /// As in real routing, a message stops at an exchange that is reserved for the broker, and at a
+    /// federation exchange whose hop limit or loop check refuses it.
+    fn stops_at(&self, exchange: &Exchange) -> bool {
+        let definition = &exchange.definition;
+        exchange.is_broker_only
+            || (definition.kind == ExchangeKind::FederationUpstream
+                && !may_forward_message(&definition.arguments, self.properties))
+    }
+
+    /// Schedules visits to the exchanges that `source` routes to.
+    fn schedule_next_visits(
+        &mut self,
+        source: &Name,
+        matched: &[IndexedBinding],
+        alternate: Option<usize>,
+        was_delayed: bool,
+    ) {
+        for entry in matched {
+            if matches!(entry.destination, Destination::Exchange(_)) {
+                self.schedule_visit(entry.node, Arrival::Exchange(source.clone()), was_delayed);
+            }
+        }
+        if let Some(slot) = alternate {
+            self.schedule_visit(slot, Arrival::AlternateOf(source.clone()), was_delayed);
+        }
+    }
+
     /// Returns whether the exchange delays the message, or `None` if it is not a delayed exchange.
-    fn wait_at(&self, exchange: &Exchange, was_delayed: bool) -> Option<Wait> {
+    fn delay_at(&self, exchange: &Exchange, was_delayed: bool) -> Option<Wait> {
         if !exchange.definition.delays() {
             return None;
         }
-        Some(match self.delay {
+        Some(match self.delay_ms {
             None => Wait::NotAsked,
             Some(_) if was_delayed => Wait::Before,
-            Some(delay) => Wait::For(delay),
+            Some(delay_ms) => Wait::For(delay_ms),
         })
     }
 

@@ -19,9 +19,9 @@ impl ComparisonBudget {
         self.0 == 0
     }
 
-    /// Deducts `pairs` comparisons. Returns false if the budget is exhausted.
-    pub(super) fn spend(&mut self, pairs: usize) -> bool {
-        let left = self.0.checked_sub(pairs as u64);
+    /// Deducts `count` comparisons. Returns false if the budget is exhausted.
+    pub(super) fn spend(&mut self, count: usize) -> bool {
+        let left = self.0.checked_sub(count as u64);
         self.0 = left.unwrap_or_default();
         left.is_some()
     }
@@ -56,7 +56,7 @@ enum WordKind {
 }
 
 impl WordKind {
-    fn of(word: &[u8], has_wildcards: bool) -> Self {
+    fn classify(word: &[u8], has_wildcards: bool) -> Self {
         match word {
             b"*" if has_wildcards => Self::OneWord,
             b"#" if has_wildcards => Self::AnyWords,
@@ -97,33 +97,37 @@ struct EditTable<'a> {
     key: &'a [&'a [u8]],
     /// The number of literal words in the pattern. At least one must remain after the edit, or
     /// every key would almost match.
-    literals: usize,
+    literal_count: usize,
     /// Cell `n` compares the pattern so far with the key's first `n` words.
     row: Vec<Cell>,
 }
 
 impl<'a> EditTable<'a> {
-    fn new(key: &'a [&'a [u8]], literals: usize) -> Self {
+    fn new(key: &'a [&'a [u8]], literal_count: usize) -> Self {
         let mut row = vec![Cell::default(); key.len() + 1];
         if let Some(empty_prefix) = row.first_mut() {
             empty_prefix.is_exact = true;
         }
-        Self { key, literals, row }
+        Self {
+            key,
+            literal_count,
+            row,
+        }
     }
 
-    /// Adds the edits that skip one extra word of the key before word `in_pattern` of the pattern.
-    fn add_extra_word_edits(&mut self, in_pattern: usize) {
-        if self.literals == 0 {
+    /// Adds the edits that skip one extra word of the key before the word at `pattern_index`.
+    fn add_extra_word_edits(&mut self, pattern_index: usize) {
+        if self.literal_count == 0 {
             return;
         }
-        for in_key in 0..self.key.len() {
-            if self.row.get(in_key).is_some_and(|cell| cell.is_exact)
-                && let Some(next) = self.row.get_mut(in_key + 1)
+        for key_index in 0..self.key.len() {
+            if self.row.get(key_index).is_some_and(|cell| cell.is_exact)
+                && let Some(next) = self.row.get_mut(key_index + 1)
             {
                 next.keep_if_cheaper(WordEdit {
                     cost: COST_EXTRA_WORD,
                     kind: WordEditKind::ExtraWord,
-                    place: Reverse((in_pattern, in_key)),
+                    place: Reverse((pattern_index, key_index)),
                 });
             }
         }
@@ -138,28 +142,28 @@ impl<'a> EditTable<'a> {
         }
     }
 
-    /// Advances past a literal word or `*`, which is word `in_pattern` of the pattern.
+    /// Advances past a literal word or `*`, which is word `pattern_index` of the pattern.
     fn advance_past_word(
         &mut self,
-        in_pattern: usize,
+        pattern_index: usize,
         word: &[u8],
         word_kind: WordKind,
         budget: &mut ComparisonBudget,
     ) {
         let (missing_cost, other_literals) = if word_kind == WordKind::Literal {
-            (COST_MISSING_LITERAL, self.literals - 1)
+            (COST_MISSING_LITERAL, self.literal_count - 1)
         } else {
-            (COST_MISSING_WILDCARD, self.literals)
+            (COST_MISSING_WILDCARD, self.literal_count)
         };
 
         let mut next_row = vec![Cell::default(); self.row.len()];
-        for (in_key, cell) in self.row.iter().enumerate() {
-            let place = Reverse((in_pattern, in_key));
+        for (key_index, cell) in self.row.iter().enumerate() {
+            let place = Reverse((pattern_index, key_index));
 
             // The key may be missing this word of the pattern.
             if cell.is_exact
                 && other_literals > 0
-                && let Some(next) = next_row.get_mut(in_key)
+                && let Some(next) = next_row.get_mut(key_index)
             {
                 next.keep_if_cheaper(WordEdit {
                     cost: missing_cost,
@@ -169,7 +173,8 @@ impl<'a> EditTable<'a> {
             }
 
             // The key's next word may match it, or stand in its place.
-            let (Some(&given), Some(next)) = (self.key.get(in_key), next_row.get_mut(in_key + 1))
+            let (Some(&given), Some(next)) =
+                (self.key.get(key_index), next_row.get_mut(key_index + 1))
             else {
                 continue;
             };
@@ -212,14 +217,14 @@ fn cheapest_edit(
     let count_of = |kind| {
         pattern
             .iter()
-            .filter(|word| WordKind::of(word, has_wildcards) == kind)
+            .filter(|word| WordKind::classify(word, has_wildcards) == kind)
             .count()
     };
 
     // One edit changes the number of words by at most one.
-    let hash_wildcards = count_of(WordKind::AnyWords);
-    let is_too_short = key.len() + 1 < pattern.len() - hash_wildcards;
-    let is_too_long = hash_wildcards == 0 && key.len() > pattern.len() + 1;
+    let multi_word_wildcards = count_of(WordKind::AnyWords);
+    let is_too_short = key.len() + 1 < pattern.len() - multi_word_wildcards;
+    let is_too_long = multi_word_wildcards == 0 && key.len() > pattern.len() + 1;
     if is_too_short || is_too_long {
         return None;
     }
@@ -228,13 +233,13 @@ fn cheapest_edit(
     }
 
     let mut table = EditTable::new(key, count_of(WordKind::Literal));
-    for (in_pattern, word) in pattern.iter().enumerate() {
-        table.add_extra_word_edits(in_pattern);
-        let kind = WordKind::of(word, has_wildcards);
+    for (pattern_index, word) in pattern.iter().enumerate() {
+        table.add_extra_word_edits(pattern_index);
+        let kind = WordKind::classify(word, has_wildcards);
         if kind == WordKind::AnyWords {
             table.advance_past_any_words();
         } else {
-            table.advance_past_word(in_pattern, word, kind, budget);
+            table.advance_past_word(pattern_index, word, kind, budget);
         }
     }
     table.add_extra_word_edits(pattern.len());
@@ -242,10 +247,10 @@ fn cheapest_edit(
 }
 
 fn describe_edit(edit: WordEdit, pattern: &[&[u8]], key: &[&[u8]]) -> Miss {
-    let Reverse((in_pattern, in_key)) = edit.place;
-    let wanted = Name::truncated_from(pattern.get(in_pattern).copied().unwrap_or_default());
-    let given = Name::truncated_from(key.get(in_key).copied().unwrap_or_default());
-    let place = in_key + 1;
+    let Reverse((pattern_index, key_index)) = edit.place;
+    let wanted = Name::truncated_from(pattern.get(pattern_index).copied().unwrap_or_default());
+    let given = Name::truncated_from(key.get(key_index).copied().unwrap_or_default());
+    let place = key_index + 1;
     match edit.kind {
         WordEditKind::Misspelt | WordEditKind::DifferentWord => Miss::Word {
             place,
@@ -257,9 +262,9 @@ fn describe_edit(edit: WordEdit, pattern: &[&[u8]], key: &[&[u8]]) -> Miss {
     }
 }
 
-/// Whether the key needs more than one edit to match. This rules out most keys without allocating:
-/// one edit cannot repair both the first and the last word, nor two words of keys that correspond
-/// word by word.
+/// Whether the key needs more than one edit to match. This check rules out most keys without
+/// allocating. If the key and the pattern correspond word by word, at most one word may differ.
+/// Otherwise, either their first words or their last words must match.
 fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
     let differs = |wanted: &[u8], given: &[u8]| wanted != given && !matches!(wanted, b"*" | b"#");
     let is_dot = |byte: &u8| *byte == b'.';
@@ -303,12 +308,12 @@ pub(super) fn typo_distance(
     right: &[u8],
     budget: &mut ComparisonBudget,
 ) -> Option<u32> {
-    let longer = left.len().max(right.len());
+    let longer_length = left.len().max(right.len());
     // A difference only in case counts as a single typo.
     if left.eq_ignore_ascii_case(right) {
         return Some(1);
     }
-    if longer > LETTERS_MAX || left.len().abs_diff(right.len()) > TYPOS_MAX as usize {
+    if longer_length > LETTERS_MAX || left.len().abs_diff(right.len()) > TYPOS_MAX as usize {
         return None;
     }
     if !budget.spend(left.len() * right.len()) {
@@ -317,7 +322,7 @@ pub(super) fn typo_distance(
 
     let distance = edit_distance(left, right);
     // More than one edit in three letters is a different word, not a typo.
-    (distance <= TYPOS_MAX && distance as usize * 3 <= longer).then_some(distance)
+    (distance <= TYPOS_MAX && distance as usize * 3 <= longer_length).then_some(distance)
 }
 
 /// Returns the optimal string alignment distance: the Levenshtein distance, with a swap of two
