@@ -57,13 +57,13 @@ pub(crate) fn start_frame(config: &SessionConfig, offers_import: bool) -> Vec<u8
 
     let properties = TableBuilder::new()
         .field("capabilities", Value::Table(capabilities.fields()))
-        .field("cluster_name", text(&config.cluster_name))
-        .field("copyright", text(&config.copyright))
-        .field("information", text(&config.information))
-        .field("platform", text(&config.platform))
-        .field("product", text(&config.product))
-        .field("product_version", text(env!("CARGO_PKG_VERSION")))
-        .field("version", text(&config.version))
+        .field("cluster_name", long_string(&config.cluster_name))
+        .field("copyright", long_string(&config.copyright))
+        .field("information", long_string(&config.information))
+        .field("platform", long_string(&config.platform))
+        .field("product", long_string(&config.product))
+        .field("product_version", long_string(env!("CARGO_PKG_VERSION")))
+        .field("version", long_string(&config.version))
         .build();
     let names: Vec<&str> = config
         .mechanisms
@@ -83,7 +83,7 @@ pub(crate) fn start_frame(config: &SessionConfig, offers_import: bool) -> Vec<u8
     out
 }
 
-fn text(text: &str) -> Value<'_> {
+fn long_string(text: &str) -> Value<'_> {
     Value::LongString(text.as_bytes())
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
     let vhost = vhost.as_bytes();
     let user = user.as_bytes();
     // Shovels and federation links of released brokers depend on the wording "refused for user".
-    let access = [
+    let access_refused = [
         b"access to vhost '",
         vhost,
         b"' refused for user '",
@@ -165,35 +165,27 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
         b"'",
     ]
     .concat();
-    let (code, text) = match error {
-        OpenError::NotFound => (Code::NotAllowed, [b"vhost ", vhost, b" not found"].concat()),
-        OpenError::Refused => (Code::NotAllowed, access),
-        OpenError::Down => (
-            Code::InternalError,
-            [&access, &b": vhost '"[..], vhost, b"' is down"].concat(),
-        ),
-        OpenError::VhostLimit(limit) => (
-            Code::NotAllowed,
-            [
-                &access[..],
-                format!(": connection limit ({limit}) is reached").as_bytes(),
-            ]
-            .concat(),
-        ),
-        OpenError::UserLimit(limit) => (
-            Code::NotAllowed,
-            [
-                // Released brokers depend on the wording "refused for user" here too.
-                b"connection refused for user '",
-                user,
-                format!("': user connection limit ({limit}) is reached").as_bytes(),
-            ]
-            .concat(),
-        ),
-        OpenError::NodeLimit(limit) => (
-            Code::NotAllowed,
-            format!("connection refused: node connection limit ({limit}) is reached").into_bytes(),
-        ),
+    let text = match error {
+        OpenError::NotFound => [b"vhost ", vhost, b" not found"].concat(),
+        OpenError::Refused => access_refused,
+        OpenError::Down => [&access_refused, &b": vhost '"[..], vhost, b"' is down"].concat(),
+        OpenError::VhostLimit(limit) => {
+            let reason = format!(": connection limit ({limit}) is reached");
+            [&access_refused[..], reason.as_bytes()].concat()
+        }
+        OpenError::UserLimit(limit) => {
+            let reason = format!("': user connection limit ({limit}) is reached");
+            // Released brokers depend on the wording "refused for user" here too.
+            [b"connection refused for user '", user, reason.as_bytes()].concat()
+        }
+        OpenError::NodeLimit(limit) => {
+            format!("connection refused: node connection limit ({limit}) is reached").into_bytes()
+        }
+    };
+    let code = if error == OpenError::Down {
+        Code::InternalError
+    } else {
+        Code::NotAllowed
     };
     Violation::new(code, text)
 }

@@ -57,7 +57,7 @@ pub struct Inbound {
     vhost: Name,
     channels: ChannelMap<ChannelState>,
     /// The total size of all partially received messages.
-    assembling: u64,
+    assembling_bytes: u64,
     /// The number of publishes until the sink next gets routing keys to prefetch into the CPU
     /// cache.
     publishes_until_hint: usize,
@@ -141,7 +141,7 @@ impl Inbound {
             user: Name::empty(),
             vhost: Name::empty(),
             channels: ChannelMap::default(),
-            assembling: 0,
+            assembling_bytes: 0,
             publishes_until_hint: 0,
             now_ms,
             last_received_ms: now_ms,
@@ -181,30 +181,14 @@ impl Inbound {
         if !bytes.is_empty() {
             self.last_received_ms = now_ms;
         }
-        let mut rest = bytes;
+
         let mut buffered = std::mem::take(&mut self.buffered);
-        while !buffered.is_empty() {
-            let used = self.consume(&buffered, entropy, out);
-            buffered.drain(..used);
-            if buffered.is_empty() || !self.wants_bytes() {
-                break;
-            }
-            // The buffer starts with an incomplete frame or protocol header: complete it and retry.
-            let missing = self
-                .next_frame_bytes(&buffered)
-                .saturating_sub(buffered.len());
-            let (taken, left) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
-            if taken.is_empty() {
-                break;
-            }
-            buffered.extend_from_slice(taken);
-            rest = left;
-        }
+        let mut rest = self.consume_buffered(&mut buffered, bytes, entropy, out);
 
         // The remaining bytes start at a frame boundary, so they are parsed without being copied.
         if buffered.is_empty() && !rest.is_empty() {
-            let used = self.consume(rest, entropy, out);
-            rest = rest.get(used..).unwrap_or_default();
+            let consumed = self.consume(rest, entropy, out);
+            rest = rest.get(consumed..).unwrap_or_default();
         }
         buffered.extend_from_slice(rest);
         if self.is_blocked {
@@ -219,6 +203,35 @@ impl Inbound {
         }
     }
 
+    /// Processes the buffered input, and completes its last frame from `input`. Returns the part of
+    /// `input` that was not needed for that.
+    fn consume_buffered<'a>(
+        &mut self,
+        buffered: &mut Vec<u8>,
+        mut input: &'a [u8],
+        entropy: &mut dyn FnMut() -> u128,
+        out: &mut dyn Sink,
+    ) -> &'a [u8] {
+        while !buffered.is_empty() {
+            let consumed = self.consume(buffered, entropy, out);
+            buffered.drain(..consumed);
+            if buffered.is_empty() || !self.wants_bytes() {
+                break;
+            }
+            // The buffer starts with an incomplete frame or protocol header: complete it and retry.
+            let missing = self
+                .next_frame_bytes(buffered)
+                .saturating_sub(buffered.len());
+            let (taken, rest) = input.split_at_checked(missing).unwrap_or((input, &[]));
+            if taken.is_empty() {
+                break;
+            }
+            buffered.extend_from_slice(taken);
+            input = rest;
+        }
+        input
+    }
+
     /// Processes the complete frames at the start of the input. Returns the bytes consumed.
     fn consume(
         &mut self,
@@ -226,8 +239,8 @@ impl Inbound {
         entropy: &mut dyn FnMut() -> u128,
         out: &mut dyn Sink,
     ) -> usize {
-        let mut used = 0;
-        while let Some(rest) = input.get(used..).filter(|rest| !rest.is_empty()) {
+        let mut consumed = 0;
+        while let Some(rest) = input.get(consumed..).filter(|rest| !rest.is_empty()) {
             if self.is_paused() {
                 break;
             }
@@ -247,9 +260,9 @@ impl Inbound {
             if length == 0 {
                 break;
             }
-            used += length;
+            consumed += length;
         }
-        used
+        consumed
     }
 
     /// Returns the size of the first frame or protocol header, or the number of bytes needed to
@@ -293,7 +306,7 @@ impl Inbound {
         match frame::split(input, self.frame_bytes_max) {
             Split::Incomplete(_) => 0,
             Split::Whole(frame, length) => {
-                if let Err(violation) = self.frame(frame, entropy, out) {
+                if let Err(violation) = self.dispatch_frame(frame, entropy, out) {
                     self.close_with_error(violation, out);
                 }
                 length
@@ -321,7 +334,7 @@ impl Inbound {
     }
 
     /// Dispatches a frame to the connection if it is on channel 0, and otherwise to its channel.
-    fn frame(
+    fn dispatch_frame(
         &mut self,
         frame: Frame<'_>,
         entropy: &mut dyn FnMut() -> u128,
@@ -399,8 +412,10 @@ impl Inbound {
     /// Returns the time at which to call [`Inbound::timeout`].
     pub fn deadline(&self) -> Option<u64> {
         match (self.phase_deadline_ms, self.heartbeat_deadline_ms()) {
-            (Some(phase_deadline), Some(idle_deadline)) => Some(phase_deadline.min(idle_deadline)),
-            (phase_deadline, idle_deadline) => phase_deadline.or(idle_deadline),
+            (Some(phase_deadline), Some(heartbeat_deadline)) => {
+                Some(phase_deadline.min(heartbeat_deadline))
+            }
+            (phase_deadline, heartbeat_deadline) => phase_deadline.or(heartbeat_deadline),
         }
     }
 
@@ -419,7 +434,10 @@ impl Inbound {
             // An idle connection keeps no buffer.
             self.buffered = Vec::new();
         }
-        if self.phase_deadline_ms.is_some_and(|until| now_ms >= until) {
+        if self
+            .phase_deadline_ms
+            .is_some_and(|deadline| now_ms >= deadline)
+        {
             let phase = std::mem::replace(&mut self.phase, Phase::Ended);
             let reason = phase
                 .close_reason()
@@ -427,7 +445,7 @@ impl Inbound {
             self.close_socket(reason, out);
         } else if self
             .heartbeat_deadline_ms()
-            .is_some_and(|until| now_ms >= until)
+            .is_some_and(|deadline| now_ms >= deadline)
         {
             self.close_socket(CloseReason::HeartbeatTimeout, out);
         }
@@ -491,7 +509,7 @@ impl Inbound {
 
     /// Returns the memory used by partially received messages: bodies, properties and overhead.
     pub fn assembling_bytes(&self) -> u64 {
-        self.assembling
+        self.assembling_bytes
     }
 
     /// Returns the size of the buffered input that has not been processed yet.
@@ -507,8 +525,8 @@ impl Inbound {
         let states = self.channels.values().map(ChannelState::memory_bytes);
         let used_bytes: Vec<u64> = states.filter(|bytes| *bytes > 0).collect();
         let total: u64 = used_bytes.iter().sum();
-        assert_eq!(self.assembling, total, "bytes under assembly");
-        assert!(self.assembling <= self.assembling_bytes_max() || used_bytes.len() == 1);
+        assert_eq!(self.assembling_bytes, total, "bytes under assembly");
+        assert!(self.assembling_bytes <= self.assembling_bytes_max() || used_bytes.len() == 1);
         let max = self.frame_bytes_max as usize + FRAME_OVERHEAD_BYTES;
         assert!(
             self.is_paused() || self.buffered.len() < max,

@@ -11,7 +11,7 @@
 //!    the session's own output to [`Outbound::send`].
 //! 3. Call [`Outbound::flush`], write the slices from [`Outbound::transmit`], and report the bytes
 //!    written to [`Outbound::advance`].
-//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::release_committed`] and
+//! 4. When the journal has committed [`Outbound::waits_for`], call [`Outbound::committed`] and
 //!    repeat step 3.
 //! 5. Call [`Inbound::timeout`] at [`Inbound::deadline`], and [`Outbound::heartbeat`] at
 //!    [`Outbound::heartbeat_due`].

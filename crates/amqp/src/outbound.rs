@@ -3,7 +3,7 @@
 //! Tasks of other connections add deliveries, so this half is behind the driver's lock and shares
 //! no state with [`crate::Inbound`]. It uses no sockets or clocks. An output is sent only after its
 //! journal index is committed, and each channel's outputs keep the order in which the core produced
-//! them.
+//! them. An output *bypasses* its channel's buffer if it can be encoded at once.
 //!
 //! An *effect* is a result of the core, the state machine of exchanges and queues. Its `after`
 //! value is the journal index that must be committed before it is sent; 0 needs no commit. The
@@ -16,6 +16,7 @@ mod confirms;
 mod encode;
 mod suspend;
 mod template;
+mod write;
 
 use std::io::IoSlice;
 
@@ -24,22 +25,19 @@ use menzil_core::{
     credit_bytes,
 };
 use menzil_model::wire::Writer;
-use menzil_model::{ChannelId, DeliveryTag, Message, Name};
+use menzil_model::{ChannelId, DeliveryTag, Name};
 
 use self::channel_buffer::{ChannelBuffer, PendingOutput};
-use self::confirms::ConfirmFrame;
 use self::template::{Content, CopyLimits};
+use self::write::write_confirm;
 use crate::action::Outgoing;
 use crate::channel_map::ChannelMap;
 use crate::frame::{FRAME_BYTES_MIN, FRAME_OVERHEAD_BYTES, HEARTBEAT_FRAME};
 use crate::handshake::PROTOCOL_HEADER;
 use crate::method::MethodId;
-use crate::methods::{
-    BasicAck, BasicCancel, BasicDeliver, BasicGetOk, BasicNack, BasicReturn, ChannelCloseOk,
-    ConnectionBlocked, ConnectionOpenOk, ConnectionUnblocked, Method,
-};
+use crate::methods::{ConnectionBlocked, ConnectionOpenOk, ConnectionUnblocked, Method};
 use crate::refusal;
-use crate::violation::{Code, Violation};
+use crate::violation::Violation;
 
 /// The outbound half of one connection.
 #[derive(Debug)]
@@ -104,7 +102,9 @@ impl Outbound {
     /// Handles an effect addressed to this connection.
     pub fn handle(&mut self, effect: Effect) {
         match effect {
-            Effect::Channel { to, after, output } => self.channel_output(to.channel, after, output),
+            Effect::Channel { to, after, output } => {
+                self.handle_channel_output(to.channel, after, output);
+            }
             Effect::Connection {
                 after,
                 output: ConnectionOutput::Closed,
@@ -135,7 +135,7 @@ impl Outbound {
             self.outbox.mark(start, delivery.credit_bytes());
             return;
         }
-        self.channel_output(delivery.to.channel, delivery.after, delivery.output());
+        self.handle_channel_output(delivery.to.channel, delivery.after, delivery.output());
     }
 
     /// Like [`Outbound::deliver`] for each delivery of a *run*, which is a batch of consecutive
@@ -177,8 +177,15 @@ impl Outbound {
                     break;
                 }
                 let tag = DeliveryTag(run.first_tag.0 + count as u64);
-                // The `redelivered` flag is false for all deliveries of a run.
-                template.write_parts(run.to.channel, run.consumer_tag, tag, false, &content, out);
+                let redelivered = false;
+                template.write_parts(
+                    run.to.channel,
+                    run.consumer_tag,
+                    tag,
+                    redelivered,
+                    &content,
+                    out,
+                );
                 count += 1;
                 credit += credit_bytes(message);
             }
@@ -225,7 +232,7 @@ impl Outbound {
 
     /// Encodes or buffers an output of the core that is addressed to a channel.
     #[inline]
-    fn channel_output(&mut self, channel: ChannelId, after: u64, output: Output) {
+    fn handle_channel_output(&mut self, channel: ChannelId, after: u64, output: Output) {
         if self.is_closed_or_failed() {
             self.drop_output(&output);
             return;
@@ -273,7 +280,7 @@ impl Outbound {
                 self.push_item(channel, 0, PendingOutput::Frame(frame));
             }
             Outgoing::ChannelCloseOk { channel } => {
-                self.push_item(channel, 0, PendingOutput::CloseOk)
+                self.push_item(channel, 0, PendingOutput::CloseOk);
             }
             Outgoing::ChannelException { channel, violation } => {
                 self.push_item(channel, 0, PendingOutput::Close(violation));
@@ -330,7 +337,7 @@ impl Outbound {
 
     /// Returns the lowest journal index that pending output is waiting for.
     pub fn waits_for(&self) -> Option<u64> {
-        let close_state = match self.close_state {
+        let close_index = match self.close_state {
             CloseState::AwaitingCommit(after, _) => (after > self.committed).then_some(after),
             CloseState::Open | CloseState::Exception(_) | CloseState::Sent => None,
         };
@@ -338,7 +345,7 @@ impl Outbound {
             .iter()
             .filter_map(|pending| self.buffers.get(*pending))
             .filter_map(|buffer| buffer.waits_for(self.committed))
-            .chain(close_state)
+            .chain(close_index)
             .min()
     }
 
@@ -461,8 +468,8 @@ impl Outbound {
         let Some(buffer) = self.buffers.get_or_insert_default(channel) else {
             return;
         };
-        if let Some(item) = buffer.push(after, item) {
-            self.drop_item(&item);
+        if let Some(rejected) = buffer.push(after, item) {
+            self.drop_item(&rejected);
             return;
         }
         self.release(channel);
@@ -510,128 +517,6 @@ impl Outbound {
         }
     }
 
-    fn write_item(&mut self, channel: ChannelId, item: &PendingOutput) {
-        match item {
-            PendingOutput::Output(output) => self.write_output(channel, output),
-            PendingOutput::Frame(frame) => self.outbox.write(|out| out.put(frame)),
-            PendingOutput::CloseOk => {
-                let close_ok = Method::ChannelCloseOk(ChannelCloseOk {});
-                encode::write_method(&mut self.outbox, channel.number(), &close_ok);
-            }
-            PendingOutput::Close(violation) if violation.code.is_hard() => {
-                // A hard error closes the connection. Its index is already committed, so it waits
-                // only for the output of other channels.
-                self.close_state = CloseState::AwaitingCommit(0, Some(violation.clone()));
-            }
-            PendingOutput::Close(violation) => self
-                .outbox
-                .write(|out| violation.write_channel_close(channel.number(), out)),
-        }
-    }
-
-    #[inline]
-    fn write_output(&mut self, channel: ChannelId, output: &Output) {
-        match output {
-            Output::Reply(reply) => encode::write_reply(&mut self.outbox, channel.number(), reply),
-            Output::Deliver {
-                consumer_tag,
-                delivery_tag,
-                redelivered,
-                properties,
-                message,
-            } => {
-                let start = self.outbox.end();
-                let method = Method::BasicDeliver(BasicDeliver {
-                    consumer_tag: consumer_tag.as_bytes(),
-                    delivery_tag: delivery_tag.0,
-                    redelivered: *redelivered,
-                    exchange: message.exchange(),
-                    routing_key: message.routing_key(),
-                });
-                if self.write_content(channel, &method, message, properties.as_deref()) {
-                    self.outbox.mark(start, credit_bytes(message));
-                } else {
-                    self.drop_output(output);
-                }
-            }
-            Output::GetOk {
-                delivery_tag,
-                redelivered,
-                message_count,
-                properties,
-                message,
-            } => {
-                let start = self.outbox.end();
-                let method = Method::BasicGetOk(BasicGetOk {
-                    delivery_tag: delivery_tag.0,
-                    redelivered: *redelivered,
-                    exchange: message.exchange(),
-                    routing_key: message.routing_key(),
-                    message_count: *message_count,
-                });
-                if self.write_content(channel, &method, message, properties.as_deref()) {
-                    self.outbox.mark(start, credit_bytes(message));
-                } else {
-                    self.drop_output(output);
-                }
-            }
-            Output::Return { message } => {
-                let method = Method::BasicReturn(BasicReturn {
-                    reply_code: Code::NoRoute.number(),
-                    reply_text: Code::NoRoute.name().as_bytes(),
-                    exchange: message.exchange(),
-                    routing_key: message.routing_key(),
-                });
-                self.write_content(channel, &method, message, None);
-            }
-            Output::Cancelled { consumer_tag } => {
-                let method = Method::BasicCancel(BasicCancel {
-                    consumer_tag: consumer_tag.as_bytes(),
-                    nowait: true,
-                });
-                encode::write_method(&mut self.outbox, channel.number(), &method);
-            }
-            // `channel_output` handles confirms and refusals. Link outputs belong to AMQP 1.0.
-            Output::Confirm { .. } | Output::Refused { .. } | Output::Link(_) => {}
-        }
-    }
-
-    /// Encodes a method and its content. Returns false if the content header exceeds a frame.
-    fn write_content<'a>(
-        &mut self,
-        channel: ChannelId,
-        method: &Method<'_>,
-        message: &'a Message,
-        properties: Option<&'a [u8]>,
-    ) -> bool {
-        let max = self.frame_bytes_max as usize;
-        // Omit the headers that the broker added if they would not fit in the frame.
-        let properties = match properties.map(property_list) {
-            Some(list) if encode::header_frame_bytes(list) <= max => list,
-            _ => property_list(message.properties()),
-        };
-        let header = encode::header_frame_bytes(properties);
-        if header > max {
-            let text = format!(
-                "content header of {header} bytes does not fit into the negotiated frame_max \
-                 ({max}): negotiate a larger one"
-            );
-            self.failure = Some(Violation::new(Code::FrameError, text).by(method.id()));
-            return false;
-        }
-
-        encode::write_method(&mut self.outbox, channel.number(), method);
-        let payload_max = max - FRAME_OVERHEAD_BYTES;
-        encode::write_content(
-            &mut self.outbox,
-            channel.number(),
-            message,
-            properties,
-            payload_max,
-        );
-        true
-    }
-
     fn drop_item(&mut self, item: &PendingOutput) {
         if let PendingOutput::Output(output) = item {
             self.drop_output(output);
@@ -652,22 +537,4 @@ impl Outbound {
 fn property_list(stored: &[u8]) -> &[u8] {
     let (_, list) = menzil_model::Properties::split(stored);
     list
-}
-
-fn write_confirm(outbox: &mut Outbox, channel: ChannelId, frame: ConfirmFrame) {
-    let delivery_tag = frame.sequence;
-    let multiple = frame.multiple;
-    let method = if frame.is_ack {
-        Method::BasicAck(BasicAck {
-            delivery_tag,
-            multiple,
-        })
-    } else {
-        Method::BasicNack(BasicNack {
-            delivery_tag,
-            multiple,
-            requeue: false,
-        })
-    };
-    encode::write_method(outbox, channel.number(), &method);
 }

@@ -34,114 +34,116 @@ impl PublishFields {
 /// A message whose body is not complete.
 #[derive(Debug)]
 pub(super) struct PartialMessage {
-    head: PublishFields,
+    fields: PublishFields,
     properties: Bytes,
     /// Bytes of the body that are still to come.
-    missing: u64,
-    /// The completed chunks of the body.
-    parts: Vec<Bytes>,
+    missing_bytes: u64,
+    /// The chunks of the body that have reached their final size.
+    full_chunks: Vec<Bytes>,
     /// The chunk that is being filled.
-    part: Vec<u8>,
+    chunk: Vec<u8>,
     chunk_bytes: usize,
     /// The number of body bytes received so far.
-    received: u64,
+    received_bytes: u64,
 }
 
 impl PartialMessage {
     /// Starts a message with a body of `body_bytes` bytes.
     pub(super) fn new(
-        head: PublishFields,
+        fields: PublishFields,
         properties: Bytes,
         body_bytes: u64,
         chunk_bytes: usize,
     ) -> Self {
         Self {
-            head,
+            fields,
             properties,
-            missing: body_bytes,
-            parts: Vec::new(),
-            part: Vec::new(),
+            missing_bytes: body_bytes,
+            full_chunks: Vec::new(),
+            chunk: Vec::new(),
             chunk_bytes: chunk_bytes.max(1),
-            received: 0,
+            received_bytes: 0,
         }
     }
 
     /// Returns the memory used: the body so far, the properties and a fixed overhead.
     pub(super) fn memory_bytes(&self) -> u64 {
-        OVERHEAD_BYTES + self.properties.len() as u64 + self.received
+        OVERHEAD_BYTES + self.properties.len() as u64 + self.received_bytes
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.missing == 0
+        self.missing_bytes == 0
     }
 
     /// Appends the payload of a body frame. Returns false if it exceeds the announced size.
     #[must_use]
     pub(super) fn append(&mut self, payload: &[u8]) -> bool {
         let length = payload.len() as u64;
-        let Some(missing) = self.missing.checked_sub(length) else {
+        let Some(missing_bytes) = self.missing_bytes.checked_sub(length) else {
             return false;
         };
-        let is_whole_body = self.received == 0 && missing == 0 && payload.len() <= self.chunk_bytes;
+        let is_whole_body =
+            self.received_bytes == 0 && missing_bytes == 0 && payload.len() <= self.chunk_bytes;
         if is_whole_body && !payload.is_empty() {
-            self.parts = vec![Bytes::copy_from_slice(payload)];
+            self.full_chunks = vec![Bytes::copy_from_slice(payload)];
         } else {
-            self.fill(payload);
+            self.copy_into_chunks(payload);
         }
-        self.missing = missing;
-        self.received += length;
+        self.missing_bytes = missing_bytes;
+        self.received_bytes += length;
         true
     }
 
     /// Copies the payload into chunks of exactly `chunk_bytes`; the last chunk may be shorter.
-    fn fill(&mut self, mut payload: &[u8]) {
-        let mut missing = self.missing;
+    fn copy_into_chunks(&mut self, mut payload: &[u8]) {
+        let mut missing_bytes = self.missing_bytes;
         while !payload.is_empty() {
             // The final size of this chunk is a full chunk or the rest of the body, whichever is
             // less.
-            let part_bytes_max = usize::try_from(self.part.len() as u64 + missing)
+            let final_chunk_bytes = usize::try_from(self.chunk.len() as u64 + missing_bytes)
                 .unwrap_or(usize::MAX)
                 .min(self.chunk_bytes);
-            let free_bytes = part_bytes_max - self.part.len();
+            let free_bytes = final_chunk_bytes - self.chunk.len();
             let (taken, rest) = payload
                 .split_at_checked(free_bytes)
                 .unwrap_or((payload, &[]));
-            self.grow(taken.len(), part_bytes_max);
-            self.part.extend_from_slice(taken);
-            missing -= taken.len() as u64;
+            self.grow_chunk(taken.len(), final_chunk_bytes);
+            self.chunk.extend_from_slice(taken);
+            missing_bytes -= taken.len() as u64;
             payload = rest;
-            if self.part.len() == part_bytes_max {
-                self.parts.push(Bytes::from(std::mem::take(&mut self.part)));
+            if self.chunk.len() == final_chunk_bytes {
+                self.full_chunks
+                    .push(Bytes::from(std::mem::take(&mut self.chunk)));
             }
         }
     }
 
     /// Grows the chunk in steps, so that an announced size alone allocates no memory.
-    fn grow(&mut self, more: usize, part_bytes_max: usize) {
-        let needed = self.part.len() + more;
-        if needed > self.part.capacity() {
-            let capacity = needed.saturating_mul(GROWTH_FACTOR).min(part_bytes_max);
-            self.part.reserve_exact(capacity - self.part.len());
+    fn grow_chunk(&mut self, additional_bytes: usize, final_chunk_bytes: usize) {
+        let needed = self.chunk.len() + additional_bytes;
+        if needed > self.chunk.capacity() {
+            let capacity = needed.saturating_mul(GROWTH_FACTOR).min(final_chunk_bytes);
+            self.chunk.reserve_exact(capacity - self.chunk.len());
         }
     }
 
     /// Encodes the received part of the message as frames again, so that another node can continue
     /// to assemble it.
     pub(super) fn write_frames(&self, channel: u16, payload_max: usize, out: &mut Vec<u8>) {
-        self.head.write_frame(channel, out);
+        self.fields.write_frame(channel, out);
         write_frame(out, HEADER, channel, |out| {
             out.put_u16(BasicPublish::ID.class);
-            // This is the weight field, which is always 0.
-            out.put_u16(0);
-            out.put_u64(self.received + self.missing);
+            let weight = 0;
+            out.put_u16(weight);
+            out.put_u64(self.received_bytes + self.missing_bytes);
             out.put(&self.properties);
         });
-        let parts = self
-            .parts
+        let chunks = self
+            .full_chunks
             .iter()
             .map(Bytes::as_ref)
-            .chain([self.part.as_slice()]);
-        for payload in parts.flat_map(|part| part.chunks(payload_max)) {
+            .chain([self.chunk.as_slice()]);
+        for payload in chunks.flat_map(|chunk| chunk.chunks(payload_max)) {
             write_frame(out, BODY, channel, |out| out.put(payload));
         }
     }
@@ -149,31 +151,32 @@ impl PartialMessage {
     /// Returns the complete message.
     pub(super) fn finish(self) -> Publish {
         Publish {
-            exchange: self.head.exchange,
-            routing_key: self.head.routing_key,
-            mandatory: self.head.mandatory,
+            exchange: self.fields.exchange,
+            routing_key: self.fields.routing_key,
+            mandatory: self.fields.mandatory,
             properties: self.properties,
-            body: self.parts,
+            body: self.full_chunks,
         }
     }
 }
 
 impl From<Publish> for PartialMessage {
     fn from(publish: Publish) -> Self {
-        let head = PublishFields {
+        let fields = PublishFields {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
             mandatory: publish.mandatory,
         };
         // The message is complete, so no bytes are missing and the chunk size is unused.
         Self {
-            received: publish.body.iter().map(|part| part.len() as u64).sum(),
-            parts: publish.body,
-            ..Self::new(head, publish.properties, 0, 0)
+            received_bytes: publish.body.iter().map(|chunk| chunk.len() as u64).sum(),
+            full_chunks: publish.body,
+            ..Self::new(fields, publish.properties, 0, 0)
         }
     }
 }
 
+/// A chunk that must grow reserves this multiple of the bytes that it needs.
 const GROWTH_FACTOR: usize = 4;
 
 /// The approximate fixed memory overhead of a partially received message.
@@ -184,13 +187,13 @@ mod tests {
     use super::*;
 
     fn assemble(body: &[u8], frame: usize, chunk_bytes: usize) -> Vec<Bytes> {
-        let head = PublishFields {
+        let fields = PublishFields {
             exchange: Name::empty(),
             routing_key: Name::from("q"),
             mandatory: false,
         };
         let size = body.len() as u64;
-        let mut assembly = PartialMessage::new(head, Bytes::new(), size, chunk_bytes);
+        let mut assembly = PartialMessage::new(fields, Bytes::new(), size, chunk_bytes);
         for payload in body.chunks(frame) {
             assert!(!assembly.is_complete());
             assert!(assembly.append(payload));

@@ -77,8 +77,8 @@ impl ChannelState {
         if let Self::Open(open) = self {
             match &open.expected {
                 ExpectedFrame::Method => {}
-                ExpectedFrame::Header(head) => head.write_frame(channel, out),
-                ExpectedFrame::Body(assembly) => assembly.write_frames(channel, payload_max, out),
+                ExpectedFrame::Header(fields) => fields.write_frame(channel, out),
+                ExpectedFrame::Body(message) => message.write_frames(channel, payload_max, out),
             }
         }
     }
@@ -87,7 +87,7 @@ impl ChannelState {
     pub(super) fn memory_bytes(&self) -> u64 {
         match self {
             Self::Open(channel) => match &channel.expected {
-                ExpectedFrame::Body(assembly) => assembly.memory_bytes(),
+                ExpectedFrame::Body(message) => message.memory_bytes(),
                 ExpectedFrame::Method | ExpectedFrame::Header(_) => 0,
             },
             Self::ClosedByClient | Self::Closing => 0,
@@ -105,15 +105,15 @@ impl Inbound {
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
         match frame.kind {
-            METHOD => self.channel_method(channel, frame, entropy, out),
-            HEADER => self.channel_header(channel, frame, out),
-            BODY => self.channel_body(channel, frame.payload, out),
+            METHOD => self.handle_method_frame(channel, frame, entropy, out),
+            HEADER => self.handle_header_frame(channel, frame, out),
+            BODY => self.handle_body_frame(channel, frame.payload, out),
             HEARTBEAT if frame.payload.is_empty() => Err(unexpected_frame(frame)),
             _ => Err(unknown_frame(frame)),
         }
     }
 
-    fn channel_method(
+    fn handle_method_frame(
         &mut self,
         channel: ChannelId,
         frame: Frame<'_>,
@@ -122,29 +122,29 @@ impl Inbound {
     ) -> Result<(), Violation> {
         let (id, fields) = split_method_id(frame)?;
         match self.channels.get_mut(channel) {
-            None => self.first_method(channel, id, fields, out),
+            None => self.open_channel(channel, id, fields, out),
             Some(ChannelState::ClosedByClient) if id == ChannelOpen::ID => {
-                self.first_method(channel, id, fields, out)
+                self.open_channel(channel, id, fields, out)
             }
             Some(ChannelState::ClosedByClient) => Ok(()),
-            Some(ChannelState::Closing) => self.method_while_closing(channel, id, out),
+            Some(ChannelState::Closing) => self.handle_method_while_closing(channel, id, out),
             Some(ChannelState::Open(open)) => {
                 match open.expected {
                     ExpectedFrame::Method => {}
-                    ExpectedFrame::Header(_) => return Err(expected_header()),
-                    ExpectedFrame::Body(_) => return Err(expected_body()),
+                    ExpectedFrame::Header(_) => return Err(expected_header_error()),
+                    ExpectedFrame::Body(_) => return Err(expected_body_error()),
                 }
                 let method = decode(id, fields)?;
                 if let Method::BasicPublish(publish) = method {
-                    return open.publish(publish);
+                    return open.start_publish(publish);
                 }
-                self.method_while_open(channel, method, entropy, out)
+                self.handle_method_while_open(channel, method, entropy, out)
             }
         }
     }
 
     /// Handles the first method on a channel number, which must be `channel.open`.
-    fn first_method(
+    fn open_channel(
         &mut self,
         channel: ChannelId,
         id: MethodId,
@@ -178,7 +178,7 @@ impl Inbound {
         Err(Violation::new(Code::NotAllowed, text))
     }
 
-    fn method_while_closing(
+    fn handle_method_while_closing(
         &mut self,
         channel: ChannelId,
         id: MethodId,
@@ -191,19 +191,19 @@ impl Inbound {
             // Both sides closed at once: answer the client's close, and keep waiting for its
             // close-ok. Our close-ok must follow any replies that are waiting for a commit.
             ChannelClose::ID => out.action(Action::Send(Outgoing::ChannelCloseOk { channel })),
-            ChannelOpen::ID => return Err(second_open()),
+            ChannelOpen::ID => return Err(second_open_error()),
             _ => {}
         }
         Ok(())
     }
 
+    /// Handles any method other than `basic.publish` on an open channel. Most methods become
+    /// requests to the core, and the session answers the others itself.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "everything not named is unimplemented"
     )]
-    /// Handles any method other than `basic.publish` on an open channel. Most methods become
-    /// requests to the core, and the session answers the others itself.
-    fn method_while_open(
+    fn handle_method_while_open(
         &mut self,
         channel: ChannelId,
         method: Method<'_>,
@@ -212,11 +212,11 @@ impl Inbound {
     ) -> Result<(), Violation> {
         let refuse = |code, text: &str| Err(Violation::new(code, text).by(method.id()));
         if let Some(request) = to_shard_request(method, entropy) {
-            out.action(self.request(channel, request));
+            out.action(self.request_action(channel, request));
             return Ok(());
         }
 
-        let answer = match method {
+        let reply = match method {
             Method::ChannelClose(_) => {
                 self.channels.insert(channel, ChannelState::ClosedByClient);
                 out.action(Action::Command(Command::ChannelClosed(
@@ -225,7 +225,7 @@ impl Inbound {
                 return Ok(());
             }
             Method::ChannelOpen(_) => {
-                return Err(second_open());
+                return Err(second_open_error());
             }
             Method::ChannelFlow(flow) if !flow.active => {
                 return refuse(Code::NotImplemented, "active=false");
@@ -238,12 +238,12 @@ impl Inbound {
 
         out.action(Action::Send(Outgoing::ChannelFrame {
             channel,
-            frame: method_frame(channel.number(), &answer),
+            frame: method_frame(channel.number(), &reply),
         }));
         Ok(())
     }
 
-    fn channel_header(
+    fn handle_header_frame(
         &mut self,
         channel: ChannelId,
         frame: Frame<'_>,
@@ -251,96 +251,105 @@ impl Inbound {
     ) -> Result<(), Violation> {
         let header = ContentHeader::read(frame.payload).ok_or_else(|| unknown_frame(frame))?;
         let open = match self.channels.get_mut(channel) {
-            None => return Err(expected_method()),
+            None => return Err(expected_method_error()),
             Some(ChannelState::ClosedByClient | ChannelState::Closing) => return Ok(()),
             Some(ChannelState::Open(open)) => open,
         };
         // The state can be taken, because any error below closes the channel or the connection.
-        let head = match std::mem::replace(&mut open.expected, ExpectedFrame::Method) {
-            ExpectedFrame::Method => return Err(expected_method()),
-            ExpectedFrame::Body(assembly) => {
-                self.assembling -= assembly.memory_bytes();
-                return Err(expected_body());
+        let fields = match std::mem::replace(&mut open.expected, ExpectedFrame::Method) {
+            ExpectedFrame::Method => return Err(expected_method_error()),
+            ExpectedFrame::Body(message) => {
+                self.assembling_bytes -= message.memory_bytes();
+                return Err(expected_body_error());
             }
-            ExpectedFrame::Header(_) if header.weight != 0 => return Err(expected_header()),
+            ExpectedFrame::Header(_) if header.weight != 0 => return Err(expected_header_error()),
             ExpectedFrame::Header(_) if header.class != BasicPublish::ID.class => {
-                return Err(wrong_class(header.class));
+                return Err(wrong_class_error(header.class));
             }
-            ExpectedFrame::Header(head) => head,
+            ExpectedFrame::Header(fields) => fields,
         };
         if header.body_bytes > BODY_BYTES_CAP {
-            return Err(body_over_cap(header.body_bytes));
+            return Err(body_over_cap_error(header.body_bytes));
         }
 
         let properties = checked_properties(header.properties)?;
         if header.body_bytes > self.config.message_bytes_max {
-            let violation = too_large(header.body_bytes, self.config.message_bytes_max);
-            self.channel_exception(channel, violation, out);
+            let violation = too_large_error(header.body_bytes, self.config.message_bytes_max);
+            self.close_channel_with_error(channel, violation, out);
             return Ok(());
         }
 
-        let assembly =
-            PartialMessage::new(head, properties, header.body_bytes, self.config.chunk_bytes);
-        let used_bytes = assembly.memory_bytes();
-        open.expected = ExpectedFrame::Body(assembly);
+        let message = PartialMessage::new(
+            fields,
+            properties,
+            header.body_bytes,
+            self.config.chunk_bytes,
+        );
+        let message_bytes = message.memory_bytes();
+        open.expected = ExpectedFrame::Body(message);
         // A message with an empty body has no body frame, so it is already complete.
         if let Some(publish) = open.take_complete() {
-            out.action(self.request(channel, Request::Publish(publish)));
+            out.action(self.request_action(channel, Request::Publish(publish)));
             return Ok(());
         }
-        self.assembling += used_bytes;
-        self.check_assembling(used_bytes)
+        self.assembling_bytes += message_bytes;
+        self.check_assembling_limit(message_bytes)
     }
 
-    fn channel_body(
+    fn handle_body_frame(
         &mut self,
         channel: ChannelId,
         payload: &[u8],
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
         let open = match self.channels.get_mut(channel) {
-            None => return Err(expected_method()),
+            None => return Err(expected_method_error()),
             Some(ChannelState::ClosedByClient | ChannelState::Closing) => return Ok(()),
             Some(ChannelState::Open(open)) => open,
         };
-        let assembly = match &mut open.expected {
-            ExpectedFrame::Method => return Err(expected_method()),
-            ExpectedFrame::Header(_) => return Err(expected_header()),
-            ExpectedFrame::Body(assembly) => assembly,
+        let message = match &mut open.expected {
+            ExpectedFrame::Method => return Err(expected_method_error()),
+            ExpectedFrame::Header(_) => return Err(expected_header_error()),
+            ExpectedFrame::Body(message) => message,
         };
-        let used_bytes = assembly.memory_bytes();
-        if !assembly.append(payload) {
+        let message_bytes = message.memory_bytes();
+        if !message.append(payload) {
             let text = "content body frame exceeds remaining content size";
             return Err(Violation::new(Code::FrameError, text).by(BasicPublish::ID));
         }
 
         if let Some(publish) = open.take_complete() {
-            self.assembling -= used_bytes;
-            out.action(self.request(channel, Request::Publish(publish)));
+            self.assembling_bytes -= message_bytes;
+            out.action(self.request_action(channel, Request::Publish(publish)));
             return Ok(());
         }
-        let more = payload.len() as u64;
-        self.assembling += more;
-        self.check_assembling(used_bytes + more)
+        let added_bytes = payload.len() as u64;
+        self.assembling_bytes += added_bytes;
+        self.check_assembling_limit(message_bytes + added_bytes)
     }
 
-    /// Checks the limit on partially received messages after one has grown to `used_bytes` bytes. A
+    /// Checks the limit on partially received messages after one has grown to `message_bytes`. A
     /// single message is always allowed, because its body and properties have their own limits.
-    fn check_assembling(&self, used_bytes: u64) -> Result<(), Violation> {
+    fn check_assembling_limit(&self, message_bytes: u64) -> Result<(), Violation> {
         let max = self.assembling_bytes_max();
-        if self.assembling <= max || self.assembling == used_bytes {
+        if self.assembling_bytes <= max || self.assembling_bytes == message_bytes {
             return Ok(());
         }
         let text = format!(
             "incomplete messages on this connection hold {} bytes, more than configured max size \
              {max}: publish on fewer channels at once",
-            self.assembling
+            self.assembling_bytes
         );
         Err(Violation::new(Code::ResourceError, text).by(BasicPublish::ID))
     }
 
     /// Closes an open channel with an error, and notifies the core.
-    fn channel_exception(&mut self, channel: ChannelId, violation: Violation, out: &mut dyn Sink) {
+    fn close_channel_with_error(
+        &mut self,
+        channel: ChannelId,
+        violation: Violation,
+        out: &mut dyn Sink,
+    ) {
         self.mark_closing(channel);
         out.action(Action::Send(Outgoing::ChannelException {
             channel,
@@ -354,11 +363,11 @@ impl Inbound {
     /// Ignores input on the channel until the client sends close-ok.
     pub(super) fn mark_closing(&mut self, channel: ChannelId) {
         if let Some(state) = self.channels.insert(channel, ChannelState::Closing) {
-            self.assembling -= state.memory_bytes();
+            self.assembling_bytes -= state.memory_bytes();
         }
     }
 
-    fn request(&self, channel: ChannelId, request: Request) -> Action {
+    fn request_action(&self, channel: ChannelId, request: Request) -> Action {
         Action::Command(Command::Request {
             channel: self.channel_key(channel),
             request,
@@ -387,11 +396,11 @@ impl Channel {
     /// Takes the assembled message if it is complete. The channel then expects a method again.
     #[inline]
     fn take_complete(&mut self) -> Option<Publish> {
-        if !matches!(&self.expected, ExpectedFrame::Body(assembly) if assembly.is_complete()) {
+        if !matches!(&self.expected, ExpectedFrame::Body(message) if message.is_complete()) {
             return None;
         }
         match std::mem::replace(&mut self.expected, ExpectedFrame::Method) {
-            ExpectedFrame::Body(assembly) => Some(assembly.finish()),
+            ExpectedFrame::Body(message) => Some(message.finish()),
             ExpectedFrame::Method | ExpectedFrame::Header(_) => None,
         }
     }
@@ -402,7 +411,7 @@ impl Channel {
     }
 
     /// Starts a publish: stores its fields, and expects the content header next.
-    fn publish(&mut self, publish: BasicPublish<'_>) -> Result<(), Violation> {
+    fn start_publish(&mut self, publish: BasicPublish<'_>) -> Result<(), Violation> {
         if publish.immediate {
             let violation = Violation::new(Code::NotImplemented, "immediate=true");
             return Err(violation.by(BasicPublish::ID));
@@ -507,37 +516,37 @@ pub(super) fn unexpected_frame(frame: Frame<'_>) -> Violation {
     Violation::new(Code::UnexpectedFrame, format!("type {kind}, {snippet}"))
 }
 
-fn second_open() -> Violation {
+fn second_open_error() -> Violation {
     Violation::new(Code::ChannelError, "second 'channel.open' seen").by(ChannelOpen::ID)
 }
 
-fn expected_method() -> Violation {
+fn expected_method_error() -> Violation {
     let text = "expected method frame, got non method frame instead";
     Violation::new(Code::UnexpectedFrame, text)
 }
 
-fn expected_header() -> Violation {
+fn expected_header_error() -> Violation {
     let text = "expected content header for class 60, got non content header frame instead";
     Violation::new(Code::UnexpectedFrame, text).by(BasicPublish::ID)
 }
 
-fn expected_body() -> Violation {
+fn expected_body_error() -> Violation {
     let text = "expected content body, got non content body frame instead";
     Violation::new(Code::UnexpectedFrame, text).by(BasicPublish::ID)
 }
 
-fn wrong_class(class: u16) -> Violation {
+fn wrong_class_error(class: u16) -> Violation {
     let text = format!("expected content header for class 60, got one for class {class} instead");
     Violation::new(Code::UnexpectedFrame, text).by(BasicPublish::ID)
 }
 
-fn body_over_cap(body_bytes: u64) -> Violation {
+fn body_over_cap_error(body_bytes: u64) -> Violation {
     let text =
         format!("content body size {body_bytes} exceeds maximum allowed size {BODY_BYTES_CAP}");
     Violation::new(Code::FrameError, text).by(BasicPublish::ID)
 }
 
-fn too_large(body_bytes: u64, max: u64) -> Violation {
+fn too_large_error(body_bytes: u64, max: u64) -> Violation {
     let configured = if max == BODY_BYTES_CAP {
         ""
     } else {

@@ -30,7 +30,7 @@ impl Inbound {
         self.phase = Phase::Start;
         // In a replayed handshake, another node has already sent this frame to the client.
         if !self.is_replayed {
-            send(
+            send_frame(
                 out,
                 handshake::start_frame(&self.config, self.offers_import),
             );
@@ -43,10 +43,10 @@ impl Inbound {
         frame: Frame<'_>,
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
-        let is_ending = matches!(self.phase, Phase::Closing(_) | Phase::Closed);
+        let is_closing = matches!(self.phase, Phase::Closing(_) | Phase::Closed);
         match frame.kind {
             METHOD => {}
-            _ if is_ending => return Ok(()),
+            _ if is_closing => return Ok(()),
             HEARTBEAT if frame.payload.is_empty() => return Ok(()),
             // Content is never valid on channel 0. A well-formed header is reported as unexpected,
             // and a truncated one as unknown.
@@ -56,9 +56,9 @@ impl Inbound {
             BODY => return Err(unexpected_frame(frame)),
             _ => return Err(unknown_frame(frame)),
         }
-        if is_ending {
+        if is_closing {
             if let Ok((id, _)) = split_method_id(frame) {
-                self.method_while_ending(id, out);
+                self.handle_method_after_close(id, out);
             }
             return Ok(());
         }
@@ -66,27 +66,27 @@ impl Inbound {
         let (id, fields) = split_method_id(frame)?;
         // An error that names no method is attributed to the method in this frame.
         decode(id, fields)
-            .and_then(|method| self.connection_method(method, out))
+            .and_then(|method| self.handle_connection_method(method, out))
             .map_err(|violation| match violation.method {
                 MethodId::NONE => violation.by(id),
                 _ => violation,
             })
     }
 
-    fn connection_method(
+    fn handle_connection_method(
         &mut self,
         method: Method<'_>,
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
         match (&self.phase, method) {
-            (Phase::Start, Method::ConnectionStartOk(start)) => self.log_in(start, out),
-            (Phase::Tune, Method::ConnectionTuneOk(tune)) => self.tune(tune, out),
+            (Phase::Start, Method::ConnectionStartOk(start)) => self.handle_start_ok(start, out),
+            (Phase::Tune, Method::ConnectionTuneOk(tune)) => self.handle_tune_ok(tune, out),
             (Phase::Open, Method::ConnectionOpen(open)) => {
-                self.open(open, out);
+                self.handle_open(open, out);
                 Ok(())
             }
             (Phase::Running, Method::ConnectionClose(_)) => {
-                self.close_by_client(out);
+                self.handle_client_close(out);
                 Ok(())
             }
             (Phase::Running, Method::ConnectionUpdateSecret(update)) => {
@@ -103,7 +103,7 @@ impl Inbound {
         }
     }
 
-    fn log_in(
+    fn handle_start_ok(
         &mut self,
         start: ConnectionStartOk<'_>,
         out: &mut dyn Sink,
@@ -151,13 +151,13 @@ impl Inbound {
                 self.user = user;
                 self.phase = Phase::Tune;
                 if !self.is_replayed {
-                    send(out, handshake::tune(&self.config));
+                    send_frame(out, handshake::tune(&self.config));
                 }
             }
             (Phase::Authenticating(mechanism), Err(error)) => {
                 let violation = handshake::login_refused(mechanism.name(), error);
                 if self.capabilities.authentication_failure_close {
-                    self.close_handshake(violation, out);
+                    self.refuse_handshake(violation, out);
                 } else {
                     self.discard_input(CloseReason::Refused(violation));
                 }
@@ -190,13 +190,17 @@ impl Inbound {
         self.now_ms = now_ms;
         let violation = Violation::new(Code::ConnectionForced, text);
         if matches!(self.phase, Phase::Authenticating(_)) {
-            self.close_handshake(violation, out);
+            self.refuse_handshake(violation, out);
         } else {
             self.close_with_error(violation, out);
         }
     }
 
-    fn tune(&mut self, tune: ConnectionTuneOk, out: &mut dyn Sink) -> Result<(), Violation> {
+    fn handle_tune_ok(
+        &mut self,
+        tune: ConnectionTuneOk,
+        out: &mut dyn Sink,
+    ) -> Result<(), Violation> {
         handshake::check_tune(&self.config, tune)?;
         self.frame_bytes_max = tune.frame_max;
         self.channel_max = tune.channel_max;
@@ -210,7 +214,7 @@ impl Inbound {
         Ok(())
     }
 
-    fn open(&mut self, open: ConnectionOpen<'_>, out: &mut dyn Sink) {
+    fn handle_open(&mut self, open: ConnectionOpen<'_>, out: &mut dyn Sink) {
         self.vhost = Name::truncated_from(open.virtual_host);
         self.phase = Phase::Opening;
         out.action(Action::Open {
@@ -253,7 +257,7 @@ impl Inbound {
         });
     }
 
-    fn close_by_client(&mut self, out: &mut dyn Sink) {
+    fn handle_client_close(&mut self, out: &mut dyn Sink) {
         self.unregister(out);
         self.phase = Phase::Closed;
         self.phase_deadline_ms = Some(self.now_ms + self.close_wait_ms());
@@ -261,7 +265,7 @@ impl Inbound {
 
     /// Handles a method after either side has sent `connection.close`. All methods except close and
     /// close-ok are ignored.
-    fn method_while_ending(&mut self, id: MethodId, out: &mut dyn Sink) {
+    fn handle_method_after_close(&mut self, id: MethodId, out: &mut dyn Sink) {
         if id == ConnectionCloseOk::ID {
             let phase = std::mem::replace(&mut self.phase, Phase::Ended);
             self.close_socket(phase.close_reason().unwrap_or(CloseReason::Closed), out);
@@ -310,10 +314,10 @@ impl Inbound {
                 self.unregister(out);
                 self.await_close_ok(CloseReason::Violated(violation));
             }
-            Phase::Open | Phase::Opening => self.close_handshake(violation, out),
+            Phase::Open | Phase::Opening => self.refuse_handshake(violation, out),
             // The client has logged in and asked for invalid limits, so it is told the reason.
             Phase::Tune if violation.code == Code::NotAllowed => {
-                self.close_handshake(violation, out);
+                self.refuse_handshake(violation, out);
             }
             Phase::Header | Phase::Start | Phase::Authenticating(_) | Phase::Tune => {
                 self.discard_input(CloseReason::Refused(violation));
@@ -322,7 +326,8 @@ impl Inbound {
         }
     }
 
-    /// Like [`Inbound::close_with_error`], for errors after which the next frame boundary is unknown.
+    /// Like [`Inbound::close_with_error`], for errors after which the next frame boundary is
+    /// unknown.
     pub(super) fn close_after_framing_error(&mut self, violation: Violation, out: &mut dyn Sink) {
         let default_reason = CloseReason::Violated(violation.clone());
         self.close_with_error(violation, out);
@@ -332,7 +337,7 @@ impl Inbound {
     }
 
     /// Refuses the handshake with `connection.close`, and waits briefly for close-ok.
-    fn close_handshake(&mut self, violation: Violation, out: &mut dyn Sink) {
+    fn refuse_handshake(&mut self, violation: Violation, out: &mut dyn Sink) {
         out.action(Action::Send(Outgoing::ConnectionException {
             violation: violation.clone(),
             is_open: false,
@@ -373,7 +378,7 @@ impl Inbound {
 
     fn clear_channels(&mut self) {
         self.channels.clear();
-        self.assembling = 0;
+        self.assembling_bytes = 0;
     }
 
     /// Returns the close timeout. As in RabbitMQ, it is at most one heartbeat interval.
@@ -426,6 +431,6 @@ impl Phase {
     }
 }
 
-fn send(out: &mut dyn Sink, frame: Vec<u8>) {
+fn send_frame(out: &mut dyn Sink, frame: Vec<u8>) {
     out.action(Action::Send(Outgoing::Frame(Bytes::from(frame))));
 }

@@ -42,37 +42,24 @@ impl Inbound {
     /// another body. Returns the bytes consumed, or `None` if the general path is needed.
     fn fast_publish(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let mut reader = Reader::new(input);
-        let (channel, method) = frame(&mut reader, METHOD, self.frame_bytes_max)?;
+        let (channel, method) = read_frame(&mut reader, METHOD, self.frame_bytes_max)?;
         let PublishFields {
             exchange,
             routing_key,
             mandatory,
-        } = publish_fields(method)?;
-        let (header_channel, header) = frame(&mut reader, HEADER, self.frame_bytes_max)?;
-        let (body_bytes, properties) = content_header(header)?;
-        let max = self.config.message_bytes_max.min(BODY_BYTES_CAP);
-        if header_channel != channel
-            || body_bytes > max
-            || body_bytes > self.config.chunk_bytes as u64
-        {
+        } = read_publish_fields(method)?;
+        let (header_channel, header) = read_frame(&mut reader, HEADER, self.frame_bytes_max)?;
+        let (body_bytes, properties) = read_content_header(header)?;
+        let body_bytes_max = self.config.message_bytes_max.min(BODY_BYTES_CAP);
+        let is_too_large =
+            body_bytes > body_bytes_max || body_bytes > self.config.chunk_bytes as u64;
+        if header_channel != channel || is_too_large {
             return None;
         }
 
-        let body = if body_bytes == 0 {
-            &[]
-        } else {
-            let (body_channel, body) = frame(&mut reader, BODY, self.frame_bytes_max)?;
-            if body_channel != channel || body.len() as u64 != body_bytes {
-                return None;
-            }
-            body
-        };
+        let body = read_body(&mut reader, channel, body_bytes, self.frame_bytes_max)?;
         let channel = ChannelId::new(channel)?;
-        let is_accepted = match self.channels.get(channel)? {
-            ChannelState::Open(open) => open.is_idle() && Properties::check(properties).is_ok(),
-            ChannelState::ClosedByClient | ChannelState::Closing => false,
-        };
-        if !is_accepted {
+        if !self.expects_method(channel) || Properties::check(properties).is_err() {
             return None;
         }
 
@@ -94,26 +81,32 @@ impl Inbound {
         // The following publishes need no parsing while all bytes before their bodies are the same.
         let (first_publish, mut rest) = input.split_at_checked(length)?;
         // The common prefix excludes the body and the one-byte frame end marker.
-        let start = first_publish.get(..length - body.len() - 1)?;
-        let mut used = length;
+        let common_prefix = first_publish.get(..length - body.len() - 1)?;
+        let mut consumed = length;
         while let Some((next, remainder)) = rest.split_at_checked(length)
-            && let Some([body @ .., FRAME_END]) = next.strip_prefix(start)
+            && let Some([body @ .., FRAME_END]) = next.strip_prefix(common_prefix)
         {
             out.publish(key, &publish(body));
-            used += length;
+            consumed += length;
             rest = remainder;
         }
-        Some(used)
+        Some(consumed)
+    }
+
+    /// Whether the channel is open and has no partially received message.
+    #[inline]
+    fn expects_method(&self, channel: ChannelId) -> bool {
+        matches!(self.channels.get(channel), Some(ChannelState::Open(open)) if open.is_idle())
     }
 
     /// Periodically gives the sink the routing keys of the next publishes, so that it can prefetch
     /// their routing data into the CPU cache in one batch.
     #[inline]
     fn prefetch_periodically(&mut self, reader: Reader<'_>, out: &mut dyn Sink) {
-        match self.publishes_until_hint.checked_sub(1) {
-            Some(left) => self.publishes_until_hint = left,
-            None => self.publishes_until_hint = prefetch(reader, self.frame_bytes_max, out),
-        }
+        self.publishes_until_hint = match self.publishes_until_hint.checked_sub(1) {
+            Some(left) => left,
+            None => send_prefetch_hint(reader, self.frame_bytes_max, out),
+        };
     }
 
     /// Handles consecutive `basic.ack` frames on one channel that do not set `multiple`. Returns
@@ -121,22 +114,19 @@ impl Inbound {
     fn fast_acks(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let (frames, _) = input.as_chunks::<ACK_FRAME_BYTES>();
         let start: &[u8; METHOD_START_BYTES] = input.first_chunk()?;
-        let [_, c0, c1, 0, 0, 0, ACK_PAYLOAD_BYTES, ..] = *start else {
+        let [_, channel_high, channel_low, 0, 0, 0, ACK_PAYLOAD_BYTES, ..] = *start else {
             return None;
         };
 
-        let channel = ChannelId::new(u16::from_be_bytes([c0, c1]))?;
-        match self.channels.get(channel)? {
-            ChannelState::Open(open) if open.is_idle() => {}
-            ChannelState::Open(_) | ChannelState::ClosedByClient | ChannelState::Closing => {
-                return None;
-            }
+        let channel = ChannelId::new(u16::from_be_bytes([channel_high, channel_low]))?;
+        if !self.expects_method(channel) {
+            return None;
         }
 
         let mut tags = [DeliveryTag(0); ACK_BATCH_MAX];
         let mut count = 0;
         for (target, frame) in tags.iter_mut().zip(frames) {
-            let Some(tag) = delivery_tag(frame, start) else {
+            let Some(tag) = read_single_ack(frame, start) else {
                 break;
             };
             *target = tag;
@@ -150,7 +140,7 @@ impl Inbound {
 
 /// Passes the keys of the publishes in `reader` to the sink. Returns the number of publishes to
 /// process before the next hint.
-fn prefetch(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize {
+fn send_prefetch_hint(mut reader: Reader<'_>, frame_bytes_max: u32, out: &mut dyn Sink) -> usize {
     // Reading ahead is worthwhile only while the sink uses prefetch hints.
     if !out.has_foresight() {
         return PREFETCH_KEYS_MAX;
@@ -158,7 +148,7 @@ fn prefetch(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize
     let mut keys = [(&[][..], &[][..]); PREFETCH_KEYS_MAX];
     let mut count = 0;
     for target in &mut keys {
-        let Some(key) = key_of_publish(&mut reader, bytes_max) else {
+        let Some(key) = read_publish_key(&mut reader, frame_bytes_max) else {
             break;
         };
         *target = key;
@@ -170,8 +160,11 @@ fn prefetch(mut reader: Reader<'_>, bytes_max: u32, out: &mut dyn Sink) -> usize
 
 /// Reads the exchange and routing key of a publish that is complete in the input.
 #[inline]
-fn key_of_publish<'a>(reader: &mut Reader<'a>, bytes_max: u32) -> Option<(&'a [u8], &'a [u8])> {
-    let (_, method) = frame(reader, METHOD, bytes_max)?;
+fn read_publish_key<'a>(
+    reader: &mut Reader<'a>,
+    frame_bytes_max: u32,
+) -> Option<(&'a [u8], &'a [u8])> {
+    let (_, method) = read_frame(reader, METHOD, frame_bytes_max)?;
     let [0, BASIC, 0, PUBLISH, ..] = *method else {
         return None;
     };
@@ -179,39 +172,59 @@ fn key_of_publish<'a>(reader: &mut Reader<'a>, bytes_max: u32) -> Option<(&'a [u
         exchange,
         routing_key,
         ..
-    } = publish_fields(method)?;
-    let (_, header) = frame(reader, HEADER, bytes_max)?;
-    let (body_bytes, _) = content_header(header)?;
+    } = read_publish_fields(method)?;
+    let (_, header) = read_frame(reader, HEADER, frame_bytes_max)?;
+    let (body_bytes, _) = read_content_header(header)?;
     if body_bytes > 0 {
-        frame(reader, BODY, bytes_max)?;
+        read_frame(reader, BODY, frame_bytes_max)?;
     }
     Some((exchange, routing_key))
 }
 
 /// Returns the delivery tag if the frame begins with `start` and acknowledges one delivery.
 #[inline]
-fn delivery_tag(
+fn read_single_ack(
     frame: &[u8; ACK_FRAME_BYTES],
     start: &[u8; METHOD_START_BYTES],
 ) -> Option<DeliveryTag> {
-    let (found, rest) = frame.split_first_chunk::<METHOD_START_BYTES>()?;
+    let (actual_start, rest) = frame.split_first_chunk::<METHOD_START_BYTES>()?;
     let (tag, end) = rest.split_first_chunk::<8>()?;
     // The flags byte before the end marker must be 0, which means that `multiple` is not set.
-    (found == start && *end == [0, FRAME_END]).then_some(DeliveryTag(u64::from_be_bytes(*tag)))
+    (actual_start == start && *end == [0, FRAME_END])
+        .then_some(DeliveryTag(u64::from_be_bytes(*tag)))
 }
 
 /// Reads the channel and payload of the next frame, if it is complete and of type `kind`.
 #[inline]
-fn frame<'a>(reader: &mut Reader<'a>, kind: u8, bytes_max: u32) -> Option<(u16, &'a [u8])> {
+fn read_frame<'a>(
+    reader: &mut Reader<'a>,
+    kind: u8,
+    frame_bytes_max: u32,
+) -> Option<(u16, &'a [u8])> {
     let start: &[u8; FRAME_HEADER_BYTES] =
         reader.bytes(FRAME_HEADER_BYTES).ok()?.try_into().ok()?;
-    let [found, c0, c1, s0, s1, s2, s3] = *start;
-    let size = u32::from_be_bytes([s0, s1, s2, s3]);
-    if found != kind || size > payload_bytes_max(kind, bytes_max) {
+    let [actual_kind, channel_high, channel_low, size @ ..] = *start;
+    let size = u32::from_be_bytes(size);
+    if actual_kind != kind || size > payload_bytes_max(kind, frame_bytes_max) {
         return None;
     }
     let (end, payload) = reader.bytes(size as usize + 1).ok()?.split_last()?;
-    (*end == FRAME_END).then_some((u16::from_be_bytes([c0, c1]), payload))
+    (*end == FRAME_END).then_some((u16::from_be_bytes([channel_high, channel_low]), payload))
+}
+
+/// Reads a body that is complete in one frame on `channel`. An empty body has no frame.
+#[inline]
+fn read_body<'a>(
+    reader: &mut Reader<'a>,
+    channel: u16,
+    body_bytes: u64,
+    frame_bytes_max: u32,
+) -> Option<&'a [u8]> {
+    if body_bytes == 0 {
+        return Some(&[]);
+    }
+    let (body_channel, body) = read_frame(reader, BODY, frame_bytes_max)?;
+    (body_channel == channel && body.len() as u64 == body_bytes).then_some(body)
 }
 
 struct PublishFields<'a> {
@@ -222,7 +235,7 @@ struct PublishFields<'a> {
 
 /// Reads the fields of `basic.publish`. Returns `None` if a flag other than `mandatory` is set.
 #[inline]
-fn publish_fields(method: &[u8]) -> Option<PublishFields<'_>> {
+fn read_publish_fields(method: &[u8]) -> Option<PublishFields<'_>> {
     let mut fields = Reader::new(method.get(METHOD_ID_BYTES + TICKET_BYTES..)?);
     let exchange = fields.short_string().ok()?;
     let routing_key = fields.short_string().ok()?;
@@ -239,7 +252,7 @@ fn publish_fields(method: &[u8]) -> Option<PublishFields<'_>> {
 
 /// Reads the body size and the properties of a content header.
 #[inline]
-fn content_header(header: &[u8]) -> Option<(u64, &[u8])> {
+fn read_content_header(header: &[u8]) -> Option<(u64, &[u8])> {
     // The class is followed by the weight, which is always 0.
     let mut fields = Reader::new(header.strip_prefix(&[0, BASIC, 0, 0])?);
     Some((fields.u64().ok()?, fields.rest()))

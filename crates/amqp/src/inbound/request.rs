@@ -2,7 +2,8 @@
 //!
 //! The requests are executed by the *shard*, the state machine of one virtual host. It has no
 //! source of randomness, so a request that may generate a name carries random bits, called
-//! *entropy*. `Name::truncated_from` truncates to 255 bytes, which never affects an AMQP short string.
+//! *entropy*. `Name::truncated_from` truncates to 255 bytes, which never affects an AMQP short
+//! string.
 
 use menzil_core::forwarding::Identify;
 use menzil_core::{
@@ -25,7 +26,7 @@ pub fn to_shard_request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -
             auto_delete: m.auto_delete,
             internal: m.internal,
             nowait: m.nowait,
-            arguments: table(m.arguments),
+            arguments: copy_table(m.arguments),
         }),
         Method::ExchangeDelete(m) => Request::ExchangeDelete {
             exchange: strip_line_breaks(m.exchange),
@@ -37,14 +38,14 @@ pub fn to_shard_request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -
             source: strip_line_breaks(m.source),
             routing_key: Name::truncated_from(m.routing_key),
             nowait: m.nowait,
-            arguments: table(m.arguments),
+            arguments: copy_table(m.arguments),
         }),
         Method::ExchangeUnbind(m) => Request::ExchangeUnbind(ExchangeBind {
             destination: strip_line_breaks(m.destination),
             source: strip_line_breaks(m.source),
             routing_key: Name::truncated_from(m.routing_key),
             nowait: m.nowait,
-            arguments: table(m.arguments),
+            arguments: copy_table(m.arguments),
         }),
         Method::QueueDeclare(m) => Request::QueueDeclare(QueueDeclare {
             queue: strip_line_breaks(m.queue),
@@ -53,7 +54,7 @@ pub fn to_shard_request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -
             exclusive: m.exclusive,
             auto_delete: m.auto_delete,
             nowait: m.nowait,
-            arguments: table(m.arguments),
+            arguments: copy_table(m.arguments),
             entropy: entropy(),
         }),
         Method::QueueBind(m) => Request::QueueBind(QueueBind {
@@ -61,14 +62,14 @@ pub fn to_shard_request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -
             exchange: strip_line_breaks(m.exchange),
             routing_key: Name::truncated_from(m.routing_key),
             nowait: m.nowait,
-            arguments: table(m.arguments),
+            arguments: copy_table(m.arguments),
         }),
         Method::QueueUnbind(m) => Request::QueueUnbind(QueueBind {
             queue: strip_line_breaks(m.queue),
             exchange: strip_line_breaks(m.exchange),
             routing_key: Name::truncated_from(m.routing_key),
             nowait: false,
-            arguments: table(m.arguments),
+            arguments: copy_table(m.arguments),
         }),
         Method::QueuePurge(m) => Request::QueuePurge {
             queue: Name::truncated_from(m.queue),
@@ -92,7 +93,7 @@ pub fn to_shard_request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -
             no_ack: m.no_ack,
             exclusive: m.exclusive,
             nowait: m.nowait,
-            arguments: table(m.arguments),
+            arguments: copy_table(m.arguments),
             entropy: entropy(),
             // A direct reply-to consumer also needs a generated name for its reply address.
             reply_entropy: if m.queue == DIRECT_REPLY_TO {
@@ -215,6 +216,6 @@ fn message_ids(bytes: &[u8]) -> Vec<u64> {
 }
 
 /// Copies a field table that the decoder has already validated.
-fn table(content: &[u8]) -> Table {
+fn copy_table(content: &[u8]) -> Table {
     Table::copy_from(content).unwrap_or_default()
 }
