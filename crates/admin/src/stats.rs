@@ -13,25 +13,8 @@ use serde_json::{Value, json};
 
 pub(crate) fn node_stats(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
     let journal = node.journal.counters();
-    let (bytes_in, bytes_out) = node.socket_bytes();
-    let mut open: BTreeMap<_, u64> = Protocol::all().map(|protocol| (protocol, 0)).collect();
-    for connection in node.connections.lock().values() {
-        *open.entry(connection.protocol).or_default() += 1;
-    }
-    let mut connections = json!({
-        "open": open.values().sum::<u64>(),
-        "accepted": node.connections_accepted.load(Ordering::Relaxed),
-        "refused": node.connections_refused.load(Ordering::Relaxed),
-        "mqtt_denied": node.mqtt_denied.load(Ordering::Relaxed),
-        "bytes_in": bytes_in,
-        "bytes_out": bytes_out,
-        "assembling_bytes": node.assembling_bytes.load(Ordering::Relaxed),
-    });
-    if let Some(fields) = connections.as_object_mut() {
-        fields.extend(open.into_iter().filter_map(|(protocol, count)| {
-            Some((protocol.names().stats?.to_owned(), count.into()))
-        }));
-    }
+    let connections = connection_stats(node);
+
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "uptime_ms": node.clock.uptime_ms(),
@@ -66,8 +49,35 @@ pub(crate) fn node_stats(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
             "directory_bytes": node.journal.directory_bytes(),
             "pending_bytes": node.journal.pending_bytes(),
         },
-        "virtual_hosts": shards.iter().map(|shard| of_shard(shard)).collect::<Vec<_>>(),
+        "virtual_hosts": shards.iter().map(|shard| shard_stats(shard)).collect::<Vec<_>>(),
     })
+}
+
+fn connection_stats(node: &Node) -> Value {
+    let (bytes_in, bytes_out) = node.socket_bytes();
+    let mut open_by_protocol: BTreeMap<_, u64> =
+        Protocol::all().map(|protocol| (protocol, 0)).collect();
+    for connection in node.connections.lock().values() {
+        *open_by_protocol.entry(connection.protocol).or_default() += 1;
+    }
+
+    let mut stats = json!({
+        "open": open_by_protocol.values().sum::<u64>(),
+        "accepted": node.connections_accepted.load(Ordering::Relaxed),
+        "refused": node.connections_refused.load(Ordering::Relaxed),
+        "mqtt_denied": node.mqtt_denied.load(Ordering::Relaxed),
+        "bytes_in": bytes_in,
+        "bytes_out": bytes_out,
+        "assembling_bytes": node.assembling_bytes.load(Ordering::Relaxed),
+    });
+    if let Some(fields) = stats.as_object_mut() {
+        for (protocol, count) in open_by_protocol {
+            if let Some(field_name) = protocol.names().stats {
+                fields.insert(field_name.to_owned(), count.into());
+            }
+        }
+    }
+    stats
 }
 
 /// Lists the count of each bucket with its upper bound, which is null for the last bucket.
@@ -81,7 +91,8 @@ fn histogram(bounds: &[u64], counts: &[u64]) -> Value {
         .collect()
 }
 
-fn of_shard(shard: &ShardDriver) -> Value {
+/// Returns the counters of a shard, which is the state of one virtual host.
+fn shard_stats(shard: &ShardDriver) -> Value {
     let (objects, counters, queues) = shard.stats();
     json!({
         "name": text_of(shard.name.as_bytes()),
@@ -105,12 +116,12 @@ fn of_shard(shard: &ShardDriver) -> Value {
         "content_bytes": objects.content_bytes,
         "index_bytes": objects.index_bytes,
         "index_scratch_bytes": objects.index_scratch_bytes,
-        "counters": of_counters(&counters),
+        "counters": counter_stats(&counters),
         "queues": queues.iter().map(queue_stats).collect::<Vec<_>>(),
     })
 }
 
-fn of_counters(counters: &menzil_core::Counters) -> Value {
+fn counter_stats(counters: &menzil_core::Counters) -> Value {
     json!({
         "published": counters.published,
         "routed": counters.routed,

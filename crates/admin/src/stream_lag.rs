@@ -1,7 +1,7 @@
 //! How far the named consumers of a stream are behind, whether or not they are connected.
 //!
-//! Every retained offset is one message: a batch takes one offset for each of its messages, and
-//! stored offsets take none.
+//! A named consumer stores in the broker the offset of the last message that it has processed. Each
+//! offset of a stream belongs to exactly one message, so the lag is a difference of offsets.
 
 use std::cmp::Reverse;
 
@@ -12,7 +12,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 
 /// The maximum number of a stream's consumers whose lag is also computed in seconds. Each needs a
 /// read of an index page.
-const TIMED_MAX: usize = 100;
+const LAGS_IN_SECONDS_MAX: usize = 100;
 
 /// The position of one named consumer.
 pub(crate) struct ConsumerLag {
@@ -23,8 +23,9 @@ pub(crate) struct ConsumerLag {
     pub(crate) messages: u64,
     /// Unprocessed messages that are no longer retained.
     pub(crate) missed: u64,
-    /// The age of the first unprocessed message. It is computed only for the [`TIMED_MAX`]
-    /// consumers that are furthest behind, and is 0 for a consumer without lag.
+    /// The age of the first unprocessed message. It is computed only for the
+    /// [`LAGS_IN_SECONDS_MAX`] consumers that are furthest behind, and is 0 for a consumer without
+    /// lag.
     pub(crate) seconds: Option<u64>,
     /// Whether the consumer is connected. It is `None` if that is unknown, because the stream has a
     /// subscription without a name.
@@ -32,14 +33,16 @@ pub(crate) struct ConsumerLag {
 }
 
 impl ConsumerLag {
-    /// Computes the lag of a consumer. `next` is the offset after its stored one.
+    /// Computes the lag of a consumer. `first_unprocessed` is its stored offset plus 1.
     pub(crate) fn new(
         name: Name,
-        next: u64,
+        first_unprocessed: u64,
         stream: &StreamSummary,
         readers: &ReaderNames,
     ) -> Self {
-        let resume_offset = next.max(stream.first_offset).min(stream.next_offset);
+        let resume_offset = first_unprocessed
+            .max(stream.first_offset)
+            .min(stream.next_offset);
         let is_connected = if readers.names.contains(&name) {
             Some(true)
         } else if readers.has_unnamed {
@@ -52,18 +55,20 @@ impl ConsumerLag {
             name,
             resume_offset,
             messages,
-            missed: stream.first_offset.saturating_sub(next),
+            missed: stream.first_offset.saturating_sub(first_unprocessed),
             seconds: (messages == 0).then_some(0),
             is_connected,
         }
     }
 }
 
-/// The names of a stream's connected readers.
+/// The names of a stream's connected readers. A reader is either a consumer that uses the stream as
+/// a queue, or a subscription of the stream protocol.
 #[derive(Default)]
 pub(crate) struct ReaderNames {
     names: Set<Name>,
-    /// Whether a subscription has no name. A client of the stream protocol can still store offsets.
+    /// Whether a subscription has no name. Its client can store offsets under any name, so it could
+    /// be any of the named consumers.
     has_unnamed: bool,
 }
 
@@ -86,25 +91,30 @@ impl ReaderNames {
     }
 }
 
-/// The lag of each stored offset, ordered by name. Empty if there is no such stream. Blocks the
-/// thread.
+/// Returns the lag of each named consumer, ordered by name, or an empty list if the stream does not
+/// exist. This function blocks the thread.
 pub(crate) fn consumer_lags(shard: &ShardDriver, stream: &[u8]) -> Vec<ConsumerLag> {
     let copy = |shard: &Shard| Some((shard.view_stream(stream)?, shard.resume_offsets(stream)?));
     let Some((view, offsets)) = shard.inspect(copy) else {
         return Vec::new();
     };
     let readers = ReaderNames::from_views(&view.readers);
-    let lag = |(name, next)| ConsumerLag::new(name, next, &view.summary, &readers);
+    let lag = |(name, first_unprocessed)| {
+        ConsumerLag::new(name, first_unprocessed, &view.summary, &readers)
+    };
     let mut lags: Vec<_> = offsets.into_iter().map(lag).collect();
     let mut behind: Vec<_> = lags.iter_mut().filter(|lag| lag.messages > 0).collect();
     behind.sort_by_key(|lag| Reverse(lag.messages));
-    for lag in behind.into_iter().take(TIMED_MAX) {
-        let start = StartOffset::Offset(lag.resume_offset);
-        // One message is enough to find the time at which the oldest unprocessed one was stored.
-        let run = shard.inspect(|shard| shard.browse_stream(stream, start, 1));
-        let stored_ms =
-            run.and_then(|run| run.entries.first().map(|(_, stored_ms, ..)| *stored_ms));
-        lag.seconds = stored_ms.map(|at| system_ms().saturating_sub(at) / 1000);
+    for lag in behind.into_iter().take(LAGS_IN_SECONDS_MAX) {
+        lag.seconds = message_age_seconds(shard, stream, lag.resume_offset);
     }
     lags
+}
+
+fn message_age_seconds(shard: &ShardDriver, stream: &[u8], offset: u64) -> Option<u64> {
+    let start = StartOffset::Offset(offset);
+    let messages_max = 1;
+    let page = shard.inspect(|shard| shard.browse_stream(stream, start, messages_max))?;
+    let (_, stored_ms, ..) = page.entries.first()?;
+    Some(system_ms().saturating_sub(*stored_ms) / 1000)
 }
