@@ -57,8 +57,8 @@ pub enum Split<'a> {
     BadEnd(Frame<'a>, u8),
 }
 
-/// The frame overhead, which counts against the limit of a content header.
-const HEADER_OVERHEAD_BYTES: u32 = 8;
+/// [`FRAME_OVERHEAD_BYTES`] as a `u32`, which [`payload_bytes_max`] subtracts for a content header.
+const CONTENT_HEADER_OVERHEAD_BYTES: u32 = 8;
 
 /// Returns the largest payload that is accepted. Because some clients miscount, RabbitMQ and Menzil
 /// accept a payload as large as the whole frame may be, eight bytes more than the standard allows.
@@ -67,7 +67,7 @@ const HEADER_OVERHEAD_BYTES: u32 = 8;
 #[inline]
 pub fn payload_bytes_max(kind: u8, frame_bytes_max: u32) -> u32 {
     if kind == HEADER {
-        frame_bytes_max.saturating_sub(HEADER_OVERHEAD_BYTES)
+        frame_bytes_max.saturating_sub(CONTENT_HEADER_OVERHEAD_BYTES)
     } else {
         frame_bytes_max
     }
@@ -110,7 +110,10 @@ pub fn write_frame(out: &mut Vec<u8>, kind: u8, channel: u16, write: impl FnOnce
     let start = out.len();
     write(out);
     let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
-    if let Some(size_field) = start.checked_sub(4).and_then(|at| out.get_mut(at..start)) {
+    if let Some(size_field) = start
+        .checked_sub(size_of::<u32>())
+        .and_then(|at| out.get_mut(at..start))
+    {
         size_field.copy_from_slice(&size.to_be_bytes());
     }
     out.put_u8(FRAME_END);
