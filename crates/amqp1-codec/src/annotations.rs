@@ -1,12 +1,12 @@
-//! Annotations that a message gets after it is published: those of the outcome `modified`, and the
-//! times of repeated dead-lettering.
+//! Annotations that are added to a message after it is published. There are two sources.
 //!
-//! A queue keeps the annotations of `modified` as a field table. A value that a field table would
-//! change, such as an array or a timestamp, is kept there as a binary field with its AMQP 1.0
-//! encoding. No other value becomes a binary field.
+//! A consumer can return a message with the outcome `modified`, and supply annotations. The queue
+//! stores them in an AMQP 0-9-1 field table. If a field table cannot represent a value exactly, the
+//! value is *embedded*: its AMQP 1.0 encoding is stored as a binary field. Every binary field of
+//! that table is an embedded value.
 //!
-//! That table is called the *kept annotations*. The *extension* is a prefix of a message's stored
-//! properties that holds AMQP 1.0 data. A *death* is one dead-lettering of the message.
+//! The broker also records the time of a message's latest *death*, which is a dead-lettering. It
+//! does so in the *extension*, a prefix of the stored properties that holds AMQP 1.0 data.
 
 use menzil_model::Table;
 use menzil_model::table::{self, Value as Field};
@@ -14,11 +14,12 @@ use menzil_model::wire::{Reader, Writer as _};
 
 use crate::encode::{Compound, write_value};
 use crate::original::{split_annotations, with_annotations};
-use crate::to_basic::{short_string, write_field};
+use crate::to_basic::{TOP_LEVEL, short_string, write_field};
 use crate::value::{Items, Value, read_value};
 
-/// A list with the queue, the reason and the time of each dead-lettering, newest first. The header
-/// `x-death` has only the first time for a queue and reason. Consumers do not get this annotation.
+/// The name of an annotation that lists the queue, the reason and the time of each dead-lettering,
+/// newest first. The header `x-death` has only the first time for a queue and reason. Consumers do
+/// not get this annotation.
 pub(crate) const LAST_DEATHS: &[u8] = b"x-opt-menzil-last-deaths";
 const LAST_DEATHS_MAX: usize = 32;
 
@@ -38,40 +39,39 @@ pub fn to_stored_annotations(map: Items<'_>) -> Table {
             | Value::U64(_)
             | Value::Uuid(_)
             | Value::Other(..) => table::write_value(&mut content, Field::Binary(encoded)),
-            // The field is at the top level of the table, so its nesting depth is 0.
-            _ => write_field(&mut content, value, 0),
+            _ => write_field(&mut content, value, TOP_LEVEL),
         }
     }
     Table::new(content.into()).unwrap_or_default()
 }
 
-/// Appends kept annotations as headers of AMQP 0-9-1.
-pub fn write_annotation_headers(kept: &Table, out: &mut Vec<u8>) {
-    for (name, field) in kept.fields() {
+/// Appends the result of [`to_stored_annotations`] as headers of AMQP 0-9-1.
+pub fn write_annotation_headers(annotations: &Table, out: &mut Vec<u8>) {
+    for (name, field) in annotations.fields() {
         out.put_short_string(name);
         match embedded_value(field) {
-            Some((_, value)) => write_field(out, value, 0),
+            Some((_, value)) => write_field(out, value, TOP_LEVEL),
             None => table::write_value(out, field),
         }
     }
 }
 
-/// Stores the original encoding of those annotations that [`write_annotation_headers`] cannot represent
-/// exactly, in the extension of the stored properties.
-pub fn with_exact_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
-    let entries: Vec<_> = kept
+/// Copies the embedded values of `annotations` into the extension of `properties`, so that AMQP 1.0
+/// consumers receive them unchanged.
+pub fn with_exact_annotations(properties: Vec<u8>, annotations: &Table) -> Vec<u8> {
+    let entries: Vec<_> = annotations
         .fields()
         .filter_map(|(name, field)| {
             let (encoded, _) = embedded_value(field)?;
             Some((name, encoded))
         })
         .collect();
-    with_annotations(stored, &entries)
+    with_annotations(properties, &entries)
 }
 
 /// Returns the earliest time for redelivery that a consumer has requested, if any.
-pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
-    let field = kept.find(b"x-opt-delivery-time")?;
+pub fn delivery_time_ms(annotations: &Table) -> Option<u64> {
+    let field = annotations.find(b"x-opt-delivery-time")?;
     let at_ms = match (embedded_value(field), field) {
         (Some((_, value)), _) => value.integer()?,
         (None, Field::Timestamp(seconds)) => i128::from(seconds) * 1000,
@@ -81,8 +81,8 @@ pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
 }
 
 /// Records the time of a repeated dead-lettering in the extension of stored properties.
-pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64) -> Vec<u8> {
-    let (annotations, _) = split_annotations(&stored).unwrap_or_default();
+pub fn with_last_death(properties: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64) -> Vec<u8> {
+    let (annotations, _) = split_annotations(&properties).unwrap_or_default();
     let queue = Value::Binary(queue);
     let reason = Value::Binary(reason);
     let time = Value::Timestamp(at_ms.try_into().unwrap_or(i64::MAX));
@@ -98,7 +98,7 @@ pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64)
         count += 1;
     }
     list.end(&mut encoded, count);
-    with_annotations(stored, &[(LAST_DEATHS, &encoded)])
+    with_annotations(properties, &[(LAST_DEATHS, &encoded)])
 }
 
 /// The time that [`with_last_death`] has recorded in these annotations.

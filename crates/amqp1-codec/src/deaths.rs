@@ -13,8 +13,11 @@ use crate::value::{Items, Value};
 
 pub(crate) const DEATHS: &[u8] = b"x-opt-deaths";
 
+/// The nesting depth of an entry's fields, which are in a table within the array `x-death`.
+const ENTRY_FIELD_DEPTH: usize = 2;
+
 /// The keys of an entry of `x-opt-deaths`, and their names in `x-death`, in RabbitMQ's order.
-const FIELDS: [(&[u8], &[u8]); 6] = [
+const KEYS_AND_FIELD_NAMES: [(&[u8], &[u8]); 6] = [
     (b"count", b"count"),
     (b"reason", b"reason"),
     (b"queue", b"queue"),
@@ -49,18 +52,18 @@ fn write_death_table(entry: Items<'_>, out: &mut Vec<u8>) {
         out.put_short_string(b"original-expiration");
         table::write_value(out, Field::LongString(ttl.to_string().as_bytes()));
     }
-    for (key, name) in FIELDS {
+    for (key, name) in KEYS_AND_FIELD_NAMES {
         let value = entry.get(key);
         if value != Value::Null {
             out.put_short_string(name);
-            // The value is two levels deep: in a table within the array.
-            write_field(out, value, 2);
+            write_field(out, value, ENTRY_FIELD_DEPTH);
         }
     }
 }
 
 /// Appends the entries of the header `x-death` as the value of `x-opt-deaths`, an array of maps.
-/// `annotations` are the message's stored annotations.
+/// `annotations` are the message's stored annotations, which supply the time of the latest
+/// dead-lettering. The header has only the time of the first.
 pub(crate) fn write_deaths<'a>(
     deaths: impl Iterator<Item = Field<'a>>,
     annotations: Items<'_>,
@@ -68,21 +71,24 @@ pub(crate) fn write_deaths<'a>(
 ) {
     let array = Compound::array(out, format::MAP32);
     let mut count = 0;
-    let mut entries = Vec::new();
+    let mut map_content = Vec::new();
     for death in deaths {
         let Field::Table(fields) = death else {
             continue;
         };
-        entries.clear();
+        map_content.clear();
         let last_ms = repeated_at_ms(fields, annotations);
-        let mut pairs = 0;
+        let mut pair_count = 0;
         for (name, field) in fields {
-            pairs += write_death_field(name, field, last_ms, &mut entries);
+            pair_count += write_death_field(name, field, last_ms, &mut map_content);
         }
-        // An element of an array has no format code: only the map's size, count and content.
-        out.put_u32(u32::try_from(entries.len() + size_of::<u32>()).unwrap_or(u32::MAX));
-        out.put_u32(2 * pairs);
-        out.put(&entries);
+
+        // An element of an array has no format code, so the map starts with its size. The size
+        // includes the count field, which counts keys and values separately.
+        let map_bytes = size_of::<u32>() + map_content.len();
+        out.put_u32(u32::try_from(map_bytes).unwrap_or(u32::MAX));
+        out.put_u32(2 * pair_count);
+        out.put(&map_content);
         count += 1;
     }
     array.end(out, count);
@@ -105,8 +111,8 @@ fn repeated_at_ms(entry: Fields<'_>, annotations: Items<'_>) -> Option<i64> {
     }
 }
 
-/// Converts one field of an `x-death` entry. Returns the number of map entries appended. `last_ms`
-/// is the time of the latest dead-lettering, if there was more than one.
+/// Converts one field of an `x-death` entry. Returns the number of key-value pairs appended.
+/// `last_ms` is the time of the latest dead-lettering, if there was more than one.
 fn write_death_field(
     name: &[u8],
     field: Field<'_>,

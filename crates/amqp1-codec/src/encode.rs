@@ -120,7 +120,9 @@ pub(crate) fn write_size(out: &mut Vec<u8>, code: u8, size: usize) {
 fn write_items(out: &mut Vec<u8>, code: u8, items: Items<'_>) {
     let compound = Compound::begin(out, code);
     // Only an array has a format code that its elements share.
-    out.extend(items.code);
+    if let Some(element_code) = items.code {
+        out.put_u8(element_code);
+    }
     out.put(items.bytes);
     compound.end(out, items.count as usize);
 }
@@ -129,7 +131,7 @@ fn write_items(out: &mut Vec<u8>, code: u8, items: Items<'_>) {
 const WIDE_HEAD_BYTES: usize = 8;
 const NARROW_HEAD_BYTES: usize = 2;
 
-/// A list or map whose elements are being appended.
+/// A list, map or array whose elements are being appended.
 #[must_use]
 pub struct Compound {
     /// The offset of the size field in the output.
@@ -164,19 +166,22 @@ impl Compound {
     /// Fills in the size and `count`, and switches to the narrow form if both fit into a byte. A
     /// map counts its keys and its values.
     pub fn end(self, out: &mut Vec<u8>, count: usize) {
-        let size = out.len() - self.start - WIDE_HEAD_BYTES;
-        let Some([code, head @ ..]) = out.get_mut(self.start - 1..self.start + WIDE_HEAD_BYTES)
-        else {
+        let content_bytes = out.len() - self.start - WIDE_HEAD_BYTES;
+        let code_offset = self.start - 1;
+        let Some([code, head @ ..]) = out.get_mut(code_offset..self.start + WIDE_HEAD_BYTES) else {
             return;
         };
         // The encoded size includes the count field.
-        if let (Ok(size), Ok(count)) = (u8::try_from(size + 1), u8::try_from(count)) {
+        if let (Ok(size), Ok(count)) = (
+            u8::try_from(content_bytes + size_of::<u8>()),
+            u8::try_from(count),
+        ) {
             *code &= !WIDE_FORMAT_BIT;
             // The narrow form uses two of the eight reserved bytes, and the rest are removed.
             head.copy_from_slice(&[size, count, 0, 0, 0, 0, 0, 0]);
             out.drain(self.start + NARROW_HEAD_BYTES..self.start + WIDE_HEAD_BYTES);
         } else {
-            let wide_size = (size + size_of::<u32>()) as u64;
+            let wide_size = (content_bytes + size_of::<u32>()) as u64;
             let size_and_count = wide_size << u32::BITS | count as u64;
             head.copy_from_slice(&size_and_count.to_be_bytes());
         }

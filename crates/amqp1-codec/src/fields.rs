@@ -1,5 +1,6 @@
-//! Reads the fields of performatives. The usual encodings are matched directly, because every
-//! message has a transfer and often a disposition.
+//! Reads the fields of performatives. This code runs for the transfer and the disposition of every
+//! message, so it matches the usual encodings as byte patterns, which is faster than the general
+//! decoder.
 
 use menzil_model::wire::Reader;
 
@@ -9,7 +10,8 @@ use crate::format::{
 };
 use crate::value::{Items, Malformed, Value, read_described};
 
-/// Reads a described list. Returns the number of its descriptor, its fields and the bytes behind it.
+/// Reads a described list. Returns the number of its descriptor, its fields and the bytes behind
+/// it.
 #[inline]
 pub fn read_composite(bytes: &[u8]) -> Result<(Option<u16>, Items<'_>, &[u8]), Malformed> {
     match bytes {
@@ -58,14 +60,17 @@ impl<'a> Items<'a> {
     #[inline]
     fn next_with<T>(
         &mut self,
-        read: impl FnOnce(&'a [u8]) -> Option<(Option<T>, &'a [u8])>,
+        read: impl FnOnce(&'a [u8]) -> Option<(T, &'a [u8])>,
     ) -> Result<Option<T>, Malformed> {
         let Some(count) = self.count.checked_sub(1) else {
             return Ok(None);
         };
         let (value, rest) = match self.bytes {
             [NULL, rest @ ..] => (None, rest),
-            bytes => read(bytes).ok_or(Malformed)?,
+            bytes => {
+                let (value, rest) = read(bytes).ok_or(Malformed)?;
+                (Some(value), rest)
+            }
         };
         self.count = count;
         self.bytes = rest;
@@ -76,12 +81,10 @@ impl<'a> Items<'a> {
     #[inline]
     pub fn next_number(&mut self) -> Result<Option<u32>, Malformed> {
         self.next_with(|bytes| match *bytes {
-            [UINT0, ref rest @ ..] => Some((Some(0), rest)),
-            [UBYTE | SMALL_UINT, a, ref rest @ ..] => Some((Some(a.into()), rest)),
-            [USHORT, a, b, ref rest @ ..] => Some((Some(u16::from_be_bytes([a, b]).into()), rest)),
-            [UINT, a, b, c, d, ref rest @ ..] => {
-                Some((Some(u32::from_be_bytes([a, b, c, d])), rest))
-            }
+            [UINT0, ref rest @ ..] => Some((0, rest)),
+            [UBYTE | SMALL_UINT, a, ref rest @ ..] => Some((a.into(), rest)),
+            [USHORT, a, b, ref rest @ ..] => Some((u16::from_be_bytes([a, b]).into(), rest)),
+            [UINT, a, b, c, d, ref rest @ ..] => Some((u32::from_be_bytes([a, b, c, d]), rest)),
             _ => None,
         })
     }
@@ -90,8 +93,8 @@ impl<'a> Items<'a> {
     #[inline]
     pub fn next_flag(&mut self) -> Result<Option<bool>, Malformed> {
         self.next_with(|bytes| match bytes {
-            [code @ (TRUE | FALSE), rest @ ..] => Some((Some(*code == TRUE), rest)),
-            [BOOLEAN, flag, rest @ ..] => Some((Some(*flag != 0), rest)),
+            [code @ (TRUE | FALSE), rest @ ..] => Some((*code == TRUE, rest)),
+            [BOOLEAN, flag, rest @ ..] => Some((*flag != 0, rest)),
             _ => None,
         })
     }
@@ -109,7 +112,7 @@ impl<'a> Items<'a> {
                 }
                 _ => return None,
             };
-            Some((Some(content), rest))
+            Some((content, rest))
         })
     }
 
@@ -119,7 +122,7 @@ impl<'a> Items<'a> {
     pub fn next_composite(&mut self) -> Result<Option<(Option<u16>, Self)>, Malformed> {
         self.next_with(|bytes| {
             let (code, fields, rest) = read_composite(bytes).ok()?;
-            Some((Some((code, fields)), rest))
+            Some(((code, fields), rest))
         })
     }
 }

@@ -9,8 +9,9 @@ use crate::encode::{Compound, write_descriptor, write_list, write_value};
 use crate::to_basic::uuid_urn;
 use crate::value::Value;
 
-/// The headers that hold MQTT's response topic, and correlation data that is not a short text.
+/// The header that holds the response topic of an MQTT message, as a routing key.
 pub(crate) const REPLY_KEY_HEADER: &[u8] = b"x-reply-to-topic";
+/// The header that holds correlation data that does not fit the `correlation-id` property.
 pub(crate) const CORRELATION_HEADER: &[u8] = b"x-correlation-id";
 
 /// Appends the sections of the bare message that precede the body: the properties and the
@@ -23,14 +24,14 @@ pub(crate) fn write_bare_sections(properties: &Properties<'_>, exchange: &[u8], 
 fn write_properties(properties: &Properties<'_>, exchange: &[u8], out: &mut Vec<u8>) {
     let reply_to = reply_address(properties, exchange).map(|address| address.to_string());
     let fields = [
-        properties.message_id.map(identifier),
+        properties.message_id.map(convert_identifier),
         properties.user_id.map(Value::Binary),
         None, // to
         None, // subject
         reply_to.as_deref().map(Value::string),
         properties
             .correlation_id
-            .map(identifier)
+            .map(convert_identifier)
             .or_else(|| header_bytes(properties, CORRELATION_HEADER).map(Value::Binary)),
         properties.content_type.map(Value::Symbol),
         properties.content_encoding.map(Value::Symbol),
@@ -149,7 +150,7 @@ pub(crate) fn string_or_binary(bytes: &[u8]) -> Value<'_> {
 }
 
 /// Converts a message or correlation identifier, which becomes a UUID if it is the URN of one.
-fn identifier(bytes: &[u8]) -> Value<'_> {
+fn convert_identifier(bytes: &[u8]) -> Value<'_> {
     parse_urn(bytes).map_or_else(|| string_or_binary(bytes), Value::Uuid)
 }
 

@@ -3,15 +3,19 @@
 //! properties that holds these sections.
 //!
 //! ```text
-//! extension := annotation count:varint  annotations:sized  [bare:sized  footer:sized  framing]
+//! extension := marker  size:u32  annotation_count:varint  annotations:sized  [original]
+//! original  := bare:sized  footer:sized  framing
 //! sized     := size:varint  bytes
 //! ```
-//! `bare` is the properties and application properties as they were encoded. `framing` is what
-//! preceded the content of each data section, without the size of the last; so messages that
-//! differ only in their content have the same extension. The header is not kept.
+//! `bare` is the encoded properties and application properties sections. The header section is not
+//! stored, because it is written again for each delivery.
 //!
-//! The extension of a message of another protocol ends after the annotations, which are those that
-//! an AMQP 1.0 consumer has added.
+//! `framing` is the constructor and the size of each data section. The size of the last section is
+//! omitted, because it follows from the size of the body. Messages that differ only in the content
+//! of that section therefore have the same extension.
+//!
+//! A message of another protocol has no `original`. Its extension holds only annotations that were
+//! added after it was published.
 
 use std::collections::BTreeSet;
 
@@ -130,15 +134,15 @@ pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> V
     }
     let (existing, rest) = split_annotations(&stored).unwrap_or_default();
     let names: BTreeSet<_> = entries.iter().map(|(name, _)| *name).collect();
-    let others = existing
+    let retained_pairs = existing
         .encoded_pairs()
         .filter(|(key, _)| key.text().is_none_or(|name| !names.contains(name)));
     let mut pairs = Vec::new();
     let mut count = 0;
-    let new = entries
+    let new_pairs = entries
         .iter()
         .map(|(name, value)| (Value::Symbol(name), *value));
-    for (key, value) in new.chain(others) {
+    for (key, value) in new_pairs.chain(retained_pairs) {
         write_value(&mut pairs, key);
         pairs.put(value);
         count += 2;

@@ -28,9 +28,11 @@ pub struct Sections<'a> {
     pub application_properties: Items<'a>,
     /// The encoded sections of the body.
     pub body: &'a [u8],
-    /// Whether the body has sections other than data.
+    /// Whether the body has value or sequence sections. Such a body is stored with its AMQP 1.0
+    /// encoding, whereas only the content of data sections is stored.
     pub is_encoded: bool,
-    /// The encoded sections of the properties and the application properties.
+    /// The encoded bare message without its body: the properties section, and then the application
+    /// properties section.
     pub(crate) bare: [&'a [u8]; 2],
     /// The encoded footer.
     pub(crate) footer: &'a [u8],
@@ -45,15 +47,15 @@ impl<'a> Sections<'a> {
     pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut sections = Self::default();
         let mut reader = Reader::new(bytes);
-        // `seen` has one bit for each kind of section, to detect repeats.
-        let mut seen = 0_u16;
+        // `seen_kinds` has one bit for each kind of section, to detect repeats.
+        let mut seen_kinds = 0_u16;
         let mut body = 0..0;
         while !reader.is_empty() {
             let start = bytes.len() - reader.rest().len();
             let (code, value) = read_section(&mut reader)?;
             let end = bytes.len() - reader.rest().len();
-            // This range of descriptors covers the body sections: data, sequence and value.
-            if (DATA..FOOTER).contains(&code) {
+            let is_body_section = matches!(code, DATA | AMQP_SEQUENCE | AMQP_VALUE);
+            if is_body_section {
                 sections.add_to_body(code, value, body.is_empty())?;
                 if body.is_empty() {
                     body.start = start;
@@ -63,12 +65,13 @@ impl<'a> Sections<'a> {
                 body.end = end;
                 continue;
             }
-            sections.set(code, value, bytes.get(start..end).ok_or(Malformed)?)?;
+            sections.add_non_body_section(code, value, bytes.get(start..end).ok_or(Malformed)?)?;
+            // The descriptors of sections are consecutive numbers that start at `HEADER`.
             let bit = 1 << (code - HEADER);
-            if seen & bit != 0 {
+            if seen_kinds & bit != 0 {
                 return Err(Malformed);
             }
-            seen |= bit;
+            seen_kinds |= bit;
         }
         sections.body = bytes.get(body).ok_or(Malformed)?;
         Ok(sections)
@@ -84,7 +87,7 @@ impl<'a> Sections<'a> {
         self.single_data_section = None;
         match (code, value) {
             (DATA, Value::Binary(content)) => {
-                self.single_data_section = is_first.then_some(content)
+                self.single_data_section = is_first.then_some(content);
             }
             (AMQP_SEQUENCE, Value::List(_)) | (AMQP_VALUE, _) => self.is_encoded = true,
             _ => return Err(Malformed),
@@ -94,7 +97,12 @@ impl<'a> Sections<'a> {
 
     /// Records a section that is not part of the body, after checking its type.
     #[inline]
-    fn set(&mut self, code: u16, value: Value<'a>, encoded: &'a [u8]) -> Result<(), Malformed> {
+    fn add_non_body_section(
+        &mut self,
+        code: u16,
+        value: Value<'a>,
+        encoded: &'a [u8],
+    ) -> Result<(), Malformed> {
         match (code, value) {
             (HEADER, Value::List(items)) => self.header = Some(items),
             (MESSAGE_ANNOTATIONS, Value::Map(items)) => self.message_annotations = items,
@@ -140,9 +148,9 @@ impl<'a> Sections<'a> {
         joined.into()
     }
 
-    /// Returns the bytes before the size of the data section, if the message ends with its only
-    /// data section. Another message with the same head differs only in its content; see
-    /// [`content_after`].
+    /// Returns the *head* of `message`, which is all of its bytes before the size field of the data
+    /// section. Returns `None` unless the message ends with its only data section. Another message
+    /// with the same head differs only in its content; see [`content_after`].
     pub fn head(&self, message: &'a [u8]) -> Option<&'a [u8]> {
         let content = self.single_data_section?;
         let ends_with_body = self.body.as_ptr_range().end == message.as_ptr_range().end;
@@ -151,7 +159,8 @@ impl<'a> Sections<'a> {
         }
         let prefix = self.body.get(..self.body.len() - content.len())?;
         let constructor = crate::original::without_size(prefix);
-        message.get(..message.len() - self.body.len() + constructor.len())
+        let body_start = message.len() - self.body.len();
+        message.get(..body_start + constructor.len())
     }
 
     /// The value of a body that is one value section.
@@ -169,10 +178,9 @@ impl<'a> Sections<'a> {
             let (DATA, Value::Binary(content)) = read_section(&mut reader).ok()? else {
                 return None;
             };
-            Some((
-                before.get(..before.len() - reader.rest().len() - content.len())?,
-                content,
-            ))
+            let section_bytes = before.len() - reader.rest().len();
+            let prefix = before.get(..section_bytes - content.len())?;
+            Some((prefix, content))
         })
     }
 }

@@ -27,8 +27,8 @@ const CONDITIONS_MAX: usize = 4 * ENTRIES_MAX;
 pub struct Selector(Vec<Expression>);
 
 impl Selector {
-    /// Adds a filter. Returns false if its descriptor is not one of a filter expression; an error
-    /// says what is wrong and where.
+    /// Adds a filter. Returns `false` if the descriptor names neither an SQL filter nor a property
+    /// filter. An error describes an invalid filter for the client.
     pub fn add(&mut self, descriptor: Value<'_>, filter: Value<'_>) -> Result<bool, String> {
         match (descriptor.code(), filter) {
             (Some(SQL_FILTER), Value::String(sql)) => {
@@ -36,11 +36,11 @@ impl Selector {
                 self.0.push(parser::parse(sql)?);
             }
             (Some(SQL_FILTER), _) => return Err("the expression must be a string".to_owned()),
-            (
-                Some(code @ (PROPERTIES_FILTER | APPLICATION_PROPERTIES_FILTER)),
-                Value::Map(entries),
-            ) => {
-                self.add_entries(entries, code == PROPERTIES_FILTER)?;
+            (Some(PROPERTIES_FILTER), Value::Map(entries)) => {
+                self.add_entries(entries, FilteredSection::Properties)?;
+            }
+            (Some(APPLICATION_PROPERTIES_FILTER), Value::Map(entries)) => {
+                self.add_entries(entries, FilteredSection::ApplicationProperties)?;
             }
             (Some(PROPERTIES_FILTER | APPLICATION_PROPERTIES_FILTER), _) => {
                 return Err("a property filter must be a map".to_owned());
@@ -56,16 +56,15 @@ impl Selector {
         Ok(true)
     }
 
-    /// Adds one condition for each entry of a property filter. If `are_fields` is true, the keys
-    /// name fields of the properties section, and otherwise application properties.
-    fn add_entries(&mut self, entries: Items<'_>, are_fields: bool) -> Result<(), String> {
+    /// Adds one condition for each entry of a property filter.
+    fn add_entries(&mut self, entries: Items<'_>, section: FilteredSection) -> Result<(), String> {
         if !(1..=ENTRIES_MAX).contains(&entries.pairs().count()) {
             return Err(format!(
                 "a property filter must have 1 to {ENTRIES_MAX} entries"
             ));
         }
-        for (number, (key, wanted)) in (1..).zip(entries.pairs()) {
-            let condition = condition(key, wanted, are_fields)
+        for (number, (key, expected)) in (1..).zip(entries.pairs()) {
+            let condition = build_condition(key, expected, section)
                 .map_err(|reason| format!("entry {number}: {reason}"))?;
             self.0.push(condition);
         }
@@ -91,7 +90,7 @@ impl Selector {
             &converted
         };
         let sections = Sections::read(bare).unwrap_or_default();
-        let mut subject = EvaluationContext {
+        let mut context = EvaluationContext {
             sections,
             priority: properties.priority,
             now_ms,
@@ -101,26 +100,35 @@ impl Selector {
         let matches = self
             .0
             .iter()
-            .all(|condition| condition.evaluate(&mut subject) == Scalar::Bool(true));
-        *work += subject.steps + stored.len() as u64;
+            .all(|condition| condition.evaluate(&mut context) == Scalar::Bool(true));
+        *work += context.steps + stored.len() as u64;
         matches
     }
 }
 
-/// Builds the condition for one entry of a property filter. If `is_field`, the key names a field of
-/// the properties section, and otherwise an application property.
-fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expression, String> {
+/// The section of a message to which the keys of a property filter refer.
+#[derive(Clone, Copy)]
+enum FilteredSection {
+    Properties,
+    ApplicationProperties,
+}
+
+/// Builds the condition for one entry of a property filter.
+fn build_condition(
+    key: Value<'_>,
+    expected: Value<'_>,
+    section: FilteredSection,
+) -> Result<Expression, String> {
     let name = key.text().ok_or("the key must be a string or a symbol")?;
-    let operand = Box::new(if is_field {
-        property_named(name)?
-    } else {
-        Expression::ApplicationProperty(name.into())
+    let operand = Box::new(match section {
+        FilteredSection::Properties => property_named(name)?,
+        FilteredSection::ApplicationProperties => Expression::ApplicationProperty(name.into()),
     });
 
     // `&p:` matches a prefix and `&s:` a suffix, and `&&` escapes a leading ampersand.
-    let literal = match wanted {
+    let literal = match expected {
         // A null matches any value of a field, but requires an application property to exist.
-        Value::Null if is_field => {
+        Value::Null if matches!(section, FilteredSection::Properties) => {
             return Ok(Expression::Literal(Literal::Scalar(Scalar::Bool(true))));
         }
         Value::Null => return Ok(Expression::HasApplicationProperty(name.into())),
@@ -134,7 +142,7 @@ fn condition(key: Value<'_>, wanted: Value<'_>, is_field: bool) -> Result<Expres
         }
         Value::String([b'&', text @ ..]) if text.starts_with(b"&") => Literal::Bytes(text.into()),
         Value::String([b'&', ..]) => return Err("& must be followed by p:, s: or &".to_owned()),
-        _ => Literal::from_value(wanted).ok_or("the value must be of a simple type")?,
+        _ => Literal::from_value(expected).ok_or("the value must be of a simple type")?,
     };
     Ok(Expression::Binary(
         Operator::Equal,

@@ -1,5 +1,8 @@
 //! Converts an AMQP 1.0 message into its stored form, which has the properties of AMQP 0-9-1's
 //! `basic` class. Routing uses those properties. The original sections are stored before them.
+//!
+//! *Headers* are the entries of the AMQP 0-9-1 header table. They are unrelated to the *header
+//! section* of AMQP 1.0.
 
 use std::borrow::Cow;
 
@@ -14,8 +17,8 @@ use crate::original::OriginalSections;
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
 use crate::value::{Items, Value};
 
-/// The limit of the sections other than the body, and also of their form in AMQP 0-9-1, whose
-/// properties must fit into one frame.
+/// The maximum size of a message's sections without its body. The limit also applies to the
+/// converted AMQP 0-9-1 properties, which must fit into one frame.
 pub const SECTIONS_BYTES_MAX: usize = 120 << 10;
 /// The size to which headers above [`SECTIONS_BYTES_MAX`] are shortened. It leaves space for the
 /// headers that shovels and federation add.
@@ -29,6 +32,8 @@ pub(crate) const OMITTED_HEADER: &[u8] = b"x-omitted-headers";
 /// The type tags of an array and a table in a field table.
 pub(crate) const ARRAY_TAG: u8 = b'A';
 pub(crate) const TABLE_TAG: u8 = b'F';
+/// The nesting depth of a field that is not inside an array or a nested table.
+pub(crate) const TOP_LEVEL: usize = 0;
 /// A property list in which no flag is set.
 const NO_PROPERTIES: &[u8] = &[0, 0];
 /// The delivery modes of AMQP 0-9-1.
@@ -45,7 +50,7 @@ pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
     let annotation = |key: &[u8]| short_string(sections.message_annotations.get(key));
     let exchange = annotation(b"x-exchange").unwrap_or_default();
     let routing_key = annotation(b"x-routing-key").unwrap_or(routing_key);
-    stored(&sections, exchange, routing_key)
+    build_message(&sections, exchange, routing_key)
 }
 
 /// Like [`to_basic`], for a message that was published with the stream protocol. Its publisher was
@@ -58,41 +63,41 @@ pub fn from_stream(bytes: &[u8], stream: &[u8]) -> Message {
     let is_cc = |key| short_string(key) == Some(b"x-cc");
     let annotations = sections.message_annotations;
     if !annotations.pairs().any(|(key, _)| is_cc(key)) {
-        return stored(&sections, b"", stream);
+        return build_message(&sections, b"", stream);
     }
 
-    let mut others = Vec::new();
+    let mut pairs_without_cc = Vec::new();
     let mut count = 0;
     for (key, value) in annotations.encoded_pairs().filter(|(key, _)| !is_cc(*key)) {
-        write_value(&mut others, key);
-        others.put(value);
+        write_value(&mut pairs_without_cc, key);
+        pairs_without_cc.put(value);
         count += 2;
     }
 
     let message_annotations = Items {
         count,
         code: None,
-        bytes: &others,
+        bytes: &pairs_without_cc,
     };
     let sections = Sections {
         message_annotations,
         ..sections
     };
-    stored(&sections, b"", stream)
+    build_message(&sections, b"", stream)
 }
 
-fn stored(sections: &Sections<'_>, exchange: &[u8], routing_key: &[u8]) -> Message {
+fn build_message(sections: &Sections<'_>, exchange: &[u8], routing_key: &[u8]) -> Message {
     let mut properties = Vec::new();
     write_stored(sections, &mut properties);
     let (_, property_list) = Properties::split(&properties);
     if property_list.len() > SECTIONS_BYTES_MAX {
-        properties = shortened(&properties);
+        properties = omit_excess_headers(&properties);
     }
     Message::copied(exchange, routing_key, &properties, &sections.payload())
 }
 
 /// Returns the stored properties with only the headers that fit, and a count of the others.
-fn shortened(stored: &[u8]) -> Vec<u8> {
+fn omit_excess_headers(stored: &[u8]) -> Vec<u8> {
     let properties = Properties::of_stored(stored);
     let mut headers = Vec::new();
     let mut omitted = 0;
@@ -112,7 +117,8 @@ fn shortened(stored: &[u8]) -> Vec<u8> {
     .replacing(stored)
 }
 
-/// Appends the stored properties of a message: its original sections, then the list of AMQP 0-9-1.
+/// Appends the stored properties of a message: its original sections, and then the AMQP 0-9-1
+/// property list.
 #[inline]
 pub fn write_stored(sections: &Sections<'_>, out: &mut Vec<u8>) {
     OriginalSections::write(sections, out);
@@ -125,31 +131,31 @@ pub fn to_table<'a>(pairs: impl IntoIterator<Item = (Value<'a>, Value<'a>)>) -> 
     for (key, value) in pairs {
         if let Some(name) = short_string(key) {
             content.put_short_string(name);
-            write_field(&mut content, value, 0);
+            write_field(&mut content, value, TOP_LEVEL);
         }
     }
     Table::new(content.into()).unwrap_or_default()
 }
 
-/// The properties that come from the header or, where that has no value, from the annotations
-/// `x-basic-…`, in which RabbitMQ 3 stored them in streams.
+/// The AMQP 0-9-1 properties that come from the header section. A value that the section lacks is
+/// taken from an annotation with the prefix `x-basic-`, where RabbitMQ 3 stored it in streams.
 #[derive(Default)]
-struct Header<'a> {
+struct HeaderSectionProperties<'a> {
     delivery_mode: Option<u8>,
     priority: Option<u8>,
     ttl: Option<u32>,
     kind: Option<&'a [u8]>,
 }
 
-impl<'a> Header<'a> {
+impl<'a> HeaderSectionProperties<'a> {
     #[inline]
-    fn of(sections: &Sections<'a>) -> Self {
+    fn from_sections(sections: &Sections<'a>) -> Self {
         let mut header = Self::default();
-        let octet = |value: Value<'_>| u8::try_from(value.integer()?).ok();
+        let to_u8 = |value: Value<'_>| u8::try_from(value.integer()?).ok();
         for (name, value) in named_entries(sections.message_annotations) {
             match name {
-                b"x-basic-delivery-mode" => header.delivery_mode = octet(value),
-                b"x-basic-priority" => header.priority = octet(value),
+                b"x-basic-delivery-mode" => header.delivery_mode = to_u8(value),
+                b"x-basic-priority" => header.priority = to_u8(value),
                 b"x-basic-expiration" => {
                     header.ttl =
                         short_string(value).and_then(|ttl| str::from_utf8(ttl).ok()?.parse().ok());
@@ -178,7 +184,7 @@ impl<'a> Header<'a> {
 }
 
 fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
-    let header = Header::of(sections);
+    let header = HeaderSectionProperties::from_sections(sections);
     let [
         id,
         user,
@@ -194,12 +200,9 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
     ] = sections.properties.fields();
     let mut headers = Vec::new();
     write_headers(sections, &mut headers);
-    let message_id = identifier(id, b"x-message-id", &mut headers);
-    let correlation_id = identifier(correlation, b"x-correlation-id", &mut headers);
-    let reply_to = short_string(reply_to).map(|address| match address.strip_prefix(b"/queues/") {
-        Some(queue) => percent_decode(queue).into(),
-        None => Cow::Borrowed(address),
-    });
+    let message_id = convert_identifier(id, b"x-message-id", &mut headers);
+    let correlation_id = convert_identifier(correlation, b"x-correlation-id", &mut headers);
+    let reply_to = short_string(reply_to).map(convert_reply_address);
     let expiration = header.ttl.map(|ttl| ttl.to_string());
     let properties = Properties {
         content_type: short_string(content_type),
@@ -212,7 +215,7 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
         expiration: expiration.as_deref().map(str::as_bytes),
         message_id: message_id.as_deref(),
         timestamp: if let Value::Timestamp(at_ms) = created {
-            Some(seconds(at_ms))
+            Some(to_seconds(at_ms))
         } else {
             None
         },
@@ -221,12 +224,22 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
         } else {
             header.kind
         },
-        // An overlong ID is truncated instead of omitted, because the core must check it.
-        user_id: bytes(user).map(|user| user.get(..Name::BYTES_MAX).unwrap_or(user)),
+        // An overlong ID is truncated instead of omitted, so that it cannot evade the comparison
+        // with the publisher's user name.
+        user_id: binary_or_text(user).map(|user| user.get(..Name::BYTES_MAX).unwrap_or(user)),
         app_id: short_string(group),
         cluster_id: None,
     };
     properties.write(out);
+}
+
+/// Converts a queue's address to its name. Any other address is returned unchanged.
+#[inline]
+fn convert_reply_address(address: &[u8]) -> Cow<'_, [u8]> {
+    match address.strip_prefix(b"/queues/") {
+        Some(queue) => percent_decode(queue).into(),
+        None => Cow::Borrowed(address),
+    }
 }
 
 /// Appends as headers the annotations that begin with `x-`, and then the application properties.
@@ -243,7 +256,7 @@ pub(crate) fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
             write_death_header(entries, out);
         } else {
             out.put_short_string(name);
-            write_field(out, value, 0);
+            write_field(out, value, TOP_LEVEL);
         }
     }
 }
@@ -268,7 +281,11 @@ fn named_entries(map: Items<'_>) -> impl Iterator<Item = (&[u8], Value<'_>)> {
 
 /// Converts a message or correlation identifier to a short string. A binary or overlong one is
 /// appended to `headers` under `name` instead.
-fn identifier<'a>(value: Value<'a>, name: &[u8], headers: &mut Vec<u8>) -> Option<Cow<'a, [u8]>> {
+fn convert_identifier<'a>(
+    value: Value<'a>,
+    name: &[u8],
+    headers: &mut Vec<u8>,
+) -> Option<Cow<'a, [u8]>> {
     let field = match value {
         Value::Uuid(uuid) => return Some(uuid_urn(uuid).into_bytes().into()),
         Value::U64(number) => return Some(number.to_string().into_bytes().into()),
@@ -292,7 +309,7 @@ fn identifier<'a>(value: Value<'a>, name: &[u8], headers: &mut Vec<u8>) -> Optio
 pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     let text;
     let field = match value {
-        Value::List(_) | Value::Array(_) | Value::Map(_) if depth + 2 >= NESTING_MAX => Field::Void,
+        Value::List(_) | Value::Array(_) | Value::Map(_) if is_too_deep(depth) => Field::Void,
         Value::List(items) | Value::Array(items) => {
             return write_nested(out, ARRAY_TAG, |out| {
                 items.for_each(|item| write_field(out, item, depth + 1));
@@ -318,7 +335,7 @@ pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
         Value::I64(number) => Field::I64(number),
         Value::F32(number) => Field::F32(number),
         Value::F64(number) => Field::F64(number),
-        Value::Timestamp(at_ms) => Field::Timestamp(seconds(at_ms)),
+        Value::Timestamp(at_ms) => Field::Timestamp(to_seconds(at_ms)),
         Value::Uuid(uuid) => {
             text = uuid_urn(uuid);
             Field::LongString(text.as_bytes())
@@ -328,6 +345,12 @@ pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
         }
     };
     table::write_value(out, field);
+}
+
+/// Whether an array or a table at `depth` would reach the nesting limit of field tables.
+fn is_too_deep(depth: usize) -> bool {
+    // The two additional levels are the outermost table and the new array or table itself.
+    depth + 2 >= NESTING_MAX
 }
 
 /// Appends an array or table field whose content `write` appends.
@@ -344,10 +367,10 @@ pub(crate) fn write_nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut V
 
 /// A string, symbol or binary that fits into a short string.
 pub(crate) fn short_string(value: Value<'_>) -> Option<&[u8]> {
-    bytes(value).filter(|bytes| bytes.len() <= Name::BYTES_MAX)
+    binary_or_text(value).filter(|bytes| bytes.len() <= Name::BYTES_MAX)
 }
 
-fn bytes(value: Value<'_>) -> Option<&[u8]> {
+fn binary_or_text(value: Value<'_>) -> Option<&[u8]> {
     if let Value::Binary(bytes) = value {
         Some(bytes)
     } else {
@@ -355,7 +378,7 @@ fn bytes(value: Value<'_>) -> Option<&[u8]> {
     }
 }
 
-fn seconds(at_ms: i64) -> u64 {
+fn to_seconds(at_ms: i64) -> u64 {
     u64::try_from(at_ms / 1000).unwrap_or_default()
 }
 
@@ -363,8 +386,11 @@ fn seconds(at_ms: i64) -> u64 {
 pub(crate) fn uuid_urn(uuid: u128) -> String {
     let mut text = format!("urn:uuid:{uuid:032x}");
     // Hyphens divide the digits into groups of 8, 4, 4, 4 and 12.
-    for at in [17, 22, 27, 32] {
-        text.insert(at, '-');
+    let mut position = "urn:uuid:".len();
+    for group_digits in [8, 4, 4, 4] {
+        position += group_digits;
+        text.insert(position, '-');
+        position += 1;
     }
     text
 }

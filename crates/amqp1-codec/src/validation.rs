@@ -33,6 +33,8 @@ pub fn check_extension(message: &Message) -> Result<(), Malformed> {
     if !original.framing.is_empty() {
         return check_framing(original.framing, message.body_bytes());
     }
+    // Without framing, the stored body must itself consist of encoded sections. It is stored either
+    // inline or in chunks.
     match message.chunks() {
         [] => check_encoded_body(message.inline_body()),
         chunks => check_encoded_body(&chunks.concat()),
@@ -63,10 +65,10 @@ fn check_framing(framing: &[u8], mut body_bytes: u64) -> Result<(), Malformed> {
     let mut reader = Reader::new(framing);
     loop {
         let (constructor, code) = read_constructor(&mut reader).ok_or(Malformed)?;
-        let is_wide = code & WIDE_FORMAT_BIT != 0;
+        let has_four_byte_size = code & WIDE_FORMAT_BIT != 0;
         // The constructor is valid if it forms a data section together with a size of zero.
-        let no_size: &[u8] = if is_wide { &[0; 4] } else { &[0] };
-        let empty_section = [constructor, no_size].concat();
+        let zero_size: &[u8] = if has_four_byte_size { &[0; 4] } else { &[0] };
+        let empty_section = [constructor, zero_size].concat();
         require(
             Sections::read(&empty_section)?
                 .single_data_section
@@ -74,9 +76,9 @@ fn check_framing(framing: &[u8], mut body_bytes: u64) -> Result<(), Malformed> {
         )?;
         // The last section has no stored size. It takes the rest of the body, which must fit.
         if reader.is_empty() {
-            return require(is_wide || u8::try_from(body_bytes).is_ok());
+            return require(has_four_byte_size || u8::try_from(body_bytes).is_ok());
         }
-        let size = if is_wide {
+        let size = if has_four_byte_size {
             reader.u32()?
         } else {
             reader.u8()?.into()

@@ -49,7 +49,8 @@ pub enum Value<'a> {
     /// Keys and values alternate.
     Map(Items<'a>),
     Array(Items<'a>),
-    /// A character or a decimal, with its format code; also the result of [`Value::encoded`].
+    /// A character or a decimal, with its format code. Its bytes are not interpreted, so
+    /// [`Value::encoded`] also uses this variant for a value that is already encoded.
     Other(u8, &'a [u8]),
 }
 
@@ -102,8 +103,10 @@ impl<'a> Items<'a> {
     #[inline]
     pub fn encoded_field(&mut self) -> Result<&'a [u8], Malformed> {
         let before = self.bytes;
-        // A missing field has no bytes, so it is returned as an encoded null.
-        if self.field()? == Value::Null && before.first() != Some(&format::DESCRIBED) {
+        let is_plain_null =
+            self.field()? == Value::Null && before.first() != Some(&format::DESCRIBED);
+        // A missing field also reads as null, but it has no bytes that could be returned.
+        if is_plain_null {
             return Ok(&[format::NULL]);
         }
         before
@@ -129,11 +132,11 @@ impl<'a> Items<'a> {
         self.check_to_depth(DEPTH_MAX)
     }
 
-    fn check_to_depth(mut self, depth: usize) -> Result<(), Malformed> {
-        let depth = depth.checked_sub(1).ok_or(Malformed)?;
+    fn check_to_depth(mut self, levels_left: usize) -> Result<(), Malformed> {
+        let levels_left = levels_left.checked_sub(1).ok_or(Malformed)?;
         while !self.is_empty() {
             if let Value::List(items) | Value::Map(items) | Value::Array(items) = self.field()? {
-                items.check_to_depth(depth)?;
+                items.check_to_depth(levels_left)?;
             }
         }
         if self.bytes.is_empty() {
@@ -314,7 +317,8 @@ fn read_items<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Items<'a>, Malfor
     } else {
         content.u32()?
     };
-    if matches!(code, format::MAP8 | format::MAP32) && count % 2 == 1 {
+    let has_key_without_value = matches!(code, format::MAP8 | format::MAP32) && count % 2 == 1;
+    if has_key_without_value {
         return Err(Malformed);
     }
 

@@ -1,10 +1,11 @@
-//! The sections around a stored body, as a consumer of AMQP 1.0 or of the stream protocol gets them.
+//! Encodes a stored message for a consumer of AMQP 1.0 or of the stream protocol.
 //!
-//! The header and the annotations are written for each delivery. The bare message and the footer
-//! are the publisher's bytes if it used this format, and are converted otherwise.
+//! A *wrapping* is the encoded bytes around the stored body: the *head* before it, and the footer
+//! after it. The broker writes the header section and the annotations itself. The other sections
+//! are the *original* bytes if the message was published in AMQP 1.0 format. Otherwise they are
+//! converted from the AMQP 0-9-1 properties, with which every message is stored.
 //!
-//! A *wrapping* is the encoded bytes before the body, called the *head*, and those after it.
-//! *Headers* are the entries of the AMQP 0-9-1 header table, with which every message is stored.
+//! *Headers* are the entries of the AMQP 0-9-1 header table, and not the header section.
 
 use std::collections::BTreeSet;
 
@@ -26,9 +27,9 @@ use crate::to_basic::{OMITTED_HEADER, RECEIVED_TIME, RECEIVED_TIME_HEADER, write
 use crate::value::{Items, Value, WIDE_FORMAT_BIT};
 
 /// The descriptor of a data section.
-const DATA: [u8; 3] = [format::DESCRIBED, format::SMALL_ULONG, 0x75];
+const DATA_DESCRIPTOR: [u8; 3] = [format::DESCRIBED, format::SMALL_ULONG, 0x75];
 /// The most bytes before the content of a data section: descriptor, format code and size.
-const DATA_PREFIX_BYTES_MAX: usize = DATA.len() + 1 + size_of::<u32>();
+const DATA_PREFIX_BYTES_MAX: usize = DATA_DESCRIPTOR.len() + 1 + size_of::<u32>();
 
 /// The parts of a delivery other than its body.
 #[derive(Clone, Copy, Debug)]
@@ -47,28 +48,29 @@ pub struct Envelope<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Wrapping {
     head: Vec<u8>,
-    form: Form,
-    /// The bytes that precede the content of each data section, for [`Form::Sections`].
+    form: BodyForm,
+    /// The bytes that precede the content of each data section, for
+    /// [`BodyForm::SeveralDataSections`].
     framing: Vec<u8>,
     footer: Vec<u8>,
 }
 
 /// How a stored body becomes sections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Form {
+enum BodyForm {
     /// The body already consists of encoded sections.
     #[default]
     Encoded,
     /// The body becomes one new data section.
-    Data,
+    NewDataSection,
     /// The body was one data section. The head ends with its original format code, and `is_wide`
     /// says whether that code takes a four-byte size.
-    Original { is_wide: bool },
-    /// Several data sections.
-    Sections,
+    SingleDataSection { is_wide: bool },
+    /// The body is divided into the data sections in which it was published.
+    SeveralDataSections,
     /// The `type` property says that the body consists of sections. If it does not, it becomes one
     /// data section.
-    Claimed,
+    PossiblyEncoded,
 }
 
 impl Wrapping {
@@ -77,9 +79,9 @@ impl Wrapping {
         self.fill_with_count(envelope, 0);
     }
 
-    /// Like [`Wrapping::fill`], and sets the header's `delivery-count` to `failures`.
+    /// Like [`Wrapping::fill`], and sets the header's `delivery-count` to `failed_deliveries`.
     #[doc(hidden)]
-    pub fn fill_with_count(&mut self, envelope: &Envelope<'_>, failures: u32) {
+    pub fn fill_with_count(&mut self, envelope: &Envelope<'_>, failed_deliveries: u32) {
         let properties = Properties::of_stored(envelope.properties);
         // Only a message that was published in AMQP 1.0 format has original sections.
         let original = OriginalSections::parse(envelope.properties);
@@ -92,11 +94,11 @@ impl Wrapping {
         self.head.clear();
         self.footer.clear();
         let added = added_headers(&properties, original, annotations);
-        write_header(
+        write_header_section(
             &properties,
             &added,
             envelope.is_redelivered,
-            failures,
+            failed_deliveries,
             &mut self.head,
         );
         let basic_type = if original.is_none() {
@@ -108,27 +110,32 @@ impl Wrapping {
         let Some(original) = original else {
             write_bare_sections(&properties, envelope.exchange, &mut self.head);
             self.form = if properties.kind == Some(ENCODED_BODY_TYPE) {
-                Form::Claimed
+                BodyForm::PossiblyEncoded
             } else {
-                Form::Data
+                BodyForm::NewDataSection
             };
             return;
         };
 
+        self.add_original_sections(original);
+    }
+
+    #[inline]
+    fn add_original_sections(&mut self, original: OriginalSections<'_>) {
         self.head.put(original.bare);
         self.footer.put(original.footer);
         let mut reader = Reader::new(original.framing);
         self.form = match read_constructor(&mut reader) {
-            None => Form::Encoded,
+            None => BodyForm::Encoded,
             Some((constructor, code)) if reader.is_empty() => {
                 self.head.put(constructor);
-                Form::Original {
+                BodyForm::SingleDataSection {
                     is_wide: code & WIDE_FORMAT_BIT != 0,
                 }
             }
             Some(_) => {
                 original.framing.clone_into(&mut self.framing);
-                Form::Sections
+                BodyForm::SeveralDataSections
             }
         };
     }
@@ -137,7 +144,10 @@ impl Wrapping {
     /// footer. Otherwise [`Wrapping::write`] must be given the whole body.
     #[inline]
     pub fn is_plain(&self) -> bool {
-        !matches!(self.form, Form::Sections | Form::Claimed)
+        !matches!(
+            self.form,
+            BodyForm::SeveralDataSections | BodyForm::PossiblyEncoded
+        )
     }
 
     /// Returns an upper bound of the bytes that are added to the stored body.
@@ -151,10 +161,10 @@ impl Wrapping {
     pub fn write_head(&self, body_bytes: usize, out: &mut Vec<u8>) {
         out.put(&self.head);
         match self.form {
-            Form::Encoded | Form::Sections => {}
-            Form::Original { is_wide } => write_length(body_bytes, is_wide, out),
-            Form::Data | Form::Claimed => {
-                out.put(&DATA);
+            BodyForm::Encoded | BodyForm::SeveralDataSections => {}
+            BodyForm::SingleDataSection { is_wide } => write_length(body_bytes, is_wide, out),
+            BodyForm::NewDataSection | BodyForm::PossiblyEncoded => {
+                out.put(&DATA_DESCRIPTOR);
                 write_size(out, format::BINARY8, body_bytes);
             }
         }
@@ -168,15 +178,13 @@ impl Wrapping {
     /// Appends the message with that stored body.
     #[inline]
     pub fn write(&self, mut body: &[u8], out: &mut Vec<u8>) {
-        let is_sections =
-            |body: &[u8]| Sections::read(body).is_ok_and(|read| read.body.len() == body.len());
-        if self.form == Form::Claimed && !body.is_empty() && is_sections(body) {
+        if self.form == BodyForm::PossiblyEncoded && is_encoded_body(body) {
             out.put(&self.head);
         } else {
             self.write_head(body.len(), out);
         }
-        if self.form == Form::Sections {
-            body = self.write_sections(body, out);
+        if self.form == BodyForm::SeveralDataSections {
+            body = self.write_data_sections(body, out);
         }
         out.put(body);
         if !self.footer.is_empty() {
@@ -185,7 +193,7 @@ impl Wrapping {
     }
 
     /// Appends the data sections up to the content of the last, which it returns.
-    fn write_sections<'a>(&self, mut body: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
+    fn write_data_sections<'a>(&self, mut body: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
         let mut reader = Reader::new(&self.framing);
         while let Some((constructor, code)) = read_constructor(&mut reader) {
             let is_wide = code & WIDE_FORMAT_BIT != 0;
@@ -226,6 +234,12 @@ pub fn from_basic(message: &Message, out: &mut Vec<u8>) {
     }
 }
 
+/// Whether `body` consists of one or more encoded body sections, and nothing else.
+#[inline]
+fn is_encoded_body(body: &[u8]) -> bool {
+    !body.is_empty() && Sections::read(body).is_ok_and(|sections| sections.body.len() == body.len())
+}
+
 #[inline]
 fn write_length(length: usize, is_wide: bool, out: &mut Vec<u8>) {
     if is_wide {
@@ -245,45 +259,29 @@ fn added_headers<'a>(
     annotations: Items<'_>,
 ) -> Headers<'a> {
     let fields = properties.header_fields();
-    let is_annotation = |name: &[u8], field| match name {
-        RECEIVED_TIME_HEADER => matches!(field, Field::I64(_)),
-        b"CC" => original.is_none(),
-        b"x-message-id" | CORRELATION_HEADER | REPLY_KEY_HEADER | OMITTED_HEADER
-            if original.is_some() =>
-        {
-            false
-        }
-        // Messages stored by release 0.2.0 have a header that only copies this annotation.
-        DEATHS => annotations.get(DEATHS) == Value::Null,
-        // The same applies to the annotation for the time of receipt.
-        RECEIVED_TIME => !matches!(annotations.get(RECEIVED_TIME), Value::Timestamp(_)),
-        // If the property is absent, these headers supply its value instead of an annotation.
-        CORRELATION_HEADER => properties.correlation_id.is_some(),
-        REPLY_KEY_HEADER => properties.reply_to.is_some(),
-        _ => {
-            name.starts_with(b"x-")
-                && !matches!(name, b"x-routing-key" | b"x-exchange" | b"x-basic-type")
-        }
-    };
+    let is_annotation =
+        |name, field| becomes_annotation(name, field, properties, original.as_ref(), &annotations);
     let mut candidates = fields
         .zip(fields.encoded())
-        .filter(|((name, field), _)| is_annotation(name, *field))
+        .filter(|((name, field), _)| is_annotation(*name, *field))
         .peekable();
 
-    // Derive the headers of the message as it was published, in order to leave them out.
-    let mut published = Vec::new();
-    if (original.is_some() || !annotations.is_empty()) && candidates.peek().is_some() {
+    // Convert the stored sections to headers again. A candidate that equals one of those headers is
+    // only a copy of what the consumer already receives.
+    let mut derived_headers = Vec::new();
+    let has_stored_sections = original.is_some() || !annotations.is_empty();
+    if has_stored_sections && candidates.peek().is_some() {
         let bare = original.and_then(|original| Sections::read(original.bare).ok());
         write_headers(
             &Sections {
                 message_annotations: annotations,
                 ..bare.unwrap_or_default()
             },
-            &mut published,
+            &mut derived_headers,
         );
     }
 
-    let unchanged: BTreeSet<_> = Fields::of(&published)
+    let unchanged: BTreeSet<_> = Fields::of(&derived_headers)
         .encoded()
         .filter(|(name, _)| name.starts_with(b"x-") || *name == RECEIVED_TIME_HEADER)
         .collect();
@@ -291,6 +289,38 @@ fn added_headers<'a>(
         .filter(|(_, encoded)| !unchanged.contains(encoded))
         .map(|((name, field), _)| (annotation_name(name, field), field))
         .collect()
+}
+
+/// Whether the header with this name and value can be delivered as an annotation.
+#[inline]
+fn becomes_annotation(
+    name: &[u8],
+    field: Field<'_>,
+    properties: &Properties<'_>,
+    original: Option<&OriginalSections<'_>>,
+    annotations: &Items<'_>,
+) -> bool {
+    let is_from_amqp1 = original.is_some();
+    match name {
+        RECEIVED_TIME_HEADER => matches!(field, Field::I64(_)),
+        b"CC" => !is_from_amqp1,
+        // These headers serve other protocols, whose consumers do not get the original sections.
+        b"x-message-id" | CORRELATION_HEADER | REPLY_KEY_HEADER | OMITTED_HEADER
+            if is_from_amqp1 =>
+        {
+            false
+        }
+        // In messages stored by release 0.2.0, these two headers only copy a stored annotation.
+        DEATHS => annotations.get(DEATHS) == Value::Null,
+        RECEIVED_TIME => !matches!(annotations.get(RECEIVED_TIME), Value::Timestamp(_)),
+        // Each of these headers is delivered as the property if the message lacks that property.
+        CORRELATION_HEADER => properties.correlation_id.is_some(),
+        REPLY_KEY_HEADER => properties.reply_to.is_some(),
+        _ => {
+            name.starts_with(b"x-")
+                && !matches!(name, b"x-routing-key" | b"x-exchange" | b"x-basic-type")
+        }
+    }
 }
 
 fn annotation_name<'a>(header: &'a [u8], field: Field<'_>) -> &'a [u8] {
@@ -302,24 +332,24 @@ fn annotation_name<'a>(header: &'a [u8], field: Field<'_>) -> &'a [u8] {
     }
 }
 
-fn write_header(
+fn write_header_section(
     properties: &Properties<'_>,
     added: &Headers<'_>,
     is_redelivered: Option<bool>,
-    failures: u32,
+    failed_deliveries: u32,
     out: &mut Vec<u8>,
 ) {
     let ttl = properties
         .expiration
         .and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok());
-    let is_new = failures == 0 && added.iter().all(|(name, _)| *name != DEATHS);
+    let has_failed_before = failed_deliveries > 0 || added.iter().any(|(name, _)| *name == DEATHS);
     // The fields are durable, priority, ttl, first-acquirer and delivery-count.
     let fields = [
         Some(Value::Bool(properties.is_persistent())),
         properties.priority.map(Value::U8),
         ttl.map(|ttl| Value::U32(ttl.try_into().unwrap_or(u32::MAX))),
-        is_redelivered.map(|is_redelivered| Value::Bool(is_new && !is_redelivered)),
-        is_redelivered.map(|_| Value::U32(failures)),
+        is_redelivered.map(|is_redelivered| Value::Bool(!has_failed_before && !is_redelivered)),
+        is_redelivered.map(|_| Value::U32(failed_deliveries)),
     ];
     write_list(out, HEADER, &fields.map(Option::unwrap_or_default));
 }
@@ -357,14 +387,7 @@ fn write_annotations(
         if !is_first {
             continue;
         }
-        write_value(out, Value::Symbol(name));
-        match field {
-            Field::Array(deaths) if *name == DEATHS => write_deaths(*deaths, stored, out),
-            Field::I64(at_ms) if *name == RECEIVED_TIME => {
-                write_value(out, Value::Timestamp(*at_ms));
-            }
-            _ => write_field(out, *field),
-        }
+        write_added_annotation(name, *field, stored, out);
         count += 2;
     }
 
@@ -382,4 +405,14 @@ fn write_annotations(
         }
     }
     map.end(out, count);
+}
+
+#[inline]
+fn write_added_annotation(name: &[u8], field: Field<'_>, stored: Items<'_>, out: &mut Vec<u8>) {
+    write_value(out, Value::Symbol(name));
+    match field {
+        Field::Array(deaths) if name == DEATHS => write_deaths(deaths, stored, out),
+        Field::I64(at_ms) if name == RECEIVED_TIME => write_value(out, Value::Timestamp(at_ms)),
+        _ => write_field(out, field),
+    }
 }

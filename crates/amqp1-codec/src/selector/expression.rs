@@ -1,7 +1,7 @@
 //! Evaluation of a filter expression, in SQL's three-valued logic.
 //!
-//! *Work* is an estimate of the processor time spent on one message, counted in steps. It limits
-//! the cost of a client's expression.
+//! The evaluation counts *steps*, which estimate the processor time spent on one message. The count
+//! is used to limit the cost of a client's expression.
 
 use std::cmp::Ordering;
 
@@ -29,13 +29,13 @@ pub(super) const PROPERTY_NAMES: [&str; 13] = [
 const DEFAULT_PRIORITY: u8 = 4;
 
 /// After this many steps for one message, `LIKE` stops matching and evaluates to unknown.
-const WORK_MAX: u64 = 1 << 20;
+const STEPS_MAX: u64 = 1 << 20;
 
 /// After this many steps, application properties are found through an index.
-const UNINDEXED_WORK_MAX: u64 = 1 << 14;
+const UNINDEXED_STEPS_MAX: u64 = 1 << 14;
 
 /// The steps that are charged for evaluating one node or reading one application property.
-const WORK_PER_VALUE: u64 = 8;
+const STEPS_PER_VALUE: u64 = 8;
 
 /// An expression tree. Its depth is limited by the number of tokens.
 #[derive(Clone, Debug)]
@@ -135,7 +135,7 @@ impl Scalar<'_> {
         clippy::cast_precision_loss,
         reason = "mixed arithmetic is approximate"
     )]
-    fn float(self) -> Option<f64> {
+    fn to_float(self) -> Option<f64> {
         match self {
             Self::Integer(number) => Some(number as f64),
             Self::Float(number) => Some(number),
@@ -147,7 +147,7 @@ impl Scalar<'_> {
         match (self, other) {
             (Self::Integer(left), Self::Integer(right)) => Some(left.cmp(&right)),
             (Self::Bytes(left), Self::Bytes(right)) => Some(left.cmp(right)),
-            _ => self.float()?.partial_cmp(&other.float()?),
+            _ => self.to_float()?.partial_cmp(&other.to_float()?),
         }
     }
 
@@ -168,74 +168,77 @@ pub(super) struct EvaluationContext<'a> {
 }
 
 impl<'a> EvaluationContext<'a> {
-    /// Looks up an application property. The search is linear until enough work has been spent to
+    /// Looks up an application property. The search is linear until enough steps have been taken to
     /// justify building a sorted index.
     fn application_property(&mut self, name: &[u8]) -> Option<Value<'a>> {
-        let pairs = self.sections.application_properties.pairs();
-        if self.steps > UNINDEXED_WORK_MAX {
-            let index = self.sorted_properties.get_or_insert_with(|| {
-                let mut index: Vec<_> = pairs
-                    .filter_map(|(key, value)| Some((key.text()?, value)))
-                    .collect();
-                index.sort_by_key(|(key, _)| *key);
-                self.steps += WORK_PER_VALUE * index.len() as u64;
-                index
-            });
-            let first = index.get(index.partition_point(|(key, _)| *key < name));
-            return first
-                .filter(|(key, _)| *key == name)
-                .map(|(_, value)| *value);
+        if self.steps > UNINDEXED_STEPS_MAX {
+            return self.find_in_index(name);
         }
 
-        for (key, value) in pairs {
-            self.steps += WORK_PER_VALUE;
+        for (key, value) in self.sections.application_properties.pairs() {
+            self.steps += STEPS_PER_VALUE;
             if key.text() == Some(name) {
                 return Some(value);
             }
         }
         None
     }
+
+    fn find_in_index(&mut self, name: &[u8]) -> Option<Value<'a>> {
+        let index = self.sorted_properties.get_or_insert_with(|| {
+            let pairs = self.sections.application_properties.pairs();
+            let mut index: Vec<_> = pairs
+                .filter_map(|(key, value)| Some((key.text()?, value)))
+                .collect();
+            index.sort_by_key(|(key, _)| *key);
+            self.steps += STEPS_PER_VALUE * index.len() as u64;
+            index
+        });
+
+        let position = index.partition_point(|(key, _)| *key < name);
+        let (key, value) = index.get(position)?;
+        (*key == name).then_some(*value)
+    }
 }
 
 impl Expression {
-    pub(super) fn evaluate<'a>(&'a self, subject: &mut EvaluationContext<'a>) -> Scalar<'a> {
-        subject.steps += WORK_PER_VALUE;
+    pub(super) fn evaluate<'a>(&'a self, context: &mut EvaluationContext<'a>) -> Scalar<'a> {
+        context.steps += STEPS_PER_VALUE;
         match self {
             Self::Literal(Literal::Scalar(scalar)) => *scalar,
             Self::Literal(Literal::Bytes(bytes)) => Scalar::Bytes(bytes),
             Self::Property(position) => {
-                let mut fields = subject.sections.properties;
+                let mut fields = context.sections.properties;
                 fields.nth(*position).unwrap_or_default().into()
             }
-            Self::ApplicationProperty(name) => subject
+            Self::ApplicationProperty(name) => context
                 .application_property(name)
                 .unwrap_or_default()
                 .into(),
             Self::HasApplicationProperty(name) => {
-                Scalar::Bool(subject.application_property(name).is_some())
+                Scalar::Bool(context.application_property(name).is_some())
             }
-            Self::Priority => Scalar::Integer(subject.priority.unwrap_or(DEFAULT_PRIORITY).into()),
-            Self::Now => Scalar::Integer(subject.now_ms.into()),
-            Self::IsNull(operand) => Scalar::Bool(operand.evaluate(subject) == Scalar::Unknown),
-            Self::Not(operand) => match operand.evaluate(subject) {
+            Self::Priority => Scalar::Integer(context.priority.unwrap_or(DEFAULT_PRIORITY).into()),
+            Self::Now => Scalar::Integer(context.now_ms.into()),
+            Self::IsNull(operand) => Scalar::Bool(operand.evaluate(context) == Scalar::Unknown),
+            Self::Not(operand) => match operand.evaluate(context) {
                 Scalar::Bool(flag) => Scalar::Bool(!flag),
                 _ => Scalar::Unknown,
             },
             Self::Binary(operator, left, right) => {
-                operator.apply(left.evaluate(subject), right.evaluate(subject))
+                operator.apply(left.evaluate(context), right.evaluate(context))
             }
-            Self::In(operand, choices) => match operand.evaluate(subject) {
+            Self::In(operand, choices) => match operand.evaluate(context) {
                 Scalar::Unknown => Scalar::Unknown,
                 value => Scalar::Bool(
                     choices
                         .iter()
-                        .any(|choice| choice.evaluate(subject).equals(value)),
+                        .any(|choice| choice.evaluate(context).equals(value)),
                 ),
             },
-            Self::Like(operand, pattern) => match operand.evaluate(subject) {
-                Scalar::Bytes(text) => {
-                    like(text, pattern, &mut subject.steps).map_or(Scalar::Unknown, Scalar::Bool)
-                }
+            Self::Like(operand, pattern) => match operand.evaluate(context) {
+                Scalar::Bytes(text) => matches_pattern(text, pattern, &mut context.steps)
+                    .map_or(Scalar::Unknown, Scalar::Bool),
                 _ => Scalar::Unknown,
             },
         }
@@ -244,8 +247,9 @@ impl Expression {
 
 impl Operator {
     fn apply<'a>(self, left: Scalar<'a>, right: Scalar<'a>) -> Scalar<'a> {
-        let compare =
-            |holds: fn(Ordering) -> bool| Scalar::Bool(left.compare(right).is_some_and(holds));
+        let compare = |predicate: fn(Ordering) -> bool| {
+            Scalar::Bool(left.compare(right).is_some_and(predicate))
+        };
         match (self, left, right) {
             (Self::And | Self::Or, ..) => {
                 // One true operand decides OR, and one false operand decides AND.
@@ -279,13 +283,14 @@ impl Operator {
                 Self::Add => left.checked_add(right),
                 Self::Subtract => left.checked_sub(right),
                 Self::Multiply => left.checked_mul(right),
-                _ => left.checked_rem(right),
+                Self::Remainder => left.checked_rem(right),
+                _ => None,
             };
             return result.map(Scalar::Integer);
         }
 
-        let left = left.float()?;
-        let right = right.float()?;
+        let left = left.to_float()?;
+        let right = right.to_float()?;
         let result = match self {
             Self::Add => left + right,
             Self::Subtract => left - right,
@@ -297,13 +302,17 @@ impl Operator {
     }
 }
 
-/// Matches a text against a `LIKE` pattern, or returns `None` if that exceeds [`WORK_MAX`]. After a
-/// mismatch, the last [`PatternElement::Any`] takes one more character.
-fn like(mut text: &[u8], mut pattern: &[PatternElement], work: &mut u64) -> Option<bool> {
+/// Matches a text against a `LIKE` pattern, or returns `None` if that exceeds [`STEPS_MAX`]. After
+/// a mismatch, the last [`PatternElement::Any`] takes one more character.
+fn matches_pattern(
+    mut text: &[u8],
+    mut pattern: &[PatternElement],
+    steps: &mut u64,
+) -> Option<bool> {
     // The text and the pattern after the last `Any`.
     let mut backtrack = None;
-    while *work < WORK_MAX {
-        *work += 1;
+    while *steps < STEPS_MAX {
+        *steps += 1;
         match (text, pattern) {
             ([], []) | (_, [PatternElement::Any]) => return Some(true),
             (_, [PatternElement::Any, rest @ ..]) => {
@@ -333,13 +342,17 @@ fn like(mut text: &[u8], mut pattern: &[PatternElement], work: &mut u64) -> Opti
     None
 }
 
+fn is_utf8_continuation(byte: u8) -> bool {
+    byte & 0b1100_0000 == 0b1000_0000
+}
+
 /// Skips one UTF-8 character: a byte and up to three continuation bytes.
 fn skip_character(text: &[u8]) -> &[u8] {
     let continuation = text
         .iter()
         .skip(1)
         .take(3)
-        .take_while(|byte| **byte & 0xC0 == 0x80)
+        .take_while(|byte| is_utf8_continuation(**byte))
         .count();
     text.get(1 + continuation..).unwrap_or_default()
 }

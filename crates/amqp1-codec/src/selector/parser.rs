@@ -2,12 +2,15 @@
 //! this grammar.
 //!
 //! ```text
-//! or         := and ("OR" and)*             and     := not ("AND" not)*
-//! not        := "NOT" not | comparison      sum     := product (("+" | "-") product)*
+//! or         := and ("OR" and)*
+//! and        := not ("AND" not)*
+//! not        := "NOT" not | comparison
 //! comparison := sum [("=" | "<>" | "!=" | "<" | "<=" | ">" | ">=") sum | "IS" ["NOT"] "NULL"
 //!               | ["NOT"] "IN" "(" sum ("," sum)* ")" | ["NOT"] "LIKE" string ["ESCAPE" string]]
+//! sum        := product (("+" | "-") product)*
 //! product    := unary (("*" | "/" | "%") unary)*
-//! unary      := ["+" | "-"] (literal | identifier | "UTC" "(" ")" | "(" or ")")
+//! unary      := ["+" | "-"] primary
+//! primary    := literal | identifier | "UTC" "(" ")" | "(" or ")"
 //! ```
 
 use super::expression::{Expression, Literal, Operator, PatternElement, Scalar};
@@ -24,8 +27,8 @@ const COMPARISONS: [(&str, Operator); 7] = [
     (">", Operator::Greater),
     (">=", Operator::GreaterOrEqual),
 ];
-const SUMS: [(&str, Operator); 2] = [("+", Operator::Add), ("-", Operator::Subtract)];
-const PRODUCTS: [(&str, Operator); 3] = [
+const PLUS_AND_MINUS: [(&str, Operator); 2] = [("+", Operator::Add), ("-", Operator::Subtract)];
+const PRODUCT_OPERATORS: [(&str, Operator); 3] = [
     ("*", Operator::Multiply),
     ("/", Operator::Divide),
     ("%", Operator::Remainder),
@@ -38,7 +41,7 @@ pub(super) fn parse(sql: &str) -> Parsed {
     let expression = parser.or()?;
     match parser.rest {
         [(_, Token::End)] => Ok(expression),
-        _ => Err(parser.expected("an operator or the end")),
+        _ => Err(parser.expectation_error("an operator or the end")),
     }
 }
 
@@ -49,7 +52,7 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     /// Formats an error that says what was expected at the position of the next token.
-    fn expected(&self, what: &str) -> String {
+    fn expectation_error(&self, what: &str) -> String {
         error_at(
             self.rest.first().map_or(0, |(position, _)| *position),
             &format!("expected {what}"),
@@ -65,7 +68,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes the next token if it is this keyword or sign, and returns whether it was.
-    fn skip(&mut self, word: &str) -> bool {
+    fn take_word(&mut self, word: &str) -> bool {
         match self.rest {
             [(_, Token::Word(next)), rest @ ..] if *next == word => {
                 self.rest = rest;
@@ -76,23 +79,23 @@ impl<'a> Parser<'a> {
     }
 
     fn expect(&mut self, word: &str) -> Result<(), String> {
-        if self.skip(word) {
+        if self.take_word(word) {
             Ok(())
         } else {
-            Err(self.expected(word))
+            Err(self.expectation_error(word))
         }
     }
 
-    fn operator(&mut self, operators: &[(&str, Operator)]) -> Option<Operator> {
+    fn take_operator(&mut self, operators: &[(&str, Operator)]) -> Option<Operator> {
         for (word, operator) in operators {
-            if self.skip(word) {
+            if self.take_word(word) {
                 return Some(*operator);
             }
         }
         None
     }
 
-    fn text(&mut self) -> Option<&'a str> {
+    fn take_text(&mut self) -> Option<&'a str> {
         self.take(|token| {
             if let Token::Text(text) = token {
                 Some(text.as_str())
@@ -103,28 +106,28 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses operands with left-associative operators between them.
-    fn chain(
+    fn parse_left_associative(
         &mut self,
         operators: &[(&str, Operator)],
         operand: fn(&mut Self) -> Parsed,
     ) -> Parsed {
         let mut left = operand(self)?;
-        while let Some(operator) = self.operator(operators) {
+        while let Some(operator) = self.take_operator(operators) {
             left = Expression::Binary(operator, left.into(), operand(self)?.into());
         }
         Ok(left)
     }
 
     fn or(&mut self) -> Parsed {
-        self.chain(&[("OR", Operator::Or)], Self::and)
+        self.parse_left_associative(&[("OR", Operator::Or)], Self::and)
     }
 
     fn and(&mut self) -> Parsed {
-        self.chain(&[("AND", Operator::And)], Self::not)
+        self.parse_left_associative(&[("AND", Operator::And)], Self::not)
     }
 
     fn not(&mut self) -> Parsed {
-        if self.skip("NOT") {
+        if self.take_word("NOT") {
             return Ok(Expression::Not(self.not()?.into()));
         }
         self.comparison()
@@ -132,20 +135,20 @@ impl<'a> Parser<'a> {
 
     fn comparison(&mut self) -> Parsed {
         let left = Box::new(self.sum()?);
-        if let Some(operator) = self.operator(&COMPARISONS) {
+        if let Some(operator) = self.take_operator(&COMPARISONS) {
             return Ok(Expression::Binary(operator, left, self.sum()?.into()));
         }
-        let is_null_test = self.skip("IS");
-        let is_negated = self.skip("NOT");
+        let is_null_test = self.take_word("IS");
+        let is_negated = self.take_word("NOT");
         let test = if is_null_test {
             self.expect("NULL")?;
             Expression::IsNull(left)
-        } else if self.skip("IN") {
-            Expression::In(left, self.choices()?)
-        } else if self.skip("LIKE") {
-            Expression::Like(left, self.pattern()?)
+        } else if self.take_word("IN") {
+            Expression::In(left, self.parse_choices()?)
+        } else if self.take_word("LIKE") {
+            Expression::Like(left, self.parse_pattern()?)
         } else if is_negated {
-            return Err(self.expected("IN or LIKE"));
+            return Err(self.expectation_error("IN or LIKE"));
         } else {
             *left
         };
@@ -157,10 +160,10 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the parenthesized list of values after `IN`.
-    fn choices(&mut self) -> Result<Vec<Expression>, String> {
+    fn parse_choices(&mut self) -> Result<Vec<Expression>, String> {
         self.expect("(")?;
         let mut choices = vec![self.sum()?];
-        while self.skip(",") {
+        while self.take_word(",") {
             choices.push(self.sum()?);
         }
         self.expect(")")?;
@@ -168,19 +171,22 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the pattern after `LIKE`, with its optional `ESCAPE` clause.
-    fn pattern(&mut self) -> Result<Vec<PatternElement>, String> {
+    fn parse_pattern(&mut self) -> Result<Vec<PatternElement>, String> {
         // The error is built first, so that it has the position of the pattern.
-        let unfinished = self.expected("a character after the last escape character");
+        let trailing_escape_error =
+            self.expectation_error("a character after the last escape character");
         let mut characters = self
-            .text()
-            .ok_or_else(|| self.expected("a pattern in quotes"))?
+            .take_text()
+            .ok_or_else(|| self.expectation_error("a pattern in quotes"))?
             .chars();
-        let escape = self.escape()?;
+        let escape = self.parse_escape()?;
 
         let mut pattern = Vec::new();
         while let Some(mut character) = characters.next() {
             if Some(character) == escape {
-                character = characters.next().ok_or_else(|| unfinished.clone())?;
+                character = characters
+                    .next()
+                    .ok_or_else(|| trailing_escape_error.clone())?;
             } else if character == '%' {
                 pattern.push(PatternElement::Any);
                 continue;
@@ -199,28 +205,28 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the optional `ESCAPE` clause.
-    fn escape(&mut self) -> Result<Option<char>, String> {
-        if !self.skip("ESCAPE") {
+    fn parse_escape(&mut self) -> Result<Option<char>, String> {
+        if !self.take_word("ESCAPE") {
             return Ok(None);
         }
-        let invalid = self.expected("one character in quotes");
+        let invalid_escape_error = self.expectation_error("one character in quotes");
         let character = self
-            .text()
+            .take_text()
             .and_then(|text| text.parse().ok())
-            .ok_or(invalid)?;
+            .ok_or(invalid_escape_error)?;
         Ok(Some(character))
     }
 
     fn sum(&mut self) -> Parsed {
-        self.chain(&SUMS, Self::product)
+        self.parse_left_associative(&PLUS_AND_MINUS, Self::product)
     }
 
     fn product(&mut self) -> Parsed {
-        self.chain(&PRODUCTS, Self::unary)
+        self.parse_left_associative(&PRODUCT_OPERATORS, Self::unary)
     }
 
     fn unary(&mut self) -> Parsed {
-        let Some(sign) = self.operator(&SUMS) else {
+        let Some(sign) = self.take_operator(&PLUS_AND_MINUS) else {
             return self.primary();
         };
         // A unary sign is evaluated as `0 + x` or `0 - x`.
@@ -233,12 +239,12 @@ impl<'a> Parser<'a> {
     }
 
     fn primary(&mut self) -> Parsed {
-        if self.skip("(") {
+        if self.take_word("(") {
             let inner = self.or()?;
             self.expect(")")?;
             return Ok(inner);
         }
-        if self.skip("UTC") {
+        if self.take_word("UTC") {
             self.expect("(")?;
             self.expect(")")?;
             return Ok(Expression::Now);
@@ -248,6 +254,6 @@ impl<'a> Parser<'a> {
             Token::Text(text) => Some(Expression::Literal(Literal::Bytes(text.as_bytes().into()))),
             Token::Word(_) | Token::End => None,
         });
-        operand.ok_or_else(|| self.expected("a name, a literal or an opening parenthesis"))
+        operand.ok_or_else(|| self.expectation_error("a name, a literal or an opening parenthesis"))
     }
 }

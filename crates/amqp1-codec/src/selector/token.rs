@@ -37,8 +37,9 @@ const KEYWORDS: [&str; 18] = [
 pub(super) enum Token {
     /// A keyword or a sign.
     Word(&'static str),
+    /// A string literal, without its quotes.
     Text(String),
-    /// Another literal, or an identifier.
+    /// A literal that is not a string, or an identifier.
     Operand(Expression),
     End,
 }
@@ -73,13 +74,13 @@ pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
                 "the expression has more than 200 tokens",
             ));
         }
-        let token = read(&mut rest).map_err(|reason| error_at(position, reason))?;
+        let token = read_token(&mut rest).map_err(|reason| error_at(position, reason))?;
         tokens.push((position, token));
     }
 }
 
 /// Reads one token, and advances `rest` past it.
-fn read(rest: &mut &str) -> Result<Token, &'static str> {
+fn read_token(rest: &mut &str) -> Result<Token, &'static str> {
     for sign in SIGNS {
         if let Some(after) = rest.strip_prefix(sign) {
             *rest = after;
@@ -88,22 +89,22 @@ fn read(rest: &mut &str) -> Result<Token, &'static str> {
     }
 
     match rest.chars().next().unwrap_or_default() {
-        quote @ ('\'' | '"') => quoted(rest, quote)
+        quote @ ('\'' | '"') => read_quoted(rest, quote)
             .map(Token::Text)
             .ok_or("the string has no closing quote"),
         // Square brackets quote the name of an application property. Brackets in it are doubled.
         '[' => {
-            let name = quoted(rest, ']')
+            let name = read_quoted(rest, ']')
                 .ok_or("the name has no closing ]")?
                 .replace("[[", "[");
             Ok(Token::Operand(Expression::ApplicationProperty(
                 name.into_bytes().into(),
             )))
         }
-        '0'..='9' => number(rest)
+        '0'..='9' => read_number(rest)
             .map(|literal| Token::Operand(Expression::Literal(literal)))
             .ok_or("the number is invalid"),
-        'a'..='z' | 'A'..='Z' => word(take_while(rest, |_, current| {
+        'a'..='z' | 'A'..='Z' => classify_word(take_while(rest, |_, current| {
             current.is_ascii_alphanumeric() || matches!(current, '_' | '.')
         })),
         _ => Err("unexpected character; put a name with other characters in [ ]"),
@@ -128,33 +129,31 @@ fn take_while<'a>(rest: &mut &'a str, accepts: impl Fn(char, char) -> bool) -> &
 
 /// Reads quoted text from its opening character up to `close`. A doubled `close` stands for one
 /// literal character. Returns `None` if the text is not terminated.
-fn quoted(rest: &mut &str, close: char) -> Option<String> {
+fn read_quoted(rest: &mut &str, close: char) -> Option<String> {
     let mut text = String::new();
     let mut after = rest.get(1..)?;
     loop {
-        let (part, behind) = after.split_once(close)?;
+        let (part, after_close) = after.split_once(close)?;
         text.push_str(part);
-        let Some(more) = behind.strip_prefix(close) else {
-            *rest = behind;
+        let Some(after_doubled_close) = after_close.strip_prefix(close) else {
+            *rest = after_close;
             return Some(text);
         };
         text.push(close);
-        after = more;
+        after = after_doubled_close;
     }
 }
 
 /// Reads an integer or a floating-point number. A literal that starts with `0x` is a binary.
-fn number(rest: &mut &str) -> Option<Literal> {
+fn read_number(rest: &mut &str) -> Option<Literal> {
     if let Some(after) = rest.strip_prefix("0x") {
         *rest = after;
         let digits = take_while(rest, |_, current| current.is_ascii_hexdigit());
         return decode_hex(digits).map(Literal::Bytes);
     }
     let text = take_while(rest, |previous, current| {
-        matches!(
-            (previous, current),
-            (_, '0'..='9' | '.' | 'e' | 'E') | ('e' | 'E', '+' | '-')
-        )
+        let is_exponent_sign = matches!(previous, 'e' | 'E') && matches!(current, '+' | '-');
+        matches!(current, '0'..='9' | '.' | 'e' | 'E') || is_exponent_sign
     });
     let scalar = match text.parse() {
         Ok(integer) => Scalar::Integer(integer),
@@ -175,7 +174,7 @@ fn decode_hex(digits: &str) -> Option<Box<[u8]>> {
 }
 
 /// Classifies a word as a keyword, a boolean or the name of a field.
-fn word(text: &str) -> Result<Token, &'static str> {
+fn classify_word(text: &str) -> Result<Token, &'static str> {
     if let Some(keyword) = KEYWORDS
         .iter()
         .find(|keyword| keyword.eq_ignore_ascii_case(text))
@@ -183,14 +182,16 @@ fn word(text: &str) -> Result<Token, &'static str> {
         return Ok(Token::Word(keyword));
     }
 
-    let application = |name: &str| Expression::ApplicationProperty(name.as_bytes().into());
+    let application_property = |name: &str| Expression::ApplicationProperty(name.as_bytes().into());
     Ok(Token::Operand(match text.split_once('.') {
         // A word without a section prefix is `true`, `false` or an application property.
         None => match text.to_ascii_lowercase().parse() {
             Ok(flag) => Expression::Literal(Literal::Scalar(Scalar::Bool(flag))),
-            Err(_) => application(text),
+            Err(_) => application_property(text),
         },
-        Some(("a" | "application_properties", name)) if !name.is_empty() => application(name),
+        Some(("a" | "application_properties", name)) if !name.is_empty() => {
+            application_property(name)
+        }
         Some(("h" | "header", "priority")) => Expression::Priority,
         Some(("p" | "properties", name)) => {
             let position = PROPERTY_NAMES
