@@ -20,6 +20,7 @@ pub(crate) enum Node {
 impl Node {
     /// Parses the address of a source or target. An error holds the description for the client.
     pub(crate) fn parse(text: &[u8], is_source: bool, permits_v1: bool) -> Result<Self, String> {
+        // `Address` is version 2 of the format. It represents a queue by an empty exchange name.
         match Address::parse(text) {
             Some(Address { exchange, key }) if exchange.is_empty() => {
                 Ok(Self::Queue(Name::truncated_from(&key)))

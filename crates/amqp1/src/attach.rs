@@ -9,7 +9,7 @@ mod reply;
 
 use menzil_amqp1_codec::{
     Address, Compound, Items, Selector, Value, code, read_composite, read_described, read_value,
-    to_table, write_array, write_value,
+    to_table, write_value,
 };
 use menzil_core::{Consume, DIRECT_REPLY_TO, LinkRequest, QueueBind, Terminus, forwarding};
 use menzil_model::wire::{Reader, Writer as _};
@@ -19,9 +19,9 @@ use self::reply::{AttachReply, encode_terminus};
 use crate::address::Node;
 use crate::context::{Context, LinkLocation};
 use crate::fault::{Fault, condition};
-use crate::frame::{AMQP_FRAME_TYPE, Frame, encode_to_vec};
+use crate::frame::{AMQP_FRAME_TYPE, Frame, encode_to_vec, write_symbols};
 use crate::incoming::{IncomingLink, Target};
-use crate::management::ADDRESS as MANAGEMENT;
+use crate::management::ADDRESS as MANAGEMENT_ADDRESS;
 use crate::outgoing::OutgoingLink;
 use crate::performative::{Attach, SETTLED};
 use crate::session::{Link, LinkSlot, Session};
@@ -29,11 +29,15 @@ use crate::session::{Link, LinkSlot, Session};
 /// The capability of a dynamic source that asks for direct replies.
 const VOLATILE: &str = "rabbitmq:volatile-queue";
 
+/// The number of fields of a source (AMQP 1.0 §3.5.3). A target starts with the same six fields.
+const SOURCE_FIELD_COUNT: usize = 11;
+
 const ENCODED_NULL: [u8; 1] = [0x40];
 
 /// The `rcv-settle-mode` of a receiver that settles without waiting for the sender.
 const SETTLE_FIRST: u8 = 0;
 
+/// The filter expressions that a stream supports: property filters and SQL.
 const STREAM_CAPABILITIES: [&str; 2] = ["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"];
 
 /// The maximum number of filters on one link.
@@ -77,40 +81,17 @@ struct RequestedTerminus<'a> {
 }
 
 impl<'a> RequestedTerminus<'a> {
-    fn of(attach: &Attach<'a>) -> Result<Self, Fault> {
-        let (encoded, expected_code) = if attach.is_receiver {
-            (attach.source, code::SOURCE)
-        } else {
-            (attach.target, code::TARGET)
-        };
-        let composite = if encoded == ENCODED_NULL {
-            None
-        } else {
-            let (code, fields, _) = read_composite(encoded)?;
-            Some((code, fields))
-        };
-        let fields = match composite {
-            Some((Some(code::COORDINATOR), _)) => {
-                return Err(Fault::link(
-                    condition::NOT_IMPLEMENTED,
-                    "transactions are not supported",
-                ));
-            }
-            _ if attach.is_resuming => {
-                return Err(Fault::link(
-                    condition::NOT_IMPLEMENTED,
-                    "links cannot be resumed",
-                ));
-            }
-            Some((code, fields)) if code == Some(expected_code) => fields,
-            _ => {
-                return Err(Fault::link(
-                    condition::INVALID_FIELD,
-                    "a sender needs a target, and a receiver a source",
-                ));
-            }
-        };
-        let [address, durable, _, _, dynamic, _, _, _, _, _, capabilities] = fields.fields();
+    fn parse(attach: &Attach<'a>) -> Result<Self, Fault> {
+        let fields = read_terminus_fields(attach)?;
+        let [
+            address,
+            durable,
+            _expiry_policy,
+            _timeout,
+            dynamic,
+            ..,
+            capabilities,
+        ] = fields.fields::<SOURCE_FIELD_COUNT>();
         if address.text().is_none() && address != Value::Null {
             return Err(Fault::link(
                 condition::INVALID_FIELD,
@@ -136,7 +117,7 @@ impl<'a> RequestedTerminus<'a> {
     }
 
     fn is_management(&self) -> bool {
-        self.address == Some(MANAGEMENT.as_bytes())
+        self.address == Some(MANAGEMENT_ADDRESS.as_bytes())
     }
 
     /// Resolves the address to a node. Returns `None` for the management node and for an anonymous
@@ -149,7 +130,7 @@ impl<'a> RequestedTerminus<'a> {
                     return Ok(None);
                 }
                 return Err(invalid(format!(
-                    "a link to {MANAGEMENT} needs the property paired = true"
+                    "a link to {MANAGEMENT_ADDRESS} needs the property paired = true"
                 )));
             }
             Some(text) => {
@@ -176,7 +157,7 @@ impl<'a> RequestedTerminus<'a> {
 
     /// Returns the address that the link reports. A queue is always reported as `/queues/NAME`, in
     /// version 2 of RabbitMQ's address format.
-    fn address_of(&self, node: Option<&Node>) -> String {
+    fn reported_address(&self, node: Option<&Node>) -> String {
         match node {
             Some(Node::Queue(name) | Node::DeclaredQueue(name))
                 if self.address.and_then(Address::parse).is_none() =>
@@ -189,7 +170,7 @@ impl<'a> RequestedTerminus<'a> {
 
     /// Builds the shard request that attaches to `terminus`, and declares or binds a queue if
     /// `node` needs that.
-    fn request(&self, node: Option<Node>, terminus: Terminus) -> LinkRequest {
+    fn build_request(&self, node: Option<Node>, terminus: Terminus) -> LinkRequest {
         let terminus = Box::new(terminus);
         match (node, &*terminus) {
             (Some(Node::DeclaredQueue(queue)), _) => LinkRequest::DeclareAndAttach {
@@ -215,6 +196,38 @@ impl<'a> RequestedTerminus<'a> {
     }
 }
 
+/// Returns the fields of a receiver's source or a sender's target. Fails if the link needs
+/// transactions or resumption, which are not supported.
+fn read_terminus_fields<'a>(attach: &Attach<'a>) -> Result<Items<'a>, Fault> {
+    let (encoded, expected_code) = if attach.is_receiver {
+        (attach.source, code::SOURCE)
+    } else {
+        (attach.target, code::TARGET)
+    };
+    let composite = if encoded == ENCODED_NULL {
+        None
+    } else {
+        let (code, fields, _) = read_composite(encoded)?;
+        Some((code, fields))
+    };
+
+    match composite {
+        Some((Some(code::COORDINATOR), _)) => Err(Fault::link(
+            condition::NOT_IMPLEMENTED,
+            "transactions are not supported",
+        )),
+        _ if attach.is_resuming => Err(Fault::link(
+            condition::NOT_IMPLEMENTED,
+            "links cannot be resumed",
+        )),
+        Some((code, fields)) if code == Some(expected_code) => Ok(fields),
+        _ => Err(Fault::link(
+            condition::INVALID_FIELD,
+            "a sender needs a target, and a receiver a source",
+        )),
+    }
+}
+
 fn temporary_name(cx: &Context, prefix: &str) -> Name {
     Name::truncated_from(format!("{prefix}-{:032x}", (cx.terms.entropy)()).as_bytes())
 }
@@ -231,7 +244,7 @@ struct ReceiverOptions<'a> {
 }
 
 impl<'a> ReceiverOptions<'a> {
-    fn of(
+    fn parse(
         cx: &Context,
         requested: &RequestedTerminus<'a>,
         properties: Items<'a>,
@@ -247,12 +260,18 @@ impl<'a> ReceiverOptions<'a> {
             arguments: arguments.collect(),
             ..Self::default()
         };
-        // The filter set is the eighth field of a source.
-        let [.., Value::Map(filters)] = requested.fields.fields::<8>() else {
+        let [.., filter_set, _default_outcome, _outcomes, _capabilities] =
+            requested.fields.fields::<SOURCE_FIELD_COUNT>();
+        let Value::Map(filters) = filter_set else {
             return Ok(options);
         };
 
-        let map = Compound::map(&mut options.applied_filters);
+        options.add_filters(cx, filters)?;
+        Ok(options)
+    }
+
+    fn add_filters(&mut self, cx: &Context, filters: Items<'a>) -> Result<(), Fault> {
+        let map = Compound::map(&mut self.applied_filters);
         for (key, filter) in filters.encoded_pairs() {
             let name = Name::truncated_from(key.text().unwrap_or_default());
             let invalid = |description| {
@@ -269,22 +288,24 @@ impl<'a> ReceiverOptions<'a> {
                 Err(_) if cx.features.bare_filters => [key, read_value(&mut Reader::new(filter))?],
                 Err(_) => return Err(invalid(BARE_FILTER_TEXT.to_owned())),
             };
-            if options.add(descriptor, value).map_err(invalid)? {
-                write_value(&mut options.applied_filters, key);
-                options.applied_filters.put(filter);
-                options
-                    .filter_texts
+
+            let is_known = self.add_filter(descriptor, value).map_err(invalid)?;
+            if is_known {
+                write_value(&mut self.applied_filters, key);
+                self.applied_filters.put(filter);
+                self.filter_texts
                     .push((name.to_string(), filter_text(value)));
             }
         }
+
         // The element count of a map includes both keys and values.
-        map.end(&mut options.applied_filters, 2 * options.filter_texts.len());
-        Ok(options)
+        map.end(&mut self.applied_filters, 2 * self.filter_texts.len());
+        Ok(())
     }
 
     /// Adds a filter. Returns false for an unknown filter, which the standard says to leave out of
     /// the reply.
-    fn add(&mut self, descriptor: Value<'_>, value: Value<'a>) -> Result<bool, String> {
+    fn add_filter(&mut self, descriptor: Value<'_>, value: Value<'a>) -> Result<bool, String> {
         if self.filter_texts.len() >= FILTERS_MAX {
             return Err(format!("a link may have at most {FILTERS_MAX} filters"));
         }
@@ -352,7 +373,7 @@ impl Session {
             body: body.to_vec(),
             filters: Vec::new(),
         });
-        let opened = open(cx, location, attach)?;
+        let opened = open_link(cx, location, attach)?;
         if let Some(slot) = self.slots.get_mut(handle as usize) {
             *slot = opened;
         }
@@ -362,10 +383,8 @@ impl Session {
     /// Refuses a pending `attach` by answering with a null terminus. The standard requires this
     /// reply before the `detach` that carries the error.
     pub(crate) fn refuse_attach(&self, cx: &mut Context, handle: u32) {
-        let attaching = cx
-            .pending_attach
-            .take_if(|attaching| attaching.location == self.link_location(handle));
-        if let Some(attach) = attaching.as_ref().and_then(PendingAttach::read) {
+        let pending = self.take_pending_attach(cx, handle);
+        if let Some(attach) = pending.as_ref().and_then(PendingAttach::read) {
             cx.output.send_performative(
                 self.window.channel,
                 code::ATTACH,
@@ -374,25 +393,31 @@ impl Session {
         }
     }
 
-    /// Answers the client's `attach` after the shard has attached the link. Returns `None` if no
-    /// such attach is pending. `reply_name` is the generated queue name of a direct reply link.
+    /// Answers the client's `attach` after the shard has attached the link. Does nothing if no such
+    /// attach is pending. `reply_name` is the generated queue name of a direct reply link.
     pub(crate) fn accept_attach(
         &mut self,
         cx: &mut Context,
         handle: u32,
         reply_name: Option<&Name>,
         is_stream: bool,
-    ) -> Option<()> {
-        let attaching = cx
-            .pending_attach
-            .take_if(|attaching| attaching.location == self.link_location(handle))?;
-        let attach = attaching.read()?;
-        let requested = RequestedTerminus::of(&attach).ok()?;
-        let slot = self.slots.get_mut(handle as usize)?;
+    ) {
+        let Some(pending) = self.take_pending_attach(cx, handle) else {
+            return;
+        };
+        let Some(attach) = pending.read() else {
+            return;
+        };
+        let Ok(requested) = RequestedTerminus::parse(&attach) else {
+            return;
+        };
+        let Some(slot) = self.slots.get_mut(handle as usize) else {
+            return;
+        };
         let link = match slot {
             LinkSlot::Incoming(incoming) => &mut incoming.link,
             LinkSlot::Outgoing(outgoing) => &mut outgoing.link,
-            _ => return None,
+            _ => return,
         };
         if let Some(name) = reply_name {
             link.address = Address::queue(name.as_bytes()).to_string();
@@ -402,42 +427,62 @@ impl Session {
             &attach,
             &requested,
             &link.address,
-            &attaching.filters,
+            &pending.filters,
             is_stream,
         );
-        let capabilities =
-            encode_to_vec(|out| write_array(out, /* is_symbol */ true, STREAM_CAPABILITIES));
-        let mut reply = AttachReply::new(&attach, Value::encoded(&terminus));
-        if let LinkSlot::Outgoing(outgoing) = slot {
-            reply.sender_mode = Value::U8(outgoing.sends_settled.into());
-            reply.max_message_size = attach.message_bytes_max.map_or(Value::Null, Value::U64);
-        } else {
-            reply.receiver_mode = Value::U8(SETTLE_FIRST);
-            reply.max_message_size = Value::U64(cx.terms.message_bytes_max);
-        }
-
-        if is_stream {
-            reply.offered_capabilities = Value::encoded(&capabilities);
-        } else if requested.is_management() {
-            reply.properties = Value::Map(attach.properties);
-        }
-
-        cx.output
-            .send_performative(self.window.channel, code::ATTACH, &reply.fields());
+        let channel = self.window.channel;
+        send_acceptance(cx, channel, &attach, &requested, slot, &terminus, is_stream);
         if let LinkSlot::Incoming(incoming) = slot {
             // Give the client its initial link credit, so that it can start to send.
             incoming.grant_credit(cx, &mut self.window);
         }
-        Some(())
+    }
+
+    fn take_pending_attach(&self, cx: &mut Context, handle: u32) -> Option<PendingAttach> {
+        cx.pending_attach
+            .take_if(|pending| pending.location == self.link_location(handle))
     }
 }
 
+/// Sends the `attach` that accepts a link. `terminus` is the encoded source or target.
+fn send_acceptance(
+    cx: &mut Context,
+    channel: u16,
+    attach: &Attach<'_>,
+    requested: &RequestedTerminus<'_>,
+    slot: &LinkSlot,
+    terminus: &[u8],
+    is_stream: bool,
+) {
+    let capabilities = encode_to_vec(|out| write_symbols(out, &STREAM_CAPABILITIES));
+    let mut reply = AttachReply::new(attach, Value::encoded(terminus));
+    if let LinkSlot::Outgoing(outgoing) = slot {
+        reply.sender_mode = Value::U8(outgoing.sends_settled.into());
+        reply.max_message_size = attach.message_bytes_max.map_or(Value::Null, Value::U64);
+    } else {
+        reply.receiver_mode = Value::U8(SETTLE_FIRST);
+        reply.max_message_size = Value::U64(cx.terms.message_bytes_max);
+    }
+
+    if is_stream {
+        reply.offered_capabilities = Value::encoded(&capabilities);
+    } else if requested.is_management() {
+        reply.properties = Value::Map(attach.properties);
+    }
+    cx.output
+        .send_performative(channel, code::ATTACH, &reply.fields());
+}
+
 /// Asks the shard to attach a link.
-fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result<LinkSlot, Fault> {
-    let requested = RequestedTerminus::of(attach)?;
+fn open_link(
+    cx: &mut Context,
+    location: LinkLocation,
+    attach: &Attach<'_>,
+) -> Result<LinkSlot, Fault> {
+    let requested = RequestedTerminus::parse(attach)?;
     let node = requested.resolve(cx, attach)?;
     let options = if attach.is_receiver {
-        ReceiverOptions::of(cx, &requested, attach.properties)?
+        ReceiverOptions::parse(cx, &requested, attach.properties)?
     } else {
         ReceiverOptions::default()
     };
@@ -445,7 +490,7 @@ fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result
         id: cx.allocate_channel(location)?,
         handle: attach.handle,
         name: Name::truncated_from(attach.name),
-        address: requested.address_of(node.as_ref()),
+        address: requested.reported_address(node.as_ref()),
         delivery_count: 0,
         credit: 0,
     };
@@ -453,8 +498,8 @@ fn open(cx: &mut Context, location: LinkLocation, attach: &Attach<'_>) -> Result
         return Ok(open_outgoing(cx, link, attach, &requested, node, options));
     }
 
-    let (terminus, target) = target_of(node.as_ref(), requested.is_management());
-    cx.open_link(link.id, requested.request(node, terminus));
+    let (terminus, target) = resolve_target(node.as_ref(), requested.is_management());
+    cx.open_link(link.id, requested.build_request(node, terminus));
     link.delivery_count = attach.delivery_count;
     let incoming = IncomingLink::new(cx, link, target, attach.sender_mode);
     Ok(LinkSlot::Incoming(Box::new(incoming)))
@@ -473,6 +518,7 @@ fn open_outgoing(
     let terminus = if let Some(node) = &node {
         let queue = match node {
             Node::Queue(name) | Node::DeclaredQueue(name) => name.clone(),
+            // A receiver on an exchange consumes from a new queue that is bound to the exchange.
             Node::Exchange(..) => temporary_name(cx, "amq.gen"),
         };
         let consume = Consume {
@@ -484,6 +530,7 @@ fn open_outgoing(
             nowait: true,
             arguments: to_table(options.arguments),
             entropy: (cx.terms.entropy)(),
+            // Only a link for direct replies needs random bits for its reply address.
             reply_entropy: if requested.is_volatile {
                 (cx.terms.entropy)()
             } else {
@@ -492,11 +539,13 @@ fn open_outgoing(
         };
         Terminus::Source(consume, options.selector)
     } else {
+        // The management node has no queue to consume from.
         Terminus::Unbound
     };
-    cx.open_link(link.id, requested.request(node, terminus));
-    if let Some(attaching) = &mut cx.pending_attach {
-        attaching.filters = options.applied_filters;
+
+    cx.open_link(link.id, requested.build_request(node, terminus));
+    if let Some(pending) = &mut cx.pending_attach {
+        pending.filters = options.applied_filters;
     }
     let mut outgoing = OutgoingLink::new(link, sends_settled, attach.message_bytes_max);
     outgoing.filters = options.filter_texts;
@@ -507,7 +556,7 @@ fn open_outgoing(
 }
 
 /// Returns the shard's terminus and the publish target for a link on which the client sends.
-fn target_of(node: Option<&Node>, is_management: bool) -> (Terminus, Target) {
+fn resolve_target(node: Option<&Node>, is_management: bool) -> (Terminus, Target) {
     let fixed_target = |exchange: &Name, key: &Name| Target::Fixed {
         exchange: exchange.clone(),
         key: key.clone(),

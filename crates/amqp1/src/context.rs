@@ -1,8 +1,8 @@
 //! The state that all sessions and links of a connection share, and the actions for its driver.
 //!
 //! The *driver* is the caller that owns the socket. It executes commands in the *shard*, the state
-//! machine of the virtual host, where each link has a channel of its own. A `ChannelId` is normally
-//! such a channel, whereas a `u16` channel is the AMQP 1.0 channel of a session.
+//! machine of the virtual host, which identifies each link by a channel of its own, a `ChannelId`.
+//! A channel of type `u16` is a different thing: it is the AMQP 1.0 channel of a session.
 
 use std::collections::VecDeque;
 
@@ -75,11 +75,13 @@ pub enum Action {
     Command(Command),
     /// Acknowledge these deliveries.
     Acknowledge(ChannelKey, Vec<DeliveryTag>),
-    /// Count a session against the user's limit of channels.
+    /// Count a session against the user's limit of channels. The ID is the session's channel number
+    /// plus 1.
     Begin(ChannelId),
     /// Stop counting a session against that limit.
     End(ChannelId),
-    /// Check a new token, and then call [`crate::Endpoint::accept_token`] or close.
+    /// Check the client's new authentication token, and then call [`crate::Endpoint::accept_token`]
+    /// or close.
     Token(Vec<u8>),
     /// Close the connection in the shard, and then call [`crate::Endpoint::close`].
     Close(Option<Fault>),
@@ -99,7 +101,8 @@ pub(crate) struct LinkLocation {
     pub(crate) handle: u32,
 }
 
-/// A session window or a link credit that is half used, and is renewed by the next flush.
+/// A session window or a link credit that is half used, and is renewed by the next
+/// [`crate::Endpoint::flush`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FlowRenewal {
     pub(crate) channel: u16,
@@ -119,7 +122,7 @@ pub(crate) struct Context {
     pub(crate) output: OutputQueue,
     /// The actions and frames that are waiting for the driver, in order.
     pub(crate) action_queue: VecDeque<QueuedItem>,
-    /// The location of each link, indexed by the number of its channel in the shard minus one.
+    /// The location of each link, indexed by [`link_index`].
     pub(crate) link_locations: Vec<Option<LinkLocation>>,
     pub(crate) pending_attach: Option<PendingAttach>,
     /// The management request that is waiting for its result.
@@ -129,6 +132,7 @@ pub(crate) struct Context {
     pub(crate) is_alarm_active: bool,
     /// How many links the client has attached to send on.
     pub(crate) sender_count: u64,
+    /// The total size of the messages of which only some frames have arrived.
     pub(crate) assembling_bytes: u64,
     /// The memory of the deliveries that wait for the window of a session.
     pub(crate) blocked_bytes: usize,
@@ -170,23 +174,23 @@ impl Context {
 
     #[inline]
     pub(crate) fn link_location(&self, link: ChannelId) -> Option<LinkLocation> {
-        *self.link_locations.get(usize::from(link.number()) - 1)?
+        *self.link_locations.get(link_index(link))?
     }
 
     /// Takes the lowest free channel of the shard for a link.
     pub(crate) fn allocate_channel(&mut self, location: LinkLocation) -> Result<ChannelId, Fault> {
-        let free = self
+        let free_index = self
             .link_locations
             .iter()
             .position(Option::is_none)
             .unwrap_or(self.link_locations.len());
-        let Some(link) = u16::try_from(free + 1).ok().and_then(ChannelId::new) else {
+        let Some(link) = u16::try_from(free_index + 1).ok().and_then(ChannelId::new) else {
             return Err(Fault::link(
                 condition::RESOURCE_LIMIT_EXCEEDED,
                 "a connection may have at most 65535 links",
             ));
         };
-        match self.link_locations.get_mut(free) {
+        match self.link_locations.get_mut(free_index) {
             Some(entry) => *entry = Some(location),
             None => self.link_locations.push(Some(location)),
         }
@@ -202,7 +206,7 @@ impl Context {
     }
 
     pub(crate) fn close_link(&mut self, link: ChannelId) {
-        if let Some(entry) = self.link_locations.get_mut(usize::from(link.number()) - 1) {
+        if let Some(entry) = self.link_locations.get_mut(link_index(link)) {
             *entry = None;
         }
         self.push_action(Action::Command(Command::ChannelClosed(
@@ -211,20 +215,19 @@ impl Context {
     }
 
     /// Converts a refusal of the shard into a fault. As in RabbitMQ, a missing permission ends the
-    /// session, and any other refusal the link.
+    /// session, and any other refusal ends the link.
     pub(crate) fn refusal_to_fault(&self, refusal: &Refusal, location: LinkLocation) -> Fault {
         let (code, text) = (self.terms.describe)(refusal, &self.terms.virtual_host);
+        let is_attaching = self
+            .pending_attach
+            .as_ref()
+            .is_some_and(|pending| pending.location == location);
         let condition = match (refusal, code) {
             (Refusal::Access { .. }, _) => {
                 return Fault::session(condition::UNAUTHORIZED_ACCESS, text);
             }
             // If the link is already attached, its queue existed then and has since been deleted.
-            (Refusal::NotFound(Object::Queue(name)), _)
-                if self
-                    .pending_attach
-                    .as_ref()
-                    .is_none_or(|attaching| attaching.location != location) =>
-            {
+            (Refusal::NotFound(Object::Queue(name)), _) if !is_attaching => {
                 return Fault::link(
                     condition::RESOURCE_DELETED,
                     format!("queue '{name}' was deleted"),
@@ -243,4 +246,10 @@ impl Context {
         };
         Fault::link(condition, text)
     }
+}
+
+/// Returns a link's index in [`Context::link_locations`]. The shard's channel numbers start at 1.
+#[inline]
+fn link_index(link: ChannelId) -> usize {
+    usize::from(link.number()) - 1
 }

@@ -1,8 +1,11 @@
 //! Passes each effect to the link that it is addressed to.
 //!
 //! An *effect* is a result of the *shard*, the state machine of the virtual host, in which each
-//! link has a channel. Its `after` value is the journal index that must be committed before the
-//! client sees it. *Credit* here is the shard's allowance of unsent bytes, not link credit.
+//! link has a channel. An effect's `after` value is the journal index that must be committed before
+//! the client sees the effect.
+//!
+//! The shard limits the bytes of a connection's unsent deliveries. Each delivery uses *credit* from
+//! that limit, which is returned when the delivery is sent or dropped. This is not link credit.
 
 use menzil_core::{
     DeliveryContent, DeliveryRef, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Request,
@@ -15,6 +18,7 @@ use crate::endpoint::Endpoint;
 use crate::fault::{Fault, Scope};
 use crate::incoming::Target;
 use crate::management::ManagementResult;
+use crate::outgoing::SendStatus;
 use crate::session::{LinkSlot, Session};
 
 impl Endpoint {
@@ -67,8 +71,8 @@ impl Endpoint {
             |session, cx, handle| {
                 if let Some(LinkSlot::Outgoing(outgoing)) = session.slots.get_mut(handle as usize) {
                     has_link = true;
-                    // A result of true means that the delivery was queued instead of sent.
-                    if outgoing.deliver(cx, &mut session.window, delivery)? {
+                    let status = outgoing.deliver(cx, &mut session.window, delivery)?;
+                    if matches!(status, SendStatus::Blocked) {
                         session.send_blocked(cx);
                     }
                 }
@@ -85,7 +89,8 @@ impl Endpoint {
         self.cx.link_location(link).is_some()
     }
 
-    /// The largest message that can be delivered on a link. `None` unless the client receives on it.
+    /// The largest message that can be delivered on a link. `None` unless the client receives on
+    /// it.
     pub fn message_bytes_max(&self, link: ChannelId) -> Option<u64> {
         let LinkLocation { channel, handle } = self.cx.link_location(link)?;
         let session = self.sessions.get(usize::from(channel))?.as_ref()?;
@@ -133,13 +138,13 @@ impl Endpoint {
         }
     }
 
-    /// Runs `work` for a link if its session exists. An error closes the link, the session or the
-    /// connection, depending on its scope.
+    /// Runs `operation` for a link if its session exists. An error closes the link, the session or
+    /// the connection, depending on its scope.
     #[inline]
     fn with_link(
         &mut self,
         location: Option<LinkLocation>,
-        work: impl FnOnce(&mut Session, &mut Context, u32) -> Result<(), Fault>,
+        operation: impl FnOnce(&mut Session, &mut Context, u32) -> Result<(), Fault>,
     ) {
         let Some(LinkLocation { channel, handle }) = location else {
             return;
@@ -147,7 +152,7 @@ impl Endpoint {
         let Some(Some(session)) = self.sessions.get_mut(usize::from(channel)) else {
             return;
         };
-        let Err(fault) = work(session, &mut self.cx, handle) else {
+        let Err(fault) = operation(session, &mut self.cx, handle) else {
             return;
         };
         if fault.scope() == Scope::Link {
@@ -239,9 +244,10 @@ impl Session {
             }
             LinkOutput::Queue(queue) => self.respond(cx, &ManagementResult::Queue(queue))?,
             LinkOutput::Bindings(bindings) => {
-                self.respond(cx, &ManagementResult::Bindings(bindings))?
+                self.respond(cx, &ManagementResult::Bindings(bindings))?;
             }
-            // This output only carries a journal index, which `handle` has already recorded.
+            // This output only carries a journal index, which `Endpoint::handle` has already
+            // recorded.
             LinkOutput::Synced => {}
         }
         Ok(())

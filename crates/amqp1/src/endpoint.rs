@@ -1,8 +1,9 @@
 //! The state machine of one connection, which dispatches the client's frames to its sessions.
 //!
-//! The *driver* is the caller that owns the socket and performs each [`Action`]. An *outcome* is
-//! the broker's result for a published message, such as `accepted`. Outcomes are held back until
-//! the journal has committed the message.
+//! The *driver* is the caller that owns the socket and performs each [`Action`] in the *shard*, the
+//! state machine of the virtual host. The shard answers with *effects*. An *outcome* is the
+//! broker's result for a published message, such as `accepted`. Outcomes are held back until the
+//! journal has committed the message.
 
 use std::collections::VecDeque;
 
@@ -15,12 +16,12 @@ use crate::context::{Action, Context, Features, FlowRenewal, QueuedItem, Terms};
 use crate::envelope::{Scratch, Transfer};
 use crate::fault::{Fault, Scope, condition};
 use crate::frame::{
-    AMQP_FRAME_TYPE, FRAME_BYTES_MIN, Frame, HEARTBEAT, encode_to_vec, write_performative,
+    AMQP_FRAME_TYPE, CONNECTION_CHANNEL, FRAME_BYTES_MIN, Frame, HEARTBEAT, encode_to_vec,
+    write_performative,
 };
 use crate::handshake::{Open, write_open};
 use crate::performative::{Attach, Disposition, Flow, TransferFrame};
 use crate::session::{LinkSlot, PublishBuffers, Session};
-use crate::window::INCOMING_WINDOW_FRAMES;
 use crate::wire::OutputQueue;
 
 /// Both directions of a connection. They are one state machine because windows, credit and
@@ -30,6 +31,7 @@ pub struct Endpoint {
     pub(crate) cx: Context,
     /// The sessions, indexed by channel number.
     pub(crate) sessions: Vec<Option<Box<Session>>>,
+    /// The interval of the broker's heartbeats, or 0 if none are sent.
     heartbeat_ms: u64,
     last_sent_ms: u64,
 }
@@ -80,7 +82,7 @@ impl Endpoint {
     ) -> u16 {
         let Context {
             terms,
-            output: wire,
+            output,
             client_frame_max,
             ..
         } = &mut self.cx;
@@ -89,8 +91,11 @@ impl Endpoint {
             .min(open.channel_max.try_into().unwrap_or(u16::MAX));
         terms.virtual_host = virtual_host.clone();
         *client_frame_max = open.frame_max;
+        // Half of the client's idle timeout leaves time for a delayed heartbeat to arrive.
         self.heartbeat_ms = u64::from(open.idle_ms / 2);
-        wire.outbox.write(|out| write_open(terms, properties, out));
+        output
+            .outbox
+            .write(|out| write_open(terms, properties, out));
         terms.channel_max
     }
 
@@ -98,7 +103,12 @@ impl Endpoint {
     pub fn close(&mut self, fault: Option<&Fault>) {
         let error = self.cx.encode_error(fault);
         self.cx.output.write_in_order(&encode_to_vec(|out| {
-            write_performative(out, 0, code::CLOSE, &[Value::encoded(&error)]);
+            write_performative(
+                out,
+                CONNECTION_CHANNEL,
+                code::CLOSE,
+                &[Value::encoded(&error)],
+            );
         }));
         self.cx.action_queue.clear();
         self.sessions.clear();
@@ -114,14 +124,14 @@ impl Endpoint {
         scratch: &'a mut Scratch,
     ) -> Option<Transfer<'a>> {
         let Scratch {
-            assembled_message: assembled,
-            joined_body: joined,
+            assembled_message,
+            joined_body,
             envelope,
         } = scratch;
         let buffers = PublishBuffers {
             envelope,
-            assembled,
-            joined,
+            assembled_message,
+            joined_body,
         };
         match self.dispatch(frame, buffers) {
             Ok(body) => envelope.transfer(body?),
@@ -154,9 +164,9 @@ impl Endpoint {
         let cx = &mut self.cx;
         match (code, self.sessions.get_mut(usize::from(frame.channel))) {
             (code::TRANSFER, Some(Some(session))) => {
-                let part = TransferFrame::read(fields, payload)?;
-                let transfer = session.handle_transfer(cx, &part, buffers);
-                return session.detach_on_link_error(cx, part.handle, transfer);
+                let transfer = TransferFrame::read(fields, payload)?;
+                let result = session.handle_transfer(cx, &transfer, buffers);
+                return session.detach_on_link_error(cx, transfer.handle, result);
             }
             (code::DISPOSITION, Some(Some(session))) => {
                 session.window.unsettled.apply_disposition(
@@ -256,12 +266,13 @@ impl Endpoint {
         };
 
         let cx = &mut self.cx;
-        // The receivers did not choose to leave, so `HoldQueue` keeps their queues from being deleted
-        // automatically along with their links.
-        if matches!(
+        let is_denied_or_over_limit = matches!(
             fault.map(Fault::condition),
             Some(condition::UNAUTHORIZED_ACCESS | condition::RESOURCE_LIMIT_EXCEEDED)
-        ) {
+        );
+        if is_denied_or_over_limit {
+            // The client did not choose to detach its receivers, so their auto-delete queues must
+            // survive. `HoldQueue` prevents the deletion.
             for slot in &session.slots {
                 if let LinkSlot::Outgoing(outgoing) = slot {
                     cx.push_request(outgoing.link.id, Request::Link(LinkRequest::HoldQueue));
@@ -301,11 +312,10 @@ impl Endpoint {
 
     /// Sets whether a resource alarm is active. An alarm closes the incoming windows of all
     /// sessions.
-    pub fn set_alarm(&mut self, is_alarmed: bool) {
-        self.cx.is_alarm_active = is_alarmed;
+    pub fn set_alarm(&mut self, is_active: bool) {
+        self.cx.is_alarm_active = is_active;
         for session in self.sessions.iter_mut().flatten() {
-            // A `flow` without link fields announces the session's window, which is 0 in an alarm.
-            session.window.send_flow(&mut self.cx, &[]);
+            session.window.send_session_flow(&mut self.cx);
         }
     }
 
@@ -331,10 +341,8 @@ impl Endpoint {
                 if let Some(LinkSlot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
                     incoming.grant_credit(&mut self.cx, &mut session.window);
                 }
-            } else if session.window.incoming <= INCOMING_WINDOW_FRAMES / 2
-                && !self.cx.is_alarm_active
-            {
-                session.window.send_flow(&mut self.cx, &[]);
+            } else if session.window.is_incoming_half_used() && !self.cx.is_alarm_active {
+                session.window.send_session_flow(&mut self.cx);
             }
         }
     }
@@ -359,8 +367,8 @@ impl Endpoint {
         self.last_sent_ms = now_ms;
     }
 
-    /// Takes the flow-control credit to return to the shard for deliveries that were dropped, or
-    /// that are waiting for a session window.
+    /// Takes the number of bytes that no longer count against the shard's limit of unsent
+    /// deliveries, because their deliveries were dropped or are waiting for a session window.
     pub fn take_credit(&mut self) -> u64 {
         std::mem::take(&mut self.cx.output.credit)
     }

@@ -30,7 +30,7 @@ impl Scratch {
     }
 }
 
-/// A message that the driver is to publish before it passes on the next frame.
+/// A message that the caller is to publish before it passes on the next frame.
 #[derive(Clone, Copy, Debug)]
 pub struct Transfer<'a> {
     /// The link's channel in the shard.
@@ -51,7 +51,7 @@ pub(crate) struct Envelope {
     key: Vec<u8>,
     properties: Vec<u8>,
     /// The serial number of the link on which the last message arrived.
-    serial: u64,
+    link_serial: u64,
     /// The bytes of the last message before the size of its body; empty if they cannot be reused.
     head: Vec<u8>,
 }
@@ -65,23 +65,27 @@ impl Envelope {
 
     /// Returns the body of `message` if its link and its other sections match the last message's.
     #[inline]
-    pub(crate) fn body_if_unchanged<'a>(&self, serial: u64, message: &'a [u8]) -> Option<&'a [u8]> {
-        if self.serial != serial {
+    pub(crate) fn body_if_unchanged<'a>(
+        &self,
+        link_serial: u64,
+        message: &'a [u8],
+    ) -> Option<&'a [u8]> {
+        if self.link_serial != link_serial {
             return None;
         }
         content_after(&self.head, message)
     }
 
-    /// Sets the route and the properties from a new message, and returns its body. `serial`
-    /// identifies the link, and `joined` receives a body that must be concatenated.
+    /// Sets the route and the properties from a new message, and returns its body. `link_serial`
+    /// identifies the link, and `joined_body` receives a body that must be concatenated.
     #[inline(never)]
     pub(crate) fn fill<'a>(
         &mut self,
-        serial: u64,
+        link_serial: u64,
         target: &Target,
         message: &'a [u8],
         sections: &Sections<'a>,
-        joined: &'a mut Vec<u8>,
+        joined_body: &'a mut Vec<u8>,
     ) -> Result<&'a [u8], Fault> {
         self.head.clear();
         let address = match target {
@@ -110,7 +114,7 @@ impl Envelope {
             return Err(Fault::link(condition::RESOURCE_LIMIT_EXCEEDED, description));
         }
 
-        self.serial = serial;
+        self.link_serial = link_serial;
         if let Some(head) = sections.head(message)
             && head.len() <= SECTIONS_BYTES_MAX
         {
@@ -120,28 +124,29 @@ impl Envelope {
         Ok(match sections.payload() {
             Cow::Borrowed(body) => body,
             Cow::Owned(body) => {
-                *joined = body;
-                joined
+                *joined_body = body;
+                joined_body
             }
         })
+    }
+
+    /// Returns a slice that equals `name` and points to allocated memory. An empty vector can have
+    /// a dangling pointer, and comparing such a slice is slow on some processors.
+    #[inline]
+    fn with_valid_pointer<'a>(&'a self, name: &'a [u8]) -> Option<&'a [u8]> {
+        if name.is_empty() {
+            self.properties.get(..0)
+        } else {
+            Some(name)
+        }
     }
 
     /// Combines the envelope with a body. Returns `None` if `set_delivery` has never been called.
     #[inline]
     pub(crate) fn transfer<'a>(&'a self, body: &'a [u8]) -> Option<Transfer<'a>> {
         let publish = PublishRef {
-            // An empty name borrows from `properties`, because comparing the dangling pointer of
-            // an empty vector is slow on some processors.
-            exchange: if self.exchange.is_empty() {
-                self.properties.get(..0)?
-            } else {
-                &self.exchange
-            },
-            routing_key: if self.key.is_empty() {
-                self.properties.get(..0)?
-            } else {
-                &self.key
-            },
+            exchange: self.with_valid_pointer(&self.exchange)?,
+            routing_key: self.with_valid_pointer(&self.key)?,
             // An unsettled message gets the outcome `released` if it matches no queue, so the shard
             // must report that case.
             mandatory: self.delivery.is_some(),
@@ -168,7 +173,8 @@ pub(crate) fn read_message(message: &[u8]) -> Result<Sections<'_>, Fault> {
     }
 }
 
-/// Checks that the annotation `x-cc` is absent or a list of strings.
+/// Checks that the annotation `x-cc`, which holds additional routing keys, is absent or a list of
+/// strings.
 #[inline]
 fn check_cc(sections: &Sections<'_>) -> Result<(), Fault> {
     let is_valid = match sections.message_annotations.get(b"x-cc") {

@@ -4,7 +4,7 @@
 //! frame := size:u32 data_offset:u8 type:u8 channel:u16 [extended header] body
 //! ```
 
-use menzil_amqp1_codec::{Items, Malformed, Value, code, read_composite, write_list};
+use menzil_amqp1_codec::{Items, Malformed, Value, code, read_composite, write_array, write_list};
 use menzil_model::wire::Writer as _;
 
 use crate::fault::{Fault, condition::FRAMING_ERROR};
@@ -28,6 +28,9 @@ const SMALL_ULONG: u8 = 0x53;
 pub(crate) const AMQP_FRAME_TYPE: u8 = 0;
 pub(crate) const SASL_FRAME_TYPE: u8 = 1;
 
+/// The channel of the frames that belong to no session: SASL frames, `open` and `close`.
+pub(crate) const CONNECTION_CHANNEL: u16 = 0;
+
 /// The frame size that every peer accepts.
 pub(crate) const FRAME_BYTES_MIN: u32 = 512;
 
@@ -47,8 +50,8 @@ pub struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Whether the frame is a `disposition`, which may be handled while the actions of earlier
-    /// frames still wait.
+    /// Whether the frame is a `disposition`, which may be handled before the caller has performed
+    /// the [`crate::Action`]s of earlier frames.
     #[inline]
     pub fn is_disposition(&self) -> bool {
         match *self.body {
@@ -75,7 +78,8 @@ impl<'a> Frame<'a> {
 /// size is checked as soon as the header has arrived.
 #[inline]
 pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<(Frame<'_>, &[u8])>, Fault> {
-    let Some(&[s0, s1, s2, s3, data_offset, kind, high, low]) = input.first_chunk() else {
+    let Some(&[s0, s1, s2, s3, data_offset, kind, channel_high, channel_low]) = input.first_chunk()
+    else {
         return Ok(None);
     };
     let size = u32::from_be_bytes([s0, s1, s2, s3]);
@@ -89,7 +93,7 @@ pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<(Frame<'_>, &[
     };
     let frame = Frame {
         kind,
-        channel: u16::from_be_bytes([high, low]),
+        channel: u16::from_be_bytes([channel_high, channel_low]),
         body: bytes.get(body_start as usize..).unwrap_or_default(),
     };
     Ok(Some((frame, rest)))
@@ -119,12 +123,12 @@ pub(crate) fn write_frame(
     body: impl FnOnce(&mut Vec<u8>),
 ) {
     let start = out.len();
-    let [high, low] = channel.to_be_bytes();
+    let [channel_high, channel_low] = channel.to_be_bytes();
     // The first four bytes are a placeholder for the size.
-    out.put(&[0, 0, 0, 0, DATA_OFFSET, kind, high, low]);
+    out.put(&[0, 0, 0, 0, DATA_OFFSET, kind, channel_high, channel_low]);
     body(out);
     let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);
-    if let Some(size_field) = out.get_mut(start..start + 4) {
+    if let Some(size_field) = out.get_mut(start..start + size_of::<u32>()) {
         size_field.copy_from_slice(&size.to_be_bytes());
     }
 }
@@ -138,6 +142,12 @@ pub(crate) fn write_performative(out: &mut Vec<u8>, channel: u16, code: u16, fie
         AMQP_FRAME_TYPE
     };
     write_frame(out, kind, channel, |out| write_list(out, code, fields));
+}
+
+/// Appends an array of symbols.
+pub(crate) fn write_symbols(out: &mut Vec<u8>, symbols: &[&str]) {
+    let is_symbol = true;
+    write_array(out, is_symbol, symbols);
 }
 
 /// Returns the bytes that `write` appends to an empty buffer.

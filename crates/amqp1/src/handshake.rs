@@ -1,17 +1,17 @@
 //! The start of a connection: the protocol headers, SASL (AMQP 1.0 §5.3) and `open`.
 //!
 //! The *driver*, which owns the socket, calls [`Handshake::step`] repeatedly and checks the
-//! credentials. All handshake frames are sent on channel 0.
+//! credentials.
 
-use menzil_amqp1_codec::{Items, Malformed, Value, code, to_table, write_array, write_map};
+use menzil_amqp1_codec::{Items, Malformed, Value, code, to_table, write_map};
 use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Table};
 
 use crate::context::Terms;
 use crate::fault::{Fault, condition};
 use crate::frame::{
-    AMQP_FRAME_TYPE, AMQP_HEADER, FRAME_BYTES_MIN, SASL_FRAME_TYPE, SASL_HEADER, encode_to_vec,
-    split_frame, write_performative,
+    AMQP_FRAME_TYPE, AMQP_HEADER, CONNECTION_CHANNEL, FRAME_BYTES_MIN, SASL_FRAME_TYPE,
+    SASL_HEADER, encode_to_vec, split_frame, write_performative, write_symbols,
 };
 use crate::performative::FieldReader;
 
@@ -19,7 +19,10 @@ use crate::performative::FieldReader;
 /// heartbeats.
 const IDLE_MS_MIN: u32 = 1000;
 
-/// The positions and the number of the fields of `open`.
+/// The `channel-max` of a client that gives none (AMQP 1.0 §2.7.1).
+const DEFAULT_CHANNEL_MAX: u32 = 0xFFFF;
+
+// These are the positions of two fields of `open`, and the number of its fields.
 const OPEN_CONTAINER_ID: usize = 0;
 const OPEN_PROPERTIES: usize = 9;
 const OPEN_FIELD_COUNT: usize = 10;
@@ -116,7 +119,7 @@ impl Handshake {
                 return Ok(Progress::Incomplete);
             };
             *input = rest;
-            self.header(*header, out)?;
+            self.exchange_headers(*header, out)?;
             return Ok(Progress::Continue);
         }
 
@@ -124,16 +127,19 @@ impl Handshake {
             return Ok(Progress::Incomplete);
         };
         *input = rest;
-        if frame.body.is_empty() {
+        let is_heartbeat = frame.body.is_empty();
+        if is_heartbeat {
             return Ok(Progress::Continue);
         }
 
         match (self.stage, frame.kind, frame.read()?) {
-            (Stage::Init, SASL_FRAME_TYPE, (code::SASL_INIT, fields, _)) => self.init(fields, out),
-            (Stage::Response, SASL_FRAME_TYPE, (code::SASL_RESPONSE, fields, _)) => Ok(self.login(
-                "PLAIN",
-                FieldReader::new(fields).bytes()?.unwrap_or_default(),
-            )),
+            (Stage::Init, SASL_FRAME_TYPE, (code::SASL_INIT, fields, _)) => {
+                self.handle_sasl_init(fields, out)
+            }
+            (Stage::Response, SASL_FRAME_TYPE, (code::SASL_RESPONSE, fields, _)) => {
+                let response = FieldReader::new(fields).bytes()?.unwrap_or_default();
+                Ok(self.finish_sasl("PLAIN", response))
+            }
             (Stage::Open, AMQP_FRAME_TYPE, (code::OPEN, fields, _)) => {
                 Open::read(fields).map(Progress::Open)
             }
@@ -144,7 +150,7 @@ impl Handshake {
         }
     }
 
-    fn header(&mut self, header: [u8; 8], out: &mut Vec<u8>) -> Result<(), Fault> {
+    fn exchange_headers(&mut self, header: [u8; 8], out: &mut Vec<u8>) -> Result<(), Fault> {
         let is_sasl = self.stage == Stage::SaslHeader;
         let expected = if is_sasl { SASL_HEADER } else { AMQP_HEADER };
         // The expected header is sent even after a mismatch, to tell the client what is supported.
@@ -160,11 +166,10 @@ impl Handshake {
 
         self.stage = if is_sasl { Stage::Init } else { Stage::Open };
         if is_sasl {
-            let mechanisms =
-                encode_to_vec(|out| write_array(out, /* is_symbol */ true, &self.mechanisms));
+            let mechanisms = encode_to_vec(|out| write_symbols(out, &self.mechanisms));
             write_performative(
                 out,
-                0,
+                CONNECTION_CHANNEL,
                 code::SASL_MECHANISMS,
                 &[Value::encoded(&mechanisms)],
             );
@@ -172,7 +177,11 @@ impl Handshake {
         Ok(())
     }
 
-    fn init<'a>(&mut self, fields: Items<'a>, out: &mut Vec<u8>) -> Result<Progress<'a>, Fault> {
+    fn handle_sasl_init<'a>(
+        &mut self,
+        fields: Items<'a>,
+        out: &mut Vec<u8>,
+    ) -> Result<Progress<'a>, Fault> {
         let mut fields = FieldReader::new(fields);
         let requested_mechanism = fields.bytes()?;
         let response = fields.bytes()?.unwrap_or_default();
@@ -189,13 +198,18 @@ impl Handshake {
         };
         if mechanism == "PLAIN" && response.is_empty() {
             self.stage = Stage::Response;
-            write_performative(out, 0, code::SASL_CHALLENGE, &[Value::Binary(b"")]);
+            write_performative(
+                out,
+                CONNECTION_CHANNEL,
+                code::SASL_CHALLENGE,
+                &[Value::Binary(b"")],
+            );
             return Ok(Progress::Continue);
         }
-        Ok(self.login(mechanism, response))
+        Ok(self.finish_sasl(mechanism, response))
     }
 
-    fn login<'a>(&mut self, mechanism: &'static str, response: &'a [u8]) -> Progress<'a> {
+    fn finish_sasl<'a>(&mut self, mechanism: &'static str, response: &'a [u8]) -> Progress<'a> {
         self.stage = Stage::AmqpHeader;
         Progress::Login {
             mechanism,
@@ -205,7 +219,12 @@ impl Handshake {
 
     /// Appends the result of SASL.
     pub fn write_outcome(login: Login, out: &mut Vec<u8>) {
-        write_performative(out, 0, code::SASL_OUTCOME, &[Value::U8(login as u8)]);
+        write_performative(
+            out,
+            CONNECTION_CHANNEL,
+            code::SASL_OUTCOME,
+            &[Value::U8(login as u8)],
+        );
     }
 }
 
@@ -221,9 +240,9 @@ impl Open {
             container,
             virtual_host: virtual_host.map(|name| Name::new(name).unwrap_or_else(Name::empty)),
             frame_max: fields.optional_number()?.unwrap_or(u32::MAX),
-            channel_max: fields.optional_number()?.unwrap_or(0xFFFF),
+            channel_max: fields.optional_number()?.unwrap_or(DEFAULT_CHANNEL_MAX),
             idle_ms: fields.optional_number()?.unwrap_or_default(),
-            // The locales and capabilities are ignored.
+            // Skip the outgoing and incoming locales, and the offered and desired capabilities.
             properties: to_table(fields.skip(4)?.map()?.pairs()),
         };
         if open.frame_max < FRAME_BYTES_MIN {
@@ -252,7 +271,7 @@ pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut V
         "ANONYMOUS-RELAY",
         menzil_core::forwarding::CAPABILITY,
     ];
-    let capabilities = encode_to_vec(|out| write_array(out, /* is_symbol */ true, names));
+    let capabilities = encode_to_vec(|out| write_symbols(out, &names));
     let entries = properties
         .iter()
         .map(|(key, value)| (Value::symbol(key), Value::string(value)));
@@ -269,7 +288,7 @@ pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut V
         Value::Null, // desired-capabilities
         Value::encoded(&properties),
     ];
-    write_performative(out, 0, code::OPEN, &fields);
+    write_performative(out, CONNECTION_CHANNEL, code::OPEN, &fields);
 }
 
 /// Appends a `close` with an error. Unless `is_open`, the `open` that the protocol requires is
@@ -288,12 +307,12 @@ pub fn write_close(fault: &Fault, is_open: bool, out: &mut Vec<u8>) {
         let mut fields = [Value::Null; OPEN_FIELD_COUNT];
         fields[OPEN_CONTAINER_ID] = Value::string("menzil");
         fields[OPEN_PROPERTIES] = Value::encoded(&properties);
-        write_performative(out, 0, code::OPEN, &fields);
+        write_performative(out, CONNECTION_CHANNEL, code::OPEN, &fields);
     }
 
     write_performative(
         out,
-        0,
+        CONNECTION_CHANNEL,
         code::CLOSE,
         &[Value::encoded(&fault.encode(FRAME_BYTES_MIN))],
     );

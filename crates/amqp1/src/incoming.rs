@@ -15,7 +15,7 @@ use crate::frame::encode_to_vec;
 use crate::performative::{SETTLED, TransferFrame, UNSETTLED};
 use crate::session::Link;
 use crate::window::Window;
-use crate::wire::{OutcomeRange, RELEASED};
+use crate::wire::{NO_COMMIT, OutcomeRange, RELEASED};
 
 /// The link credit that the broker grants to a sender.
 const CREDIT: u32 = 1000;
@@ -48,12 +48,13 @@ pub(crate) struct IncomingLink {
     /// The link's `snd-settle-mode`, if the client gave one.
     pub(crate) sender_mode: Option<u32>,
     /// The number of the current delivery, which is being received or published.
-    id: u32,
+    delivery_id: u32,
     is_settled: bool,
-    /// The tag of the current delivery. It is kept only if the target is anonymous.
+    /// The tag of the current delivery. It is stored only for an anonymous target, whose errors
+    /// name the refused delivery by its tag.
     tag: Vec<u8>,
     /// The payload received so far, while more frames of the delivery are expected.
-    partial: Option<Vec<u8>>,
+    partial_payload: Option<Vec<u8>>,
     /// Whether the current delivery has matched no queue.
     pub(crate) is_unroutable: bool,
     /// The sequence number and encoded outcome of each refused publish whose confirm has not
@@ -74,10 +75,10 @@ impl IncomingLink {
             link,
             target,
             sender_mode,
-            id: 0,
+            delivery_id: 0,
             is_settled: false,
             tag: Vec::new(),
-            partial: None,
+            partial_payload: None,
             is_unroutable: false,
             rejections: Vec::new(),
         }
@@ -108,9 +109,10 @@ impl IncomingLink {
         frame: &TransferFrame<'a>,
         assembled: &'a mut Vec<u8>,
     ) -> Result<Option<&'a [u8]>, Fault> {
-        if self.partial.is_none() {
-            self.begin(frame)?;
-        } else if frame.id.is_some_and(|id| id != self.id) {
+        let is_first_frame = self.partial_payload.is_none();
+        if is_first_frame {
+            self.begin_delivery(frame)?;
+        } else if frame.id.is_some_and(|id| id != self.delivery_id) {
             return Err(Fault::link(
                 condition::INVALID_FIELD,
                 "the frames of one delivery have different delivery-ids",
@@ -118,27 +120,13 @@ impl IncomingLink {
         }
 
         self.is_settled |= frame.is_settled;
-        let size = (self.partial.as_ref().map_or(0, Vec::len) + frame.payload.len()) as u64;
-        if size > cx.terms.message_bytes_max && !frame.is_aborted {
-            let description = format!(
-                "a message exceeds the limit of {} bytes: see message_bytes_max",
-                cx.terms.message_bytes_max
-            );
-            return Err(Fault::link(condition::MESSAGE_SIZE_EXCEEDED, description));
-        }
+        self.check_message_size(cx, frame)?;
         if frame.has_more && !frame.is_aborted {
-            self.append(cx, frame.payload)?;
+            self.append_payload(cx, frame.payload)?;
             return Ok(None);
         }
 
-        self.link.count_delivery();
-        // When half of the credit is used, ask the next flush to grant the full credit again.
-        if self.link.credit == self.full_credit() / 2 {
-            cx.renewals.push(FlowRenewal {
-                channel,
-                handle: Some(self.link.handle),
-            });
-        }
+        self.consume_credit(cx, channel);
 
         let earlier_payload = self.take_partial(cx);
         if frame.is_aborted {
@@ -160,9 +148,35 @@ impl IncomingLink {
         Ok(Some(assembled))
     }
 
+    #[inline]
+    fn check_message_size(&self, cx: &Context, frame: &TransferFrame<'_>) -> Result<(), Fault> {
+        let earlier_bytes = self.partial_payload.as_ref().map_or(0, Vec::len);
+        let size = (earlier_bytes + frame.payload.len()) as u64;
+        if size > cx.terms.message_bytes_max && !frame.is_aborted {
+            let description = format!(
+                "a message exceeds the limit of {} bytes: see message_bytes_max",
+                cx.terms.message_bytes_max
+            );
+            return Err(Fault::link(condition::MESSAGE_SIZE_EXCEEDED, description));
+        }
+        Ok(())
+    }
+
+    /// Uses the link credit for one delivery, and schedules a renewal when half of it is used.
+    #[inline]
+    fn consume_credit(&mut self, cx: &mut Context, channel: u16) {
+        self.link.count_delivery();
+        if self.link.credit == self.full_credit() / 2 {
+            cx.renewals.push(FlowRenewal {
+                channel,
+                handle: Some(self.link.handle),
+            });
+        }
+    }
+
     /// Checks the first frame of a delivery, and makes that delivery the current one.
     #[inline]
-    fn begin(&mut self, frame: &TransferFrame<'_>) -> Result<(), Fault> {
+    fn begin_delivery(&mut self, frame: &TransferFrame<'_>) -> Result<(), Fault> {
         if self.link.credit == 0 {
             return Err(Fault::link(
                 condition::TRANSFER_LIMIT_EXCEEDED,
@@ -176,7 +190,7 @@ impl IncomingLink {
             ));
         }
 
-        self.id = frame.id.ok_or_else(|| {
+        self.delivery_id = frame.id.ok_or_else(|| {
             Fault::link(
                 condition::INVALID_FIELD,
                 "the first frame of a delivery has no delivery-id",
@@ -194,14 +208,14 @@ impl IncomingLink {
         Ok(())
     }
 
-    fn append(&mut self, cx: &mut Context, payload: &[u8]) -> Result<(), Fault> {
+    fn append_payload(&mut self, cx: &mut Context, payload: &[u8]) -> Result<(), Fault> {
         if cx.assembling_bytes + payload.len() as u64 > cx.terms.assembling_bytes_max {
             let description =
                 "the incomplete messages of this connection exceed assembling_bytes_per_connection";
             return Err(Fault::link(condition::RESOURCE_LIMIT_EXCEEDED, description));
         }
         cx.assembling_bytes += payload.len() as u64;
-        self.partial
+        self.partial_payload
             .get_or_insert_default()
             .extend_from_slice(payload);
         Ok(())
@@ -210,13 +224,13 @@ impl IncomingLink {
     /// Takes the payload of the incomplete delivery, and releases it from the connection's limit.
     #[inline]
     pub(crate) fn take_partial(&mut self, cx: &mut Context) -> Option<Vec<u8>> {
-        let bytes = self.partial.take()?;
+        let bytes = self.partial_payload.take()?;
         cx.assembling_bytes -= bytes.len() as u64;
         Some(bytes)
     }
 
-    /// Prepares `envelope` for a complete message and returns its body. Returns `None` if the
-    /// message is rejected and the link stays attached.
+    /// Stores the route and the properties of a complete message in `envelope`, and returns the
+    /// message's body. Returns `None` if the message is rejected and the link stays attached.
     #[inline]
     pub(crate) fn convert_message<'a>(
         &self,
@@ -224,11 +238,11 @@ impl IncomingLink {
         channel: u16,
         message: &'a [u8],
         envelope: &mut Envelope,
-        joined: &'a mut Vec<u8>,
+        joined_body: &'a mut Vec<u8>,
     ) -> Result<Option<&'a [u8]>, Fault> {
         envelope.set_delivery(
             cx.channel_key(self.link.id),
-            (!self.is_settled).then_some(self.id),
+            (!self.is_settled).then_some(self.delivery_id),
         );
         if let Some(body) = envelope.body_if_unchanged(self.serial, message) {
             return Ok(Some(body));
@@ -238,7 +252,7 @@ impl IncomingLink {
             &self.target,
             message,
             &read_message(message)?,
-            joined,
+            joined_body,
         ) {
             Ok(body) => Ok(Some(body)),
             Err(fault) => self.refuse(cx, channel, fault).map(|()| None),
@@ -278,7 +292,7 @@ impl IncomingLink {
         if self.is_settled {
             return Err(fault.with_info(&[("delivery-tag", Value::Binary(&self.tag))]));
         }
-        self.settle_current(cx, channel, Some(rejected(cx, &fault)));
+        self.settle_current(cx, channel, Some(encode_rejected(cx, &fault)));
         Ok(())
     }
 
@@ -287,12 +301,11 @@ impl IncomingLink {
     pub(crate) fn settle_current(&self, cx: &mut Context, channel: u16, state: Option<Box<[u8]>>) {
         if !self.is_settled {
             cx.output.queue_outcome(OutcomeRange {
-                // This outcome depends on no journal commit.
-                after: 0,
+                after: NO_COMMIT,
                 channel,
                 link: self.link.id,
-                first: self.id,
-                last: self.id,
+                first: self.delivery_id,
+                last: self.delivery_id,
                 state,
             });
         }
@@ -325,10 +338,12 @@ impl IncomingLink {
         ];
         let fault =
             Fault::link(condition, format!("queue '{queue}' {description}")).with_info(&info);
-        self.rejections.push((sequence, rejected(cx, &fault)));
+        self.rejections
+            .push((sequence, encode_rejected(cx, &fault)));
     }
 
-    /// Converts the shard's confirm into an outcome, which is sent once index `after` is committed.
+    /// Converts the shard's confirm into an outcome, which is sent once journal index `after` is
+    /// committed.
     #[inline]
     pub(crate) fn confirm(
         &mut self,
@@ -343,7 +358,7 @@ impl IncomingLink {
         // A state of `None` stands for `accepted`.
         let state = if !accepted {
             Some(self.take_rejection(cx, sequence))
-        } else if self.is_unroutable && id == self.id {
+        } else if self.is_unroutable && id == self.delivery_id {
             Some(RELEASED.into())
         } else {
             None
@@ -358,7 +373,8 @@ impl IncomingLink {
         });
     }
 
-    /// Takes the outcome that [`IncomingLink::record_rejection`] has recorded, or else encodes a general one.
+    /// Takes the outcome that [`IncomingLink::record_rejection`] has recorded, or else encodes a
+    /// general one.
     fn take_rejection(&mut self, cx: &Context, sequence: u64) -> Box<[u8]> {
         if let Some(index) = self
             .rejections
@@ -372,12 +388,12 @@ impl IncomingLink {
             condition::RESOURCE_LIMIT_EXCEEDED,
             "a queue has refused the message",
         );
-        rejected(cx, &fault)
+        encode_rejected(cx, &fault)
     }
 }
 
 /// Encodes the outcome `rejected` with an error.
-fn rejected(cx: &Context, fault: &Fault) -> Box<[u8]> {
+fn encode_rejected(cx: &Context, fault: &Fault) -> Box<[u8]> {
     let error = cx.encode_error(Some(fault));
     encode_to_vec(|out| write_list(out, code::REJECTED, &[Value::encoded(&error)])).into()
 }

@@ -2,8 +2,9 @@
 //! bindings. A client sends HTTP-style requests on one link, and receives the responses on another
 //! link with the same name.
 //!
-//! The *shard*, the state machine of the virtual host, executes the requests. A new token is
-//! checked by the *driver*, the caller that owns the socket.
+//! The *shard*, the state machine of the virtual host, executes the requests. A request can also
+//! replace the client's authentication token, which is checked by the *driver*, the caller that
+//! owns the socket.
 
 mod request;
 
@@ -23,6 +24,7 @@ use crate::frame::encode_to_vec;
 use crate::outgoing::OutgoingLink;
 use crate::session::{LinkSlot, Session};
 use crate::window::{BLOCKED_BYTES_MAX, DeliveryHead};
+use crate::wire::{NO_COMMIT, NO_CREDIT};
 
 pub(crate) const ADDRESS: &str = "/management";
 
@@ -41,9 +43,9 @@ pub(crate) struct PendingRequest {
     /// The link on which the request arrived.
     pub(crate) location: LinkLocation,
     /// The handle of the link for the response.
-    response_link: u32,
+    response_handle: u32,
     /// The encoded `message-id` of the request.
-    id: Vec<u8>,
+    message_id: Vec<u8>,
     operation: Operation,
 }
 
@@ -66,6 +68,7 @@ pub(crate) enum ManagementResult<'a> {
     Queue(&'a QueueInfo),
     Bindings(&'a [Table]),
     Refused(&'a Refusal),
+    /// The driver has accepted the new token.
     Done,
     /// The request is invalid. The fields are the HTTP status and a description.
     Invalid(u16, &'a str),
@@ -97,11 +100,11 @@ impl Session {
 
         // The first property is the `message-id`, which becomes the response's `correlation-id`.
         let mut properties = message.properties;
-        let id = properties.encoded_field()?.to_vec();
+        let message_id = properties.encoded_field()?.to_vec();
         let mut pending = PendingRequest {
             location: self.link_location(handle),
-            response_link: response_link.link.handle,
-            id,
+            response_handle: response_link.link.handle,
+            message_id,
             operation: Operation::Other,
         };
         let parsed = request::read(message, &mut pending.operation);
@@ -134,45 +137,45 @@ impl Session {
     pub(crate) fn respond(
         &mut self,
         cx: &mut Context,
-        answer: &ManagementResult<'_>,
+        result: &ManagementResult<'_>,
     ) -> Result<(), Fault> {
         let Some(pending) = cx.management_request.take() else {
             return Ok(());
         };
         let Some(LinkSlot::Outgoing(response_link)) =
-            self.slots.get_mut(pending.response_link as usize)
+            self.slots.get_mut(pending.response_handle as usize)
         else {
             return Ok(());
         };
-        let message = encode_response(cx, &pending, answer);
-        // The response is sent settled. It comes from no queue, so it has no journal index of its
-        // own and no credit to return to the shard.
+        let message = encode_response(cx, &pending, result);
+        // The response is sent settled. It comes from no queue, so it waits for no journal commit
+        // and does not count against the shard's limit of unsent deliveries.
         let head = DeliveryHead {
-            handle: pending.response_link,
+            handle: pending.response_handle,
             unsettled: None,
-            after: 0,
-            credit: 0,
+            after: NO_COMMIT,
+            credit: NO_CREDIT,
         };
-        let queued = response_link.enqueue(cx, &mut self.window, head, None, message);
+        let enqueue_result = response_link.enqueue(cx, &mut self.window, head, None, message);
         self.send_blocked(cx);
-        self.detach_on_link_error(cx, pending.response_link, queued)
+        self.detach_on_link_error(cx, pending.response_handle, enqueue_result)
     }
 }
 
 fn encode_response(
     cx: &Context,
     pending: &PendingRequest,
-    answer: &ManagementResult<'_>,
+    result: &ManagementResult<'_>,
 ) -> Vec<u8> {
     let mut body = Vec::new();
-    let status = write_body(cx, &pending.operation, answer, &mut body).to_string();
+    let status = write_body(cx, &pending.operation, result, &mut body).to_string();
     let properties = [
-        Value::Null,                 // message-id
-        Value::Null,                 // user-id
-        Value::Null,                 // to
-        Value::string(&status),      // subject
-        Value::Null,                 // reply-to
-        Value::encoded(&pending.id), // correlation-id
+        Value::Null,                         // message-id
+        Value::Null,                         // user-id
+        Value::Null,                         // to
+        Value::string(&status),              // subject
+        Value::Null,                         // reply-to
+        Value::encoded(&pending.message_id), // correlation-id
     ];
 
     let mut message = Vec::new();
@@ -191,10 +194,10 @@ fn encode_response(
 fn write_body(
     cx: &Context,
     operation: &Operation,
-    answer: &ManagementResult<'_>,
+    result: &ManagementResult<'_>,
     out: &mut Vec<u8>,
 ) -> u16 {
-    match (answer, operation) {
+    match (result, operation) {
         (ManagementResult::Invalid(status, description), _) => {
             write_value(out, Value::string(description));
             *status
@@ -250,6 +253,7 @@ fn write_body(
 /// Returns the HTTP status that RabbitMQ uses for a refusal. `code` is the refusal's reply code in
 /// AMQP 0-9-1.
 fn status_of(refusal: &Refusal, code: u16, operation: &Operation) -> u16 {
+    let concerns_bindings = !matches!(operation, Operation::Other);
     match refusal {
         Refusal::QueueLimit { .. }
         | Refusal::ClusterLimit {
@@ -257,7 +261,7 @@ fn status_of(refusal: &Refusal, code: u16, operation: &Operation) -> u16 {
             ..
         } => FORBIDDEN,
         _ if code == reply_code::ACCESS_REFUSED => FORBIDDEN,
-        _ if !matches!(operation, Operation::Other) => BAD_REQUEST,
+        _ if concerns_bindings => BAD_REQUEST,
         Refusal::InvalidProperty { .. } | Refusal::UnknownExchangeType(_) => BAD_REQUEST,
         _ if code == reply_code::NOT_FOUND => NOT_FOUND,
         _ if code == reply_code::PRECONDITION_FAILED => CONFLICT,
@@ -283,8 +287,8 @@ fn write_queue(cx: &Context, queue: &QueueInfo, out: &mut Vec<u8>) {
     }
 
     let arguments = encode_to_vec(|out| write_table(out, Fields::of(&fields)));
-    let replicas =
-        encode_to_vec(|out| write_array(out, /* is_symbol */ false, [&cx.terms.node]));
+    let is_symbol = false;
+    let replicas = encode_to_vec(|out| write_array(out, is_symbol, [&cx.terms.node]));
     let entries = [
         ("leader", Value::string(&cx.terms.node)),
         ("message_count", Value::U64(queue.messages)),
@@ -320,12 +324,12 @@ fn write_binding(
     arguments: &Table,
     out: &mut Vec<u8>,
 ) {
-    let (field, letter, name) = match destination {
+    let (field, destination_kind, name) = match destination {
         Object::Queue(name) => ("destination_queue", 'q', name),
         Object::Exchange(name) => ("destination_exchange", 'e', name),
     };
     let binding_path = format!(
-        "/bindings/src={};dst{letter}={};key={};args={}",
+        "/bindings/src={};dst{destination_kind}={};key={};args={}",
         escape(source.as_bytes()),
         escape(name.as_bytes()),
         escape(key.as_bytes()),

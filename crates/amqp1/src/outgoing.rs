@@ -30,73 +30,78 @@ pub(crate) struct OutgoingLink {
     /// The `drain` flag of the client's last `flow`.
     drains: bool,
     /// The number of deliveries that wait for the session's window.
-    blocked: usize,
+    blocked_count: usize,
     /// A `flow` that is sent after the blocked deliveries.
-    send_flow: Option<FlowReport>,
-    cache: Option<Box<SectionCache>>,
+    pending_flow: Option<FlowReport>,
+    cache: Option<Box<WrappingCache>>,
 }
 
 /// The state of the link's queue and consumer, as a `flow` reports it.
 #[derive(Clone, Copy, Debug)]
 struct FlowReport {
     available: u64,
+    /// Whether the link is the queue's single active consumer, if that is to be reported.
     is_active: Option<bool>,
 }
 
-/// The sections of the last envelope, which the next message often shares.
+/// The wrapping of the last message, which is reused while messages have the same envelope.
+///
+/// A *passing* message goes from its publisher to the consumer without being stored, and its
+/// envelope is compared by number. The envelope of a stored message is compared by content.
 #[derive(Debug, Default)]
-struct SectionCache {
-    /// The shard's number for the last envelope, if that message was delivered without being
-    /// stored. Equal numbers mean equal envelopes.
-    number: Option<u64>,
+struct WrappingCache {
+    /// The shard's number for the last envelope, if the last message was passing. Equal numbers
+    /// mean equal envelopes.
+    envelope_number: Option<u64>,
     /// The lengths of the exchange, routing key and properties, if the last message was stored.
-    lengths: (usize, usize, usize),
+    envelope_lengths: (usize, usize, usize),
     /// The envelope of that stored message.
-    bytes: Vec<u8>,
+    envelope_bytes: Vec<u8>,
     wrapping: Wrapping,
 }
 
-impl SectionCache {
-    /// Returns the sections and the body of a delivery.
+impl WrappingCache {
+    /// Returns the wrapping and the body of a delivery.
     #[inline]
     fn wrap<'a>(&mut self, delivery: &DeliveryRef<'a>) -> (&Wrapping, Body<'a>) {
-        let (is_same, body) = match delivery.content {
+        let (has_same_envelope, body) = match delivery.content {
             DeliveryContent::Passing { publish, envelope } => {
-                (self.number == Some(envelope), publish.body)
+                (self.envelope_number == Some(envelope), publish.body)
             }
             DeliveryContent::Stored(message) => {
-                let is_same = self.lengths == message.envelope_lengths().into()
-                    && self.bytes == message.envelope();
+                let has_same_envelope = self.envelope_lengths == message.envelope_lengths().into()
+                    && self.envelope_bytes == message.envelope();
                 let body = if message.chunks().is_empty() {
                     Body::Whole(message.inline_body())
                 } else {
                     Body::Parts(message.chunks())
                 };
-                (is_same, body)
+                (has_same_envelope, body)
             }
         };
-        if !is_same || delivery.redelivered || delivery.properties.is_some() {
+        if !has_same_envelope || !can_share_wrapping(delivery) {
             self.fill(delivery);
         }
         (&self.wrapping, body)
     }
 
-    /// Encodes the sections for a delivery, and remembers its envelope if they can be reused.
+    /// Encodes the wrapping for a delivery, and remembers its envelope if the wrapping can be
+    /// reused.
     #[inline(never)]
     fn fill(&mut self, delivery: &DeliveryRef<'_>) {
         // Invalidate the cache. Properties are never empty, so no envelope has these lengths.
-        self.number = None;
-        self.lengths = (0, 0, 0);
-        let is_reusable = !delivery.redelivered && delivery.properties.is_none();
+        self.envelope_number = None;
+        self.envelope_lengths = (0, 0, 0);
+        let is_reusable = can_share_wrapping(delivery);
         let (exchange, routing_key, properties) = match delivery.content {
             DeliveryContent::Passing { publish, envelope } => {
-                self.number = is_reusable.then_some(envelope);
+                self.envelope_number = is_reusable.then_some(envelope);
                 (publish.exchange, publish.routing_key, publish.properties)
             }
             DeliveryContent::Stored(message) => {
                 if is_reusable {
-                    self.lengths = message.envelope_lengths().into();
-                    message.envelope().clone_into(&mut self.bytes);
+                    self.envelope_lengths = message.envelope_lengths().into();
+                    message.envelope().clone_into(&mut self.envelope_bytes);
                 }
                 (
                     message.exchange(),
@@ -105,7 +110,8 @@ impl SectionCache {
                 )
             }
         };
-        // The shard replaces the properties of a redelivery only in a queue that counts failures.
+        // A queue that counts failed deliveries puts the count into the replaced properties of a
+        // redelivery. For any other queue, the count is 0.
         let failures = match delivery.properties {
             Some(replaced) if delivery.redelivered => delivery_count(replaced).unwrap_or(0),
             _ => 0,
@@ -120,6 +126,19 @@ impl SectionCache {
     }
 }
 
+/// Whether the wrapping depends only on the message's envelope. A redelivery has a different header
+/// section, and the shard can replace the properties for a single delivery.
+#[inline]
+fn can_share_wrapping(delivery: &DeliveryRef<'_>) -> bool {
+    !delivery.redelivered && delivery.properties.is_none()
+}
+
+pub(crate) enum SendStatus {
+    Sent,
+    /// The delivery is queued for [`Window::send_next_blocked`].
+    Blocked,
+}
+
 impl OutgoingLink {
     pub(crate) fn new(link: Link, sends_settled: bool, message_bytes_max: Option<u64>) -> Self {
         let message_bytes_max = message_bytes_max
@@ -132,8 +151,8 @@ impl OutgoingLink {
             filters: Vec::new(),
             tags_have_message_ids: false,
             drains: false,
-            blocked: 0,
-            send_flow: None,
+            blocked_count: 0,
+            pending_flow: None,
             cache: None,
         }
     }
@@ -155,14 +174,14 @@ impl OutgoingLink {
         cx.push_request(self.link.id, Request::Link(request));
     }
 
-    /// Sends or queues a delivery. Returns true if it was queued for [`Window::send_next_blocked`].
+    /// Sends or queues a delivery.
     #[inline]
     pub(crate) fn deliver(
         &mut self,
         cx: &mut Context,
         window: &mut Window,
         delivery: &DeliveryRef<'_>,
-    ) -> Result<bool, Fault> {
+    ) -> Result<SendStatus, Fault> {
         let (wrapping, body) = self.cache.get_or_insert_default().wrap(delivery);
         let unsettled = (!self.sends_settled).then_some((self.link.id, delivery.delivery_tag));
         let head = DeliveryHead {
@@ -174,14 +193,17 @@ impl OutgoingLink {
         let single_frame_bytes_max = self
             .message_bytes_max
             .min(u64::from(cx.client_frame_max) - TRANSFER_HEADER_BYTES as u64);
-        if let Body::Whole(body) = body
-            && window.can_send_now()
-            && !self.tags_have_message_ids
-            && (wrapping.bytes_max() + body.len()) as u64 <= single_frame_bytes_max
+        let fits_single_frame =
+            |body: &[u8]| (wrapping.bytes_max() + body.len()) as u64 <= single_frame_bytes_max;
+        // `send_single_frame` always uses the delivery number as the delivery tag.
+        let can_send_directly = window.can_send_now() && !self.tags_have_message_ids;
+        if can_send_directly
+            && let Body::Whole(body) = body
+            && fits_single_frame(body)
         {
             self.link.count_delivery();
             window.send_single_frame(cx, head, |out| wrapping.write(body, out));
-            return Ok(false);
+            return Ok(SendStatus::Sent);
         }
 
         let message = encode_to_vec(|out| write_message(wrapping, body, out));
@@ -190,7 +212,7 @@ impl OutgoingLink {
             && MessageId::of_tag(delivery.consumer_tag.as_bytes()).is_some();
         let tag = has_id.then(|| delivery.consumer_tag.clone());
         self.enqueue(cx, window, head, tag, message)?;
-        Ok(true)
+        Ok(SendStatus::Blocked)
     }
 
     /// Queues a message for [`Window::send_next_blocked`].
@@ -214,15 +236,15 @@ impl OutgoingLink {
             return Err(Fault::link(MESSAGE_SIZE_EXCEEDED, description));
         }
         self.link.count_delivery();
-        self.blocked += 1;
+        self.blocked_count += 1;
         window.enqueue_blocked(cx, head, tag, message);
         Ok(())
     }
 
     /// Records that a queued message has been sent.
     pub(crate) fn on_queued_sent(&mut self, cx: &mut Context, window: &mut Window) {
-        self.blocked -= 1;
-        self.send_report(cx, window);
+        self.blocked_count -= 1;
+        self.send_pending_flow(cx, window);
     }
 
     /// Sends a `flow` with the state of the link, after the deliveries that are queued.
@@ -239,18 +261,18 @@ impl OutgoingLink {
             self.link.delivery_count = self.link.delivery_count.wrapping_add(self.link.credit);
             self.link.credit = 0;
         }
-        self.send_flow = Some(FlowReport {
+        self.pending_flow = Some(FlowReport {
             available,
-            is_active: is_active.or_else(|| self.send_flow.and_then(|before| before.is_active)),
+            is_active: is_active.or_else(|| self.pending_flow.and_then(|before| before.is_active)),
         });
-        self.send_report(cx, window);
+        self.send_pending_flow(cx, window);
     }
 
-    fn send_report(&mut self, cx: &mut Context, window: &mut Window) {
-        if self.blocked > 0 {
+    fn send_pending_flow(&mut self, cx: &mut Context, window: &mut Window) {
+        if self.blocked_count > 0 {
             return;
         }
-        let Some(report) = self.send_flow.take() else {
+        let Some(report) = self.pending_flow.take() else {
             return;
         };
 

@@ -113,7 +113,8 @@ pub(crate) struct Flow {
     pub(crate) credit: Option<u32>,
     pub(crate) drain: bool,
     pub(crate) echo: bool,
-    /// The identifiers of forwarded messages, from a property that is a Menzil extension.
+    /// The identifiers of the next messages that the client forwards from another broker, by which
+    /// duplicates are detected. They come from a property that is a Menzil extension.
     pub(crate) forwarded_ids: Option<Identify>,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Each link has a channel of its own in the *shard*, the state machine of the virtual host. The
 //! client sends on an *incoming* link, and receives on an *outgoing* one.
+//!
+//! As a Menzil extension, a client that forwards messages between brokers can receive and send a
+//! *message identifier* with each message, so that the destination can detect duplicates.
 
 use menzil_amqp1_codec::{Items, Value, code};
 use menzil_core::{LinkRequest, Request, forwarding};
@@ -49,9 +52,10 @@ pub(crate) struct Link {
 
 /// Separate borrows of the buffers in a [`crate::Scratch`], in which a publish is prepared.
 pub(crate) struct PublishBuffers<'e, 'a> {
+    /// The route and the properties of the message.
     pub(crate) envelope: &'e mut Envelope,
-    pub(crate) assembled: &'a mut Vec<u8>,
-    pub(crate) joined: &'a mut Vec<u8>,
+    pub(crate) assembled_message: &'a mut Vec<u8>,
+    pub(crate) joined_body: &'a mut Vec<u8>,
 }
 
 impl Link {
@@ -70,7 +74,8 @@ impl Session {
     /// Creates a session from the client's `begin`, and queues the reply.
     pub(crate) fn begin(cx: &mut Context, channel: u16, fields: Items<'_>) -> Result<Self, Fault> {
         let mut fields = FieldReader::new(fields);
-        if fields.optional_number()?.is_some() {
+        let remote_channel = fields.optional_number()?;
+        if remote_channel.is_some() {
             return Err(Fault::new(
                 condition::ILLEGAL_STATE,
                 "begin names a remote channel, but the broker begins no sessions",
@@ -128,7 +133,7 @@ impl Session {
 
     #[cold]
     pub(crate) fn fail_link(&mut self, cx: &mut Context, handle: u32, fault: &Fault) {
-        // If the link is still being attached, the client must get an `attach` before the `handle_detach`.
+        // If the link is still being attached, the client must get an `attach` before the `detach`.
         self.refuse_attach(cx, handle);
         self.remove_link(cx, handle, LinkSlot::Detached);
         let error = cx.encode_error(Some(fault));
@@ -144,13 +149,18 @@ impl Session {
         );
     }
 
-    /// Ends the link with this handle, and stores `next` in its slot. Returns whether a link was
-    /// attached.
-    pub(crate) fn remove_link(&mut self, cx: &mut Context, handle: u32, next: LinkSlot) -> bool {
+    /// Ends the link with this handle, and stores `replacement` in its slot. Returns whether a link
+    /// was attached.
+    pub(crate) fn remove_link(
+        &mut self,
+        cx: &mut Context,
+        handle: u32,
+        replacement: LinkSlot,
+    ) -> bool {
         let Some(slot) = self.slots.get_mut(handle as usize) else {
             return false;
         };
-        match std::mem::replace(slot, next) {
+        match std::mem::replace(slot, replacement) {
             LinkSlot::Incoming(mut incoming) => {
                 let renewal = FlowRenewal {
                     channel: self.window.channel,
@@ -208,8 +218,7 @@ impl Session {
         self.send_blocked(cx);
         let Some(handle) = flow.handle else {
             if flow.echo {
-                // Without link fields, the reply has only the state of the session.
-                self.window.send_flow(cx, &[]);
+                self.window.send_session_flow(cx);
             }
             return Ok(());
         };
@@ -218,13 +227,13 @@ impl Session {
             None | Some(LinkSlot::Free) => return Err(unattached(handle)),
             Some(LinkSlot::Outgoing(outgoing)) => outgoing.receive_flow(cx, flow),
             Some(LinkSlot::Incoming(incoming)) => {
-                // Message identifiers, a Menzil extension, are assigned to the following publishes
-                // in order. They need a fixed target: on a link that survives a refused message,
-                // that message's identifier would be given to the next one.
-                if let (Some(identify), Target::Fixed { .. }) =
+                // The identifiers are assigned to the following publishes in order, so they need a
+                // fixed target. An anonymous link stays attached after a refused message, and would
+                // give that message's identifier to the next message.
+                if let (Some(message_ids), Target::Fixed { .. }) =
                     (&flow.forwarded_ids, &incoming.target)
                 {
-                    cx.push_request(incoming.link.id, Request::Identify(identify.clone()));
+                    cx.push_request(incoming.link.id, Request::Identify(message_ids.clone()));
                 }
                 if flow.echo {
                     self.window.send_flow(cx, &incoming.link.flow_fields());
@@ -244,7 +253,7 @@ impl Session {
         }
     }
 
-    /// Handles a `handle_transfer` frame. If it completes a message to publish, fills the envelope in
+    /// Handles a `transfer` frame. If it completes a message to publish, fills the envelope in
     /// `buffers` and returns the body.
     #[inline]
     pub(crate) fn handle_transfer<'a>(
@@ -255,8 +264,8 @@ impl Session {
     ) -> Result<Option<&'a [u8]>, Fault> {
         let PublishBuffers {
             envelope,
-            assembled,
-            joined,
+            assembled_message,
+            joined_body,
         } = buffers;
         self.window.receive_transfer(cx)?;
         let channel = self.window.channel;
@@ -266,7 +275,7 @@ impl Session {
             _ => return Err(unattached(frame.handle)),
         };
 
-        let Some(message) = incoming.assemble(cx, channel, frame, assembled)? else {
+        let Some(message) = incoming.assemble(cx, channel, frame, assembled_message)? else {
             return Ok(None);
         };
         if matches!(incoming.target, Target::Management) {
@@ -276,7 +285,7 @@ impl Session {
             self.handle_management_request(cx, frame.handle, &sections)?;
             return Ok(None);
         }
-        incoming.convert_message(cx, channel, message, envelope, joined)
+        incoming.convert_message(cx, channel, message, envelope, joined_body)
     }
 }
 

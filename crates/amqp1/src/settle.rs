@@ -22,7 +22,7 @@ const SETTLED_EXCESS_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct UnsettledDeliveries {
     /// The number of the next delivery. Frames carry its low 32 bits.
-    next: u64,
+    next_number: u64,
     /// The deliveries in ascending order of their numbers. A settled one is `None` until it is
     /// removed; at most about half are settled.
     entries: VecDeque<(u64, Option<Delivery>)>,
@@ -36,7 +36,7 @@ struct NegativeOutcome {
     /// How the shard treats the outcome: `Reject` counts as a failed delivery, and `Nack` does not.
     method: Rejection,
     /// The annotations that `modified` adds to the message.
-    headers: Table,
+    annotations: Table,
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "delivery numbers wrap")]
@@ -45,8 +45,8 @@ impl UnsettledDeliveries {
     /// sent settled, which needs no entry.
     #[inline]
     pub(crate) fn add(&mut self, delivery: Option<Delivery>) -> u32 {
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_number;
+        self.next_number += 1;
         if delivery.is_some() {
             self.entries.push_back((number, delivery));
             self.count += 1;
@@ -58,8 +58,8 @@ impl UnsettledDeliveries {
     /// Returns `None` if that would precede the first delivery.
     #[inline]
     fn widen(&self, id: u32) -> Option<u64> {
-        let distance = id.wrapping_sub(self.next as u32).cast_signed();
-        self.next.checked_add_signed(distance.into())
+        let distance = id.wrapping_sub(self.next_number as u32).cast_signed();
+        self.next_number.checked_add_signed(distance.into())
     }
 
     /// Removes the deliveries from `first` to `last`, and passes them to `visit` in order.
@@ -70,11 +70,11 @@ impl UnsettledDeliveries {
             return;
         };
         // Clients usually settle the oldest deliveries, which needs no search.
-        let is_front = self
+        let starts_at_front = self
             .entries
             .front()
             .is_none_or(|(number, _)| *number >= first);
-        let start = if is_front {
+        let start = if starts_at_front {
             0
         } else {
             self.entries.partition_point(|(number, _)| *number < first)
@@ -89,18 +89,27 @@ impl UnsettledDeliveries {
             }
         }
 
+        self.remove_settled_entries();
+    }
+
+    /// Removes the settled entries at the front. The others need a pass over all entries, so they
+    /// are removed only when there are many.
+    #[inline]
+    fn remove_settled_entries(&mut self) {
         while let Some((_, None)) = self.entries.front() {
             self.entries.pop_front();
         }
-        if self.entries.len() > 2 * self.count + SETTLED_EXCESS_MAX {
+        let settled_count = self.entries.len() - self.count;
+        if settled_count > self.count + SETTLED_EXCESS_MAX {
             self.entries.retain(|(_, delivery)| delivery.is_some());
         }
     }
 
     /// Drops the deliveries of a link that has ended.
     pub(crate) fn remove_link_deliveries(&mut self, link: ChannelId) {
-        self.entries
-            .retain(|(_, delivery)| delivery.is_some_and(|(owner, _)| owner != link));
+        self.entries.retain(|(_, delivery)| {
+            delivery.is_some_and(|(delivery_link, _)| delivery_link != link)
+        });
         self.count = self.entries.len();
     }
 
@@ -126,6 +135,7 @@ impl UnsettledDeliveries {
 
         let negative_outcome = match state {
             Some((Some(code::ACCEPTED), _)) => None,
+            // The client has not decided on an outcome yet.
             None | Some((Some(code::RECEIVED), _)) if !frame.is_settled => return Ok(()),
             state => Some(Box::new(NegativeOutcome::parse(cx, state)?)),
         };
@@ -207,10 +217,8 @@ impl NegativeOutcome {
             }
         }
 
-        if !annotations
-            .pairs()
-            .all(|(key, _)| key.text().is_some_and(|key| key.starts_with(b"x-")))
-        {
+        let has_x_prefix = |key: Value<'_>| key.text().is_some_and(|key| key.starts_with(b"x-"));
+        if !annotations.pairs().all(|(key, _)| has_x_prefix(key)) {
             return Err(Fault::session(
                 INVALID_FIELD,
                 "the annotations of the outcome modified must begin with x-",
@@ -225,8 +233,9 @@ impl NegativeOutcome {
         Ok(Self {
             requeue: !is_undeliverable,
             method,
-            // The exact encoding is stored only if every node of the cluster can read it.
-            headers: if cx.features.exact_annotations {
+            // A plain field table loses some AMQP 1.0 types. The stored form that preserves them is
+            // used only if every node of the cluster can read it.
+            annotations: if cx.features.exact_annotations {
                 to_stored_annotations(annotations)
             } else {
                 to_table(annotations.pairs())
@@ -236,12 +245,12 @@ impl NegativeOutcome {
 
     /// Queues the requests that apply the outcome to one delivery.
     fn apply(&self, cx: &mut Context, link: ChannelId, delivery_tag: DeliveryTag) {
-        if !self.headers.is_empty() {
+        if !self.annotations.is_empty() {
             cx.push_request(
                 link,
                 Request::Link(LinkRequest::Annotate {
                     delivery_tag,
-                    headers: self.headers.clone(),
+                    headers: self.annotations.clone(),
                 }),
             );
         }

@@ -15,6 +15,7 @@ use crate::fault::{Fault, condition};
 use crate::frame::{AMQP_FRAME_TYPE, encode_to_vec, write_frame, write_performative};
 use crate::performative::Flow;
 use crate::settle::UnsettledDeliveries;
+use crate::wire::{NO_COMMIT, NO_CREDIT};
 
 /// The incoming window that the broker grants, in transfer frames.
 pub(crate) const INCOMING_WINDOW_FRAMES: u32 = 2000;
@@ -22,10 +23,11 @@ pub(crate) const INCOMING_WINDOW_FRAMES: u32 = 2000;
 /// The bytes of a transfer frame before its payload.
 pub(crate) const TRANSFER_HEADER_BYTES: usize = 33;
 /// The maximum bytes before the payload if the frame has an explicit delivery tag.
-const TAGGED_HEAD_BYTES: usize = 64;
+const TAGGED_TRANSFER_HEADER_BYTES: usize = 64;
 
-/// Deliveries that wait for a window return their credit at once up to this total size, so that
-/// they do not hold up the other sessions.
+/// While a connection's blocked deliveries take at most this much memory, their credit is returned
+/// at once. Otherwise one session with a closed window could use all credit, and stop the
+/// deliveries of the other sessions.
 pub(crate) const BLOCKED_BYTES_MAX: usize = 4 << 20;
 
 /// The windows of a session, with its unsettled and its blocked deliveries.
@@ -33,15 +35,15 @@ pub(crate) const BLOCKED_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct Window {
     pub(crate) channel: u16,
     pub(crate) next_incoming_id: u32,
-    /// The remainder of the last window that was granted. During an alarm the broker announces a
-    /// window of 0, but still accepts this many frames, which may be on their way.
+    /// The remainder of the last window that was granted. During a resource alarm the broker
+    /// announces a window of 0, but still accepts this many frames, which may be on their way.
     pub(crate) incoming: u32,
     pub(crate) next_outgoing_id: u32,
     /// The number of transfer frames that the client can still accept.
     pub(crate) remote_incoming: u32,
     pub(crate) remote_outgoing: u32,
     pub(crate) unsettled: UnsettledDeliveries,
-    blocked: VecDeque<Blocked>,
+    blocked: VecDeque<BlockedDelivery>,
 }
 
 /// One delivery, apart from its content.
@@ -58,7 +60,7 @@ pub(crate) struct DeliveryHead {
 
 /// A delivery that waits for the client's incoming window.
 #[derive(Debug)]
-struct Blocked {
+struct BlockedDelivery {
     head: DeliveryHead,
     /// The delivery tag, if it is not the delivery number.
     tag: Option<Name>,
@@ -70,6 +72,8 @@ struct Blocked {
 /// Returns what remains of a grant that the peer made when it had seen `seen` of the `sent`
 /// transfers. Returns `None` if it claims to have seen more than were sent.
 pub(crate) fn remaining_grant(granted: u32, seen: u32, sent: u32) -> Option<u32> {
+    // The counters wrap around, so a difference that is negative as a signed number means that
+    // `seen` is ahead of `sent`.
     let in_flight = sent.wrapping_sub(seen);
     (in_flight.cast_signed() >= 0).then(|| granted.saturating_sub(in_flight))
 }
@@ -135,6 +139,15 @@ impl Window {
         INCOMING_WINDOW_FRAMES
     }
 
+    pub(crate) fn is_incoming_half_used(&self) -> bool {
+        self.incoming <= INCOMING_WINDOW_FRAMES / 2
+    }
+
+    /// Sends a `flow` that has only the state of the session.
+    pub(crate) fn send_session_flow(&mut self, cx: &mut Context) {
+        self.send_flow(cx, &[]);
+    }
+
     /// Sends a `flow` with the state of the session, followed by the fields in `link`, which may be
     /// empty. This also reopens the incoming window, unless there is an alarm.
     pub(crate) fn send_flow(&mut self, cx: &mut Context, link: &[Value<'_>]) {
@@ -146,8 +159,7 @@ impl Window {
             u32::MAX,
         ]
         .map(Value::U32);
-        // The frame needs no commit of its own, and returns no credit.
-        cx.output.write(0, 0, |out| {
+        cx.output.write(NO_COMMIT, NO_CREDIT, |out| {
             write_performative(out, self.channel, code::FLOW, &[&session, link].concat());
         });
     }
@@ -158,7 +170,7 @@ impl Window {
         self.remote_incoming > 0 && self.blocked.is_empty()
     }
 
-    /// Sends a message that fits into one frame, with the `more` flag false. The caller must have
+    /// Sends a message that fits into one frame. The caller must have
     /// checked [`Window::can_send_now`].
     #[inline]
     pub(crate) fn send_single_frame(
@@ -168,7 +180,9 @@ impl Window {
         message: impl FnOnce(&mut Vec<u8>),
     ) {
         let id = self.unsettled.add(head.unsettled);
-        self.send_part(cx, head, false, &transfer(head, id, false), message);
+        let has_more = false;
+        let transfer = encode_transfer(head, id, has_more);
+        self.send_part(cx, head, has_more, &transfer, message);
     }
 
     /// Sends one frame of a delivery. The credit is returned with the last frame.
@@ -183,7 +197,7 @@ impl Window {
     ) {
         self.remote_incoming -= 1;
         self.next_outgoing_id = self.next_outgoing_id.wrapping_add(1);
-        let credit = if has_more { 0 } else { head.credit };
+        let credit = if has_more { NO_CREDIT } else { head.credit };
         cx.output.write(head.after, credit, |out| {
             write_frame(out, AMQP_FRAME_TYPE, self.channel, |out| {
                 out.put(transfer);
@@ -200,11 +214,11 @@ impl Window {
         tag: Option<Name>,
         message: Vec<u8>,
     ) {
-        cx.blocked_bytes += message.len() + size_of::<Blocked>();
+        cx.blocked_bytes += message.len() + size_of::<BlockedDelivery>();
         if !self.can_send_now() && cx.blocked_bytes <= BLOCKED_BYTES_MAX {
             cx.output.credit += std::mem::take(&mut head.credit);
         }
-        self.blocked.push_back(Blocked {
+        self.blocked.push_back(BlockedDelivery {
             head,
             tag,
             message,
@@ -215,35 +229,33 @@ impl Window {
     /// Sends as much of the first queued message as the window allows. Returns the handle of its
     /// link if the message is now completely sent.
     pub(crate) fn send_next_blocked(&mut self, cx: &mut Context) -> Option<u32> {
-        let mut first = self.blocked.pop_front()?;
+        let mut delivery = self.blocked.pop_front()?;
         while self.remote_incoming > 0 {
-            let (id, sent) = match first.progress {
+            let (id, sent) = match delivery.progress {
                 Some(progress) => progress,
-                None => (self.unsettled.add(first.head.unsettled), 0),
+                None => (self.unsettled.add(delivery.head.unsettled), 0),
             };
-            let head_bytes = if first.tag.is_some() {
-                TAGGED_HEAD_BYTES
+            let header_bytes = if delivery.tag.is_some() {
+                TAGGED_TRANSFER_HEADER_BYTES
             } else {
                 TRANSFER_HEADER_BYTES
             };
-            let end = first
-                .message
-                .len()
-                .min(sent + cx.client_frame_max as usize - head_bytes);
-            let part = first.message.get(sent..end)?;
-            let has_more = end < first.message.len();
-            let transfer: &[u8] = match &first.tag {
-                None => &transfer(first.head, id, has_more),
-                Some(tag) => &tagged_transfer(first.head, id, tag, has_more),
+            let payload_bytes_max = cx.client_frame_max as usize - header_bytes;
+            let end = delivery.message.len().min(sent + payload_bytes_max);
+            let part = delivery.message.get(sent..end)?;
+            let has_more = end < delivery.message.len();
+            let transfer: &[u8] = match &delivery.tag {
+                None => &encode_transfer(delivery.head, id, has_more),
+                Some(tag) => &encode_tagged_transfer(delivery.head, id, tag, has_more),
             };
-            self.send_part(cx, first.head, has_more, transfer, |out| out.put(part));
+            self.send_part(cx, delivery.head, has_more, transfer, |out| out.put(part));
             if !has_more {
-                cx.blocked_bytes -= first.message.len() + size_of::<Blocked>();
-                return Some(first.head.handle);
+                cx.blocked_bytes -= delivery.message.len() + size_of::<BlockedDelivery>();
+                return Some(delivery.head.handle);
             }
-            first.progress = Some((id, end));
+            delivery.progress = Some((id, end));
         }
-        self.blocked.push_front(first);
+        self.blocked.push_front(delivery);
         None
     }
 
@@ -257,7 +269,7 @@ impl Window {
         self.unsettled.remove_link_deliveries(link);
         self.blocked.retain(|blocked| {
             if blocked.head.handle == handle {
-                cx.blocked_bytes -= blocked.message.len() + size_of::<Blocked>();
+                cx.blocked_bytes -= blocked.message.len() + size_of::<BlockedDelivery>();
                 cx.output.credit += blocked.head.credit;
             }
             blocked.head.handle != handle
@@ -268,7 +280,7 @@ impl Window {
 /// Encodes a `transfer` performative whose delivery tag is the delivery number. It is encoded
 /// directly because every delivery needs one. The size excludes the 8-byte frame header.
 #[inline]
-fn transfer(head: DeliveryHead, id: u32, has_more: bool) -> [u8; TRANSFER_HEADER_BYTES - 8] {
+fn encode_transfer(head: DeliveryHead, id: u32, has_more: bool) -> [u8; TRANSFER_HEADER_BYTES - 8] {
     const UINT: u8 = 0x70;
     const UINT_ZERO: u8 = 0x43;
     const BINARY8: u8 = 0xA0;
@@ -297,7 +309,7 @@ fn transfer(head: DeliveryHead, id: u32, has_more: bool) -> [u8; TRANSFER_HEADER
     ];
 }
 
-fn tagged_transfer(head: DeliveryHead, id: u32, tag: &Name, has_more: bool) -> Vec<u8> {
+fn encode_tagged_transfer(head: DeliveryHead, id: u32, tag: &Name, has_more: bool) -> Vec<u8> {
     let fields = [
         Value::U32(head.handle),
         Value::U32(id),

@@ -1,12 +1,12 @@
 //! Holds encoded frames back until the journal has committed what they depend on.
 //!
 //! Frames leave in order, except that the outcomes of publishes wait in a queue of their own, so
-//! that deliveries and credit need not wait for them. Invariant: an outcome leaves after the
+//! that other frames need not wait for them. Invariant: an outcome leaves after the
 //! `attach` of its link, and before the `detach`, `end` or `close` that follows it.
 //!
-//! An `after` value is the journal index that must be committed before the output is sent; 0 needs
-//! no commit. *Credit* is the size charged for a delivery, which is returned to the shard (the
-//! virtual host's state machine) to allow further deliveries.
+//! An `after` value is the journal index that must be committed before the output is sent. *Credit*
+//! is the size charged for a delivery, which is returned to the shard (the virtual host's state
+//! machine) to allow further deliveries.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,12 @@ use menzil_model::wire::Writer as _;
 
 use crate::frame::write_performative;
 
-/// The encoded outcomes `accepted` and `released`.
+/// The `after` value of output that depends on no journal record.
+pub(crate) const NO_COMMIT: u64 = 0;
+/// The credit of a frame that completes no delivery from a queue.
+pub(crate) const NO_CREDIT: u64 = 0;
+
+/// The encoded outcomes `accepted` and `released`. Each is a descriptor and an empty list.
 const ACCEPTED: [u8; 4] = [0x00, 0x53, 0x24, 0x45];
 pub(crate) const RELEASED: [u8; 4] = [0x00, 0x53, 0x26, 0x45];
 
@@ -29,23 +34,26 @@ const OUTCOME_BYTES: usize = 64;
 pub(crate) struct OutputQueue {
     /// The bytes that are ready for the socket.
     pub(crate) outbox: Outbox,
+    /// The highest journal index that is known to be committed.
     pub(crate) committed: u64,
-    /// The delivery credit of messages that will not pass through the outbox.
+    /// The credit to return at once, for deliveries that were dropped or wait for a session window.
     pub(crate) credit: u64,
     /// All further output waits for this index.
     required_index: u64,
     /// The encoded frames that wait for a commit.
-    held: Vec<u8>,
-    /// The consecutive parts of `held`, in ascending order of the journal index that they wait for.
-    parts: VecDeque<Held>,
+    waiting_frames: Vec<u8>,
+    /// The consecutive ranges of `waiting_frames`, in ascending order of the journal index that
+    /// they wait for.
+    waiting_ranges: VecDeque<WaitingRange>,
     outcomes: VecDeque<OutcomeRange>,
-    /// Whether the last outcome belongs to the current batch, so that it may be extended.
+    /// Whether the last outcome was queued since the last flush. An older outcome is not extended,
+    /// because that would delay it until a later commit.
     can_extend_outcome: bool,
 }
 
-/// A range of `OutputQueue::held` whose frames wait for the same journal index.
+/// A range of `OutputQueue::waiting_frames` whose frames wait for the same journal index.
 #[derive(Debug)]
-struct Held {
+struct WaitingRange {
     after: u64,
     bytes: usize,
     credit: u64,
@@ -100,18 +108,18 @@ impl OutputQueue {
     #[inline]
     pub(crate) fn write(&mut self, after: u64, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
         let after = after.max(self.required_index);
-        if after <= self.committed && self.parts.is_empty() {
-            return put(&mut self.outbox, credit, encode);
+        if after <= self.committed && self.waiting_ranges.is_empty() {
+            return write_to_outbox(&mut self.outbox, credit, encode);
         }
-        let start = self.held.len();
-        encode(&mut self.held);
-        let bytes = self.held.len() - start;
-        match self.parts.back_mut() {
+        let start = self.waiting_frames.len();
+        encode(&mut self.waiting_frames);
+        let bytes = self.waiting_frames.len() - start;
+        match self.waiting_ranges.back_mut() {
             Some(last) if last.after >= after => {
                 last.bytes += bytes;
                 last.credit += credit;
             }
-            _ => self.parts.push_back(Held {
+            _ => self.waiting_ranges.push_back(WaitingRange {
                 after,
                 bytes,
                 credit,
@@ -121,19 +129,27 @@ impl OutputQueue {
 
     /// Sends a frame that no later outcome may overtake.
     pub(crate) fn send_performative(&mut self, channel: u16, code: u16, fields: &[Value<'_>]) {
-        self.write(0, 0, |out| write_performative(out, channel, code, fields));
+        self.write(NO_COMMIT, NO_CREDIT, |out| {
+            write_performative(out, channel, code, fields);
+        });
         // Later outcomes now wait for the same commit as this frame, so they cannot overtake it.
-        self.hold_until_committed(self.parts.back().map_or(0, |last| last.after));
+        self.hold_until_committed(self.last_waiting_index());
     }
 
     /// Sends an encoded frame behind all outcomes so far, and before all later ones.
     pub(crate) fn write_in_order(&mut self, frame: &[u8]) {
         self.flush();
         for outcome in std::mem::take(&mut self.outcomes) {
-            self.write(outcome.after, 0, |out| outcome.write(out));
+            self.write(outcome.after, NO_CREDIT, |out| outcome.write(out));
         }
-        self.write(0, 0, |out| out.put(frame));
-        self.hold_until_committed(self.parts.back().map_or(0, |last| last.after));
+        self.write(NO_COMMIT, NO_CREDIT, |out| out.put(frame));
+        self.hold_until_committed(self.last_waiting_index());
+    }
+
+    fn last_waiting_index(&self) -> u64 {
+        self.waiting_ranges
+            .back()
+            .map_or(NO_COMMIT, |last| last.after)
     }
 
     /// Queues an outcome, merged with the previous one if it continues that range.
@@ -159,13 +175,16 @@ impl OutputQueue {
         let committed = self.committed;
         let mut bytes = 0;
         let mut credit = 0;
-        while let Some(part) = self.parts.pop_front_if(|part| part.after <= committed) {
-            bytes += part.bytes;
-            credit += part.credit;
+        while let Some(range) = self
+            .waiting_ranges
+            .pop_front_if(|range| range.after <= committed)
+        {
+            bytes += range.bytes;
+            credit += range.credit;
         }
         if bytes > 0 {
-            put(&mut self.outbox, credit, |out| {
-                out.put(self.held.drain(..bytes).as_slice());
+            write_to_outbox(&mut self.outbox, credit, |out| {
+                out.put(self.waiting_frames.drain(..bytes).as_slice());
             });
         }
 
@@ -182,13 +201,15 @@ impl OutputQueue {
     }
 
     pub(crate) fn waits_for(&self) -> Option<u64> {
-        let frames = self.parts.front().map(|part| part.after);
+        let frames = self.waiting_ranges.front().map(|range| range.after);
         let outcomes = self.outcomes.front().map(|outcome| outcome.after);
         frames.into_iter().chain(outcomes).min()
     }
 
     pub(crate) fn pending_bytes(&self) -> usize {
-        self.outbox.pending_bytes() + self.held.len() + OUTCOME_BYTES * self.outcomes.len()
+        self.outbox.pending_bytes()
+            + self.waiting_frames.len()
+            + OUTCOME_BYTES * self.outcomes.len()
     }
 
     /// Returns the number of the link's deliveries whose outcomes have not been sent.
@@ -211,15 +232,15 @@ impl OutputQueue {
 
     pub(crate) fn shrink(&mut self) {
         self.outbox.shrink();
-        self.held.shrink_to_fit();
-        self.parts.shrink_to_fit();
+        self.waiting_frames.shrink_to_fit();
+        self.waiting_ranges.shrink_to_fit();
         self.outcomes.shrink_to_fit();
     }
 }
 
 /// Appends frames to the outbox, and attaches the credit to return when they have been sent.
 #[inline]
-fn put(outbox: &mut Outbox, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
+fn write_to_outbox(outbox: &mut Outbox, credit: u64, encode: impl FnOnce(&mut Vec<u8>)) {
     let start = outbox.end();
     outbox.write(encode);
     if credit > 0 {

@@ -1,9 +1,12 @@
 //! Encodes the broker's reply to a client's `attach` frame (AMQP 1.0 §2.7.3).
+//!
+//! The reply describes the *terminus* at the broker's end of the link. That is the source if the
+//! client receives, and the target if the client sends.
 
-use menzil_amqp1_codec::{Value, code, write_array, write_list, write_map};
+use menzil_amqp1_codec::{Value, code, write_list, write_map};
 
 use super::{RequestedTerminus, VOLATILE};
-use crate::frame::encode_to_vec;
+use crate::frame::{encode_to_vec, write_symbols};
 use crate::performative::Attach;
 use crate::wire::RELEASED;
 
@@ -106,7 +109,8 @@ pub(super) fn encode_terminus(
     filters: &[u8],
     is_stream: bool,
 ) -> Vec<u8> {
-    // The client's own terminus is repeated unchanged wherever the broker has nothing to add.
+    // The broker has nothing to add to a management link or to a target that is not dynamic, so it
+    // repeats the requested terminus unchanged.
     if attach.is_receiver && requested.is_management() {
         return attach.source.to_vec();
     }
@@ -121,9 +125,8 @@ pub(super) fn encode_terminus(
     } else {
         "temporary-queue"
     };
-    let capabilities =
-        encode_to_vec(|out| write_array(out, /* is_symbol */ true, [capability]));
-    let outcomes = encode_to_vec(|out| write_array(out, /* is_symbol */ true, OUTCOMES));
+    let capabilities = encode_to_vec(|out| write_symbols(out, &[capability]));
+    let outcomes = encode_to_vec(|out| write_symbols(out, &OUTCOMES));
 
     let mut fields = [Value::Null; field::COUNT];
     if requested.is_dynamic {
@@ -159,7 +162,7 @@ pub(super) fn encode_terminus(
 
 fn dynamic_node_properties() -> Vec<u8> {
     let lifetime = encode_to_vec(|out| write_list(out, code::DELETE_ON_CLOSE, &[]));
-    let modes = encode_to_vec(|out| write_array(out, /* is_symbol */ true, ["move"]));
+    let modes = encode_to_vec(|out| write_symbols(out, &["move"]));
     let entries = [
         (Value::symbol("lifetime-policy"), Value::encoded(&lifetime)),
         (

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 
 use super::{BAD_REQUEST, FORBIDDEN, Operation};
 
-/// A request for the shard, or a new token for the driver to check.
+/// A request for the shard, or a new authentication token for the connection.
 pub(super) enum ParsedRequest {
     Request(Request),
     Token(Vec<u8>),
@@ -77,31 +77,14 @@ pub(super) fn read(
         },
         ("POST", ["", "bindings"], _) => {
             *operation = Operation::Bind;
-            Binding::from_body(body)?.request(Request::QueueBind, Request::ExchangeBind)
+            Binding::from_body(body)?.into_request(Request::QueueBind, Request::ExchangeBind)
         }
         ("DELETE", ["", "bindings", location], _) => {
             *operation = Operation::Unbind;
             Binding::from_pairs(location, ';')?
-                .request(Request::QueueUnbind, Request::ExchangeUnbind)
+                .into_request(Request::QueueUnbind, Request::ExchangeUnbind)
         }
-        ("GET", ["", "bindings"], _) => {
-            let Binding {
-                source,
-                destination,
-                key,
-                ..
-            } = Binding::from_pairs(&query.replace('+', " "), '&')?;
-            *operation = Operation::Bindings {
-                source: source.clone(),
-                destination: destination.clone(),
-                key: key.clone(),
-            };
-            Request::Link(LinkRequest::ListBindings {
-                source,
-                destination,
-                key,
-            })
-        }
+        ("GET", ["", "bindings"], _) => list_bindings(query, operation)?,
         ("PUT", ["", "auth", "tokens"], Value::Binary(token) | Value::String(token)) => {
             return Ok(ParsedRequest::Token(token.to_vec()));
         }
@@ -116,6 +99,26 @@ pub(super) fn read(
     Ok(ParsedRequest::Request(request))
 }
 
+fn list_bindings(query: &str, operation: &mut Operation) -> Result<Request, InvalidRequest> {
+    // In a query string, a plus sign stands for a space.
+    let Binding {
+        source,
+        destination,
+        key,
+        ..
+    } = Binding::from_pairs(&query.replace('+', " "), '&')?;
+    *operation = Operation::Bindings {
+        source: source.clone(),
+        destination: destination.clone(),
+        key: key.clone(),
+    };
+    Ok(Request::Link(LinkRequest::ListBindings {
+        source,
+        destination,
+        key,
+    }))
+}
+
 fn parse_name(segment: &str) -> Result<Name, InvalidRequest> {
     validate_name(unescape(segment.as_bytes()).as_deref())
 }
@@ -127,12 +130,15 @@ fn validate_name(name: Option<&[u8]>) -> Result<Name, InvalidRequest> {
 }
 
 /// The map in the body of a request.
-struct Entries<'a>(Items<'a>);
+struct BodyEntries<'a>(Items<'a>);
 
-impl<'a> Entries<'a> {
-    fn parse(body: Value<'a>, known: &[&str]) -> Result<Self, InvalidRequest> {
-        let is_known =
-            |key: Value<'_>| known.iter().any(|name| key.text() == Some(name.as_bytes()));
+impl<'a> BodyEntries<'a> {
+    fn parse(body: Value<'a>, known_keys: &[&str]) -> Result<Self, InvalidRequest> {
+        let is_known = |key: Value<'_>| {
+            known_keys
+                .iter()
+                .any(|name| key.text() == Some(name.as_bytes()))
+        };
         match body {
             Value::Map(entries)
                 if entries.check().is_ok() && entries.pairs().all(|(key, _)| is_known(key)) =>
@@ -141,12 +147,12 @@ impl<'a> Entries<'a> {
             }
             _ => Err(bad_request(format!(
                 "the body must be a map with no other keys than {}",
-                known.join(", ")
+                known_keys.join(", ")
             ))),
         }
     }
 
-    fn flag(&self, key: &str, default: bool) -> Result<bool, InvalidRequest> {
+    fn flag_or(&self, key: &str, default: bool) -> Result<bool, InvalidRequest> {
         match self.0.get(key.as_bytes()) {
             Value::Null => Ok(default),
             Value::Bool(flag) => Ok(flag),
@@ -185,7 +191,7 @@ const ARGUMENTS_BYTES_MAX: usize = 120 << 10;
 
 /// Builds a queue declaration, which is passive if the request has no body.
 fn declare_queue(queue: Name, body: Option<Value<'_>>) -> Result<Request, InvalidRequest> {
-    let entries = Entries::parse(
+    let entries = BodyEntries::parse(
         body.unwrap_or_else(|| Value::Map(Items::default())),
         &["durable", "exclusive", "auto_delete", "arguments"],
     )?;
@@ -193,9 +199,10 @@ fn declare_queue(queue: Name, body: Option<Value<'_>>) -> Result<Request, Invali
         QueueDeclare {
             queue,
             passive: body.is_none(),
-            durable: entries.flag("durable", true)?,
-            exclusive: entries.flag("exclusive", false)?,
-            auto_delete: entries.flag("auto_delete", false)?,
+            durable: entries.flag_or("durable", true)?,
+            exclusive: entries.flag_or("exclusive", false)?,
+            auto_delete: entries.flag_or("auto_delete", false)?,
+            // The response is built from the queue's description, and needs no `declare-ok`.
             nowait: true,
             arguments: entries.arguments()?,
             // The name is never empty, so no random bits are needed to generate one.
@@ -205,7 +212,7 @@ fn declare_queue(queue: Name, body: Option<Value<'_>>) -> Result<Request, Invali
 }
 
 fn declare_exchange(exchange: Name, body: Value<'_>) -> Result<Request, InvalidRequest> {
-    let entries = Entries::parse(
+    let entries = BodyEntries::parse(
         body,
         &["type", "durable", "auto_delete", "internal", "arguments"],
     )?;
@@ -213,9 +220,9 @@ fn declare_exchange(exchange: Name, body: Value<'_>) -> Result<Request, InvalidR
         exchange,
         kind: Name::truncated_from(entries.text("type")?.unwrap_or(b"direct")),
         passive: false,
-        durable: entries.flag("durable", true)?,
-        auto_delete: entries.flag("auto_delete", false)?,
-        internal: entries.flag("internal", false)?,
+        durable: entries.flag_or("durable", true)?,
+        auto_delete: entries.flag_or("auto_delete", false)?,
+        internal: entries.flag_or("internal", false)?,
         nowait: false,
         arguments: entries.arguments()?,
     }))
@@ -263,7 +270,7 @@ impl Binding {
             "binding_key",
             "arguments",
         ];
-        let entries = Entries::parse(body, &keys)?;
+        let entries = BodyEntries::parse(body, &keys)?;
         Self::new(
             entries.text("source")?,
             entries.text("destination_queue")?,
@@ -273,7 +280,8 @@ impl Binding {
         )
     }
 
-    /// Parses the `key=value` pairs of a query string or of a binding's location.
+    /// Parses the `key=value` pairs of a query string or of a binding's location, which is the last
+    /// segment of the path that deletes the binding.
     fn from_pairs(text: &str, separator: char) -> Result<Self, InvalidRequest> {
         let find = |wanted: &str| {
             text.split(separator)
@@ -301,7 +309,7 @@ impl Binding {
     }
 
     /// Builds the request with the constructor that matches the kind of destination.
-    fn request(
+    fn into_request(
         self,
         to_queue: fn(QueueBind) -> Request,
         to_exchange: fn(ExchangeBind) -> Request,
