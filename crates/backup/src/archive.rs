@@ -1,8 +1,8 @@
 //! Reads, writes and lists the objects of backups, with encryption and integrity checks.
 //!
-//! A *writer* is the ID under which one data directory uploads; it is the `id` of these methods.
-//! Its backup consists of *bases*, which are full copies, and *log objects*, which hold the changes
-//! since a base. The data of a base is stored in *blocks*, which its *manifest* lists.
+//! A *writer* is a data directory that uploads objects under its own ID. Its backup consists of
+//! *bases*, which are full copies, and *log objects*, which hold the changes since a base. The data
+//! of a base is stored in *blocks*, which its *manifest* lists.
 
 use std::fmt;
 use std::path::Path;
@@ -27,27 +27,28 @@ const RETRIES: u32 = 5;
 #[derive(Clone)]
 pub struct Archive {
     store: Store,
+    /// Adds and verifies the checksum or the encryption of each object.
     pub(crate) envelope: Envelope,
-    reads: Arc<Reads>,
+    reads: Arc<ReadCounters>,
 }
 
 /// Counts downloads and listings, which show whether the store is alive.
 #[derive(Default)]
-struct Reads {
+struct ReadCounters {
     pending: AtomicU64,
-    answered: AtomicU64,
+    completed: AtomicU64,
 }
 
-impl Reads {
-    /// Runs `request`, and counts it as pending while it runs and as answered if it succeeds.
+impl ReadCounters {
+    /// Runs `request`, and counts it as pending while it runs and as completed if it succeeds.
     fn count<T, E>(&self, request: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         self.pending.fetch_add(1, Ordering::Relaxed);
-        let answer = request();
-        if answer.is_ok() {
-            self.answered.fetch_add(1, Ordering::Relaxed);
+        let result = request();
+        if result.is_ok() {
+            self.completed.fetch_add(1, Ordering::Relaxed);
         }
         self.pending.fetch_sub(1, Ordering::Relaxed);
-        answer
+        result
     }
 }
 
@@ -55,7 +56,9 @@ impl Reads {
 /// backup (the setting `backup_url`) has uploaded objects.
 pub fn is_archive(location: &Path) -> bool {
     let text = location.to_string_lossy();
-    if text.contains("://") || text.starts_with("s3:") && !location.exists() {
+    // A location such as `s3:bucket` is treated as a URL unless a local path has that name.
+    let is_url = text.contains("://") || (text.starts_with("s3:") && !location.exists());
+    if is_url {
         return true;
     }
     let Ok(entries) = std::fs::read_dir(location) else {
@@ -96,7 +99,7 @@ impl Archive {
 
     /// Returns the number of downloads and listings that have succeeded.
     pub(crate) fn completed_reads(&self) -> u64 {
-        self.reads.answered.load(Ordering::Relaxed)
+        self.reads.completed.load(Ordering::Relaxed)
     }
 
     /// Returns whether a download or a listing is in progress.
@@ -136,8 +139,8 @@ impl Archive {
         Ok(self.store.delete(key)?)
     }
 
-    pub(crate) fn get_manifest(&self, id: &str, base: &BaseName) -> Result<Manifest, Error> {
-        let key = base.key(id);
+    pub(crate) fn get_manifest(&self, writer_id: &str, base: &BaseName) -> Result<Manifest, Error> {
+        let key = base.key(writer_id);
         let mut body = Vec::new();
         self.get(&key, &mut body)?;
         decode(&key, &body)
@@ -147,11 +150,11 @@ impl Archive {
     /// in `body`.
     pub(crate) fn get_log(
         &self,
-        id: &str,
+        writer_id: &str,
         log: &LogName,
         body: &mut Vec<u8>,
     ) -> Result<LogEntry, Error> {
-        let key = log.key(id);
+        let key = log.key(writer_id);
         self.get(&key, body)?;
         // The object ends with its JSON description, followed by the JSON's length in four bytes.
         let (rest, length) = body
@@ -168,52 +171,61 @@ impl Archive {
     /// Lists the IDs of the writers in the store.
     pub(crate) fn list_writer_ids(&self) -> Result<Vec<String>, Error> {
         let mut ids = self.reads.count(|| self.store.list_directories())?;
-        ids.retain(|id| names::is_writer_id(id));
+        ids.retain(|writer_id| names::is_writer_id(writer_id));
         Ok(ids)
     }
 
     /// Lists a writer's bases that sort after `after`, oldest first.
     pub(crate) fn list_bases(
         &self,
-        id: &str,
+        writer_id: &str,
         after: Option<&BaseName>,
     ) -> Result<Vec<BaseName>, Error> {
-        let after = after.map(|base| base.key(id));
+        let after = after.map(|base| base.key(writer_id));
         let mut bases = Vec::new();
-        self.list(id, "base", &after.unwrap_or_default(), &mut |key, _| {
-            bases.extend(BaseName::parse(id, key));
-            true
-        })?;
+        self.list(
+            writer_id,
+            "base",
+            &after.unwrap_or_default(),
+            &mut |key, _| {
+                bases.extend(BaseName::parse(writer_id, key));
+                true
+            },
+        )?;
         Ok(bases)
     }
 
-    /// Calls `each` with the name and size of every log object from position `from` on, until it
+    /// Calls `visit` with the name and size of every log object from position `from` on, until it
     /// returns false.
     pub(crate) fn for_each_log(
         &self,
-        id: &str,
+        writer_id: &str,
         from: LogPosition,
-        each: &mut dyn FnMut(LogName, u64) -> bool,
+        visit: &mut dyn FnMut(LogName, u64) -> bool,
     ) -> Result<(), Error> {
         self.list(
-            id,
+            writer_id,
             "log",
-            &LogName::key_prefix(id, from),
-            &mut |key, bytes| LogName::parse(id, key).is_none_or(|log| each(log, bytes)),
+            &LogName::key_prefix(writer_id, from),
+            &mut |key, bytes| match LogName::parse(writer_id, key) {
+                Some(log) => visit(log, bytes),
+                // The key is not a log object's, so the listing skips it and continues.
+                None => true,
+            },
         )
     }
 
     /// Lists the names of the blocks that were uploaded for the bases whose numbers are in `bases`.
     pub(crate) fn list_blocks(
         &self,
-        id: &str,
+        writer_id: &str,
         bases: std::ops::RangeInclusive<u64>,
     ) -> Result<Vec<String>, Error> {
         // A name with an empty hash sorts just before all blocks of the first base.
-        let after = names::block_key(id, &names::block_name(*bases.start(), ""));
-        let prefix = names::block_key(id, "");
+        let after = names::block_key(writer_id, &names::block_name(*bases.start(), ""));
+        let prefix = names::block_key(writer_id, "");
         let mut blocks = Vec::new();
-        self.list(id, "block", &after, &mut |key, _| {
+        self.list(writer_id, "block", &after, &mut |key, _| {
             let name = key.strip_prefix(&prefix).unwrap_or_default();
             let Some((base, _)) = names::parse_block_name(name) else {
                 return true;
@@ -221,21 +233,25 @@ impl Archive {
             if bases.contains(&base) {
                 blocks.push(name.to_owned());
             }
+            // Blocks are listed in the order of their bases, so the listing can end after `bases`.
             base <= *bases.end()
         })?;
         Ok(blocks)
     }
 
-    /// Calls `each` with the key and size of every object in `ID/KIND/` whose key sorts after
-    /// `after`. The listing continues as long as `each` returns true.
+    /// Calls `visit` with the key and size of every object in `ID/KIND/` whose key sorts after
+    /// `after`. The listing continues as long as `visit` returns true.
     fn list(
         &self,
-        id: &str,
+        writer_id: &str,
         kind: &str,
         after: &str,
-        each: &mut dyn FnMut(&str, u64) -> bool,
+        visit: &mut dyn FnMut(&str, u64) -> bool,
     ) -> Result<(), Error> {
-        let list = || self.store.list(&format!("{id}/{kind}/"), after, each);
+        let list = || {
+            self.store
+                .list(&format!("{writer_id}/{kind}/"), after, visit)
+        };
         Ok(self.reads.count(list)?)
     }
 }

@@ -1,6 +1,7 @@
 //! Builds a data directory from *mirrors*, which are the downloaded backups of single nodes. One
 //! mirror is restored completely. For a cluster, replicas can then be imported from the mirrors of
-//! other members.
+//! other members. A mirror holds the node's journal and its *collections*, which are the database
+//! tables in which messages are stored as documents.
 //!
 //! Invariant: the mirrors stay valid until the result is installed, so a failure can be retried.
 
@@ -62,50 +63,34 @@ impl<'a> StagedRestore<'a> {
             Ok(())
         };
 
-        // The time at which the journal was cut, or `None` if all of it is needed.
-        let cut_seconds = if until == Until::End {
-            None
-        } else {
-            match backup::restore_with(&source, &disk, until, &mut restore_collections) {
-                Ok(cut_seconds) => Some(cut_seconds.unwrap_or_default()),
-                // The requested time is after the last record, so the whole journal is needed.
-                Err(BackupError::Outside(_))
-                    if Some(mirror.base.time_ms) < restore_point_ms(until) =>
-                {
-                    None
-                }
-                Err(BackupError::Outside(_)) => return Err(Error::PointNotCovered),
-                Err(error) => return Err(Error::with_path(&directory)(error)),
-            }
-        };
-        if cut_seconds.is_none() {
-            backup::restore_downloaded(
-                &source,
-                &disk,
-                &mirror.state.mark,
-                &mut restore_collections,
-            )
-            .map_err(Error::with_path(&directory))?;
+        let truncated_at_seconds =
+            restore_truncated(mirror, &source, &disk, until, &mut restore_collections)?;
+        let needs_whole_journal = truncated_at_seconds.is_none();
+        if needs_whole_journal {
+            let journal_end = &mirror.state.mark;
+            backup::restore_downloaded(&source, &disk, journal_end, &mut restore_collections)
+                .map_err(Error::with_path(&directory))?;
         }
 
         let end_ms = mirror
             .state
             .time_ms
             .min(restore_point_ms(until).unwrap_or(u64::MAX));
-        let restored = RestoreOutcome {
-            time_ms: cut_seconds.map_or(end_ms, |cut_seconds| u64::from(cut_seconds) * 1000),
+        let outcome = RestoreOutcome {
+            time_ms: truncated_at_seconds.map_or(end_ms, |seconds| u64::from(seconds) * 1000),
             is_member: mirror.state.is_member,
             warnings,
         };
         Ok(Self {
             target,
             directory,
-            outcome: restored,
+            outcome,
             replicas: None,
         })
     }
 
-    /// Takes the replicas of these groups, with their collections, from another member's mirror.
+    /// Takes the replicas of these Raft groups, with their collections, from another member's
+    /// mirror.
     pub(crate) fn import_replicas(
         &mut self,
         mirror: &Mirror,
@@ -114,10 +99,10 @@ impl<'a> StagedRestore<'a> {
     ) -> Result<(), Error> {
         // Replicas are read from a journal, so the other mirror is first restored separately.
         let mut other = Self::new(self.target, mirror, until)?;
-        let (other_journal, other_replicas) = open(&other.directory)?;
+        let (other_journal, other_replicas) = open_replicas(&other.directory)?;
         let (journal, replicas) = match &mut self.replicas {
             Some(replicas) => replicas,
-            none => none.insert(open(&self.directory)?),
+            none => none.insert(open_replicas(&self.directory)?),
         };
         for group in groups {
             let vhost = replicas
@@ -153,9 +138,33 @@ impl<'a> StagedRestore<'a> {
     }
 }
 
+/// Restores the journal up to `until`, and returns the time at which it then ends, in seconds since
+/// 1970. Returns `None` if the caller must restore the whole journal instead.
+fn restore_truncated(
+    mirror: &Mirror,
+    source: &OsDisk,
+    disk: &OsDisk,
+    until: Until,
+    restore_collections: &mut dyn FnMut() -> std::io::Result<()>,
+) -> Result<Option<u32>, Error> {
+    if until == Until::End {
+        return Ok(None);
+    }
+
+    let is_after_start =
+        restore_point_ms(until).is_some_and(|time_ms| time_ms > mirror.base.time_ms);
+    match backup::restore_with(source, disk, until, restore_collections) {
+        Ok(seconds) => Ok(Some(seconds.unwrap_or_default())),
+        // A time that is outside the journal but after its start is after the last record.
+        Err(BackupError::Outside(_)) if is_after_start => Ok(None),
+        Err(BackupError::Outside(_)) => Err(Error::PointNotCovered),
+        Err(error) => Err(Error::with_path(disk.path())(error)),
+    }
+}
+
 /// Opens and recovers the journal of a restored directory. Returns it with the replicas that it
 /// holds, which can be read and changed without a running cluster.
-fn open(directory: &Path) -> Result<(Journal<OsDisk>, OfflineReplicas), Error> {
+fn open_replicas(directory: &Path) -> Result<(Journal<OsDisk>, OfflineReplicas), Error> {
     let disk = OsDisk::new(directory).map_err(Error::with_path(directory))?;
     let options = Options {
         record_bytes_max: u64::MAX,

@@ -3,6 +3,9 @@
 //! A *base* is a full copy of a node's data. A *piece* is a byte range of one of its files, and a
 //! *block* is an object that holds one or more pieces. The *manifest* lists the blocks of a base.
 //!
+//! A base also has the *collections*, which are the database tables in which messages are stored as
+//! documents. They arrive as a stream of *frames*, which is stored as one file.
+//!
 //! Invariant: a base reuses only the blocks of the previous base, and blocks that an interrupted
 //! upload of the same base has left. The deletion of expired objects relies on that.
 
@@ -15,22 +18,23 @@ use crate::error::Error;
 use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State, VERSION};
 use crate::names::{BaseName, block_key, block_name, parse_block_name};
 
-/// A piece of this size gets its own block. Smaller pieces share a block of about 1 MiB.
-const OWN_BLOCK_BYTES_MIN: usize = 32 << 10;
+/// A piece of at least this size gets its own block. Smaller pieces share a block of about 1 MiB.
+const DEDICATED_BLOCK_BYTES_MIN: usize = 32 << 10;
 const SHARED_BLOCK_BYTES: usize = 1 << 20;
-/// Room for an object's trailer, so that its buffer does not have to grow.
+/// The space reserved for the checksum or encryption data at the end of an object, so that its
+/// buffer does not have to grow.
 pub(crate) const TRAILER_RESERVE_BYTES: usize = 4096;
 
 /// A base that is being uploaded.
 pub(crate) struct BaseBuilder<'a> {
     archive: &'a Archive,
     /// The ID of the backup, which is the prefix of its keys.
-    id: &'a str,
+    backup_id: &'a str,
     /// The sequence number of the base.
-    number: u64,
+    base_number: u64,
     /// The progress callback. It receives the uploaded size of each block, which is 0 for a reused
     /// block, and can cancel the upload by returning an error.
-    report: &'a dyn Fn(u64) -> Result<(), Error>,
+    report_progress: &'a dyn Fn(u64) -> Result<(), Error>,
     /// The names of the blocks in the store, by the hash of their contents.
     by_hash: BTreeMap<String, String>,
     /// The names of the stored blocks that consist of one piece with a salt. A salt is a nonzero
@@ -38,13 +42,13 @@ pub(crate) struct BaseBuilder<'a> {
     by_piece: BTreeMap<Piece, String>,
     blocks: Vec<Block>,
     /// The piece that is being collected, and its bytes.
-    current: Piece,
-    bytes: Vec<u8>,
+    current_piece: Piece,
+    current_bytes: Vec<u8>,
     /// The small pieces that wait for a shared block, and their bytes.
     shared_pieces: Vec<Piece>,
     shared_bytes: Vec<u8>,
     /// The offset of the next frame in the file of the collections.
-    documents_end: u64,
+    collections_file_end: u64,
     /// Whether the last frame of the collections contained rows.
     is_in_rows: bool,
     /// The change records of the document collections, which are stored in the manifest.
@@ -56,23 +60,23 @@ pub(crate) struct BaseBuilder<'a> {
 impl<'a> BaseBuilder<'a> {
     pub(crate) fn new(
         archive: &'a Archive,
-        id: &'a str,
-        number: u64,
-        report: &'a dyn Fn(u64) -> Result<(), Error>,
+        backup_id: &'a str,
+        base_number: u64,
+        report_progress: &'a dyn Fn(u64) -> Result<(), Error>,
     ) -> Self {
         Self {
             archive,
-            id,
-            number,
-            report,
+            backup_id,
+            base_number,
+            report_progress,
             by_hash: BTreeMap::new(),
             by_piece: BTreeMap::new(),
             blocks: Vec::new(),
-            current: Piece::default(),
-            bytes: Vec::with_capacity(DATA_BYTES_MAX + TRAILER_RESERVE_BYTES),
+            current_piece: Piece::default(),
+            current_bytes: Vec::with_capacity(DATA_BYTES_MAX + TRAILER_RESERVE_BYTES),
             shared_pieces: Vec::new(),
             shared_bytes: Vec::new(),
-            documents_end: 0,
+            collections_file_end: 0,
             is_in_rows: false,
             changes: Vec::new(),
             damaged_files: Vec::new(),
@@ -86,19 +90,21 @@ impl<'a> BaseBuilder<'a> {
         previous: &[Block],
         check_blocks: bool,
     ) -> Result<(), Error> {
-        let first = if check_blocks { 0 } else { self.number };
+        // A block's name has the number of the base that uploaded it. The check needs the blocks of
+        // all bases; otherwise only the blocks of this base are listed.
+        let first_base = if check_blocks { 0 } else { self.base_number };
         let listed: BTreeSet<String> = self
             .archive
-            .list_blocks(self.id, first..=self.number)?
+            .list_blocks(self.backup_id, first_base..=self.base_number)?
             .into_iter()
             .collect();
         let previous: Vec<_> = previous
             .iter()
             .filter(|block| !check_blocks || listed.contains(&block.name))
             .collect();
-        let from_interrupted_attempt = listed
-            .iter()
-            .filter(|name| parse_block_name(name).is_some_and(|(base, _)| base == self.number));
+        let from_interrupted_attempt = listed.iter().filter(|name| {
+            parse_block_name(name).is_some_and(|(base, _)| base == self.base_number)
+        });
 
         for name in previous
             .iter()
@@ -134,25 +140,27 @@ impl<'a> BaseBuilder<'a> {
             });
             return Ok(());
         }
-        self.current = piece;
-        read(&mut self.bytes)?;
+        self.current_piece = piece;
+        read(&mut self.current_bytes)?;
         self.end_piece()
     }
 
     /// Adds `data` at the file and offset that `start` names; `start.bytes` is ignored. Consecutive
     /// data is joined into pieces of up to [`DATA_BYTES_MAX`].
     pub(crate) fn add(&mut self, start: Piece, mut data: &[u8]) -> Result<(), Error> {
-        let end = self.current.offset + self.bytes.len() as u64;
-        if start.file != self.current.file || start.offset != end {
+        let end = self.current_piece.offset + self.current_bytes.len() as u64;
+        if start.file != self.current_piece.file || start.offset != end {
             self.end_piece()?;
-            self.current = start;
+            self.current_piece = start;
         }
-        while let Some((part, rest)) = data.split_at_checked(DATA_BYTES_MAX - self.bytes.len()) {
-            self.bytes.extend_from_slice(part);
+        while let Some((part, rest)) =
+            data.split_at_checked(DATA_BYTES_MAX - self.current_bytes.len())
+        {
+            self.current_bytes.extend_from_slice(part);
             self.end_piece()?;
             data = rest;
         }
-        self.bytes.extend_from_slice(data);
+        self.current_bytes.extend_from_slice(data);
         Ok(())
     }
 
@@ -168,9 +176,9 @@ impl<'a> BaseBuilder<'a> {
     /// Adds one frame of the backup stream of the document collections. Each collection's rows
     /// begin a new piece, so their blocks stay the same when another collection changes.
     pub(crate) fn add_frame(&mut self, frame: &[u8]) -> Result<(), Error> {
-        let part = FrameKind::classify(frame)?;
-        let is_rows = matches!(part, FrameKind::Rows);
-        match part {
+        let kind = FrameKind::classify(frame)?;
+        let is_rows = matches!(kind, FrameKind::Rows);
+        match kind {
             FrameKind::Change(change) => {
                 self.changes.push(change);
                 return Ok(());
@@ -185,10 +193,10 @@ impl<'a> BaseBuilder<'a> {
 
         let start = Piece {
             file: DOCUMENTS_PATH.to_owned(),
-            offset: self.documents_end,
+            offset: self.collections_file_end,
             ..Piece::default()
         };
-        self.documents_end += frame.len() as u64;
+        self.collections_file_end += frame.len() as u64;
         self.add(start, frame)
     }
 
@@ -211,9 +219,9 @@ impl<'a> BaseBuilder<'a> {
         };
 
         let mut body = serde_json::to_vec(&manifest)?;
-        self.archive.put(&name.key(self.id), &mut body)?;
+        self.archive.put(&name.key(self.backup_id), &mut body)?;
         // A cancellation is ignored here, because the base is already complete.
-        let _ = (self.report)(body.len() as u64);
+        let _ = (self.report_progress)(body.len() as u64);
         Ok(manifest)
     }
 
@@ -221,20 +229,20 @@ impl<'a> BaseBuilder<'a> {
     /// added to the shared block.
     fn end_piece(&mut self) -> Result<(), Error> {
         let piece = Piece {
-            bytes: self.bytes.len() as u64,
-            ..self.current.clone()
+            bytes: self.current_bytes.len() as u64,
+            ..self.current_piece.clone()
         };
-        self.current.offset = piece.end();
-        let mut bytes = std::mem::take(&mut self.bytes);
-        if bytes.len() >= OWN_BLOCK_BYTES_MIN {
-            self.store(vec![piece], &mut bytes)?;
+        self.current_piece.offset = piece.end();
+        let mut bytes = std::mem::take(&mut self.current_bytes);
+        if bytes.len() >= DEDICATED_BLOCK_BYTES_MIN {
+            self.store_block(vec![piece], &mut bytes)?;
         } else if !bytes.is_empty() {
             self.shared_pieces.push(piece);
             self.shared_bytes.extend_from_slice(&bytes);
         }
         // The buffer's allocation is reused for the next piece.
         bytes.clear();
-        self.bytes = bytes;
+        self.current_bytes = bytes;
         if self.shared_bytes.len() >= SHARED_BLOCK_BYTES {
             self.end_shared_block()?;
         }
@@ -247,20 +255,20 @@ impl<'a> BaseBuilder<'a> {
         }
         let pieces = std::mem::take(&mut self.shared_pieces);
         let mut bytes = std::mem::take(&mut self.shared_bytes);
-        self.store(pieces, &mut bytes)
+        self.store_block(pieces, &mut bytes)
     }
 
     /// Adds a block to the manifest, and uploads it unless the store has the same contents.
-    fn store(&mut self, pieces: Vec<Piece>, bytes: &mut Vec<u8>) -> Result<(), Error> {
+    fn store_block(&mut self, pieces: Vec<Piece>, bytes: &mut Vec<u8>) -> Result<(), Error> {
         let hash = self.archive.envelope.content_hash(bytes);
         let (name, uploaded) = if let Some(name) = self.by_hash.get(&hash) {
             (name.clone(), 0)
         } else {
-            let name = block_name(self.number, &hash);
-            self.archive.put(&block_key(self.id, &name), bytes)?;
+            let name = block_name(self.base_number, &hash);
+            self.archive.put(&block_key(self.backup_id, &name), bytes)?;
             (name, bytes.len() as u64)
         };
         self.blocks.push(Block { name, pieces });
-        (self.report)(uploaded)
+        (self.report_progress)(uploaded)
     }
 }

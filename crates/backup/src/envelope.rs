@@ -2,10 +2,12 @@
 //! add this protection, and to *open* it is to verify and remove it. Sizes below are in bytes.
 //!
 //! ```text
-//! plain      := body │ CRC-64/NVME of (object key ‖ body) 8 │ "mOp1"
+//! plain      := body │ CRC-64/NVME of (object name ‖ body) 8 │ "mOp1"
 //! encrypted  := AES-256-GCM(body) │ tag 16 │ salt 32 │ fingerprint 8 │ "mOe1"
 //! ```
-//! Invariant: the checksum and the tag cover the object's key in the store, so no object can
+//! The *fingerprint* identifies the encryption key, so that a wrong key is not reported as damage.
+//!
+//! Invariant: the checksum and the tag cover the object's name in the store, so no object can
 //! replace another. When an encryption key is set, a plain object is refused.
 
 use std::fmt::Write as _;
@@ -18,8 +20,9 @@ use ring::{aead, hkdf, hmac};
 
 use crate::error::Error;
 
-const PLAIN: &[u8] = b"mOp1";
-const ENCRYPTED: &[u8] = b"mOe1";
+const PLAIN_MAGIC: &[u8] = b"mOp1";
+const ENCRYPTED_MAGIC: &[u8] = b"mOe1";
+const CONTENT_HASH_BYTES: usize = 16;
 const SALT_BYTES: usize = 32;
 const KEY_FILE_BYTES_MAX: u64 = 4096;
 const DAMAGED: &str = "is truncated or altered";
@@ -61,15 +64,15 @@ impl Envelope {
             .map_or_else(String::new, |key| hex(&fingerprint(key)))
     }
 
-    /// Returns the hash of `body` by which a block is named. With an encryption key the hash is
-    /// keyed, so the name reveals nothing about the contents.
+    /// Returns the hash of `body` by which a data object is named. With an encryption key the hash
+    /// is keyed, so the name reveals nothing about the contents.
     pub(crate) fn content_hash(&self, body: &[u8]) -> String {
         let secret = self
             .0
             .as_ref()
             .map_or([0; 32], |key| derive(key, &[], b"menzil names 1"));
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA512, &secret), body);
-        hex(tag.as_ref().get(..16).unwrap_or_default())
+        hex(tag.as_ref().get(..CONTENT_HASH_BYTES).unwrap_or_default())
     }
 
     /// Encrypts `body` in place if there is a key, and appends the trailer.
@@ -77,7 +80,7 @@ impl Envelope {
         let Some(key) = &self.0 else {
             let checksum = checksum(name, body);
             body.extend_from_slice(&checksum);
-            body.extend_from_slice(PLAIN);
+            body.extend_from_slice(PLAIN_MAGIC);
             return Ok(());
         };
         let failed = || Error::Other(format!("cannot encrypt object {name}"));
@@ -89,7 +92,7 @@ impl Envelope {
             .map_err(|_| failed())?;
         body.extend_from_slice(&salt);
         body.extend_from_slice(&fingerprint(key));
-        body.extend_from_slice(ENCRYPTED);
+        body.extend_from_slice(ENCRYPTED_MAGIC);
         Ok(())
     }
 
@@ -107,14 +110,14 @@ impl Envelope {
 
         let magic = pop_last_bytes::<4>(object).ok_or_else(damaged)?;
         match (magic.as_slice(), &self.0) {
-            (PLAIN, None) => {
+            (PLAIN_MAGIC, None) => {
                 let stored_checksum = pop_last_bytes(object).ok_or_else(damaged)?;
                 if stored_checksum != checksum(name, object) {
                     return Err(damaged());
                 }
                 Ok(())
             }
-            (ENCRYPTED, Some(key)) => {
+            (ENCRYPTED_MAGIC, Some(key)) => {
                 let stored_fingerprint = pop_last_bytes(object).ok_or_else(damaged)?;
                 let salt = pop_last_bytes(object).ok_or_else(damaged)?;
                 let is_same_key = stored_fingerprint == fingerprint(key);
@@ -133,10 +136,10 @@ impl Envelope {
                     _ => Err(damaged()),
                 }
             }
-            (ENCRYPTED, None) => {
+            (ENCRYPTED_MAGIC, None) => {
                 refused("is encrypted: name its key file with --key-file or backup_key_file")
             }
-            (PLAIN, Some(_)) => refused(
+            (PLAIN_MAGIC, Some(_)) => refused(
                 "is not encrypted, so the key cannot vouch for it: if the backup was taken without \
                  a key, restore it without one",
             ),

@@ -10,7 +10,8 @@ use menzil_journal::backup::BackupError;
 pub enum Error {
     /// An object is missing, truncated or altered. Other objects may still be of use.
     Damaged { key: String, what: &'static str },
-    /// A backup needs another key or release, or has no base. Other backups may still be of use.
+    /// A backup needs another key or release, or has no base (full copy). Other backups may still
+    /// be of use.
     Unreadable(String),
     /// The backup does not cover the restore point.
     PointNotCovered,

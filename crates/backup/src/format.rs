@@ -1,10 +1,13 @@
 //! The formats of a backup's objects. A *base* is a full copy of a node's data, which is stored as
 //! blocks and a manifest that lists them. *Log objects* hold what the journal has added since.
 //!
+//! Besides the journal, a backup has the *collections*, which are the database tables in which
+//! messages are stored as documents. A *shard* is the state of one virtual host.
+//!
 //! ```text
 //! block     := the bytes of its pieces
 //! manifest  := JSON
-//! log       := the bytes of its pieces │ JSON │ length of the JSON 4
+//! log       := the bytes of its pieces │ JSON │ length of the JSON (4 bytes)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +28,7 @@ pub(crate) struct Manifest {
     pub(crate) state: State,
     pub(crate) blocks: Vec<Block>,
     /// The change records of the document collections. See
-    /// [`menzil_ingest::backup::parts::Part::Change`].
+    /// [`menzil_ingest::backup::parts::FrameKind::Change`].
     pub(crate) changes: Vec<String>,
     /// The server's files of collections that were missing or damaged.
     pub(crate) damage: Vec<String>,
@@ -50,8 +53,8 @@ pub(crate) struct LogEntry {
     pub(crate) pieces: Vec<Piece>,
     /// The changes of the document collections since the previous log object.
     pub(crate) changes: Vec<String>,
-    /// Whether the writer has uploaded a manifest. This distinguishes a lost manifest from an
-    /// unfinished upload.
+    /// Whether the server has uploaded a manifest for this backup. This distinguishes a lost
+    /// manifest from an unfinished upload.
     pub(crate) has_base: bool,
 }
 
@@ -59,11 +62,13 @@ pub(crate) struct LogEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Piece {
     pub(crate) file: String,
-    /// A number that identifies the file's contents together with its name, or 0 if there is none.
+    /// A number that distinguishes this file from other files with the same name, or 0 if the file
+    /// has no such number.
     pub(crate) salt: u64,
     /// The size to which a restore preallocates the file, which can exceed the data in it.
     pub(crate) length: u64,
     pub(crate) offset: u64,
+    /// The size of the range.
     pub(crate) bytes: u64,
 }
 
@@ -82,7 +87,8 @@ pub(crate) struct State {
     /// Whether the node is a member of a cluster.
     pub(crate) is_member: bool,
     pub(crate) has_collections: bool,
-    /// The node's view of its cluster. It is absent in a single backup, which is never merged.
+    /// The node's view of its cluster. It is absent if `is_single` is true, because such a backup
+    /// is never combined with the backups of other members.
     pub(crate) cluster: Option<ClusterState>,
 }
 
@@ -92,7 +98,8 @@ pub(crate) struct ClusterState {
     pub(crate) id: String,
     /// This node's number.
     pub(crate) member: u64,
-    /// The members of the cluster, according to this node's catalog.
+    /// The members of the cluster, according to this node's replica of the *catalog*, the Raft
+    /// group that lists members and virtual hosts.
     pub(crate) members: BTreeSet<u64>,
     /// The virtual hosts of that catalog, by group.
     pub(crate) groups: BTreeMap<u64, String>,
@@ -120,6 +127,16 @@ struct TailPositionFields {
 impl Manifest {
     pub(crate) fn pieces(&self) -> impl Iterator<Item = &Piece> {
         self.blocks.iter().flat_map(|block| &block.pieces)
+    }
+}
+
+impl State {
+    /// Whether the state ends before the journal record of `shard` with this index.
+    pub(crate) fn ends_before(&self, shard: u32, index: u64) -> bool {
+        self.mark
+            .last_indexes
+            .get(&shard)
+            .is_none_or(|last| *last < index)
     }
 }
 

@@ -1,10 +1,11 @@
 //! The file `backup-writer`, which says which objects of the store belong to a data directory.
 //!
-//! A *writer* is the ID under which a data directory uploads, and a *run* is the random number of
-//! one server process.
+//! A data directory uploads its objects under a *writer ID*. Each server process also has a random
+//! number, its *run*, by which a later process recognises the objects of this directory.
 //!
-//! Invariant: a copy of the directory, another key or another cluster gives a new writer, and a run
-//! is recorded in the file before it writes an object.
+//! Invariants:
+//! - The writer ID changes if the directory is copied, or its encryption key or member ID changes.
+//! - A process records its run in the file before it writes an object.
 
 use std::fs;
 use std::io;
@@ -25,7 +26,7 @@ const RUNS_MAX: usize = 8;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) id: String,
-    /// Identifies the directory, key and cluster member for which the ID is valid.
+    /// Identifies the directory, encryption key and cluster member for which the ID is valid.
     owner: String,
     /// The last processes that may have written objects, oldest first.
     runs: Vec<u64>,
@@ -48,11 +49,11 @@ pub fn reset_identity(data_dir: &Path) -> io::Result<()> {
 }
 
 impl Identity {
-    /// Reads the stored identity, or creates one in memory if the file is missing or has another
-    /// owner. `owner` names the key and the cluster member.
-    pub(crate) fn load(data_dir: &Path, owner: &str) -> Self {
+    /// Reads the stored identity, or creates one in memory if the file is missing or was written
+    /// for another directory, encryption key or cluster member.
+    pub(crate) fn load(data_dir: &Path, key_and_member: &str) -> Self {
         let path = data_dir.join(FILE);
-        let owner = format!("{}-{owner}", directory_stamp(data_dir));
+        let owner = format!("{}-{key_and_member}", directory_stamp(data_dir));
         let stored = fs::read(&path)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
@@ -78,13 +79,17 @@ impl Identity {
         self.has_base = false;
     }
 
-    /// Adds this process's `run` to the file, and drops the oldest runs beyond the limit. `last` is
-    /// the run that wrote the newest object. It is always kept, so that the next start recognises
-    /// that object.
-    pub(crate) fn record_run(&mut self, run: u64, last: Option<u64>) -> Result<(), Error> {
+    /// Adds this process's `run` to the file, and drops the oldest runs beyond the limit.
+    /// `newest_object_run` is the run that wrote the newest object. It is always kept, so that the
+    /// next start recognises that object.
+    pub(crate) fn record_run(
+        &mut self,
+        run: u64,
+        newest_object_run: Option<u64>,
+    ) -> Result<(), Error> {
         self.runs
-            .retain(|known| *known != run && Some(*known) != last);
-        self.runs.extend(last.into_iter().chain([run]));
+            .retain(|known| *known != run && Some(*known) != newest_object_run);
+        self.runs.extend(newest_object_run.into_iter().chain([run]));
         self.runs.drain(..self.runs.len().saturating_sub(RUNS_MAX));
         self.store()
     }
@@ -108,7 +113,8 @@ impl Identity {
     }
 }
 
-/// Returns when the directory's lock file was created, which differs in a copy of the directory.
+/// Returns a number that differs in a copy of the directory: the creation time of its lock file, or
+/// else that file's inode number. Returns 0 if the file cannot be examined.
 fn directory_stamp(data_dir: &Path) -> u128 {
     let Ok(metadata) = fs::metadata(data_dir.join("lock")) else {
         return 0;

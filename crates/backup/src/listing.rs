@@ -14,10 +14,9 @@ use crate::survey::{Writer, end_time_ms, list_log_from, read_writers};
 /// Returns lines that describe each backup, newest first. An empty store gives no lines.
 pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     let writers = read_writers(archive, &archive.list_writer_ids()?)?;
-    // If no backup is readable, for example because the key is wrong, the listing itself fails. A
-    // time of 0 means that a writer has not completed its first base.
+    // If no backup is readable, for example because the key is wrong, the listing itself fails.
     if let Some(newest) = writers.first()
-        && newest.time_ms > 0
+        && newest.has_uploaded_base()
         && let Err(error) = &newest.state
         && writers.iter().all(|writer| writer.state.is_err())
     {
@@ -28,7 +27,7 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     for writer in &writers {
         lines.push(writer.description());
         match &writer.state {
-            _ if writer.time_ms == 0 => {
+            _ if !writer.has_uploaded_base() => {
                 lines.push(format!(
                     "  nothing: {}/base/ has no manifest; its first upload may be unfinished",
                     writer.id
@@ -74,7 +73,7 @@ fn describe_generation(
         format_time(to_ms)
     ));
 
-    let starts = archive
+    let indexes_at_first_base = archive
         .get_manifest(id, first_base)?
         .state
         .mark
@@ -84,13 +83,18 @@ fn describe_generation(
         Some((log, _)) => archive.get_log(id, log, &mut Vec::new())?.state,
         None => newest.state,
     };
+
+    // A position is the number of a shard (a virtual host's state) and the index of one of its
+    // journal records. A cluster's backup does not support `--to-position`.
     let option = if end.is_member {
         "--before"
     } else {
         "--to-position"
     };
     for (shard, last) in end.mark.last_indexes {
-        let first = starts.get(&shard).map_or(1, |start| start + 1);
+        let first = indexes_at_first_base
+            .get(&shard)
+            .map_or(1, |start| start + 1);
         let name = newest
             .vhosts
             .get(&shard)

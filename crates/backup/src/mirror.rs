@@ -3,12 +3,14 @@
 //! A *base* is a full copy of a node's data, and the *log* holds the later changes. Their objects
 //! consist of *pieces*, which are byte ranges of files. The local copy is called a *mirror*.
 //!
-//! Invariant: the files are complete and durable up to the mirror's state. Later bytes may be
-//! there too, and are never restored.
+//! A mirror's *state* is the point to which it can be restored, and `state.mark` is the position in
+//! the journal at that point. Invariant: the files are complete and durable up to that position.
+//! They may have later bytes, which are never restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
+use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -54,10 +56,13 @@ pub(crate) struct Mirror {
     pub(crate) state: State,
     /// The change records of the document collections, which [`Mirror::seal`] writes to disk.
     changes: Vec<String>,
-    /// The salt and the end offset of the downloaded data, by file name. A salt is a number that
-    /// identifies a file's contents, or 0 if the file has none.
-    files: BTreeMap<String, (u64, u64)>,
+    /// The downloaded files, by name.
+    files: BTreeMap<String, SaltAndEnd>,
 }
+
+/// A file's salt, and the offset at which its downloaded data ends. The *salt* distinguishes files
+/// that have had the same name, and is 0 if the file has none.
+type SaltAndEnd = (u64, u64);
 
 /// The source and destination of a download.
 pub(crate) struct Download<'a> {
@@ -101,23 +106,31 @@ impl Mirror {
         Ok(disk)
     }
 
+    /// Whether `until` names a journal record, and the mirror has that record.
+    fn contains_record(&self, until: Until) -> bool {
+        let (Until::Position(position) | Until::Before(position)) = until else {
+            return false;
+        };
+        !self.state.ends_before(position.shard.0, position.index)
+    }
+
     /// Whether the piece has been downloaded.
-    fn has(&self, piece: &Piece) -> bool {
+    fn has_piece(&self, piece: &Piece) -> bool {
         let file = self.files.get(&piece.file);
         file.is_some_and(|(salt, end)| *salt == piece.salt && *end >= piece.end())
     }
 
     /// Records a downloaded piece. Returns false if the piece does not continue its file.
-    fn add(&mut self, piece: &Piece) -> bool {
+    fn try_add_piece(&mut self, piece: &Piece) -> bool {
         let (salt, end) = self
             .files
             .entry(piece.file.clone())
             .or_insert((piece.salt, 0));
-        let fits = *salt == piece.salt && piece.offset <= *end;
-        if fits {
+        let continues_file = *salt == piece.salt && piece.offset <= *end;
+        if continues_file {
             *end = piece.end().max(*end);
         }
-        fits
+        continues_file
     }
 
     /// Records the pieces of a log object. Fails unless the object continues the log.
@@ -133,7 +146,7 @@ impl Mirror {
             });
         }
         for piece in pieces {
-            if !self.add(piece) {
+            if !self.try_add_piece(piece) {
                 return Err(Error::Damaged {
                     key: log.key(&self.id),
                     what: "does not continue the log",
@@ -146,7 +159,7 @@ impl Mirror {
     /// Adopts the state of a log object, unless the mirror is already further.
     fn advance_state(&mut self, state: State) {
         let has_collections = self.state.has_collections || state.has_collections;
-        // The first objects may end before the base does.
+        // The log overlaps the base, so its first objects may end before the base does.
         if state.mark.last_batch >= self.state.mark.last_batch {
             self.state = State {
                 time_ms: state.time_ms.max(self.state.time_ms),
@@ -176,31 +189,21 @@ impl Download<'_> {
         };
         let directory = self.root.map(|root| mirror.directory(root));
         if let Some(directory) = &directory {
-            let prepare = || self.prepare(directory, manifest, previous);
+            let prepare = || self.prepare_directory(directory, manifest, previous);
             mirror.files = self
                 .progress
                 .modify_files(|| prepare().map_err(Error::with_path(directory)))?;
         }
 
-        let is_needed = |block: &&Block| !block.pieces.iter().all(|piece| mirror.has(piece));
+        let is_needed = |block: &&Block| !block.pieces.iter().all(|piece| mirror.has_piece(piece));
         let blocks: Vec<&Block> = manifest.blocks.iter().filter(is_needed).collect();
-        self.add_to_total(blocks.iter().map(|block| block.bytes()));
-        let fetch = |block: &&Block, bytes: &mut Vec<u8>| {
-            let key = block_key(id, &block.name);
-            self.archive.get(&key, bytes)?;
-            self.write(directory.as_deref(), &key, &block.pieces, bytes)?;
-            self.progress
-                .downloaded_bytes
-                .fetch_add(block.bytes(), Ordering::Relaxed);
-            Ok(())
-        };
-        // `fetch` does all the work, so the callback for the results only says to continue.
-        parallel::map_ordered(&blocks, THREADS, fetch, |_, ()| Ok(true))?;
+        self.fetch_blocks(id, &blocks, directory.as_deref())?;
+
         // Adding the pieces in the order of their offsets verifies that no file has a gap.
         let mut pieces: Vec<&Piece> = manifest.pieces().collect();
         pieces.sort();
         for piece in pieces {
-            if !mirror.add(piece) {
+            if !mirror.try_add_piece(piece) {
                 return Err(unknown_format_error(&name.key(id)));
             }
         }
@@ -213,6 +216,27 @@ impl Download<'_> {
         Ok(mirror)
     }
 
+    fn fetch_blocks(
+        &self,
+        id: &str,
+        blocks: &[&Block],
+        directory: Option<&Path>,
+    ) -> Result<(), Error> {
+        self.add_to_total(blocks.iter().map(|block| block.bytes()));
+        let fetch = |block: &&Block, bytes: &mut Vec<u8>| {
+            let key = block_key(id, &block.name);
+            self.archive.get(&key, bytes)?;
+            self.write_pieces(directory, &key, &block.pieces, bytes)?;
+            self.progress
+                .downloaded_bytes
+                .fetch_add(block.bytes(), Ordering::Relaxed);
+            Ok(())
+        };
+        parallel::map_ordered(blocks, THREADS, fetch, |_, ()| {
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
     /// Downloads log objects into a mirror, until the mirror has the record that `until` names.
     /// After an error, the mirror is at its last complete state.
     pub(crate) fn fetch_log(
@@ -222,11 +246,11 @@ impl Download<'_> {
         until: Until,
     ) -> Result<(), Error> {
         let id = mirror.id.clone();
-        let mut written = BTreeSet::new();
+        let mut written_files = BTreeSet::new();
         let directory = self.root.map(|root| mirror.directory(root));
         let fetch = |(log, size): &(LogName, u64), bytes: &mut Vec<u8>| {
             let entry = self.archive.get_log(&id, log, bytes)?;
-            self.write(directory.as_deref(), &log.key(&id), &entry.pieces, bytes)?;
+            self.write_pieces(directory.as_deref(), &log.key(&id), &entry.pieces, bytes)?;
             self.progress
                 .downloaded_bytes
                 .fetch_add(*size, Ordering::Relaxed);
@@ -238,23 +262,22 @@ impl Download<'_> {
         } else {
             THREADS
         };
-        let mut next = mirror.clone();
+        let mut updated = mirror.clone();
         let downloaded = parallel::map_ordered(logs, threads, fetch, |(log, _), entry| {
-            next.add_log_pieces(log, &entry.pieces)?;
-            written.extend(entry.pieces.into_iter().map(|piece| piece.file));
-            next.next_log += 1;
-            next.changes.extend(entry.changes);
-            next.advance_state(entry.state);
+            updated.add_log_pieces(log, &entry.pieces)?;
+            written_files.extend(entry.pieces.into_iter().map(|piece| piece.file));
+            updated.next_log += 1;
+            updated.changes.extend(entry.changes);
+            updated.advance_state(entry.state);
 
-            let (Until::Position(last) | Until::Before(last)) = until else {
-                return Ok(true);
-            };
-            // The download continues while the shard ends before the requested record.
-            Ok(next.state.mark.last_indexes.get(&last.shard.0) < Some(&last.index))
+            if updated.contains_record(until) {
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
         });
         // The objects before a failure are kept, so the error is returned only after the sync.
-        sync_files(directory.as_deref(), &written)?;
-        *mirror = next;
+        sync_files(directory.as_deref(), &written_files)?;
+        *mirror = updated;
         downloaded
     }
 
@@ -267,12 +290,12 @@ impl Download<'_> {
 
     /// Creates a mirror's directory, and hard-links the files that `previous` already has. Returns
     /// the salt and end offset of each linked file.
-    fn prepare(
+    fn prepare_directory(
         &self,
         directory: &Path,
         manifest: &Manifest,
         previous: Option<&Mirror>,
-    ) -> io::Result<BTreeMap<String, (u64, u64)>> {
+    ) -> io::Result<BTreeMap<String, SaltAndEnd>> {
         remove_directory(directory)?;
         create_directory(directory)?;
         if manifest.pieces().any(|piece| piece.file == DOCUMENTS_PATH) {
@@ -283,6 +306,7 @@ impl Download<'_> {
         let (Some(previous), Some(root)) = (previous, self.root) else {
             return Ok(linked);
         };
+        // Only a salt shows that a file is unchanged. The first piece represents each such file.
         for piece in manifest
             .pieces()
             .filter(|piece| piece.salt != 0 && piece.offset == 0)
@@ -302,7 +326,7 @@ impl Download<'_> {
     }
 
     /// Splits an object's bytes into its pieces, and writes them if there is a directory.
-    fn write(
+    fn write_pieces(
         &self,
         directory: Option<&Path>,
         key: &str,
@@ -354,7 +378,8 @@ fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {
         .truncate(false)
         .mode(0o600)
         .open(path)?;
-    // A server reuses its segments, and must not have to allocate space in them.
+    // The file gets its full size now, because the restored server reuses its journal files and
+    // expects their space to be allocated.
     if file.metadata()?.len() < piece.length {
         match fallocate(&file, FallocateFlags::empty(), 0, piece.length) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => file.set_len(piece.length)?,

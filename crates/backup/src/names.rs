@@ -14,7 +14,10 @@
 use menzil_base::entropy::entropy;
 use serde::{Deserialize, Serialize};
 
-/// The fields in the key of a base's manifest.
+const HASH_DIGITS: usize = 32;
+const WRITER_ID_DIGITS: usize = 16;
+
+/// The fields in the key of a base's *manifest*, which is the object that lists its blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BaseName {
     pub(crate) number: u64,
@@ -146,11 +149,12 @@ pub(crate) fn block_key(id: &str, name: &str) -> String {
 pub(crate) fn parse_block_name(name: &str) -> Option<(u64, &str)> {
     let (base, hash) = name.split_once('-')?;
     let base = base.parse().ok()?;
-    (is_hex(hash, 32) && block_name(base, hash) == name).then_some((base, hash))
+    (is_hex(hash, HASH_DIGITS) && block_name(base, hash) == name).then_some((base, hash))
 }
 
 pub(crate) fn new_writer_id() -> String {
-    format!("{:016x}", entropy() >> 64)
+    let random_64_bits = entropy() >> 64;
+    format!("{random_64_bits:0WRITER_ID_DIGITS$x}")
 }
 
 /// Returns a random number for this process, which fits into the ten digits of `RUN`.
@@ -159,7 +163,7 @@ pub(crate) fn new_run_id() -> u64 {
 }
 
 pub(crate) fn is_writer_id(text: &str) -> bool {
-    is_hex(text, 16)
+    is_hex(text, WRITER_ID_DIGITS)
 }
 
 fn is_hex(text: &str, digits: usize) -> bool {
@@ -174,6 +178,7 @@ fn parse_numbers<const N: usize>(id: &str, key: &str) -> Option<[u64; N]> {
     let numbers: Option<Vec<u64>> = key
         .strip_prefix(id)?
         .split(['/', '-'])
+        // Skip the empty part before the first slash, and `KIND`.
         .skip(2)
         .map(|part| part.parse().ok())
         .collect();

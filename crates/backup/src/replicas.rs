@@ -4,6 +4,9 @@
 //! virtual hosts. As in an election, the replica with the highest term and index has every
 //! committed entry that the others have. A removed node's replica is used only if no member has the
 //! group.
+//!
+//! One backup, the *primary*, is restored whole. Replicas from other backups are *imported* into
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +26,7 @@ pub(crate) struct Plan {
     pub(crate) missing_vhosts: Vec<String>,
 }
 
-/// The state with the most recent catalog.
+/// Returns the state with the most recent catalog. Each state comes from one node's backup.
 pub(crate) fn newest_catalog<'a>(states: &[&'a ClusterState]) -> Option<&'a ClusterState> {
     states
         .iter()
@@ -48,7 +51,7 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let mut unassigned: BTreeSet<u64> = groups
         .filter(|group| candidates.best_rank(*group).is_some())
         .collect();
-    let lost = catalog
+    let missing_vhosts = catalog
         .groups
         .iter()
         .filter(|(group, _)| !unassigned.contains(group))
@@ -57,9 +60,9 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let mut primary = forced;
     let mut imports = BTreeMap::new();
     while !unassigned.is_empty() {
-        // Each iteration takes the backup that provides the most of the remaining groups. The first
-        // one is restored whole, which saves the highest import cost. The order is reversed so that
-        // the first backup wins a tie.
+        // Choose the backup that provides the largest share of the remaining groups, measured by
+        // import cost. The first choice is restored whole, so the largest import is avoided.
+        // `max_by_key` returns the last maximum, so the reversal makes the lowest index win a tie.
         let index = (0..states.len())
             .rev()
             .max_by_key(|index| import_cost(&candidates.best_groups(*index, &unassigned)))
@@ -76,7 +79,7 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     Plan {
         primary: primary.unwrap_or_default(),
         imports,
-        missing_vhosts: lost,
+        missing_vhosts,
     }
 }
 

@@ -27,14 +27,14 @@ use crate::target::{RESTORE_MARKER, TargetDirectory};
 /// checkpoint, so it can be restored to a slightly earlier time.
 const BEFORE_BASE_MS_MAX: u64 = 600_000;
 /// The maximum number of unused backups that are mentioned to the user.
-const OTHERS_NAMED_MAX: usize = 3;
+const UNUSED_BACKUPS_REPORTED_MAX: usize = 3;
 
 /// The writers of one server, or of one cluster.
 pub struct Selection {
     /// The writers, newest first.
     writers: Vec<Writer>,
     /// The index in `writers` of the member that the user has named.
-    forced: Option<usize>,
+    named_index: Option<usize>,
 }
 
 /// The options of a restore.
@@ -65,6 +65,14 @@ impl fmt::Display for RestoreMessage {
 }
 
 impl Selection {
+    fn named_or_newest(&self) -> Result<&Writer, Error> {
+        let writer = match self.named_index {
+            Some(index) => self.writers.get(index),
+            None => self.writers.first(),
+        };
+        writer.ok_or(Error::PointNotCovered)
+    }
+
     /// Whether the backup was taken of a cluster.
     pub fn is_cluster(&self) -> bool {
         let is_member = |writer: &Writer| writer.state.as_ref().is_ok_and(|state| state.is_member);
@@ -77,23 +85,13 @@ impl Restore<'_> {
     /// `None` if the store has no complete backup.
     pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
         let writers = read_writers(self.archive, &self.archive.list_writer_ids()?)?;
-        // A writer's time is 0 until its first base is complete.
         let (writers, unfinished): (Vec<_>, Vec<_>) =
-            writers.into_iter().partition(|writer| writer.time_ms > 0);
+            writers.into_iter().partition(Writer::has_uploaded_base);
         let is_named =
             |writer: &&Writer| from.is_none_or(|id| id == writer.id || id == writer.source_id());
         let chosen = writers.iter().find(is_named);
         let time_ms = chosen.map_or(0, |chosen| chosen.time_ms);
-        for writer in unfinished
-            .iter()
-            .filter(|writer| writer.written_ms >= time_ms)
-        {
-            (self.on_message)(RestoreMessage::Warning(format!(
-                "backup {id} cannot be restored: {id}/base/ has no manifest, because its \
-                 first upload was not finished or the object is missing",
-                id = writer.id
-            )));
-        }
+        self.report_unfinished_backups(&unfinished, time_ms);
 
         let Some(chosen) = chosen else {
             let Some(id) = from else {
@@ -117,10 +115,13 @@ impl Restore<'_> {
             .into_iter()
             .partition(|writer| writer.source_id() == source);
         if from.is_none() {
-            self.note_older_backups(&others);
+            self.report_older_backups(&others);
         }
-        let forced = writers.iter().position(|writer| Some(&*writer.id) == from);
-        Ok(Some(Selection { writers, forced }))
+        let named_index = writers.iter().position(|writer| Some(&*writer.id) == from);
+        Ok(Some(Selection {
+            writers,
+            named_index,
+        }))
     }
 
     /// Fills `data_dir`, which must be empty or hold an interrupted restore.
@@ -130,25 +131,25 @@ impl Restore<'_> {
         data_dir: &Path,
         prepare: PrepareMemberFn<'_>,
     ) -> Result<RestoreOutcome, Error> {
-        let (writer, plan) = self.plan(selection)?;
+        let (writer, planned_imports) = self.plan(selection)?;
         let target = TargetDirectory::acquire(data_dir, RESTORE_MARKER)?;
         // An interrupted restore may have left downloads. The empty list keeps none of them.
         target.clear_downloads(&[])?;
         let assemble = || {
             let mirror = self.download(writer, self.until, Some(&target.download_dir))?;
-            let mut assembly = StagedRestore::new(&target, &mirror, self.until)?;
-            let until = self.until_for_others(assembly.outcome.time_ms);
-            let imports = match plan {
+            let mut staged = StagedRestore::new(&target, &mirror, self.until)?;
+            let until = self.until_for_others(staged.outcome.time_ms);
+            let imports = match planned_imports {
                 Some(imports) => imports,
                 None => self.imports_for(selection, &mirror, until)?,
             };
             for (writer, groups) in imports {
                 // The previous mirror is deleted to free space; only the assembled data is kept.
-                target.clear_downloads(std::slice::from_ref(&assembly.directory))?;
+                target.clear_downloads(std::slice::from_ref(&staged.directory))?;
                 let mirror = self.download(writer, until, Some(&target.download_dir))?;
-                assembly.import_replicas(&mirror, until, &groups)?;
+                staged.import_replicas(&mirror, until, &groups)?;
             }
-            assembly.install(prepare)
+            staged.install(prepare)
         };
 
         let restored = assemble();
@@ -165,7 +166,7 @@ impl Restore<'_> {
     /// all members are checked, unless the user has named a member or a restore point.
     pub fn verify(&self, selection: &Selection) -> Result<(), Error> {
         let (primary, _) = self.plan(selection)?;
-        let checks_all_members = self.until == Until::End && selection.forced.is_none();
+        let checks_all_members = self.until == Until::End && selection.named_index.is_none();
         let writers = selection.writers.iter();
         for writer in writers.filter(|writer| checks_all_members || writer.id == primary.id) {
             self.download(writer, self.until, None)?;
@@ -176,17 +177,27 @@ impl Restore<'_> {
     /// Downloads one node's backup into a new subdirectory of `parent`, and returns that. It starts
     /// from the newest base before the restore point.
     pub fn into_backup(&self, selection: &Selection, parent: &Path) -> Result<PathBuf, Error> {
-        let writer = selection.writers.get(selection.forced.unwrap_or(0));
-        let mirror = self.download(
-            writer.ok_or(Error::PointNotCovered)?,
-            self.until,
-            Some(parent),
-        )?;
+        let writer = selection.named_or_newest()?;
+        let mirror = self.download(writer, self.until, Some(parent))?;
         Ok(mirror.seal(parent)?.path().to_owned())
     }
 
-    fn note_older_backups(&self, others: &[Writer]) {
-        for writer in others.iter().take(OTHERS_NAMED_MAX) {
+    /// Warns of the backups without a base that were written to at or after `since_ms`.
+    fn report_unfinished_backups(&self, unfinished: &[Writer], since_ms: u64) {
+        for writer in unfinished
+            .iter()
+            .filter(|writer| writer.written_ms >= since_ms)
+        {
+            (self.on_message)(RestoreMessage::Warning(format!(
+                "backup {id} cannot be restored: {id}/base/ has no manifest, because its \
+                 first upload was not finished or the object is missing",
+                id = writer.id
+            )));
+        }
+    }
+
+    fn report_older_backups(&self, others: &[Writer]) {
+        for writer in others.iter().take(UNUSED_BACKUPS_REPORTED_MAX) {
             let title = writer.description();
             let reason = match &writer.state {
                 Ok(_) => String::new(),
@@ -204,10 +215,7 @@ impl Restore<'_> {
         &self,
         selection: &'s Selection,
     ) -> Result<(&'s Writer, Option<Imports<'s>>), Error> {
-        let writer = selection
-            .writers
-            .get(selection.forced.unwrap_or(0))
-            .ok_or(Error::PointNotCovered)?;
+        let writer = selection.named_or_newest()?;
         let is_by_record = matches!(self.until, Until::Position(_) | Until::Before(_));
         if selection.is_cluster() && matches!(self.until, Until::Position(_)) {
             let reason = "a cluster's backup cannot end at every record: use --before or --to-time";
@@ -216,7 +224,8 @@ impl Restore<'_> {
         if writer.cluster().is_none() {
             return Ok((writer, Some(Vec::new())));
         }
-        if is_by_record && selection.forced.is_none() && selection.writers.len() > 1 {
+        let is_writer_ambiguous = selection.named_index.is_none() && selection.writers.len() > 1;
+        if is_by_record && is_writer_ambiguous {
             let reason = "each node of a cluster numbers its own records: add `--from ID` with the \
                        backup that you took the position from";
             return Err(Error::Other(reason.to_owned()));
@@ -224,25 +233,40 @@ impl Restore<'_> {
         if is_by_record {
             return Ok((writer, None));
         }
+        let (primary, imports) = self.plan_cluster(selection, writer)?;
+        Ok((primary, Some(imports)))
+    }
 
+    /// Plans the restore of a cluster to a time, or to the end of its backups.
+    fn plan_cluster<'s>(
+        &self,
+        selection: &'s Selection,
+        named_or_newest: &Writer,
+    ) -> Result<(&'s Writer, Imports<'s>), Error> {
         let mut members = Vec::new();
         // At least one backup must extend to the restore point: the named one, if there is one.
         let mut is_reached = false;
         for (index, member) in selection.writers.iter().enumerate() {
             if let Some((state, reaches)) = member.cluster_at(self.archive, self.until)? {
-                is_reached |= reaches && selection.forced.is_none_or(|forced| forced == index);
+                let is_eligible = selection.named_index.is_none_or(|named| named == index);
+                is_reached |= reaches && is_eligible;
                 members.push((member, state));
             }
         }
 
-        let forced = members
-            .iter()
-            .position(|(member, _)| member.id == writer.id);
-        let (primary, imports) = self.choose(&members, selection.forced.and(forced))?;
+        // `members` omits the backups that begin later, so the named one can have another index.
+        let named_index = if selection.named_index.is_some() {
+            members
+                .iter()
+                .position(|(member, _)| member.id == named_or_newest.id)
+        } else {
+            None
+        };
+        let (primary, imports) = self.choose_members(&members, named_index)?;
         if !is_reached {
             return Err(Error::PointNotCovered);
         }
-        Ok((primary, Some(imports)))
+        Ok((primary, imports))
     }
 
     /// Chooses the replicas that the other members add to a mirror that ends at a record.
@@ -266,28 +290,28 @@ impl Restore<'_> {
             }
         }
 
-        let forced = members
+        let named_index = members
             .iter()
             .position(|(writer, _)| writer.id == mirror.id);
-        let (_, imports) = self.choose(&members, forced)?;
+        let (_, imports) = self.choose_members(&members, named_index)?;
         Ok(imports)
     }
 
     /// Chooses the member that is restored whole, and the imports. Fails if no member has some
     /// virtual host, unless the user accepts a partial restore.
-    fn choose<'s>(
+    fn choose_members<'s>(
         &self,
         members: &[(&'s Writer, ClusterState)],
-        forced: Option<usize>,
+        named_index: Option<usize>,
     ) -> Result<(&'s Writer, Imports<'s>), Error> {
         let states: Vec<_> = members.iter().map(|(_, state)| state).collect();
         let Plan {
             primary,
             imports,
-            missing_vhosts: lost,
-        } = plan(&states, forced);
-        if !lost.is_empty() {
-            let problem = format!("no member's backup has the virtual hosts {lost:?}");
+            missing_vhosts,
+        } = plan(&states, named_index);
+        if !missing_vhosts.is_empty() {
+            let problem = format!("no member's backup has the virtual hosts {missing_vhosts:?}");
             if !self.allows_partial {
                 return Err(Error::Other(format!(
                     "{problem}: add --partial to restore the others, and set backup_url on every member"
@@ -341,7 +365,7 @@ impl Restore<'_> {
         let bases = self.bases_for(writer, until)?;
         let mut damage = Vec::new();
         let mut first_damaged_base = u64::MAX;
-        let best_generation = bases.last().map(|base| base.generation);
+
         for base in bases.iter().rev() {
             if base.number >= first_damaged_base {
                 continue;
@@ -353,41 +377,43 @@ impl Restore<'_> {
                 .and_then(|manifest| download.fetch_base(&writer.id, base, &manifest, None))
             {
                 Err(Error::Damaged { key, what }) => {
-                    // Every base since the damaged block was uploaded contains that block, so those
-                    // bases are skipped.
-                    let block = key.strip_prefix(&block_key(&writer.id, ""));
-                    if let Some((uploaded_by, _)) = block.and_then(parse_block_name) {
-                        first_damaged_base = uploaded_by;
-                    }
+                    // Later bases reuse the data blocks of earlier ones, so all bases from the one
+                    // that uploaded a damaged block are skipped.
+                    first_damaged_base = uploading_base(writer, &key).unwrap_or(first_damaged_base);
                     damage.push(Error::Damaged { key, what }.to_string());
                     continue;
                 }
                 mirror => mirror?,
             };
-            let mut is_complete = Some(base.generation) == best_generation;
-            match download.fetch_log(&mut mirror, &logs, until) {
+
+            let is_complete = match download.fetch_log(&mut mirror, &logs, until) {
+                Ok(()) => bases
+                    .last()
+                    .is_some_and(|best| has_reached_base(&mirror, best)),
                 Err(error @ Error::Damaged { .. }) => {
                     damage.push(error.to_string());
-                    is_complete = false;
+                    false
                 }
-                followed => followed?,
-            }
-            // The log must make up for all that the damaged base had.
-            is_complete &= bases
-                .last()
-                .is_none_or(|best| mirror.next_log >= best.first_log);
-            // A verification, which has no `root`, does not treat any damage as harmless.
-            self.report_damage(writer, &mirror, &damage, is_complete && root.is_some())?;
+                Err(error) => return Err(error),
+            };
+            // A verification must report damage even if a restore would lose nothing.
+            let is_verifying = root.is_none();
+            let is_harmless = is_complete && !is_verifying;
+            self.report_damage(writer, &mirror, &damage, is_harmless)?;
             return Ok(mirror);
         }
 
-        Err(Error::Other(format!(
+        Err(self.no_usable_base_error(writer, &damage))
+    }
+
+    fn no_usable_base_error(&self, writer: &Writer, damage: &[String]) -> Error {
+        Error::Other(format!(
             "{}: {}, and backup {} has no earlier complete point. `--list` shows all backups, and \
              `--from ID` selects one",
             self.archive,
             damage.join(", and "),
             writer.id
-        )))
+        ))
     }
 
     /// Returns the bases from which `until` can be restored, with the best one last.
@@ -398,7 +424,7 @@ impl Restore<'_> {
         };
         if let Some(base) = bases.last() {
             let logs = list_log_from(self.archive, &writer.id, base.log_start(), until)?;
-            // The other members of a cluster have what came later.
+            // A cluster member's backup may end earlier, because other members have the later data.
             if covers_time(base, &logs, until) || writer.cluster().is_some() {
                 return Ok(bases);
             }
@@ -423,9 +449,8 @@ impl Restore<'_> {
         let damage = damage.join(", and ");
         let time = format_time(mirror.state.time_ms);
         if damage.is_empty() {
-            if self.until == Until::End
-                && writer.written_ms > writer.time_ms.max(mirror.state.time_ms)
-            {
+            let has_log_without_base = writer.written_ms > writer.time_ms.max(mirror.state.time_ms);
+            if self.until == Until::End && has_log_without_base {
                 (self.on_message)(RestoreMessage::Warning(format!(
                     "the records of backup {} after {time} cannot be restored, because the \
                      upload of their base was not finished",
@@ -452,6 +477,18 @@ impl Restore<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the number of the base that uploaded the object `key`, if that object is a data block.
+fn uploading_base(writer: &Writer, key: &str) -> Option<u64> {
+    let block_name = key.strip_prefix(&block_key(&writer.id, ""))?;
+    let (base_number, _hash) = parse_block_name(block_name)?;
+    Some(base_number)
+}
+
+/// Whether the mirror's log extends without a gap to the point at which `base` was taken.
+fn has_reached_base(mirror: &Mirror, base: &BaseName) -> bool {
+    mirror.base.generation == base.generation && mirror.next_log >= base.first_log
 }
 
 /// Other members, each with the groups that it provides.

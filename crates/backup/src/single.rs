@@ -1,5 +1,5 @@
 //! Uploads the stream of `menzil backup` to an object store. The backup gets a new ID, and consists
-//! of one base (a full copy), which has the number 1. It has no log of later changes.
+//! of one base (a full copy). It has no log of later changes.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -15,6 +15,8 @@ use crate::error::Error;
 use crate::format::{Piece, State};
 use crate::mirror::Progress;
 use crate::names::{BaseName, new_run_id, new_writer_id};
+
+const BASE_NUMBER: u64 = 1;
 
 /// The result of [`upload_stream`].
 pub struct UploadedBackup {
@@ -39,31 +41,15 @@ pub fn upload_stream(
             .fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     };
-    let mut builder = BaseBuilder::new(archive, &id, 1, &report);
+    let mut builder = BaseBuilder::new(archive, &id, BASE_NUMBER, &report);
     // The stream has the frames of the document collections first, and then the journal.
     let mut add = |frame: &[u8]| builder.add_frame(frame).map_err(io::Error::other);
     let mut journal =
         parts::read_frames(stream, &mut add).map_err(|error| stream_error(error.into()))?;
-    let mut mark = TailPosition::default();
-
-    loop {
-        let chunk = Chunk::read(&mut journal).map_err(stream_error)?;
-        mark.advance(&chunk);
-        // A chunk without a name ends the stream.
-        if chunk.name.is_empty() {
-            break;
-        }
-        let start = Piece {
-            file: chunk.name,
-            length: chunk.length,
-            offset: chunk.offset,
-            ..Piece::default()
-        };
-        builder.add(start, &chunk.data)?;
-    }
+    let journal_end = add_journal(&mut builder, &mut journal)?;
 
     let name = BaseName {
-        number: 1,
+        number: BASE_NUMBER,
         generation: 1,
         first_log: 0,
         time_ms,
@@ -71,7 +57,7 @@ pub fn upload_stream(
     };
     let state = State {
         time_ms,
-        mark,
+        mark: journal_end,
         node: node.to_owned(),
         is_single: true,
         is_member,
@@ -83,6 +69,29 @@ pub fn upload_stream(
         id,
         damaged_files: damage,
     })
+}
+
+/// Adds the journal's files to the base, and returns the position at which the journal ends.
+fn add_journal(
+    builder: &mut BaseBuilder<'_>,
+    mut journal: &mut dyn Read,
+) -> Result<TailPosition, Error> {
+    let mut position = TailPosition::default();
+    loop {
+        let chunk = Chunk::read(&mut journal).map_err(stream_error)?;
+        position.advance(&chunk);
+        // A chunk without a name ends the stream.
+        if chunk.name.is_empty() {
+            return Ok(position);
+        }
+        let start = Piece {
+            file: chunk.name,
+            length: chunk.length,
+            offset: chunk.offset,
+            ..Piece::default()
+        };
+        builder.add(start, &chunk.data)?;
+    }
 }
 
 /// Converts an error from reading the stream, and explains an early end.

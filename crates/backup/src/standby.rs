@@ -34,16 +34,18 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How often the standby looks for new bases and writers.
 const SURVEY_EVERY: Duration = Duration::from_secs(5);
 /// How long a promotion waits for a store that does not answer.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a promotion waits for objects that are known to exist.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a waiting promotion checks these timeouts.
+const CHECK_PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// A backup that is newer than this probably has a server that still runs.
 const RECENT_MS: u64 = 3000;
 
 pub struct Standby {
     archive: Archive,
     target: TargetDirectory,
-    /// The setting `standby_from`.
+    /// The ID of the backup to follow, from the setting `standby_from`.
     from: Option<String>,
     /// Whether the standby has the address that a cluster's first member needs.
     has_cluster_address: bool,
@@ -66,7 +68,7 @@ pub struct StandbyStatus {
 
 /// The state that the thread in [`Standby::follow`] shares with promotions and status requests.
 struct Shared {
-    stored: Stored,
+    stored: StoredState,
     /// When the last successful round began.
     up_to_date_at: Instant,
     error: Option<String>,
@@ -77,9 +79,38 @@ struct Shared {
     is_stopped: bool,
 }
 
+impl Shared {
+    fn record_success(&mut self, round_began: Instant) {
+        if self.error.take().is_some() {
+            log::info("the standby is following the backup", &[]);
+        }
+        self.up_to_date_at = round_began;
+    }
+
+    fn report_failure(&mut self, reason: String) {
+        if self.error.as_ref() != Some(&reason) {
+            log::warn("the standby cannot follow the backup", &[("why", &reason)]);
+        }
+        self.error = Some(reason);
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Round {
+    LogOnly,
+    WithSurvey,
+    BeforePromotion,
+}
+
+impl Round {
+    fn includes_survey(self) -> bool {
+        matches!(self, Self::WithSurvey | Self::BeforePromotion)
+    }
+}
+
 /// The state that survives a restart, in the file `mirrors`.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Stored {
+struct StoredState {
     url: String,
     /// The ID of the cluster or single server whose backup is followed.
     source: String,
@@ -100,10 +131,11 @@ impl Standby {
     ) -> Result<Self, Error> {
         let target = TargetDirectory::acquire(data_dir, STANDBY_MARKER)?;
         let json = fs::read(stored_path(&target)).unwrap_or_default();
-        let stored: Stored = serde_json::from_slice(&json).unwrap_or_default();
+        let stored: StoredState = serde_json::from_slice(&json).unwrap_or_default();
         let is_named =
             from.is_empty() || from == stored.source || stored.mirrors.contains_key(from);
-        if !stored.mirrors.is_empty() && (stored.url != archive.to_string() || !is_named) {
+        let is_same_backup = stored.url == archive.to_string() && is_named;
+        if !stored.mirrors.is_empty() && !is_same_backup {
             return Err(Error::with_path(data_dir)(format!(
                 "it has a copy of backup {} in {}: to follow another one, use an empty directory",
                 stored.source, stored.url
@@ -151,37 +183,35 @@ impl Standby {
             let began = Instant::now();
             let mut stored = shared.stored.clone();
             let is_promoting = request > shared.completed_round;
-            let includes_survey = is_promoting
-                || shared.error.is_some()
-                || surveyed_at.is_none_or(|at| at.elapsed() >= SURVEY_EVERY);
+            let is_survey_due = || surveyed_at.is_none_or(|at| at.elapsed() >= SURVEY_EVERY);
+            let round = if is_promoting {
+                Round::BeforePromotion
+            } else if shared.error.is_some() || is_survey_due() {
+                Round::WithSurvey
+            } else {
+                Round::LogOnly
+            };
             drop(shared);
 
-            if includes_survey {
+            if round.includes_survey() {
                 surveyed_at = Some(began);
             }
-            let round = self.round(&mut stored, includes_survey, is_promoting);
+            let result = self.run_round(&mut stored, round);
             // A failed round leaves downloads unfinished. They are removed from the total, so that
             // `catch_up` does not treat them as still running.
             self.progress.total_bytes.store(
                 self.progress.downloaded_bytes.load(Ordering::Relaxed),
                 Ordering::Relaxed,
             );
+
+            // A promotion freezes the files, which makes a round fail. That needs no warning.
             let is_frozen = *self.progress.is_frozen.read();
             shared = self.shared.lock();
-            let error = round.err().map(|error| error.to_string());
-            match &error {
-                Some(reason) if shared.error != error && !is_frozen => {
-                    log::warn("the standby cannot follow the backup", &[("why", reason)]);
-                }
-                Some(_) => {}
-                None => {
-                    if shared.error.is_some() {
-                        log::info("the standby is following the backup", &[]);
-                    }
-                    shared.up_to_date_at = began;
-                }
+            match result {
+                Ok(()) => shared.record_success(began),
+                Err(error) if is_frozen => shared.error = Some(error.to_string()),
+                Err(error) => shared.report_failure(error.to_string()),
             }
-            shared.error = error;
             shared.completed_round = request;
             self.changed.notify_all();
             if shared.requested_round == request && !shared.is_stopped {
@@ -226,14 +256,15 @@ impl Standby {
         let mut shared = self.shared.lock();
         shared.requested_round += 1;
         self.changed.notify_all();
-        let mut answers = self.archive.completed_reads();
+        let mut completed_reads = self.archive.completed_reads();
         let mut last_progress_at = Instant::now();
         while shared.completed_round < shared.requested_round {
-            self.changed.wait_for(&mut shared, TIMEOUT / 20);
-            let answers_now = self.archive.completed_reads();
-            let has_answered = answers_now != answers;
-            answers = answers_now;
-            // Time spent on the standby's own disk must not make it give up the newest objects.
+            self.changed.wait_for(&mut shared, CHECK_PROGRESS_EVERY);
+            let completed_reads_now = self.archive.completed_reads();
+            let has_answered = completed_reads_now != completed_reads;
+            completed_reads = completed_reads_now;
+            // The timeout runs only while a request to the store is pending, so that a slow local
+            // disk does not cause the newest objects to be skipped.
             if has_answered || !self.archive.is_reading() {
                 last_progress_at = Instant::now();
             }
@@ -246,7 +277,7 @@ impl Standby {
             let timeout = if is_downloading {
                 DOWNLOAD_TIMEOUT
             } else {
-                TIMEOUT
+                ANSWER_TIMEOUT
             };
             if last_progress_at.elapsed() > timeout {
                 return Some(format!("{} does not answer", self.archive));
@@ -256,9 +287,10 @@ impl Standby {
     }
 
     /// Checks that the standby can be promoted.
-    fn check_ready(&self, stored: &Stored) -> Result<(), Error> {
-        // A server that was restored, repaired or promoted continues in a new backup. Only a person
-        // can tell it from another server.
+    fn check_ready(&self, stored: &StoredState) -> Result<(), Error> {
+        // A server that was restored, repaired or promoted continues in a new backup. The standby
+        // cannot distinguish that from the backup of an unrelated server, so the operator must
+        // decide.
         if let Some(newer) = &stored.newer
             && self.from.is_none()
         {
@@ -284,7 +316,7 @@ impl Standby {
 
     fn install(
         &self,
-        stored: &Stored,
+        stored: &StoredState,
         prepare: PrepareMemberFn<'_>,
     ) -> Result<RestoreOutcome, Error> {
         let mirrors: Vec<&Mirror> = stored.mirrors.values().collect();
@@ -293,57 +325,50 @@ impl Standby {
             .filter_map(|mirror| mirror.state.cluster.as_ref());
         let plan = plan(&states.collect::<Vec<_>>(), None);
         let mirror = |at: usize| mirrors.get(at).copied().ok_or(Error::PointNotCovered);
-        let mut assembly = StagedRestore::new(&self.target, mirror(plan.primary)?, Until::End)?;
+        let mut staged = StagedRestore::new(&self.target, mirror(plan.primary)?, Until::End)?;
         for (at, groups) in &plan.imports {
-            assembly.import_replicas(mirror(*at)?, Until::End, groups)?;
+            staged.import_replicas(mirror(*at)?, Until::End, groups)?;
         }
         for name in &plan.missing_vhosts {
-            assembly.outcome.warnings.push(format!(
+            staged.outcome.warnings.push(format!(
                 "no member's backup has virtual host {name:?}, which starts empty"
             ));
         }
-        File::create(assembly.directory.join(PROMOTION_FILE))
-            .map_err(Error::with_path(&assembly.directory))?;
-        assembly.install(prepare)
+        File::create(staged.directory.join(PROMOTION_FILE))
+            .map_err(Error::with_path(&staged.directory))?;
+        staged.install(prepare)
     }
 
-    /// Updates all mirrors, even if some fail, and returns the first error. With `includes_survey`,
+    /// Updates all mirrors, even if some fail, and returns the first error. In a survey,
     /// it also looks for new bases and writers.
-    fn round(
-        &self,
-        stored: &mut Stored,
-        includes_survey: bool,
-        is_promoting: bool,
-    ) -> Result<(), Error> {
+    fn run_round(&self, stored: &mut StoredState, round: Round) -> Result<(), Error> {
         let mut outcomes = Vec::new();
         for mirror in stored.mirrors.clone().into_values() {
-            outcomes.push(self.update(stored, mirror, includes_survey, is_promoting));
+            outcomes.push(self.update_mirror(stored, mirror, round));
         }
-        if includes_survey {
+        if round.includes_survey() {
             outcomes.push(self.add_writers(stored));
         }
         outcomes.push(self.check_ready(stored));
         outcomes.into_iter().collect()
     }
 
-    /// Downloads a mirror's new log objects. With `includes_survey`, it also moves to a newer
-    /// base.
-    fn update(
+    /// Downloads a mirror's new log objects. In a survey, it also moves to a newer base.
+    fn update_mirror(
         &self,
-        stored: &mut Stored,
+        stored: &mut StoredState,
         mut mirror: Mirror,
-        includes_survey: bool,
-        is_promoting: bool,
+        round: Round,
     ) -> Result<(), Error> {
-        let before = mirror.next_log;
-        let followed = self.follow_log(&mut mirror);
-        if mirror.next_log > before {
-            self.store(stored, mirror.clone())?;
+        let previous_next_log = mirror.next_log;
+        let log_result = self.follow_log(&mut mirror);
+        if mirror.next_log > previous_next_log {
+            self.save_mirror(stored, mirror.clone())?;
         }
         // A newer base can replace a damaged log, but does not help if the store or disk has
         // failed.
-        if !includes_survey || matches!(followed, Err(Error::Other(_))) {
-            return followed;
+        if !round.includes_survey() || matches!(log_result, Err(Error::Other(_))) {
+            return log_result;
         }
 
         let Some(base) = self
@@ -351,13 +376,14 @@ impl Standby {
             .list_bases(&mirror.id, Some(&mirror.base))?
             .pop()
         else {
-            return followed.and_then(|()| self.check_generation(&mirror));
+            return log_result.and_then(|()| self.check_generation(&mirror));
         };
         // A newer base would shorten the server's start by less than its download takes. A
         // promotion therefore skips it if the mirror already has the same data.
-        let has_all =
+        let has_data_of_base =
             base.generation == mirror.base.generation && base.first_log <= mirror.next_log;
-        if is_promoting && has_all && followed.is_ok() {
+        let can_skip_base = has_data_of_base && log_result.is_ok();
+        if matches!(round, Round::BeforePromotion) && can_skip_base {
             return self.check_generation(&mirror);
         }
         self.start_mirror(stored, &mirror.id, &base, Some(&mirror))
@@ -367,14 +393,14 @@ impl Standby {
     /// cannot pass that gap without a new base.
     fn check_generation(&self, mirror: &Mirror) -> Result<(), Error> {
         let next_generation = LogPosition::generation_start(mirror.base.generation + 1);
-        let mut has_break = false;
+        let mut has_gap = false;
         self.archive
             .for_each_log(&mirror.id, next_generation, &mut |_, _| {
-                has_break = true;
+                has_gap = true;
                 // One object is enough, so the listing stops here.
                 false
             })?;
-        if has_break {
+        if has_gap {
             return Err(Error::Other(format!(
                 "backup {} needs a new base, whose upload is not finished",
                 mirror.id
@@ -386,27 +412,27 @@ impl Standby {
     /// Downloads a base with its log. The new mirror replaces `previous` only if it has caught up.
     fn start_mirror(
         &self,
-        stored: &mut Stored,
+        stored: &mut StoredState,
         id: &str,
         base: &BaseName,
         previous: Option<&Mirror>,
     ) -> Result<(), Error> {
         let manifest = self.archive.get_manifest(id, base)?;
         let mut mirror = self.download().fetch_base(id, base, &manifest, previous)?;
-        let followed = self.follow_log(&mut mirror);
-        if previous
-            .is_none_or(|previous| previous.state.mark.last_batch <= mirror.state.mark.last_batch)
-        {
-            self.store(stored, mirror)?;
+        let log_result = self.follow_log(&mut mirror);
+        let has_caught_up = previous
+            .is_none_or(|previous| previous.state.mark.last_batch <= mirror.state.mark.last_batch);
+        if has_caught_up {
+            self.save_mirror(stored, mirror)?;
         }
-        let kept: Vec<_> = stored
+        let directories_in_use: Vec<_> = stored
             .mirrors
             .values()
             .map(|mirror| mirror.directory(&self.target.download_dir))
             .collect();
         self.progress
-            .modify_files(|| self.target.clear_downloads(&kept))?;
-        followed
+            .modify_files(|| self.target.clear_downloads(&directories_in_use))?;
+        log_result
     }
 
     fn follow_log(&self, mirror: &mut Mirror) -> Result<(), Error> {
@@ -422,30 +448,20 @@ impl Standby {
 
     /// Starts mirrors for the writers that have none yet. It chooses the backup to follow if there
     /// is no mirror, and otherwise adds the new members of that backup's cluster.
-    fn add_writers(&self, stored: &mut Stored) -> Result<(), Error> {
+    fn add_writers(&self, stored: &mut StoredState) -> Result<(), Error> {
         let mut ids = self.archive.list_writer_ids()?;
         ids.retain(|id| !stored.mirrors.contains_key(id) && !stored.ignored.contains(id));
         let mut writers = read_writers(&self.archive, &ids)?;
-        writers.retain(|writer| writer.time_ms > 0);
+        writers.retain(Writer::has_uploaded_base);
         if stored.mirrors.is_empty() {
-            stored.source = self.choose(&writers)?;
+            stored.source = self.choose_backup(&writers)?;
             stored.url = self.archive.to_string();
         }
 
         let (followed_writers, others): (Vec<_>, Vec<_>) = writers
             .iter()
             .partition(|writer| writer.source_id() == stored.source);
-        let states: Vec<_> = stored
-            .mirrors
-            .values()
-            .filter_map(|mirror| mirror.state.cluster.as_ref())
-            .chain(
-                followed_writers
-                    .iter()
-                    .filter_map(|writer| writer.cluster()),
-            )
-            .collect();
-        let members = newest_catalog(&states).map(|state| state.members.clone());
+        let members = current_members(stored, &followed_writers);
         let newer = self.classify_others(stored, &others);
 
         let mut outcomes = Vec::new();
@@ -479,7 +495,7 @@ impl Standby {
 
     /// Examines the writers of other servers, and records in `stored.ignored` those that need not
     /// be read again. Returns the ID of the first remaining writer that is ahead of the mirrors.
-    fn classify_others(&self, stored: &mut Stored, others: &[&Writer]) -> Option<String> {
+    fn classify_others(&self, stored: &mut StoredState, others: &[&Writer]) -> Option<String> {
         let ignores_all = stored.mirrors.is_empty() || self.from.is_some();
         let mirrored_ms = stored
             .mirrors
@@ -488,20 +504,22 @@ impl Standby {
             .max();
         let mut newer = None;
         for writer in others {
-            // An unreadable writer is read again later, because it may be a member of the cluster.
+            let is_ahead = Some(writer.time_ms) > mirrored_ms;
+            // A one-time backup (`is_single`) never continues, so it is always ignored. An
+            // unreadable writer is read again later, because it may be a member of the cluster.
             if let Ok(state) = &writer.state
                 && (ignores_all || state.is_single)
             {
                 stored.ignored.insert(writer.id.clone());
-            } else if !ignores_all && newer.is_none() && Some(writer.time_ms) > mirrored_ms {
-                newer = Some(writer.id.clone());
+            } else if !ignores_all && is_ahead {
+                newer.get_or_insert_with(|| writer.id.clone());
             }
         }
         newer
     }
 
     /// Chooses the backup to follow, and returns the ID of its cluster or writer.
-    fn choose(&self, writers: &[Writer]) -> Result<String, Error> {
+    fn choose_backup(&self, writers: &[Writer]) -> Result<String, Error> {
         let is_wanted = |writer: &&Writer| match &self.from {
             Some(id) => *id == writer.id || id == writer.source_id(),
             None => !writer.state.as_ref().is_ok_and(|state| state.is_single),
@@ -524,7 +542,7 @@ impl Standby {
     }
 
     /// Adds or replaces a mirror, first in the file and then in memory.
-    fn store(&self, stored: &mut Stored, mirror: Mirror) -> Result<(), Error> {
+    fn save_mirror(&self, stored: &mut StoredState, mirror: Mirror) -> Result<(), Error> {
         let mut next = stored.clone();
         next.mirrors.insert(mirror.id.clone(), mirror);
         self.progress.modify_files(|| {
@@ -542,6 +560,18 @@ impl Standby {
             progress: &self.progress,
         }
     }
+}
+
+/// Returns the cluster's members according to the newest member list in the backups, or `None` for
+/// a single server.
+fn current_members(stored: &StoredState, writers: &[&Writer]) -> Option<BTreeSet<u64>> {
+    let mirror_states = stored
+        .mirrors
+        .values()
+        .filter_map(|mirror| mirror.state.cluster.as_ref());
+    let writer_states = writers.iter().filter_map(|writer| writer.cluster());
+    let states: Vec<_> = mirror_states.chain(writer_states).collect();
+    newest_catalog(&states).map(|state| state.members.clone())
 }
 
 fn stored_path(target: &TargetDirectory) -> PathBuf {

@@ -1,4 +1,4 @@
-//! The state of a server's continuous backup, for metrics, health checks and findings.
+//! The state of a server's continuous backup, for metrics, health checks and diagnostics.
 
 use std::sync::Weak;
 
@@ -41,6 +41,7 @@ impl Status {
     /// The age of the oldest record that is not in the store; 0 if there is none.
     pub fn lag_seconds(&self) -> f64 {
         let since = self.behind_since_ms;
+        // The lag is at least 1 ms while the backup is behind, because 0 means that it is not.
         let lag_ms = since.map_or(0, |since| system_ms().saturating_sub(since).max(1));
         std::time::Duration::from_millis(lag_ms).as_secs_f64()
     }
@@ -63,22 +64,24 @@ pub(crate) struct UploadPosition {
     pub(crate) time_ms: u64,
 }
 
+impl UploadPosition {
+    fn is_behind_journal(&self) -> bool {
+        self.node
+            .upgrade()
+            .is_some_and(|node| node.journal.last_batch() > self.batch)
+    }
+}
+
 impl Monitor {
     /// Returns the current status, or `None` if `backup_url` is not set.
     pub fn status(&self) -> Option<Status> {
         // A commit starts the lag at once, although the uploader notices it only later.
         let uploaded = self.uploaded.lock().clone();
         let mut status = self.status.lock().clone()?;
-        if let Some(UploadPosition {
-            node,
-            batch,
-            time_ms,
-        }) = uploaded
-            && node
-                .upgrade()
-                .is_some_and(|node| node.journal.last_batch() > batch)
+        if let Some(position) = uploaded
+            && position.is_behind_journal()
         {
-            status.behind_since_ms.get_or_insert(time_ms);
+            status.behind_since_ms.get_or_insert(position.time_ms);
         }
         Some(status)
     }

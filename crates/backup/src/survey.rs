@@ -1,8 +1,11 @@
 //! Finds the writers in a store, and the objects that lead to a restore point.
 //!
-//! A *writer* is the backup of one data directory. It has *bases*, which are full copies, and a
-//! *log* of later changes. A *generation* is a part of the log without a gap. A *run* is one server
-//! process, and a *fork* is a position at which two runs have both written a log object.
+//! A *writer* is the backup of one data directory. It has *bases*, which are full copies described
+//! by a *manifest*, and a *log* of later changes. A *generation* is a part of the log without a
+//! gap. A *run* is one server process, and a *fork* is a position at which two runs have both
+//! written a log object.
+
+use std::ops::ControlFlow;
 
 use menzil_journal::backup::Until;
 
@@ -39,7 +42,7 @@ pub(crate) fn read_writers(archive: &Archive, ids: &[String]) -> Result<Vec<Writ
     let read = |id: &String, _: &mut Vec<u8>| Writer::read(archive, id);
     parallel::map_ordered(ids, SURVEY_THREADS, read, |_, writer| {
         writers.push(writer);
-        Ok(true)
+        Ok(ControlFlow::Continue(()))
     })?;
     // Some stores list a directory whose objects have been deleted.
     writers.retain(|writer| writer.time_ms.max(writer.written_ms) > 0);
@@ -56,7 +59,8 @@ pub(crate) fn list_log_from(
 ) -> Result<Logs, Error> {
     let mut logs = Logs::new();
     archive.for_each_log(id, from, &mut |log, bytes| {
-        // Comparing the numbers keeps both objects of a fork at the end, for `without_forks`.
+        // The listing ends only when the object number increases. If the last position is a fork,
+        // `without_forks` needs both of its objects to choose between them.
         let is_reached = |(last, _): &(LogName, u64)| {
             last.number < log.number
                 && restore_point_ms(until).is_some_and(|time| last.time_ms >= time)
@@ -73,13 +77,14 @@ pub(crate) fn list_log_from(
 /// Where two runs have continued one log, keeps the one that wrote last.
 pub(crate) fn without_forks(mut logs: Logs) -> Logs {
     while let Some((first, second)) = first_fork(&logs) {
-        let loser = if end_of_run(&logs, first.run) > end_of_run(&logs, second.run) {
+        let abandoned = if end_of_run(&logs, first.run) > end_of_run(&logs, second.run) {
             second
         } else {
             first
         };
-        let is_lost = |log: &LogName| log.run == loser.run && log.position() >= loser.position();
-        logs.retain(|(log, _)| !is_lost(log));
+        let is_abandoned =
+            |log: &LogName| log.run == abandoned.run && log.position() >= abandoned.position();
+        logs.retain(|(log, _)| !is_abandoned(log));
     }
     logs
 }
@@ -134,7 +139,8 @@ impl Writer {
 
         let logs = without_forks(logs);
         let state = match last_state(archive, id, &bases, &logs) {
-            // The writer cannot be skipped, because it may be the member with the newest data.
+            // The store has failed. The writer cannot be skipped, because it may be the member with
+            // the newest data.
             Err(error @ Error::Other(_)) => return Err(error),
             state => state,
         };
@@ -158,6 +164,10 @@ impl Writer {
         })
     }
 
+    pub(crate) fn has_uploaded_base(&self) -> bool {
+        self.time_ms > 0
+    }
+
     pub(crate) fn cluster(&self) -> Option<&ClusterState> {
         self.state.as_ref().ok()?.cluster.as_ref()
     }
@@ -174,7 +184,9 @@ impl Writer {
         let cluster = self
             .cluster()
             .map(|cluster| format!(" in cluster {}", cluster.id));
-        let end = (self.time_ms > 0).then(|| format!(", until {}", format_time(self.time_ms)));
+        let end = self
+            .has_uploaded_base()
+            .then(|| format!(", until {}", format_time(self.time_ms)));
         let details: String = [node, cluster, end].into_iter().flatten().collect();
         format!("backup {}{details}", self.id)
     }
@@ -192,28 +204,36 @@ impl Writer {
                 self.bases.iter().take_while(is_earlier).count()
             }
             Until::Position(position) | Until::Before(position) => {
-                let mut failure = None;
-                let count =
-                    self.bases
-                        .partition_point(|base| match archive.get_manifest(&self.id, base) {
-                            Ok(manifest) => {
-                                manifest.state.mark.last_indexes.get(&position.shard.0)
-                                    < Some(&position.index)
-                            }
-                            // An earlier base can replace a damaged one.
-                            Err(error) => {
-                                failure = Some(error);
-                                false
-                            }
-                        });
-                if let Some(error @ (Error::Other(_) | Error::Unreadable(_))) = failure {
-                    return Err(error);
-                }
+                let count = self.count_bases_before(archive, position.shard.0, position.index)?;
                 // The first base is always a candidate, because it may contain the record itself.
                 count.max(1)
             }
         };
         Ok(self.bases.get(..count).unwrap_or_default())
+    }
+
+    /// Counts the bases that end before the journal record with this shard number and index.
+    fn count_bases_before(
+        &self,
+        archive: &Archive,
+        shard: u32,
+        index: u64,
+    ) -> Result<usize, Error> {
+        let mut failure = None;
+        let ends_before = |base: &BaseName| match archive.get_manifest(&self.id, base) {
+            Ok(manifest) => manifest.state.ends_before(shard, index),
+            // The search continues among the earlier bases, which can replace a damaged one.
+            Err(error) => {
+                failure = Some(error);
+                false
+            }
+        };
+        let count = self.bases.partition_point(ends_before);
+
+        if let Some(error @ (Error::Other(_) | Error::Unreadable(_))) = failure {
+            return Err(error);
+        }
+        Ok(count)
     }
 
     /// Returns the writer's cluster state at `until`, and whether the backup reaches that time. The

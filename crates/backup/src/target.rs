@@ -1,8 +1,10 @@
 //! The data directory that a restore or a standby fills.
 //!
-//! Everything is prepared in a subdirectory. The *marker* is a file with the name of a backup's
-//! manifest ([`MANIFEST`]). Invariant: the marker keeps servers from starting until the files are
-//! in place, and only a directory with that marker is ever cleared.
+//! A *standby* downloads a backup continuously, until a *promotion* makes it a normal server.
+//!
+//! The files are prepared in a subdirectory and then moved into place. Until then, a *marker* file
+//! keeps servers from starting: it has the name [`MANIFEST`], so a server takes the directory for a
+//! backup and refuses it. Invariant: only a directory with the marker is ever cleared.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -21,7 +23,7 @@ pub(crate) const RESTORE_MARKER: &str = "unfinished restore\n";
 pub(crate) const STANDBY_MARKER: &str = "standby\n";
 /// The name of the file that records a promotion.
 pub(crate) const PROMOTION_FILE: &str = "standby-promoted";
-const WORK: &str = ".restore";
+const DOWNLOAD_DIR: &str = ".restore";
 const LOCK: &str = "lock";
 
 pub(crate) struct TargetDirectory {
@@ -35,6 +37,7 @@ pub(crate) struct TargetDirectory {
 pub fn needs_restore(data_dir: &Path) -> bool {
     match fs::read(data_dir.join(MANIFEST)) {
         Ok(marker) => marker == RESTORE_MARKER.as_bytes(),
+        // Every journal has a file with the name `format`.
         Err(_) => !data_dir.join("format").exists(),
     }
 }
@@ -48,7 +51,7 @@ pub fn is_promoted(data_dir: &Path) -> bool {
 pub fn delete_downloads(data_dir: &Path) {
     if is_promoted(data_dir) {
         // A failure only wastes disk space.
-        let _ = remove_directory(&data_dir.join(WORK));
+        let _ = remove_directory(&data_dir.join(DOWNLOAD_DIR));
     }
 }
 
@@ -56,12 +59,12 @@ impl TargetDirectory {
     /// Locks the directory for this process and writes `marker` into it. The directory must be
     /// empty or already have the same marker.
     pub(crate) fn acquire(path: &Path, marker: &str) -> Result<Self, Error> {
-        check_claimable(path, marker)?;
-        let work = path.join(WORK);
+        check_empty_or_marked(path, marker)?;
+        let download_dir = path.join(DOWNLOAD_DIR);
         // Opening the disk creates the data directory if it is missing.
         let lock = OsDisk::new(path)
-            .and_then(|_| create_directory(&work))
-            .and_then(|()| File::create(work.join(LOCK)))
+            .and_then(|_| create_directory(&download_dir))
+            .and_then(|()| File::create(download_dir.join(LOCK)))
             .map_err(Error::with_path(path))?;
         if lock.try_lock().is_err() {
             return Err(Error::with_path(path)(
@@ -69,23 +72,23 @@ impl TargetDirectory {
             ));
         }
         // Another restore may have finished meanwhile.
-        check_claimable(path, marker)?;
-        let temporary = work.join(MANIFEST);
+        check_empty_or_marked(path, marker)?;
+        let temporary = download_dir.join(MANIFEST);
         write_file(&temporary, &path.join(MANIFEST), marker.as_bytes())
             .map_err(Error::with_path(path))?;
         Ok(Self {
             path: path.to_owned(),
-            download_dir: work,
+            download_dir,
             _lock: lock,
         })
     }
 
-    /// Deletes the downloads, except for the directories in `kept`.
-    pub(crate) fn clear_downloads(&self, kept: &[PathBuf]) -> Result<(), Error> {
+    /// Deletes the downloads, except for the directories in `in_use`.
+    pub(crate) fn clear_downloads(&self, in_use: &[PathBuf]) -> Result<(), Error> {
         let clear = || {
             for entry in fs::read_dir(&self.download_dir)? {
                 let path = entry?.path();
-                if path.is_dir() && !kept.contains(&path) {
+                if path.is_dir() && !in_use.contains(&path) {
                     remove_directory(&path)?;
                 }
             }
@@ -98,7 +101,7 @@ impl TargetDirectory {
     pub(crate) fn install(&self, staged: &Path) -> Result<(), Error> {
         let install = || {
             self.remove_earlier_files()?;
-            for name in names(staged)? {
+            for name in list_file_names(staged)? {
                 fs::rename(staged.join(&name), self.path.join(name))?;
             }
             sync_directory(&self.path)?;
@@ -116,7 +119,7 @@ impl TargetDirectory {
 
     /// Deletes the files that an interrupted installation has left.
     fn remove_earlier_files(&self) -> io::Result<()> {
-        for name in names(&self.path)? {
+        for name in list_file_names(&self.path)? {
             let path = self.path.join(&name);
             match name.as_str() {
                 "cluster" | "collections" => remove_directory(&path)?,
@@ -131,8 +134,8 @@ impl TargetDirectory {
 }
 
 /// Fails unless the directory is empty or has this marker.
-fn check_claimable(path: &Path, marker: &str) -> Result<(), Error> {
-    let Some(name) = first_file(path).map_err(Error::with_path(path))? else {
+fn check_empty_or_marked(path: &Path, marker: &str) -> Result<(), Error> {
+    let Some(name) = find_data_file(path).map_err(Error::with_path(path))? else {
         return Ok(());
     };
     if fs::read(path.join(MANIFEST)).is_ok_and(|contents| contents == marker.as_bytes()) {
@@ -142,20 +145,20 @@ fn check_claimable(path: &Path, marker: &str) -> Result<(), Error> {
 }
 
 /// Returns the name of a file that an empty data directory does not have.
-fn first_file(path: &Path) -> io::Result<Option<String>> {
+fn find_data_file(path: &Path) -> io::Result<Option<String>> {
     let is_data = |name: &String| {
         name != "lost+found"
             && name != LOCK
             && !name.starts_with('.')
             && !name.starts_with("menzil")
     };
-    match names(path) {
+    match list_file_names(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         names => Ok(names?.into_iter().find(is_data)),
     }
 }
 
-fn names(directory: &Path) -> io::Result<Vec<String>> {
+fn list_file_names(directory: &Path) -> io::Result<Vec<String>> {
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
     fs::read_dir(directory)?.map(name).collect()
 }

@@ -22,9 +22,9 @@
 //!   an uploader that falls further behind starts a new generation.
 //! - A generation has no gap, because an object is begun only when the store has the previous one.
 //!   After a restart, the position comes from the store and is checked against the journal.
-//! - A base and its log leave out nothing. This thread pins the base between two uploads, so the
-//!   base has everything before the next log object. The two may overlap, because committed bytes
-//!   never change.
+//! - A base and its log leave out nothing. This thread fixes the contents of a base between two
+//!   uploads of the log, so the base has everything before the next log object. The two may
+//!   overlap, because committed bytes never change.
 //! - An interrupted base is never restored, because its manifest is uploaded last.
 //! - Retention cannot delete a block that a new base reuses, because the two jobs never run at the
 //!   same time, and retention always keeps the newest base.
@@ -59,6 +59,9 @@ use log::LogUploader;
 use reporter::Reporter;
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
+const POLL_WHILE_FINISHING_EVERY: Duration = Duration::from_millis(10);
+/// The limit of the backoff's exponent, which prevents an overflow.
+const PAUSE_DOUBLINGS_MAX: u32 = 8;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The maximum bytes that the journal retains for the upload of the log. Beyond that, a new base is
 /// quicker to upload.
@@ -103,23 +106,23 @@ impl Uploader<'_> {
         let mut tail = self.node.journal.tail();
         let member = self.node.cluster.as_ref().map(Cluster::local_id);
         // The stored backup ID is valid only for the same encryption key and cluster member.
-        let owner = format!(
+        let key_and_member = format!(
             "{}-{}",
             self.archive.envelope.fingerprint(),
             member.unwrap_or(0)
         );
-        let identity = Identity::load(&self.node.settings.data_dir, &owner);
+        let identity = Identity::load(&self.node.settings.data_dir, &key_and_member);
         let mut reporter = Reporter::new(self, identity);
         let run = new_run_id();
         for failures in 0.. {
             let is_last_attempt = self.is_stopping();
             tail.set_retained_bytes_max(self.log_pin_bytes_max());
-            let followed = resume::resume_upload(self, &mut tail, &mut reporter, run)
+            let result = resume::resume_upload(self, &mut tail, &mut reporter, run)
                 .and_then(|(log, jobs)| self.follow(log, jobs, &mut tail, &mut reporter));
-            match followed {
+            match result {
                 Ok(()) => break,
-                // The log cannot continue from its position. The next call of `connect` decides
-                // whether a new generation or a new backup begins.
+                // The log cannot continue from its position. The next call of `resume_upload`
+                // decides whether a new generation or a new backup begins.
                 Err(Error::CannotResume) if !is_last_attempt => thread::sleep(POLL_EVERY),
                 Err(error) => {
                     reporter.record_log_error(&error);
@@ -146,29 +149,29 @@ impl Uploader<'_> {
         let is_cancelled = AtomicBool::new(false);
         thread::scope(|scope| {
             let mut job_thread = JobThread::new(scope, &is_cancelled);
-            let mut is_committed = false;
+            let mut is_finishing = false;
             let mut follow = || loop {
-                if self.is_stopping() && !is_committed {
-                    is_committed = true;
+                if self.is_stopping() && !is_finishing {
+                    is_finishing = true;
                     commit_all(self.node);
                 }
-                let is_current = log.advance(tail, reporter, &mut jobs, is_committed)?;
+                let is_caught_up = log.advance(tail, reporter, &mut jobs, is_finishing)?;
                 jobs.advance(self, &mut job_thread, &log, reporter)?;
-                if is_committed && is_current && jobs.can_stop() {
+                if is_finishing && is_caught_up && jobs.can_stop() {
                     return Ok(());
                 }
-                if is_current || !log.is_due(tail) {
-                    thread::sleep(if is_committed {
-                        POLL_EVERY / 10
+                if is_caught_up || !log.is_due(tail) {
+                    thread::sleep(if is_finishing {
+                        POLL_WHILE_FINISHING_EVERY
                     } else {
                         POLL_EVERY
                     });
                 }
             };
-            let followed = follow();
+            let result = follow();
             // The scope waits for the job's thread, so a running job is told to stop.
             is_cancelled.store(true, Ordering::Relaxed);
-            followed
+            result
         })
     }
 
@@ -177,11 +180,11 @@ impl Uploader<'_> {
     }
 
     /// Returns how many bytes one pin may keep in the journal: a quarter of the disk space that is
-    /// left before the alarm.
+    /// left before the disk alarm.
     fn pin_bytes_max(&self) -> u64 {
-        let reading = self.node.alarms.usage();
-        let free = self.node.journal.free_bytes().unwrap_or(reading.disk_free);
-        free.saturating_sub(reading.disk_free_limit) / 4
+        let usage = self.node.alarms.usage();
+        let free = self.node.journal.free_bytes().unwrap_or(usage.disk_free);
+        free.saturating_sub(usage.disk_free_limit) / 4
     }
 
     /// Returns how many bytes the journal may keep for the log.
@@ -189,9 +192,10 @@ impl Uploader<'_> {
         self.pin_bytes_max().min(LOG_BYTES_MAX)
     }
 
-    /// Waits after a failure, unless the server is finishing.
+    /// Waits after a failure with exponential backoff, unless the server is stopping.
     fn pause(&self, failures: u32) {
-        let until = Instant::now() + (POLL_EVERY * (1 << failures.min(8))).min(PAUSE_MAX);
+        let backoff = POLL_EVERY * 2_u32.pow(failures.min(PAUSE_DOUBLINGS_MAX));
+        let until = Instant::now() + backoff.min(PAUSE_MAX);
         while Instant::now() < until && !self.is_stopping() {
             thread::sleep(POLL_EVERY / 2);
         }
