@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use rustls::{CertificateError, InvalidMessage};
 use serde_json::Value;
 use ureq::http::{HeaderMap, Request, Response, StatusCode, request::Builder};
 use ureq::{Agent, Body};
@@ -351,19 +352,47 @@ impl Client {
         }
         let reason = error.to_string();
         let reason = reason.trim_start_matches("io: ");
-        let fix = if reason.contains("UnknownIssuer") {
-            "; pass the CA certificate with --ca-file"
-        } else if reason.contains("InvalidContentType") {
-            "; this port does not use TLS: try http://, or the port of http_tls"
-        } else if reason.contains("http parse fail") {
-            "; this is not a plain HTTP port: try https://, or the port of http (default 15672)"
-        } else if self.folder.is_some() && reason.contains("Permission denied") {
-            "; run this command as root or as the owner of the data directory"
-        } else if self.folder.is_some() {
-            "; is a server running on this data directory?"
+        let cause = if let ureq::Error::Io(error) = error {
+            Cause::from_io_error(error)
         } else {
-            ""
+            Cause::Other
         };
-        Error::unanswered(format!("cannot reach {place}: {reason}{fix}"))
+        let advice = self.transport_advice(error, cause);
+        Error::unanswered(format!("cannot reach {place}: {reason}{advice}")).with_cause(cause)
     }
+
+    /// Returns the advice to append to the message of a transport failure, or an empty string.
+    fn transport_advice(&self, error: &ureq::Error, cause: Cause) -> &'static str {
+        let uses_control_socket = self.folder.is_some();
+        match tls_error(error) {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                "; pass the CA certificate with --ca-file"
+            }
+            Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+                "; this port does not use TLS: try http://, or the port of http_tls"
+            }
+            _ if is_http_parse_error(error) => {
+                "; this is not a plain HTTP port: try https://, or the port of http (default 15672)"
+            }
+            _ if uses_control_socket && cause == Cause::PermissionDenied => {
+                "; run this command as root or as the owner of the data directory"
+            }
+            _ if uses_control_socket => "; is a server running on this data directory?",
+            _ => "",
+        }
+    }
+}
+
+/// Returns the cause of a failed TLS handshake, which rustls wraps in an I/O error.
+fn tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
+    let ureq::Error::Io(error) = error else {
+        return None;
+    };
+    error.get_ref()?.downcast_ref()
+}
+
+/// Whether the response was not HTTP. ureq does not export the type of its protocol errors, so only
+/// their text distinguishes them.
+fn is_http_parse_error(error: &ureq::Error) -> bool {
+    matches!(error, ureq::Error::Protocol(error) if error.to_string().starts_with("http parse fail"))
 }

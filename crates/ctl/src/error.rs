@@ -1,6 +1,8 @@
 //! The errors of commands. The exit codes are those of rabbitmqctl, which follows `sysexits.h`.
 
-use std::fmt;
+use std::{fmt, io};
+
+use rustix::io::Errno;
 
 /// The exit code of a failed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,17 +36,27 @@ pub struct Error {
     text: String,
 }
 
-/// The refusals that an HTTP status alone does not identify.
+/// The failures that the exit code and the HTTP status alone do not identify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     NoQuorum,
     NoManagementTag,
     /// A 404 that does not say what is missing.
     UnexplainedNotFound,
+    /// The operating system denied access to a socket or file that leads to the server.
+    PermissionDenied,
     Other,
 }
 
 impl Cause {
+    pub(crate) fn from_io_error(error: &io::Error) -> Self {
+        if Errno::from_io_error(error) == Some(Errno::ACCESS) {
+            Self::PermissionDenied
+        } else {
+            Self::Other
+        }
+    }
+
     /// Classifies a response by its status and its fields `error` and `reason`. RabbitMQ and
     /// released servers distinguish these cases only by the reason.
     pub(crate) fn from_response(status: u16, error: Option<&str>, reason: &str) -> Self {
@@ -63,7 +75,7 @@ impl Error {
     /// Whether no server runs, as opposed to one that this user may not reach.
     pub(crate) fn is_server_not_running(&self) -> bool {
         let is_absent = self.exit == Exit::Unavailable && self.status.is_none();
-        is_absent && !self.text.contains("Permission denied")
+        is_absent && self.cause != Cause::PermissionDenied
     }
 
     /// Whether the same request may succeed later. The server may have executed the failed request,
@@ -72,6 +84,11 @@ impl Error {
         self.is_unanswered
             || self.exit == Exit::Timeout
             || matches!(self.status, Some(408 | 502..=504))
+    }
+
+    pub(crate) fn with_cause(mut self, cause: Cause) -> Self {
+        self.cause = cause;
+        self
     }
 
     pub(crate) fn unanswered(text: String) -> Self {

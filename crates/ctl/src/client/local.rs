@@ -8,7 +8,7 @@ use std::sync::{Once, OnceLock};
 
 use super::Client;
 use super::socket::connect;
-use crate::error::{Error, Exit};
+use crate::error::{Cause, Error, Exit};
 use crate::output::print_warning;
 
 pub(super) const CONTROL_SOCKET: &str = "menzil.sock";
@@ -70,15 +70,26 @@ pub(super) fn data_directory_from_env() -> Result<Option<PathBuf>, Error> {
     if env_var("MENZIL_CONFIG").is_some()
         && let Some(read) = SETTINGS_READER.get()
     {
-        let dir = read().map_err(|reason| {
-            Exit::Unavailable.with_message(format!(
-                "MENZIL_CONFIG: {reason}\nCorrect it, or select the server with --url or --data-dir."
-            ))
-        })?;
+        let dir = read().map_err(|reason| settings_error(&reason))?;
         return Ok((dir != default || has_data(&dir)).then_some(dir));
     }
     // The server prefers existing data in the default directory to these variables.
     Ok(mnesia_folder().filter(|dir| has_data(dir) && !has_data(default)))
+}
+
+fn settings_error(reason: &str) -> Error {
+    // A `SettingsReader` reports its failure only as text.
+    let cause = if reason.contains("Permission denied") {
+        Cause::PermissionDenied
+    } else {
+        Cause::Other
+    };
+
+    Exit::Unavailable
+        .with_message(format!(
+            "MENZIL_CONFIG: {reason}\nCorrect it, or select the server with --url or --data-dir."
+        ))
+        .with_cause(cause)
 }
 
 /// Prints once which server the search found, if an environment variable was set but selected none.

@@ -18,7 +18,7 @@ use ureq::unversioned::resolver::DefaultResolver;
 use super::local::{self, CONTROL_SOCKET};
 use super::socket::{UnixConnector, connect};
 use super::{Client, listeners, tls};
-use crate::error::{Error, Exit, NotFoundExt as _};
+use crate::error::{Cause, Error, Exit, NotFoundExt as _};
 use crate::verbs::poll_until;
 
 /// The flags that name a server.
@@ -151,12 +151,15 @@ impl Target {
     /// Searches this machine for a server. It tries the control sockets in the usual data
     /// directories, then the default HTTP port, and then a running `menzil demo`.
     fn find(&self, timeout: Duration) -> Result<Client, Error> {
-        let mut tried = Vec::new();
+        let mut failures = Vec::new();
         for dir in local::default_data_directories() {
             let socket = dir.join(CONTROL_SOCKET);
             match connect(&socket) {
                 Ok(_) => return Ok(client_for_data_dir(&dir, timeout)),
-                Err(error) => tried.push(format!("cannot reach {}: {error}", socket.display())),
+                Err(error) => {
+                    let text = format!("cannot reach {}: {error}", socket.display());
+                    failures.push(Error::unanswered(text).with_cause(Cause::from_io_error(&error)));
+                }
             }
         }
 
@@ -177,19 +180,18 @@ impl Target {
         if let Some(dir) = local::demo_data_directory()? {
             return Ok(client_for_data_dir(&dir, timeout));
         }
-        tried.push(match answer {
-            Ok(_) => format!("{}: the server is not Menzil", client.place),
+        failures.push(match answer {
+            Ok(_) => Exit::Unavailable
+                .with_message(format!("{}: the server is not Menzil", client.place)),
             Err(error) if error.exit == Exit::Denied => {
                 return Err(Exit::Denied.with_message(format!(
-                    "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root or as the directory's owner."
+                    "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root \
+                     or as the directory's owner."
                 )));
             }
-            Err(error) => error.to_string(),
+            Err(error) => error,
         });
-        Err(Exit::Unavailable.with_message(format!(
-            "no server was found\n  {}\nSelect one with --url, or with --data-dir as root or as the directory's owner.",
-            tried.join("\n  ")
-        )))
+        Err(no_server_error(&failures))
     }
 
     fn address(&self) -> String {
@@ -236,6 +238,27 @@ impl Target {
     }
 }
 
+/// Combines the failures of a search. If access was denied anywhere, a server may be running there,
+/// so the result keeps that cause.
+fn no_server_error(failures: &[Error]) -> Error {
+    let is_denied = failures
+        .iter()
+        .any(|error| error.cause == Cause::PermissionDenied);
+    let cause = if is_denied {
+        Cause::PermissionDenied
+    } else {
+        Cause::Other
+    };
+    let reasons: Vec<_> = failures.iter().map(Error::to_string).collect();
+    Exit::Unavailable
+        .with_message(format!(
+            "no server was found\n  {}\nSelect one with --url, or with --data-dir as root or as \
+         the directory's owner.",
+            reasons.join("\n  ")
+        ))
+        .with_cause(cause)
+}
+
 pub(super) fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
@@ -258,7 +281,8 @@ pub fn client_for_data_dir(dir: &Path, timeout: Duration) -> Client {
     }
 }
 
-/// Configures an agent without proxies and redirects, so that only the named server gets the password.
+/// Configures an agent without proxies and redirects, so that only the named server gets the
+/// password.
 fn config(timeout: Duration) -> ConfigBuilder<AgentScope> {
     Agent::config_builder()
         .http_status_as_error(false)
