@@ -1,6 +1,10 @@
-//! Uploads one base, which is a full copy of the node's data. The journal is first *pinned*, so
-//! that it keeps the segments that the base needs. Then the document collections are read, and then
-//! those segments.
+//! Uploads one *base*, which is a full copy of the node's data. A restore starts from a base, and
+//! then replays the *log*, which consists of the changes that were uploaded later.
+//!
+//! The caller first *pins* the journal, so that it keeps the segment files that the base needs.
+//! This module then uploads the journal's checkpoints, the document collections (the database
+//! tables in which messages are stored), and those segments. The data is stored in objects called
+//! *blocks*, and a *manifest* lists the blocks of the base.
 
 use std::cell::RefCell;
 use std::io;
@@ -20,8 +24,9 @@ use crate::names::BaseName;
 
 pub(super) struct BaseUpload<'a> {
     pub(super) uploader: &'a Uploader<'a>,
+    /// The ID of the backup in the object store.
     pub(super) id: String,
-    /// The name of the base. Its time is set when the base is closed.
+    /// The name of the base. Its time is a placeholder, which `run` replaces.
     pub(super) name: BaseName,
     /// The log's state when the base began.
     pub(super) state: State,
@@ -42,7 +47,7 @@ impl BaseUpload<'_> {
     ) -> Result<(BaseName, Manifest), Error> {
         let uploader = self.uploader;
         let archive = self.uploader.archive;
-        let report = |bytes| {
+        let report_progress = |bytes| {
             uploader
                 .monitor
                 .update(|status| status.uploaded_bytes += bytes);
@@ -53,28 +58,13 @@ impl BaseUpload<'_> {
             Ok(())
         };
         base.tail.set_retained_bytes_max(uploader.pin_bytes_max());
-        let mut builder = BaseBuilder::new(archive, &self.id, self.name.number, &report);
+        let mut builder = BaseBuilder::new(archive, &self.id, self.name.number, &report_progress);
         builder.reuse_blocks(&self.previous_blocks()?, self.check_blocks)?;
         while let Some((file, data)) = base.next_checkpoint()? {
             builder.add_file(file, &data)?;
         }
 
-        // `Sender::start` takes a `Fn`, which can change the builder only through a cell.
-        let builder = RefCell::new(builder);
-        let add_frame = |frame: Vec<u8>| {
-            builder
-                .borrow_mut()
-                .add_frame(&frame)
-                .map_err(io::Error::other)
-        };
-        let collections = Sender::start(uploader.ingest, &add_frame)?;
-        let mut builder = builder.into_inner();
-        if self.is_optional && !builder.damaged_files.is_empty() {
-            return Err(Error::Other(format!(
-                "no new base is taken, because {}; the earlier base and the log have the documents",
-                builder.damaged_files.join(", and ")
-            )));
-        }
+        let collections = self.add_collections(&mut builder)?;
 
         let time_ms = system_ms();
         // Closing fixes the end of the base, and returns the ranges of journal files to upload.
@@ -86,7 +76,8 @@ impl BaseUpload<'_> {
             ..self.state.clone()
         };
         for extent in extents {
-            // The limit of the pin depends on the free disk space, which changes during the upload.
+            // How much the pinned journal may retain depends on the free disk space, which changes
+            // during the upload.
             base.tail.set_retained_bytes_max(uploader.pin_bytes_max());
             add_extent(&mut builder, &mut base, &extent)?;
         }
@@ -97,6 +88,28 @@ impl BaseUpload<'_> {
         };
         let manifest = builder.finish(&name, state, observe::vhost_names(uploader.node))?;
         Ok((name, manifest))
+    }
+
+    /// Adds the document collections to the base, and returns the sender that read them.
+    fn add_collections(&self, builder: &mut BaseBuilder<'_>) -> Result<Sender<'_>, Error> {
+        // `Sender::start` takes a `Fn`, which can change the builder only through a cell.
+        let builder = RefCell::new(builder);
+        let add_frame = |frame: Vec<u8>| {
+            builder
+                .borrow_mut()
+                .add_frame(&frame)
+                .map_err(io::Error::other)
+        };
+        let collections = Sender::start(self.uploader.ingest, &add_frame)?;
+
+        let builder = builder.into_inner();
+        if self.is_optional && !builder.damaged_files.is_empty() {
+            return Err(Error::Other(format!(
+                "no new base is taken, because {}; the earlier base and the log have the documents",
+                builder.damaged_files.join(", and ")
+            )));
+        }
+        Ok(collections)
     }
 
     /// Returns the blocks of the previous base, or none if its manifest is damaged.
@@ -130,6 +143,7 @@ fn add_extent(
     Ok(())
 }
 
+/// Describes a byte range of a journal file for a manifest or a log object.
 pub(super) fn piece_from_extent(extent: &Extent<OsFile>, range: &Range<u64>) -> Piece {
     Piece {
         file: extent.name.clone(),

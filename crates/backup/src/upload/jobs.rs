@@ -23,16 +23,22 @@ use crate::retention;
 
 /// A new base is due when the log since the last base reaches this size or this number of objects.
 /// That limits how much a restore has to replay.
-const LOG_BYTES: u64 = 512 << 20;
-const LOG_OBJECTS: u64 = 10_000;
-const AGE_MS_MAX: u64 = 24 * 3600 * 1000;
+const LOG_BYTES_PER_BASE: u64 = 512 << 20;
+const LOG_OBJECTS_PER_BASE: u64 = 10_000;
+/// A new base is also due when the newest one reaches this age, or earlier if that is necessary to
+/// take `BASES_PER_RETENTION_PERIOD` bases.
+const BASE_AGE_MS_MAX: u64 = 24 * 3600 * 1000;
+const BASES_PER_RETENTION_PERIOD: u64 = 4;
+/// A base reuses the unchanged data objects (*blocks*) of the previous base. This is the interval
+/// between checks that the object store still has those blocks.
 const CHECK_BLOCKS_EVERY: Duration = Duration::from_hours(1);
 const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_DOUBLINGS_MAX: u32 = 8;
 const RETRY_MAX: Duration = Duration::from_mins(1);
 const RETRY_WITHOUT_BASE_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Jobs {
-    /// The writer's bases, oldest first.
+    /// The bases of this backup, oldest first.
     bases: Vec<BaseName>,
     generation: u64,
     /// The size of the log since the newest base began.
@@ -50,8 +56,8 @@ pub(super) struct Jobs {
     /// Whether the running base checks that the store still has the blocks that it reuses.
     is_checking_blocks: bool,
     is_retention_due: bool,
-    /// The oldest base when retention last ran to its end.
-    retained: Option<BaseName>,
+    /// The oldest base that the last retention job was told to keep.
+    last_retention_base: Option<BaseName>,
 }
 
 pub(super) enum Outcome {
@@ -91,7 +97,7 @@ impl Jobs {
             blocks_checked_at: None,
             is_checking_blocks: false,
             is_retention_due: false,
-            retained: None,
+            last_retention_base: None,
         }
     }
 
@@ -112,16 +118,18 @@ impl Jobs {
         self.has_base() || self.failures > 0
     }
 
-    /// Records that the log has grown by `bytes` to `objects` objects, which can make jobs due.
-    pub(super) fn record_upload(&mut self, uploader: &Uploader<'_>, objects: u64, bytes: u64) {
+    /// Records that the log has grown by `bytes` to `object_count` objects, which can make jobs
+    /// due.
+    pub(super) fn record_upload(&mut self, uploader: &Uploader<'_>, object_count: u64, bytes: u64) {
         self.log_bytes += bytes;
         let first_log = self.bases.last().map_or(0, |base| base.first_log);
-        let age_ms_max = (retention_ms(uploader) / 4).min(AGE_MS_MAX);
+        let age_ms_max = (retention_ms(uploader) / BASES_PER_RETENTION_PERIOD).min(BASE_AGE_MS_MAX);
         // The threshold grows with the cost of a base, so that expensive bases are taken less
         // often.
-        self.is_base_due |= self.log_bytes >= LOG_BYTES.max(2 * self.reread_bytes)
-            || objects >= first_log + LOG_OBJECTS
-            || system_ms() >= self.base_completed_ms + age_ms_max;
+        let log_bytes_max = LOG_BYTES_PER_BASE.max(2 * self.reread_bytes);
+        let is_log_long =
+            self.log_bytes >= log_bytes_max || object_count >= first_log + LOG_OBJECTS_PER_BASE;
+        self.is_base_due |= is_log_long || system_ms() >= self.base_completed_ms + age_ms_max;
         self.is_retention_due = true;
     }
 
@@ -146,20 +154,12 @@ impl Jobs {
         let id = log.id.clone();
         let is_cancelled = job_thread.is_cancelled;
         let needs_base = !self.has_base() || (self.is_base_due && !uploader.is_stopping());
-        let expired = retention::count_expired_bases(
-            &self.bases,
-            system_ms().saturating_sub(retention_ms(uploader)),
-        );
-        let is_retention_due = std::mem::take(&mut self.is_retention_due);
 
-        if is_retention_due
-            && self.has_base()
-            && let Some(kept) = self.bases.get(expired).copied()
-            && self.retained != Some(kept)
-        {
+        if let Some(oldest_kept) = self.take_due_retention(uploader) {
             job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
-                let deleted = retention::delete_before(uploader.archive, &id, &kept, is_cancelled);
-                Outcome::Retention(kept, deleted)
+                let deleted =
+                    retention::delete_before(uploader.archive, &id, &oldest_kept, is_cancelled);
+                Outcome::Retention(oldest_kept, deleted)
             })?);
         } else if needs_base && Instant::now() >= self.retry_at {
             // The base's segments are reserved in the journal on this thread, between two uploads
@@ -175,6 +175,23 @@ impl Jobs {
             })?);
         }
         Ok(())
+    }
+
+    /// Clears the request for retention. If a retention job has to run, returns the oldest base
+    /// that it must keep.
+    fn take_due_retention(&mut self, uploader: &Uploader<'_>) -> Option<BaseName> {
+        let expired_count = retention::count_expired_bases(
+            &self.bases,
+            system_ms().saturating_sub(retention_ms(uploader)),
+        );
+        let is_retention_due = std::mem::take(&mut self.is_retention_due);
+        if !is_retention_due || !self.has_base() {
+            return None;
+        }
+
+        let oldest_kept = *self.bases.get(expired_count)?;
+        let has_already_run = self.last_retention_base == Some(oldest_kept);
+        (!has_already_run).then_some(oldest_kept)
     }
 
     fn begin_base<'a>(
@@ -229,7 +246,28 @@ impl Jobs {
         } else {
             RETRY_WITHOUT_BASE_MAX
         };
-        (RETRY_MIN * (1 << self.failures.min(8))).min(delay_max)
+        (RETRY_MIN * (1 << self.failures.min(RETRY_DOUBLINGS_MAX))).min(delay_max)
+    }
+
+    fn record_new_base(&mut self, name: BaseName, manifest: &Manifest) {
+        log::debug("backup base uploaded", &[("number", &name.number)]);
+        // A salt identifies a file's contents. Data with the salt 0 has no such identity, so every
+        // base has to read it again.
+        let reread = manifest.pieces().filter(|piece| piece.salt == 0);
+        self.reread_bytes = reread.map(|piece| piece.bytes).sum();
+
+        debug_assert_eq!(
+            name.number,
+            self.bases.last().map_or(1, |previous| previous.number + 1),
+            "no other job changes the bases during an upload"
+        );
+        self.bases.push(name);
+        debug_assert!(self.has_base(), "a new base makes the log restorable");
+        self.base_completed_ms = system_ms();
+        self.failures = 0;
+        self.is_base_due = false;
+        self.is_retention_due = true;
+        self.record_block_check();
     }
 
     fn record_outcome(
@@ -240,22 +278,7 @@ impl Jobs {
     ) {
         match outcome {
             Outcome::Base(Ok((name, manifest))) => {
-                log::debug("backup base uploaded", &[("number", &name.number)]);
-                // Data without a salt, which identifies a file's contents, is read for every base.
-                let reread = manifest.pieces().filter(|piece| piece.salt == 0);
-                self.reread_bytes = reread.map(|piece| piece.bytes).sum();
-                debug_assert_eq!(
-                    name.number,
-                    self.bases.last().map_or(1, |previous| previous.number + 1),
-                    "no other job changes the bases during an upload"
-                );
-                self.bases.push(name);
-                debug_assert!(self.has_base(), "a new base makes the log restorable");
-                self.base_completed_ms = system_ms();
-                self.failures = 0;
-                self.is_base_due = false;
-                self.is_retention_due = true;
-                self.record_block_check();
+                self.record_new_base(name, &manifest);
                 reporter.record_base_result(None);
             }
             Outcome::Base(Err(error)) => {
@@ -263,7 +286,7 @@ impl Jobs {
                 self.failures += 1;
                 reporter.record_base_result(Some(&error));
             }
-            Outcome::Retention(kept, deleted) => {
+            Outcome::Retention(oldest_kept, deleted) => {
                 let error = deleted.err().map(|error| error.to_string());
                 if let Some(reason) = &error {
                     log::warn(
@@ -271,11 +294,11 @@ impl Jobs {
                         &[("why", reason)],
                     );
                 } else {
-                    self.bases.retain(|base| base.number >= kept.number);
+                    self.bases.retain(|base| base.number >= oldest_kept.number);
                 }
                 // This is set after a failure too, so that retention is repeated only when the next
                 // base expires.
-                self.retained = Some(kept);
+                self.last_retention_base = Some(oldest_kept);
                 uploader
                     .monitor
                     .update(|status| status.retention_error = error);

@@ -1,4 +1,6 @@
-//! Uploads the journal's new batches as numbered objects: one a second, or more under load.
+//! Uploads the journal's new batches of records to the object store. Each *round* uploads the new
+//! batches of one segment file as numbered objects. There is one round a second, or more under
+//! load.
 //!
 //! These objects form the *log*, which continues a *base* (a full copy of the data). A *generation*
 //! is a part of the log without a gap. The *tail* is the reader of the journal, and a *mark* is a
@@ -30,29 +32,32 @@ use crate::names::{BaseName, LogName, LogPosition};
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// A round begins early at this size, so that it usually fits into one object.
 const ROUND_BYTES: u64 = 5 << 20;
-/// The store is checked before an upload that follows a pause, and at least this often.
+/// The store is checked for lost objects and for other writers before an upload that follows a
+/// pause, and at least this often.
 const CHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 const OBSERVATIONS_MAX: usize = 16;
 
-/// The uploader of one generation's log. A *round* uploads the new batches of one segment.
+/// The uploader of one generation's log.
 pub(super) struct LogUploader<'a> {
     uploader: &'a Uploader<'a>,
+    /// The ID of the backup in the store.
     pub(super) id: String,
     /// The random number that identifies this process in the keys of its objects.
     pub(super) run: u64,
     /// The generation and number of the next object.
     pub(super) position: LogPosition,
-    /// The state in the last object.
+    /// The mark, the time and the cluster state that the last object records.
     pub(super) state: State,
     /// The name of the last uploaded object of this generation.
-    last: Option<LogName>,
+    last_object: Option<LogName>,
+    /// Reports changes to the document collections, which are stored outside the journal.
     collections: Sender<'a>,
     buffer: Vec<u8>,
     /// When the last round that uploaded something began.
-    uploaded_at: Option<Instant>,
+    last_uploading_round_at: Option<Instant>,
     /// When the last round began.
-    polled_at: Option<Instant>,
+    last_round_at: Option<Instant>,
     /// Whether the last round ended before the end of the journal.
     is_behind: bool,
     /// The position up to which the store was last checked.
@@ -74,7 +79,7 @@ impl<'a> LogUploader<'a> {
         id: String,
         run: u64,
         position: LogPosition,
-        last: Option<LogName>,
+        last_object: Option<LogName>,
         state: State,
     ) -> Self {
         Self {
@@ -83,11 +88,11 @@ impl<'a> LogUploader<'a> {
             run,
             position,
             state,
-            last,
+            last_object,
             collections: Sender::changes_only(uploader.ingest),
             buffer: Vec::new(),
-            uploaded_at: None,
-            polled_at: None,
+            last_uploading_round_at: None,
+            last_round_at: None,
             is_behind: false,
             checked_position: position,
             checked_at: Instant::now(),
@@ -102,28 +107,29 @@ impl<'a> LogUploader<'a> {
     pub(super) fn is_due(&self, tail: &Tail<'_>) -> bool {
         let bytes = tail.bytes_behind();
         bytes >= ROUND_BYTES
-            || (bytes > 0 && (self.is_behind || is_interval_over(self.uploaded_at)))
+            || (bytes > 0 && (self.is_behind || is_interval_over(self.last_uploading_round_at)))
     }
 
-    /// Runs one round if it is due or urgent. Returns whether the store has everything. `is_urgent`
-    /// is set while the server stops.
+    /// Runs one round if it is due or the server is stopping. Returns whether the store has
+    /// everything.
     pub(super) fn advance(
         &mut self,
         tail: &mut Tail<'_>,
         reporter: &mut Reporter<'_>,
         jobs: &mut Jobs,
-        is_urgent: bool,
+        is_stopping: bool,
     ) -> Result<bool, Error> {
         // How much the journal may retain for the backup depends on the current free disk space.
         tail.set_retained_bytes_max(self.uploader.log_pin_bytes_max());
-        let is_poll_due = is_interval_over(self.polled_at) && is_interval_over(self.uploaded_at);
-        if is_urgent || is_poll_due || self.is_due(tail) {
-            self.polled_at = Some(Instant::now());
+        let is_periodic_round_due =
+            is_interval_over(self.last_round_at) && is_interval_over(self.last_uploading_round_at);
+        if is_stopping || is_periodic_round_due || self.is_due(tail) {
+            self.last_round_at = Some(Instant::now());
             self.base = jobs.newest_base();
             let before = self.position;
-            let bytes = self.round(tail, reporter)?;
+            let bytes = self.run_round(tail, reporter)?;
             if self.position != before {
-                self.uploaded_at = self.polled_at;
+                self.last_uploading_round_at = self.last_round_at;
                 jobs.record_upload(self.uploader, self.position.number, bytes);
             }
         }
@@ -134,16 +140,20 @@ impl<'a> LogUploader<'a> {
             return Ok(true);
         }
         if reporter.log_behind_since_ms.is_none() {
-            self.note_lag(tail, reporter)?;
+            self.record_lag_start(tail, reporter)?;
         }
         // Other nodes may keep a follower's journal growing while it stops, so it is enough to have
         // uploaded what existed when the round began.
-        Ok(is_urgent && !self.is_behind)
+        Ok(is_stopping && !self.is_behind)
     }
 
     /// Uploads the new batches of one segment, with whatever else has changed. Returns their size.
-    fn round(&mut self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<u64, Error> {
-        let mut changes = self.collection_changes()?;
+    fn run_round(
+        &mut self,
+        tail: &mut Tail<'_>,
+        reporter: &mut Reporter<'_>,
+    ) -> Result<u64, Error> {
+        let changes = self.collection_changes()?;
         let observed = ReplicaObservation::capture(self.uploader.node);
         let time_ms = system_ms();
         let last_batch = self.uploader.node.journal.last_batch();
@@ -166,8 +176,8 @@ impl<'a> LogUploader<'a> {
             return Ok(0);
         }
 
-        self.note_lag(tail, reporter)?;
-        let mut next = State {
+        self.record_lag_start(tail, reporter)?;
+        let next_state = State {
             time_ms,
             mark,
             node: host::node_name().to_owned(),
@@ -177,20 +187,39 @@ impl<'a> LogUploader<'a> {
         };
 
         let extent = step.map(|step| step.extent);
-        let range = extent.as_ref().map_or(0..0, |extent| extent.range.clone());
+        let bytes = self.upload_extent(extent.as_ref(), changes, next_state, tail, reporter)?;
+
+        reporter.log_behind_since_ms = Some(self.state.time_ms);
+        reporter.update_status();
+        Ok(bytes)
+    }
+
+    /// Uploads `extent`, a range of a segment file, in as many objects as it needs, and returns its
+    /// size. The first object also has the `changes` of the collections. Without an extent, one
+    /// object without journal data is uploaded.
+    fn upload_extent(
+        &mut self,
+        extent: Option<&Extent<OsFile>>,
+        mut changes: Vec<String>,
+        mut next_state: State,
+        tail: &mut Tail<'_>,
+        reporter: &mut Reporter<'_>,
+    ) -> Result<u64, Error> {
+        let range = extent.map_or(0..0, |extent| extent.range.clone());
         let mut start = range.start;
         loop {
             let end = range.end.min(start + DATA_BYTES_MAX as u64);
-            let pieces = self.read(tail, extent.as_ref(), start..end)?;
+            let is_last_object = end == range.end;
+            let pieces = self.fill_buffer(tail, extent, start..end)?;
             // Only the last object of a round carries the new state.
-            if end == range.end {
-                tail.advance(next.mark.clone());
-                // The state is then complete only up to the time of the next batch.
+            if is_last_object {
+                tail.advance(next_state.mark.clone());
+                // If batches remain, the backup is complete only up to the time of the next one.
                 if self.is_behind {
                     let seconds = tail.next_batch_seconds().ok().flatten().unwrap_or_default();
-                    next.time_ms = (u64::from(seconds) * 1000).max(self.state.time_ms);
+                    next_state.time_ms = (u64::from(seconds) * 1000).max(self.state.time_ms);
                 }
-                self.state = next.clone();
+                self.state = next_state.clone();
             }
             let entry = LogEntry {
                 version: VERSION,
@@ -200,14 +229,11 @@ impl<'a> LogUploader<'a> {
                 has_base: self.base.is_some(),
             };
             self.upload(&entry, tail, reporter)?;
-            if end == range.end {
+            if is_last_object {
                 break;
             }
             start = end;
         }
-
-        reporter.log_behind_since_ms = Some(self.state.time_ms);
-        reporter.update_status();
         Ok(range.end - range.start)
     }
 
@@ -225,7 +251,11 @@ impl<'a> LogUploader<'a> {
 
     /// Sets the start of the lag to the time of the first batch that the store lacks. A batch
     /// records only whole seconds, but it cannot be older than the last state.
-    fn note_lag(&self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<(), Error> {
+    fn record_lag_start(
+        &self,
+        tail: &mut Tail<'_>,
+        reporter: &mut Reporter<'_>,
+    ) -> Result<(), Error> {
         let now_ms = system_ms();
         let earliest_ms = self.state.time_ms.max(reporter.caught_up_at_ms);
         let written_ms = |seconds| earliest_ms.max(u64::from(seconds) * 1000);
@@ -235,7 +265,7 @@ impl<'a> LogUploader<'a> {
     }
 
     /// Replaces the buffer's contents with a range of the extent, if there is one.
-    fn read(
+    fn fill_buffer(
         &mut self,
         tail: &mut Tail<'_>,
         extent: Option<&Extent<OsFile>>,
@@ -256,8 +286,7 @@ impl<'a> LogUploader<'a> {
         Ok(vec![piece])
     }
 
-    /// Appends `entry` to the buffer, and uploads it as the next object. A failed request is
-    /// repeated until the server stops or the log cannot continue.
+    /// Appends `entry` to the buffer, and uploads it as the next object.
     fn upload(
         &mut self,
         entry: &LogEntry,
@@ -288,13 +317,37 @@ impl<'a> LogUploader<'a> {
         let length = u32::try_from(json.len()).map_err(std::io::Error::other)?;
         self.buffer.extend_from_slice(&json);
         self.buffer.extend_from_slice(&length.to_be_bytes());
+        self.uploader
+            .archive
+            .envelope
+            .seal(&key, &mut self.buffer)?;
+        self.put_with_retries(&key, tail, reporter)?;
+
+        let bytes = self.buffer.len() as u64;
+        self.uploader
+            .monitor
+            .update(|status| status.uploaded_bytes += bytes);
+        self.last_object = Some(name);
+        self.written_at = Instant::now();
+        self.position.number += 1;
+        reporter.clear_log_error();
+        Ok(())
+    }
+
+    /// Writes the buffer to the store. A failed request is repeated until the server stops or the
+    /// log cannot continue.
+    fn put_with_retries(
+        &mut self,
+        key: &str,
+        tail: &Tail<'_>,
+        reporter: &mut Reporter<'_>,
+    ) -> Result<(), Error> {
         let archive = self.uploader.archive;
-        archive.envelope.seal(&key, &mut self.buffer)?;
         for failures in 0.. {
             let is_last_attempt = self.uploader.is_stopping();
             match self
                 .check_store(reporter)
-                .and_then(|()| archive.put_sealed(&key, &self.buffer))
+                .and_then(|()| archive.put_sealed(key, &self.buffer))
             {
                 Ok(()) => break,
                 Err(error) if is_last_attempt || matches!(error, Error::CannotResume) => {
@@ -305,21 +358,17 @@ impl<'a> LogUploader<'a> {
             tail.set_retained_bytes_max(self.uploader.log_pin_bytes_max());
             self.uploader.pause(failures);
         }
-
-        let bytes = self.buffer.len() as u64;
-        self.uploader
-            .monitor
-            .update(|status| status.uploaded_bytes += bytes);
-        self.last = Some(name);
-        self.written_at = Instant::now();
-        self.position.number += 1;
-        reporter.clear_log_error();
         Ok(())
     }
 
-    /// Fails with [`Error::CannotResume`] if the store has lost objects, or if a snapshot of this data
-    /// directory runs elsewhere and has continued the log.
+    /// Fails with [`Error::CannotResume`] if the store has lost objects, or if a snapshot of this
+    /// data directory runs elsewhere and has continued the log.
     fn check_store(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
+        self.check_base_if_due()?;
+        self.check_log_if_due(reporter)
+    }
+
+    fn check_base_if_due(&mut self) -> Result<(), Error> {
         if let Some(base) = self.base
             && self.base_seen_at.elapsed() >= CHECK_EVERY
         {
@@ -335,24 +384,28 @@ impl<'a> LogUploader<'a> {
             }
             self.base_seen_at = Instant::now();
         }
+        Ok(())
+    }
 
-        let paused = self.written_at.max(self.checked_at).elapsed();
-        if paused < CHECK_AFTER_PAUSE && self.checked_at.elapsed() < CHECK_EVERY {
+    fn check_log_if_due(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
+        let idle_time = self.written_at.max(self.checked_at).elapsed();
+        if idle_time < CHECK_AFTER_PAUSE && self.checked_at.elapsed() < CHECK_EVERY {
             return Ok(());
         }
         let archive = self.uploader.archive;
         let mut has_other_writer = false;
-        let mut has_last = self.last.is_none() && self.position.number == 0;
-        let from = match self.last {
-            Some(last) => self.checked_position.min(last.position()),
+        // A generation without objects has no last object that could be missing.
+        let mut has_last_object = self.last_object.is_none() && self.position.number == 0;
+        let from = match self.last_object {
+            Some(last_object) => self.checked_position.min(last_object.position()),
             None => self.checked_position,
         };
         archive.for_each_log(&self.id, from, &mut |log, _| {
-            has_last |= Some(log) == self.last;
+            has_last_object |= Some(log) == self.last_object;
             has_other_writer |= !reporter.identity.contains_run(log.run);
             true
         })?;
-        if has_other_writer || !has_last {
+        if has_other_writer || !has_last_object {
             return Err(Error::CannotResume);
         }
 
@@ -362,6 +415,6 @@ impl<'a> LogUploader<'a> {
     }
 }
 
-fn is_interval_over(round: Option<Instant>) -> bool {
-    round.is_none_or(|at| at.elapsed() >= ROUND_EVERY)
+fn is_interval_over(started_at: Option<Instant>) -> bool {
+    started_at.is_none_or(|at| at.elapsed() >= ROUND_EVERY)
 }

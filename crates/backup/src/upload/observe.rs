@@ -1,4 +1,9 @@
-//! Reads the node's cluster state and virtual hosts, which objects record besides the journal.
+//! Reads the node's cluster state and virtual host names, which a backup stores with the journal.
+//!
+//! A cluster member has a *replica* of each Raft group to which it belongs, and stores the
+//! replica's entries in one shard of its journal. The backup records the last entry that it has of
+//! each replica. A replica in memory can be ahead of the journal on disk, so an observation is used
+//! only after the backup has reached it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::thread;
@@ -12,6 +17,7 @@ use menzil_node::driver::Node;
 use crate::format::ClusterState;
 
 const SYNC_TIMEOUT: Duration = Duration::from_millis(50);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A member's replicas as they were in memory at one moment.
 pub(super) struct ReplicaObservation {
@@ -58,11 +64,7 @@ impl ReplicaObservation {
             }
         }
 
-        let deadline = Instant::now() + SYNC_TIMEOUT;
-        let is_synced = |last: &Position| node.journal.committed(last.shard) >= last.index;
-        while !last_records.values().all(is_synced) && Instant::now() < deadline {
-            thread::sleep(SYNC_TIMEOUT / 25);
-        }
+        wait_for_sync(node, &last_records);
 
         Some(Self {
             state,
@@ -70,36 +72,45 @@ impl ReplicaObservation {
         })
     }
 
-    /// Returns the cluster state of a backup that ends at `mark`, from observations that are sorted
-    /// oldest first. Each replica ends at the last entry that the backup is known to have. If no
-    /// observation shows such an entry, the replica keeps its end from `before`, the previous
-    /// state.
+    /// Returns the cluster state of a backup that ends at `backup_end`, from observations that are
+    /// sorted oldest first. Each replica ends at the last entry that the backup is known to have.
+    /// If no observation shows such an entry, the replica keeps its end from `previous_state`.
     pub(super) fn cluster_state_at(
         observations: &VecDeque<Self>,
-        mark: &TailPosition,
-        before: Option<&ClusterState>,
+        backup_end: &TailPosition,
+        previous_state: Option<&ClusterState>,
     ) -> Option<ClusterState> {
         let mut state = observations.back()?.state.clone();
         for (group, end) in &mut state.replicas {
-            let covered = observations
+            let backed_up = observations
                 .iter()
                 .rev()
-                .find_map(|observed| observed.covered_end(*group, mark));
-            *end = covered
-                .or_else(|| before?.replicas.get(group))
+                .find_map(|observed| observed.backed_up_end(*group, backup_end));
+            *end = backed_up
+                .or_else(|| previous_state?.replicas.get(group))
                 .copied()
                 .unwrap_or_default();
         }
         Some(state)
     }
 
-    /// Returns the term and index of a replica's last entry, if a backup that ends at `mark` has it.
-    fn covered_end(&self, group: u64, mark: &TailPosition) -> Option<&(u64, u64)> {
+    /// Returns the term and index of a replica's last entry, if a backup that ends at `backup_end`
+    /// has it.
+    fn backed_up_end(&self, group: u64, backup_end: &TailPosition) -> Option<&(u64, u64)> {
         let last = self.last_records.get(&group)?;
-        if *mark.last_indexes.get(&last.shard.0)? < last.index {
+        if *backup_end.last_indexes.get(&last.shard.0)? < last.index {
             return None;
         }
         self.state.replicas.get(&group)
+    }
+}
+
+/// Waits until the records are on disk, but no longer than `SYNC_TIMEOUT`.
+fn wait_for_sync(node: &Node, last_records: &BTreeMap<u64, Position>) {
+    let deadline = Instant::now() + SYNC_TIMEOUT;
+    let is_synced = |last: &Position| node.journal.committed(last.shard) >= last.index;
+    while !last_records.values().all(is_synced) && Instant::now() < deadline {
+        thread::sleep(SYNC_POLL_INTERVAL);
     }
 }
 

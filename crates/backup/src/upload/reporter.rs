@@ -23,12 +23,14 @@ const REPEAT_WARNING_EVERY: Duration = Duration::from_mins(1);
 
 pub(super) struct Reporter<'a> {
     uploader: &'a Uploader<'a>,
+    /// The file in the data directory that keeps the ID and the lag of the backup across restarts.
     pub(super) identity: Identity,
     /// The time of the oldest record that the log lacks.
     pub(super) log_behind_since_ms: Option<u64>,
     /// The time from which records cannot be restored because the log has no base yet.
     pub(super) base_behind_since_ms: Option<u64>,
-    /// The last time at which the log had everything; 0 if it has not since the start.
+    /// The last time at which the log had everything; 0 if the log has not caught up since the
+    /// server started.
     pub(super) caught_up_at_ms: u64,
     log_error: Option<String>,
     base_error: Option<String>,
@@ -37,13 +39,13 @@ pub(super) struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     pub(super) fn new(uploader: &'a Uploader<'a>, identity: Identity) -> Self {
-        let announced_ms = uploader
+        let reported_lag_start_ms = uploader
             .monitor
             .status()
             .and_then(|status| status.behind_since_ms);
         let mut reporter = Self {
             uploader,
-            log_behind_since_ms: identity.behind_since_ms.or(announced_ms),
+            log_behind_since_ms: identity.behind_since_ms.or(reported_lag_start_ms),
             base_behind_since_ms: None,
             caught_up_at_ms: 0,
             identity,
@@ -72,7 +74,7 @@ impl<'a> Reporter<'a> {
     /// Records that the log cannot be uploaded.
     pub(super) fn record_log_error(&mut self, error: &Error) {
         self.log_behind_since_ms.get_or_insert(self.caught_up_at_ms);
-        self.log_error = Some(self.warn(error));
+        self.log_error = Some(self.report_failure(error));
         self.update_status();
     }
 
@@ -85,7 +87,7 @@ impl<'a> Reporter<'a> {
     /// Records that the upload of a base has succeeded, or has failed with `error`.
     pub(super) fn record_base_result(&mut self, error: Option<&Error>) {
         if let Some(error) = error {
-            self.base_error = Some(self.warn(error));
+            self.base_error = Some(self.report_failure(error));
         } else {
             if !self.identity.has_base {
                 self.identity.has_base = true;
@@ -98,9 +100,10 @@ impl<'a> Reporter<'a> {
         self.update_status();
     }
 
-    /// Copies the lag and the error to the status, and stores or clears a lasting lag.
+    /// Copies the lag and the error to the status. The start of the lag is also stored on disk
+    /// while there is an error or the lag exceeds `STORED_LAG_MS`.
     pub(super) fn update_status(&mut self) {
-        let since = self
+        let lag_start_ms = self
             .log_behind_since_ms
             .into_iter()
             .chain(self.base_behind_since_ms)
@@ -112,20 +115,21 @@ impl<'a> Reporter<'a> {
         }
 
         self.uploader.monitor.update(|status| {
-            status.behind_since_ms = since;
+            status.behind_since_ms = lag_start_ms;
             status.error = error.cloned();
         });
-        let lasting = since.filter(|since| error.is_some() || since + STORED_LAG_MS < system_ms());
-        let stored = &mut self.identity.behind_since_ms;
-        if lasting.is_some() != stored.is_some() {
-            *stored = lasting;
+        let start_to_store_ms = lag_start_ms
+            .filter(|lag_start_ms| error.is_some() || lag_start_ms + STORED_LAG_MS < system_ms());
+        let stored_start_ms = &mut self.identity.behind_since_ms;
+        if start_to_store_ms.is_some() != stored_start_ms.is_some() {
+            *stored_start_ms = start_to_store_ms;
             // If this fails, the lag is measured from the next start.
             let _ = self.identity.store();
         }
     }
 
     /// Counts a failure, logs it unless one was logged recently, and returns its text.
-    fn warn(&mut self, error: &Error) -> String {
+    fn report_failure(&mut self, error: &Error) -> String {
         let reason = error.to_string();
         self.uploader.monitor.update(|status| status.failures += 1);
         if self

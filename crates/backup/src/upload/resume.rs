@@ -1,6 +1,6 @@
 //! Finds where the store's copy of this journal ends, and how the backup continues from there.
 //!
-//! A *writer* is the ID under which a data directory uploads, and a *run* is the random number of
+//! Each data directory uploads under its own *backup ID*, and a *run* is the random number of
 //! one server process. A *base* is a full copy of the data, and the *log* holds the later changes.
 //! A *generation* is a part of the log without a gap. The *tail* is the reader of the journal.
 //!
@@ -8,7 +8,7 @@
 //! |---|---|
 //! | A log that the journal continues | Its next object |
 //! | A log whose continuation was reclaimed, or a damaged last object | A new generation and base |
-//! | No base any more, objects of an unknown run, or a log that the journal lacks | A new writer |
+//! | No base any more, objects of an unknown run, or a log that the journal lacks | A new ID |
 
 use menzil_base::clock::system_ms;
 use menzil_base::{host, log};
@@ -24,7 +24,7 @@ use crate::format::State;
 use crate::names::{BaseName, LogPosition};
 use crate::survey::{Logs, without_forks};
 
-/// A writer's newest objects.
+/// A backup's newest objects.
 #[derive(Default)]
 struct NewestObjects {
     bases: Vec<BaseName>,
@@ -39,51 +39,29 @@ pub(super) fn resume_upload<'a>(
     reporter: &mut Reporter<'_>,
     run: u64,
 ) -> Result<(LogUploader<'a>, Jobs), Error> {
-    let mut found = NewestObjects::read(uploader, &reporter.identity.id)?;
-    // A lost backup is replaced under a new ID, which `renew` assigns. Under the old ID, the
-    // objects' numbers would start again, and a standby would never see them.
-    if found.bases.is_empty() && reporter.identity.has_base {
-        let fields: &[log::Field<'_>] = &[("old_backup", &reporter.identity.id)];
-        log::warn(
-            "the store does not have this server's backup: starting a new one",
-            fields,
-        );
-        reporter.identity.assign_new_id();
-        found = NewestObjects::default();
-    }
+    let mut newest = read_or_replace_backup(uploader, reporter)?;
 
-    warn_about_others(uploader, &reporter.identity.id)?;
-    let last_state = found.last_state(uploader, &reporter.identity.id)?;
+    warn_about_other_backups(uploader, &reporter.identity.id)?;
+    let last_state = newest.last_state(uploader, &reporter.identity.id)?;
     // The journal may have reclaimed segments that the previous tail needed.
     *tail = uploader.node.journal.tail();
     tail.set_retained_bytes_max(uploader.log_pin_bytes_max());
 
-    // The backup is this directory's if its last runs are known and the journal has its end.
-    let mut is_ours = found
-        .newest_runs()
-        .into_iter()
-        .all(|run| reporter.identity.contains_run(run));
-    if is_ours && let Some(last_state) = &last_state {
-        is_ours = tail.resume(last_state.mark.clone())?;
-    }
-    if !is_ours {
-        log::warn(
-            "the backup does not match this data directory, which is a copy or was rolled back, or \
-             has a copy that is running: starting a separate backup",
-            &[("old_backup", &reporter.identity.id)],
-        );
-        reporter.identity.assign_new_id();
-        found = NewestObjects::default();
+    let matches_directory = resume_tail(tail, &newest, last_state.as_ref(), reporter)?;
+    if !matches_directory {
+        start_separate_backup(reporter);
+        newest = NewestObjects::default();
     }
 
     // `Overtaken` means that the journal has already reclaimed the data that follows the log.
-    let continues =
-        is_ours && last_state.is_some() && !matches!(tail.next_step(), Err(BackupError::Overtaken));
-    let last_log = found.logs.last().map(|(log, _)| *log);
-    reporter.identity.record_run(run, found.last_run())?;
+    let continues_log = matches_directory
+        && last_state.is_some()
+        && !matches!(tail.next_step(), Err(BackupError::Overtaken));
+    let last_log = newest.logs.last().map(|(log, _)| *log);
+    reporter.identity.record_run(run, newest.last_run())?;
 
-    let next = found.next_position();
-    let (position, state) = if continues && let Some(last_state) = last_state {
+    let next = newest.next_position();
+    let (position, state) = if continues_log && let Some(last_state) = last_state {
         (next, last_state)
     } else {
         // A new generation does not start at the resumed position, so it needs a new tail.
@@ -95,36 +73,88 @@ pub(super) fn resume_upload<'a>(
     };
 
     let id = reporter.identity.id.clone();
-    let since_base = found.logs.iter().map(|(_, bytes)| bytes).sum();
-    let jobs = Jobs::new(found.bases, position.generation, since_base);
-    // Nothing can be restored from this generation before its base exists, which counts as lag.
-    if !jobs.has_base() && reporter.base_behind_since_ms.is_none() {
-        reporter.base_behind_since_ms = reporter
-            .log_behind_since_ms
-            .or(Some(reporter.caught_up_at_ms));
-    }
+    let bytes_since_base = newest.logs.iter().map(|(_, bytes)| bytes).sum();
+    let jobs = Jobs::new(newest.bases, position.generation, bytes_since_base);
+    record_missing_base(&jobs, reporter);
 
-    let fields: &[log::Field<'_>] = &[("url", &uploader.archive.to_string()), ("backup", &id)];
+    let message = if continues_log {
+        "backup resumed"
+    } else {
+        "backup started with a new base"
+    };
     log::info(
-        if continues {
-            "backup resumed"
-        } else {
-            "backup started with a new base"
-        },
-        fields,
+        message,
+        &[("url", &uploader.archive.to_string()), ("backup", &id)],
     );
     uploader.monitor.update(|status| status.id.clone_from(&id));
     reporter.clear_log_error();
-    let last_log = if continues { last_log } else { None };
+    let last_log = if continues_log { last_log } else { None };
     Ok((
         LogUploader::new(uploader, id, run, position, last_log, state),
         jobs,
     ))
 }
 
+/// Lists the backup's newest objects, or starts an empty backup if the store has lost all bases.
+fn read_or_replace_backup(
+    uploader: &Uploader<'_>,
+    reporter: &mut Reporter<'_>,
+) -> Result<NewestObjects, Error> {
+    let mut newest = NewestObjects::read(uploader, &reporter.identity.id)?;
+    // A lost backup is replaced under a new ID. Under the old ID, the objects' numbers would start
+    // again, and a standby server that follows the backup would never see them.
+    if newest.bases.is_empty() && reporter.identity.has_base {
+        let fields: &[log::Field<'_>] = &[("old_backup", &reporter.identity.id)];
+        log::warn(
+            "the store does not have this server's backup: starting a new one",
+            fields,
+        );
+        reporter.identity.assign_new_id();
+        newest = NewestObjects::default();
+    }
+    Ok(newest)
+}
+
+/// Moves `tail` to the end of the log, if that end is known. Returns whether the backup matches
+/// this data directory: its newest objects must come from known runs, and the journal must have its
+/// end.
+fn resume_tail(
+    tail: &mut Tail<'_>,
+    newest: &NewestObjects,
+    last_state: Option<&State>,
+    reporter: &Reporter<'_>,
+) -> Result<bool, Error> {
+    let is_known_run = |run| reporter.identity.contains_run(run);
+    if !newest.newest_runs().into_iter().all(is_known_run) {
+        return Ok(false);
+    }
+    match last_state {
+        Some(state) => Ok(tail.resume(state.mark.clone())?),
+        None => Ok(true),
+    }
+}
+
+fn start_separate_backup(reporter: &mut Reporter<'_>) {
+    log::warn(
+        "the backup does not match this data directory, which is a copy or was rolled back, or \
+             has a copy that is running: starting a separate backup",
+        &[("old_backup", &reporter.identity.id)],
+    );
+    reporter.identity.assign_new_id();
+}
+
+fn record_missing_base(jobs: &Jobs, reporter: &mut Reporter<'_>) {
+    // Nothing can be restored from this generation before its base exists, which counts as lag.
+    if !jobs.has_base() && reporter.base_behind_since_ms.is_none() {
+        reporter.base_behind_since_ms = reporter
+            .log_behind_since_ms
+            .or(Some(reporter.caught_up_at_ms));
+    }
+}
+
 /// Warns if a new, empty server finds other backups in the store. A server that was started before
 /// its restore would otherwise silently become the newest backup.
-fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
+fn warn_about_other_backups(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
     if !uploader
         .monitor
         .status()
@@ -133,12 +163,12 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
         return Ok(());
     }
 
-    let hides_others = uploader
+    let has_other_backups = uploader
         .archive
         .list_writer_ids()?
         .iter()
         .any(|other| other != id);
-    if hides_others {
+    if has_other_backups {
         log::warn(
             "this server starts empty, but backup_url has other backups: to restore one of them, \
              see `menzil restore --list` and name it with --from, because this one is now the newest",
@@ -148,7 +178,7 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
 
     uploader.monitor.update(|status| {
         status.is_new_data_dir = false;
-        status.supersedes_other_backups = hides_others;
+        status.supersedes_other_backups = has_other_backups;
     });
     Ok(())
 }
@@ -264,7 +294,7 @@ impl NewestObjects {
     /// Returns the position that follows all objects.
     fn next_position(&self) -> LogPosition {
         let after_log = self.logs.last().map(|(log, _)| log.position().next());
-        let of_base = self.bases.last().map(BaseName::log_start);
-        after_log.max(of_base).unwrap_or_default()
+        let base_log_start = self.bases.last().map(BaseName::log_start);
+        after_log.max(base_log_start).unwrap_or_default()
     }
 }
