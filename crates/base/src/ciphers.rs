@@ -12,7 +12,8 @@ pub(crate) fn is_supported_cipher(name: &str) -> bool {
         .any(|suite| suite_has_name(suite, name))
 }
 
-/// A provider with the suites that `setting` lists in `wanted`, or all if that is empty.
+/// Returns a provider with the `wanted` suites, or with all suites if that list is empty. `setting`
+/// names the source of the list in an error.
 pub(crate) fn provider_with_suites(
     setting: &str,
     wanted: &[String],

@@ -4,9 +4,9 @@
 //! the system clock set back, this clock continues from its stored value, ahead of the calendar.
 //! In a test it can follow a [`ManualTime`] instead.
 //!
-//! A *round* is one execution of a task's timed work. The task keeps the [`TimerWorkGuard`] guard while it
-//! works, so that a test can wait for the work to end. A test can also *hold* the timers, which
-//! keeps them from firing.
+//! A task keeps a [`TimerWorkGuard`] while it does the work for which a timer has fired, so that a
+//! test can wait for the work to end. A test can also pause the timers, which keeps them from
+//! firing.
 
 mod manual;
 
@@ -86,6 +86,7 @@ impl Clock {
     pub fn uptime_ms(&self) -> u64 {
         match self.manual {
             None => millis(self.started.elapsed()),
+            // The test's time is calendar time, which `advance_to` does not move.
             Some(time) => time.now_ms() - self.to_calendar_ms(self.started_ms),
         }
     }
@@ -114,12 +115,12 @@ impl Clock {
             .unwrap_or_else(|| self.started + NEVER)
     }
 
-    /// Waits until `pause` has passed on this clock.
-    pub async fn sleep(&self, pause: Duration) -> TimerWorkGuard {
+    /// Waits until `duration` has passed on this clock.
+    pub async fn sleep(&self, duration: Duration) -> TimerWorkGuard {
         match self.manual {
-            None => tokio::time::sleep(pause).await,
+            None => tokio::time::sleep(duration).await,
             Some(time) => {
-                time.sleep_until(time.now_ms().saturating_add(millis(pause)))
+                time.sleep_until(time.now_ms().saturating_add(millis(duration)))
                     .await;
             }
         }
@@ -135,16 +136,16 @@ impl Clock {
         self.begin_timer_work()
     }
 
-    /// Begins timed work that is already due. It waits only while a test holds the timers.
+    /// Begins timed work that is already due. It waits only while a test has paused the timers.
     pub async fn begin_due_work(&self) -> TimerWorkGuard {
         if let Some(time) = self.manual {
-            // Time 0 has always passed, so only held timers delay this call.
+            // Time 0 has always passed, so only paused timers delay this call.
             time.sleep_until(0).await;
         }
         self.begin_timer_work()
     }
 
-    /// Begins a round at once, even if a test holds the timers.
+    /// Begins timed work at once, even if a test has paused the timers.
     pub fn begin_timer_work(&self) -> TimerWorkGuard {
         TimerWorkGuard::begin(self.manual)
     }

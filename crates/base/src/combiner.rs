@@ -1,7 +1,7 @@
 //! Flat combining: one thread at a time does a piece of work, and no other thread waits for it.
 //!
-//! Invariant: work requested with [`Combiner::run_or_delegate`] is done after the call, either by the caller
-//! or by the thread that is already working, which checks again before it leaves.
+//! Invariant: work requested with [`Combiner::run_or_delegate`] is done after the call, either by
+//! the caller or by the thread that is already working, which checks again before it leaves.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -24,16 +24,19 @@ impl Combiner {
             return;
         }
 
-        let mut seen = 1;
+        let mut requests_seen = 1;
         for _ in 0..ROUNDS_MAX {
             work();
             // Leave only if no request has arrived since the work began.
-            let released =
-                self.requests
-                    .compare_exchange(seen, 0, Ordering::AcqRel, Ordering::Acquire);
+            let released = self.requests.compare_exchange(
+                requests_seen,
+                0,
+                Ordering::AcqRel,
+                Ordering::Acquire,
+            );
             match released {
                 Ok(_) => return,
-                Err(current) => seen = current,
+                Err(current) => requests_seen = current,
             }
         }
 

@@ -62,7 +62,8 @@ use crate::password::{PasswordHash, ScramKeys};
 /// The valid values of `mqtt_versions`, oldest first.
 pub const MQTT_VERSIONS: [&str; 3] = ["3.1", "3.1.1", "5.0"];
 
-/// An entry of the `users` table. It has full permissions in `virtual_hosts` until others are set.
+/// An entry of the `users` table. The user has full permissions in the virtual hosts of the setting
+/// `virtual_hosts` until other permissions are set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
@@ -84,7 +85,8 @@ pub fn users_to_toml(users: &BTreeMap<String, User>) -> String {
     toml::to_string(&table).unwrap_or_default()
 }
 
-/// The name under which anonymous MQTT clients are listed, unless `mqtt_anonymous_user` gives another.
+/// The name under which anonymous MQTT clients are listed, unless `mqtt_anonymous_user` gives
+/// another.
 pub const ANONYMOUS: &str = "anonymous";
 
 impl Settings {
@@ -96,7 +98,12 @@ impl Settings {
 
     /// The size of the chunks in which a large body is journaled, so that several fit in a segment.
     pub fn chunk_bytes(&self) -> usize {
-        Size(self.segment_bytes.0 / 4).as_usize().min(1 << 20)
+        const CHUNKS_PER_SEGMENT_MIN: u64 = 4;
+        const CHUNK_BYTES_MAX: usize = 1 << 20;
+
+        Size(self.segment_bytes.0 / CHUNKS_PER_SEGMENT_MIN)
+            .as_usize()
+            .min(CHUNK_BYTES_MAX)
     }
 
     /// The mapping between topics and routing keys that the settings select.

@@ -1,12 +1,12 @@
 //! Reads the JSON file of mosquitto's dynamic security plugin.
 //!
-//! A client's rules are tried in this order: its own roles, then the roles of its groups. Groups,
-//! roles and the rules of a role each go by descending priority.
+//! The file defines *clients*, which are user accounts, *groups* of clients, and *roles*, which are
+//! lists of access rules. A client's own roles are tried first, and then the roles of its groups.
+//! Groups, roles and the rules of a role are each sorted by descending priority.
 //!
 //! Invariant: an entry that could restrict access is applied, or the file is refused.
 //!
-//! In this file, a *client* is a user account. The types named `…Entry` mirror the JSON, and are
-//! resolved into [`Client`] and [`Rule`].
+//! The types named `…Entry` mirror the JSON, and are resolved into [`Client`] and [`Rule`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,31 +163,9 @@ impl DynamicSecurity {
             allowed_by_default: allowed_by_default(&json)?,
             ..Self::default()
         };
-        let mut roles = BTreeMap::new();
-        for role in entries::<RoleEntry>(&json, "roles")? {
-            let name = role.rolename.clone();
-            let rules = role
-                .rules()
-                .map_err(|error| format!("role {name:?}: {error}"))?;
-            if roles.insert(name.clone(), security.roles.len()).is_some() {
-                return Err(defined_twice("role", &name));
-            }
-            security.roles.push(rules);
-        }
+        let roles = security.add_roles(&json)?;
 
-        for client in entries::<ClientEntry>(&json, "clients")? {
-            let name = client.username.clone();
-            let client = client
-                .resolve(&roles)
-                .map_err(|error| format!("client {name:?}: {error}"))?;
-            if security
-                .clients
-                .insert(name.clone().into(), client)
-                .is_some()
-            {
-                return Err(defined_twice("client", &name));
-            }
-        }
+        security.add_clients(&json, &roles)?;
         security.add_groups(&json, &roles)?;
         Ok(security)
     }
@@ -212,14 +190,43 @@ impl DynamicSecurity {
             .flatten()
     }
 
+    /// Adds the roles, and returns their indexes by name.
+    fn add_roles(&mut self, json: &Value) -> Result<BTreeMap<String, usize>, String> {
+        let mut roles = BTreeMap::new();
+        for role in parse_section::<RoleEntry>(json, "roles")? {
+            let name = role.rolename.clone();
+            let rules = role
+                .into_rules()
+                .map_err(|error| format!("role {name:?}: {error}"))?;
+            if roles.insert(name.clone(), self.roles.len()).is_some() {
+                return Err(defined_twice_error("role", &name));
+            }
+            self.roles.push(rules);
+        }
+        Ok(roles)
+    }
+
+    fn add_clients(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
+        for client in parse_section::<ClientEntry>(json, "clients")? {
+            let name = client.username.clone();
+            let client = client
+                .resolve(roles)
+                .map_err(|error| format!("client {name:?}: {error}"))?;
+            if self.clients.insert(name.clone().into(), client).is_some() {
+                return Err(defined_twice_error("client", &name));
+            }
+        }
+        Ok(())
+    }
+
     fn add_groups(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
         let mut names = BTreeMap::new();
         let mut memberships = Vec::new();
-        let groups = entries::<GroupEntry>(json, "groups")?;
+        let groups = parse_section::<GroupEntry>(json, "groups")?;
         for (index, group) in groups.iter().enumerate() {
             let name = group.groupname.as_str();
             if names.insert(name, index).is_some() {
-                return Err(defined_twice("group", name));
+                return Err(defined_twice_error("group", name));
             }
             let group_roles = resolve_roles(&group.roles, roles)
                 .map_err(|error| format!("group {name:?}: {error}"))?;
@@ -231,7 +238,7 @@ impl DynamicSecurity {
 
         // A client's groups are tried by priority, and then by name.
         memberships.sort_unstable_by_key(|&(member, group_name, _)| {
-            (member.rank(), group_name, &member.name)
+            (member.priority_key(), group_name, &member.name)
         });
         for (member, name, group) in memberships {
             let user = &member.name;
@@ -286,7 +293,7 @@ impl ClientEntry {
 impl RoleEntry {
     /// The role's rules, in the order in which they are tried. Literals come before patterns. Of
     /// two rules with the same type and topic, only the first counts.
-    fn rules(mut self) -> Result<Vec<Rule>, String> {
+    fn into_rules(mut self) -> Result<Vec<Rule>, String> {
         let mut seen = BTreeSet::new();
         self.acls.retain_mut(|acl| {
             acl.acltype.make_ascii_lowercase();
@@ -304,14 +311,14 @@ impl RoleEntry {
             });
         }
         for acl in self.acls {
-            rules.push(acl.rule()?);
+            rules.push(acl.into_rule()?);
         }
         Ok(rules)
     }
 }
 
 impl AclEntry {
-    fn rule(self) -> Result<Rule, String> {
+    fn into_rule(self) -> Result<Rule, String> {
         let operation = match self.acltype.as_str() {
             "publishclientsend" => Operation::Send,
             "publishclientreceive" => Operation::Receive,
@@ -341,7 +348,7 @@ impl AclEntry {
 
 impl Reference {
     /// Returns a sort key that puts the highest priority first. The default priority is -1.
-    fn rank(&self) -> Reverse<i64> {
+    fn priority_key(&self) -> Reverse<i64> {
         Reverse(self.priority.unwrap_or(-1))
     }
 }
@@ -353,7 +360,7 @@ fn resolve_roles(
 ) -> Result<Vec<usize>, String> {
     let mut sorted: Vec<_> = references
         .iter()
-        .map(|role| (role.rank(), &role.name))
+        .map(|role| (role.priority_key(), &role.name))
         .collect();
     sorted.sort_unstable();
 
@@ -387,7 +394,7 @@ fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
     Ok(allowed)
 }
 
-fn entries<T: DeserializeOwned>(json: &Value, section: &str) -> Result<Vec<T>, String> {
+fn parse_section<T: DeserializeOwned>(json: &Value, section: &str) -> Result<Vec<T>, String> {
     let Some(list) = json.get(section) else {
         return Ok(Vec::new());
     };
@@ -415,6 +422,6 @@ fn with_lowercase_keys(value: Value) -> Value {
     }
 }
 
-fn defined_twice(kind: &str, name: &str) -> String {
+fn defined_twice_error(kind: &str, name: &str) -> String {
     format!("the {kind} {name:?} is defined twice: remove one definition")
 }

@@ -29,7 +29,8 @@ pub fn set_node_name(name: &str) {
     NODE_NAME.get_or_init(|| name.to_owned());
 }
 
-/// The RabbitMQ release whose behaviour and API Menzil follows. Tools select their requests by it.
+/// The RabbitMQ release whose behaviour and API Menzil follows. Tools use this version to decide
+/// which requests to send.
 pub const RABBITMQ_VERSION: &str = "4.3.0";
 
 /// Whether an HTTP `Host` header is an IP address or a name of this machine. Any other name
@@ -43,9 +44,9 @@ pub fn is_own_host(header: &str) -> bool {
     })
 }
 
-/// The source address with which a shovel or federation link connects to this machine if its owner
-/// is not an administrator. It does not count as loopback, so the link gets no more access than a
-/// remote client.
+/// The source address with which a shovel or federation link connects to this machine if the user
+/// who defined the link is not an administrator. It does not count as loopback, so the link gets no
+/// more access than a remote client.
 pub const REMOTE_LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 255, 0, 1));
 
 /// Whether `address` is a loopback address other than [`REMOTE_LOOPBACK`].

@@ -1,4 +1,5 @@
-//! An HTTP client for authentication backends, the log collector and definitions.
+//! An HTTP client for authentication backends, OpenTelemetry collectors and the download of a
+//! definitions file.
 //!
 //! The client limits the size of a response. Its callers limit time and concurrency, for which
 //! authentication backends use a [`RequestLimiter`].
@@ -32,7 +33,7 @@ pub use self::urls::{is_https, is_local, parse_url};
 use crate::config::Settings;
 use crate::tls::ClientOptions;
 
-const FORM: &str = "application/x-www-form-urlencoded";
+const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 const DOWNLOAD_SECONDS: u64 = 120;
 const REDIRECTS_MAX: usize = 5;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -96,7 +97,7 @@ impl HttpClient {
     /// The request may carry credentials, so no redirect is followed.
     pub async fn fetch(&self, url: &Uri, form: Option<String>) -> Result<Bytes, RequestError> {
         let request = match form {
-            Some(form) => post_request(url, FORM, form)?,
+            Some(form) => post_request(url, FORM_CONTENT_TYPE, form)?,
             None => get_request(url)?,
         };
         body_of_success(self.send(request).await?)
@@ -115,7 +116,7 @@ impl HttpClient {
         form: String,
         authorization: Option<&str>,
     ) -> Result<Response<Bytes>, RequestError> {
-        let mut request = post_request(url, FORM, form)?;
+        let mut request = post_request(url, FORM_CONTENT_TYPE, form)?;
         if let Some(value) = authorization {
             request.headers_mut().insert(AUTHORIZATION, value.parse()?);
         }

@@ -45,8 +45,9 @@ pub fn read_lines<'a>(
     Ok(())
 }
 
-/// Finds the first invisible or space-like character, and returns its code, such as `U+00A0`. One
-/// between two visible non-ASCII characters is ignored, because scripts and emoji need joiners.
+/// Finds the first invisible or space-like character, and returns its code, such as `U+00A0`. Such
+/// a character is ignored between two visible non-ASCII characters, because emoji and some writing
+/// systems need invisible joiners there.
 pub fn find_invisible_character(text: &str) -> Option<String> {
     let mut characters = text.chars().peekable();
     let mut previous = None;
@@ -80,5 +81,6 @@ fn is_invisible(character: char) -> bool {
         | '\u{feff}' // Byte order mark
     );
     let is_blank = character.is_whitespace() || character.is_control();
-    is_format || is_blank && !matches!(character, ' ' | '\t')
+    let is_ordinary_space = matches!(character, ' ' | '\t');
+    is_format || (is_blank && !is_ordinary_space)
 }

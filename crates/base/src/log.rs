@@ -3,7 +3,7 @@
 //!
 //! Each line is a `tracing` event, so a program that embeds the server may install its own
 //! subscriber. Invariant: our subscriber escapes values here and nowhere else, so client-supplied
-//! text cannot forge a line. Nothing is logged per message.
+//! text cannot forge a line. Individual messages of clients are not logged.
 
 mod event;
 mod file;
@@ -191,8 +191,8 @@ fn as_text(time: &str, level: LogLevel, message: &str, fields: &[Field<'_>]) -> 
     );
     for (key, value) in fields {
         let value = Escaped(value.text().as_bytes()).to_string();
-        let bare = !value.is_empty() && !value.contains([' ', '"', '=']);
-        let _ = if bare {
+        let can_omit_quotes = !value.is_empty() && !value.contains([' ', '"', '=']);
+        let _ = if can_omit_quotes {
             write!(line, " {key}={value}")
         } else {
             write!(line, " {key}=\"{}\"", value.replace('"', "\\\""))
@@ -230,26 +230,27 @@ pub fn format_timestamp(millis: u64) -> String {
     format!("{year}-{rest}")
 }
 
-/// The parts of a [`timestamp`], for the formats that spell the month.
+/// The parts of a result of [`format_timestamp`], for the formats that use the name of the month.
 struct Date<'a> {
     year: &'a str,
     month: &'static str,
     day: u64,
-    /// The time of day, as `HH:MM:SS`.
-    clock: &'a str,
+    /// The time as `HH:MM:SS`.
+    time_of_day: &'a str,
 }
 
 impl<'a> Date<'a> {
-    fn of(timestamp: &'a str) -> Self {
+    fn from_timestamp(timestamp: &'a str) -> Self {
         let mut parts = timestamp.split(['-', 'T', '.']);
-        let [year, month, day, clock] = std::array::from_fn(|_| parts.next().unwrap_or_default());
+        let [year, month, day, time_of_day] =
+            std::array::from_fn(|_| parts.next().unwrap_or_default());
         // The dash takes position 0, because months are numbered from 1.
         let mut months = "- Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split(' ');
         Self {
             year,
             month: months.nth(month.parse().unwrap_or(0)).unwrap_or_default(),
             day: day.parse().unwrap_or(0),
-            clock,
+            time_of_day,
         }
     }
 }

@@ -1,7 +1,10 @@
 //! Writes a message as a line of JSON, which `menzil publish --format json` reads.
 //!
-//! An AMQP type that JSON lacks is an object with one `$tag` member. Invariant: reading a line that
-//! was written here gives the same exchange, routing key, properties and body.
+//! An AMQP type that JSON lacks is written as a *tagged* value, an object with one member that
+//! names the type, such as `{"$u8": 7}`.
+//!
+//! Invariant: reading a line that was written here gives the same exchange, routing key, properties
+//! and body.
 
 use std::collections::HashSet;
 
@@ -91,7 +94,7 @@ impl Serialize for Text<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(self.0) {
             Ok(text) => serializer.serialize_str(text),
-            Err(_) => tagged(serializer, "$base64", Base64::encode_string(self.0)),
+            Err(_) => serialize_tagged(serializer, "$base64", Base64::encode_string(self.0)),
         }
     }
 }
@@ -112,7 +115,7 @@ impl Serialize for Table<'_> {
         if fits_object && !looks_tagged {
             serializer.collect_map(pairs)
         } else {
-            tagged(serializer, "$table", pairs.collect::<Vec<_>>())
+            serialize_tagged(serializer, "$table", pairs.collect::<Vec<_>>())
         }
     }
 }
@@ -127,25 +130,35 @@ impl Serialize for Field<'_> {
             Value::Array(items) => serializer.collect_seq(items.map(Field)),
             Value::Table(fields) => Table(fields).serialize(serializer),
             Value::Void => serializer.serialize_unit(),
-            Value::I8(number) => tagged(serializer, "$i8", number),
-            Value::U8(number) => tagged(serializer, "$u8", number),
-            Value::I16(number) => tagged(serializer, "$i16", number),
-            Value::U16(number) => tagged(serializer, "$u16", number),
-            Value::I32(number) => tagged(serializer, "$i32", number),
-            Value::U32(number) => tagged(serializer, "$u32", number),
-            Value::F32(number) if number.is_finite() => tagged(serializer, "$f32", number),
+            Value::I8(number) => serialize_tagged(serializer, "$i8", number),
+            Value::U8(number) => serialize_tagged(serializer, "$u8", number),
+            Value::I16(number) => serialize_tagged(serializer, "$i16", number),
+            Value::U16(number) => serialize_tagged(serializer, "$u16", number),
+            Value::I32(number) => serialize_tagged(serializer, "$i32", number),
+            Value::U32(number) => serialize_tagged(serializer, "$u32", number),
+            Value::F32(number) if number.is_finite() => {
+                serialize_tagged(serializer, "$f32", number)
+            }
             // JSON has no NaN or infinity, so these values are written as their exact bits.
-            Value::F32(number) => tagged(serializer, "$f32", format!("{:#x}", number.to_bits())),
-            Value::F64(number) => tagged(serializer, "$f64", format!("{:#x}", number.to_bits())),
-            Value::Decimal(places, number) => tagged(serializer, "$decimal", (places, number)),
-            Value::Timestamp(seconds) => tagged(serializer, "$timestamp", seconds),
-            Value::Binary(bytes) => tagged(serializer, "$binary", Base64::encode_string(bytes)),
+            Value::F32(number) => {
+                serialize_tagged(serializer, "$f32", format!("{:#x}", number.to_bits()))
+            }
+            Value::F64(number) => {
+                serialize_tagged(serializer, "$f64", format!("{:#x}", number.to_bits()))
+            }
+            Value::Decimal(places, number) => {
+                serialize_tagged(serializer, "$decimal", (places, number))
+            }
+            Value::Timestamp(seconds) => serialize_tagged(serializer, "$timestamp", seconds),
+            Value::Binary(bytes) => {
+                serialize_tagged(serializer, "$binary", Base64::encode_string(bytes))
+            }
         }
     }
 }
 
 /// Writes the object `{tag: value}`.
-fn tagged<S: Serializer>(
+fn serialize_tagged<S: Serializer>(
     serializer: S,
     tag: &str,
     value: impl Serialize,

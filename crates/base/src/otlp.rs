@@ -29,16 +29,16 @@ enum Item {
 
 /// Starts the thread that exports the log to `log_otlp_url`.
 pub fn start_log_exporter(settings: &Settings) -> Result<(), String> {
-    let send = connect(settings, "log_otlp_url", &settings.log_otlp_url, "LOGS")?;
+    let send = collector_client(settings, "log_otlp_url", &settings.log_otlp_url, "LOGS")?;
     let (sender, items) = sync_channel(QUEUED_ITEMS_MAX);
-    spawn(move || export(&items, send))?;
+    spawn(move || export_log(&items, send))?;
     LOG_QUEUE.get_or_init(|| sender);
     Ok(())
 }
 
 /// Starts to export the spans of [`spans::export`].
 pub fn start_span_exporter(settings: &Settings) -> Result<(), String> {
-    let send = connect(
+    let send = collector_client(
         settings,
         "trace_otlp_url",
         &settings.trace_otlp_url,
@@ -54,7 +54,7 @@ pub fn start_span_exporter(settings: &Settings) -> Result<(), String> {
 ///
 /// `setting` names the URL in errors. `signal` is `LOGS` or `TRACES`, and selects the variable
 /// `OTEL_EXPORTER_OTLP_{signal}_HEADERS`.
-fn connect(
+fn collector_client(
     settings: &Settings,
     setting: &'static str,
     url: &str,
@@ -62,7 +62,7 @@ fn connect(
 ) -> Result<impl Fn(String) -> Result<(), RequestError> + use<>, String> {
     let url = http_client::parse_url(setting, url)?;
     let mut client = HttpClient::direct(tls::collector_config(settings)?);
-    client.headers = headers(settings, signal)?;
+    client.headers = request_headers(settings, signal)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -88,7 +88,7 @@ fn thread_error(error: &std::io::Error) -> String {
 /// Collects the request headers from OpenTelemetry's variables and `log_otlp_headers`. A later
 /// header replaces an earlier one of the same name. Errors omit the header, which may be an API
 /// key.
-fn headers(settings: &Settings, signal: &str) -> Result<HeaderMap, String> {
+fn request_headers(settings: &Settings, signal: &str) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
 
     for variable in [
@@ -97,26 +97,25 @@ fn headers(settings: &Settings, signal: &str) -> Result<HeaderMap, String> {
     ] {
         let list = std::env::var(variable).unwrap_or_default();
         for (number, entry) in (1..).zip(list.split(',').filter(|entry| !entry.trim().is_empty())) {
-            add_header(&mut headers, entry, |value| {
-                percent_decode_str(value).collect()
-            })
-            .ok_or_else(|| invalid_header(variable, number))?;
+            let (name, value) = parse_header(entry, |value| percent_decode_str(value).collect())
+                .ok_or_else(|| invalid_header(variable, number))?;
+            headers.insert(name, value);
         }
     }
     for (number, entry) in (1..).zip(&settings.log_otlp_headers) {
-        add_header(&mut headers, entry, |value| value.into())
+        let (name, value) = parse_header(entry, |value| value.into())
             .ok_or_else(|| invalid_header("log_otlp_headers", number))?;
+        headers.insert(name, value);
     }
     Ok(headers)
 }
 
-/// Adds an entry of the form `NAME=VALUE`. Returns `None` if it is not a valid header.
-fn add_header(headers: &mut HeaderMap, entry: &str, decode: fn(&str) -> Vec<u8>) -> Option<()> {
+/// Parses an entry of the form `NAME=VALUE`. Returns `None` if it is not a valid header.
+fn parse_header(entry: &str, decode: fn(&str) -> Vec<u8>) -> Option<(HeaderName, HeaderValue)> {
     let (name, value) = entry.split_once('=')?;
     let name = HeaderName::try_from(name.trim()).ok()?;
     let value = HeaderValue::try_from(decode(value.trim())).ok()?;
-    headers.insert(name, value);
-    Some(())
+    Some((name, value))
 }
 
 fn invalid_header(source: &str, number: usize) -> String {
@@ -154,8 +153,8 @@ pub fn flush() {
     }
 }
 
-fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), RequestError>) {
-    let resource = resource();
+fn export_log(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), RequestError>) {
+    let resource = resource_attributes();
     let mut is_failing = false;
     for first in items {
         // Let more lines arrive, so that they share one request.
@@ -188,7 +187,7 @@ fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), RequestErr
 }
 
 fn export_spans(batches: &Receiver<Vec<Span>>, send: impl Fn(String) -> Result<(), RequestError>) {
-    let resource = resource();
+    let resource = resource_attributes();
     let mut is_failing = false;
     for batch in batches {
         let sent = batch.chunks(SPANS_PER_REQUEST).try_for_each(|chunk| {
@@ -229,12 +228,12 @@ fn span_json(span: &Span) -> Value {
         "startTimeUnixNano": nanoseconds(span.start_ms),
         "endTimeUnixNano": nanoseconds(span.end_ms),
         "attributes": attributes,
-        "status": {"code": if span.is_error { STATUS_ERROR } else { 0 }},
+        "status": {"code": if span.is_error { STATUS_ERROR } else { STATUS_UNSET }},
     })
 }
 
 /// Returns the attributes that identify this process to the collector.
-fn resource() -> Value {
+fn resource_attributes() -> Value {
     attributes(&[
         ("service.name", &"menzil"),
         ("service.version", &env!("CARGO_PKG_VERSION")),
@@ -257,6 +256,7 @@ fn attributes(fields: &[Field<'_>]) -> Value {
 const QUEUED_ITEMS_MAX: usize = 2048;
 const SPANS_PER_REQUEST: usize = 512;
 const SPAN_KIND_INTERNAL: u8 = 1;
+const STATUS_UNSET: u8 = 0;
 const STATUS_ERROR: u8 = 2;
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -20,8 +20,8 @@ impl RateLimiter {
         self.try_acquire_with_period(1, uptime_ms)
     }
 
-    /// Like [`RateLimiter::try_acquire`], with a period of `seconds`. The average rate is the same, but
-    /// longer bursts pass.
+    /// Like [`RateLimiter::try_acquire`], with a period of `seconds`. The average rate is the same,
+    /// but longer bursts pass.
     pub fn try_acquire_with_period(&self, seconds: u32, uptime_ms: u64) -> bool {
         let mut usage = self.0.lock();
         let period = uptime_ms / 1000 / u64::from(seconds);

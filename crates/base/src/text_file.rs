@@ -35,8 +35,8 @@ impl<'a> Text<'a> {
     pub fn decode(bytes: &'a [u8]) -> Self {
         // UTF-16 starts with a byte order mark, or with an ASCII character whose high byte is zero.
         let (text, is_lossy) = match bytes {
-            [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf_16(bytes, u16::from_le_bytes),
-            [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf_16(bytes, u16::from_be_bytes),
+            [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => decode_utf_16(bytes, u16::from_le_bytes),
+            [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => decode_utf_16(bytes, u16::from_be_bytes),
             _ => {
                 let text = String::from_utf8_lossy(bytes);
                 let is_lossy = matches!(text, Cow::Owned(_));
@@ -47,7 +47,7 @@ impl<'a> Text<'a> {
             return Self { text, is_lossy };
         }
 
-        // Files that were joined with `cat` have a mark at the start of each part.
+        // Files that were joined with `cat` have a byte order mark at the start of each part.
         let unix = text.replace("\r\n", "\n").replace('\r', "\n");
         let lines = unix.split_inclusive('\n');
         let text = lines.map(|line| line.trim_start_matches(BYTE_ORDER_MARK));
@@ -87,7 +87,10 @@ impl<'a> Text<'a> {
     pub fn content_lines(&self) -> impl Iterator<Item = Result<(usize, &str), EncodingError>> {
         (1..)
             .zip(self.text.lines().map(str::trim_ascii))
-            .filter(|(_, text)| !text.is_empty() && (!text.starts_with('#') || text.contains('\0')))
+            .filter(|(_, text)| {
+                let is_plain_comment = text.starts_with('#') && !text.contains('\0');
+                !text.is_empty() && !is_plain_comment
+            })
             .map(|(line, text)| {
                 if self.is_intact(text) {
                     Ok((line, text))
@@ -99,7 +102,7 @@ impl<'a> Text<'a> {
 }
 
 /// Decodes UTF-16. Returns the text, and whether any bytes could not be decoded.
-fn utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> (Cow<'static, str>, bool) {
+fn decode_utf_16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> (Cow<'static, str>, bool) {
     let (pairs, rest) = bytes.as_chunks();
     let mut units: Vec<u16> = pairs.iter().copied().map(unit).collect();
     if !rest.is_empty() {
@@ -126,7 +129,7 @@ mod tests {
 
     const CLEAN: &str = "# Küche\nuser åda\n\ntopic a/#\n";
 
-    fn utf_16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    fn encode_utf_16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(unit).collect()
     }
 
@@ -141,8 +144,12 @@ mod tests {
         for ending in ["\n", "\r\n", "\r"] {
             for mark in ["", "\u{feff}"] {
                 let text = format!("{mark}{}", CLEAN.replace('\n', ending));
-                let little = utf_16(&text, u16::to_le_bytes);
-                for bytes in [little, utf_16(&text, u16::to_be_bytes), text.into_bytes()] {
+                let little = encode_utf_16(&text, u16::to_le_bytes);
+                for bytes in [
+                    little,
+                    encode_utf_16(&text, u16::to_be_bytes),
+                    text.into_bytes(),
+                ] {
                     assert_eq!(Text::decode(&bytes).into_valid_text().unwrap(), CLEAN);
                 }
             }
@@ -165,7 +172,7 @@ mod tests {
 
     #[test]
     fn mixed_encodings_are_refused() {
-        let wide = utf_16("user bob\r\n", u16::to_le_bytes);
+        let wide = encode_utf_16("user bob\r\n", u16::to_le_bytes);
         let appended = [b"user ada\n", &wide[..]].concat();
         assert_eq!(entries(&appended), Err(EncodingError { line: 2 }));
         for narrow in ["user ada\n", "user adam\n"] {

@@ -47,47 +47,48 @@ impl Tls {
     /// Reads the files, if some listener needs them, and applies `tls_allow_expired_ca`.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         allow_expired_ca(settings.tls_allow_expired_ca);
-        let material = if settings.has_tls() {
+        let configs = if settings.has_tls() {
             Some(Arc::new(ListenerConfigs::load(settings)?))
         } else {
             None
         };
-        Ok(Self(Mutex::new(material)))
+        Ok(Self(Mutex::new(configs)))
     }
 
-    fn material(&self) -> Option<Arc<ListenerConfigs>> {
+    fn current_configs(&self) -> Option<Arc<ListenerConfigs>> {
         self.0.lock().clone()
     }
 
     /// Returns a listener's current acceptor and the certificate fields that identify its clients,
     /// or `None` if there is no such TLS listener.
     pub fn acceptor(&self, listener: &str) -> Option<(TlsAcceptor, LoginField)> {
-        self.material()?.acceptor(listener)
+        self.current_configs()?.acceptor(listener)
     }
 
     /// The certificates of the server's chains and of the clients' CAs, without duplicates.
     pub fn certificates(&self) -> Vec<Certificate> {
-        self.material()
-            .map_or_else(Vec::new, |material| material.certificates())
+        self.current_configs()
+            .map_or_else(Vec::new, |configs| configs.certificates())
     }
 
     /// The subjects of the clients' CAs that may not issue certificates.
     pub fn unusable_cas(&self) -> Vec<String> {
-        self.material()
-            .map_or_else(Vec::new, |material| material.unusable_cas())
+        self.current_configs()
+            .map_or_else(Vec::new, |configs| configs.unusable_cas())
     }
 
-    /// Whether the certificate is only used as a clients' CA, by listeners that allow an expired one.
+    /// Whether the certificate is only used as a clients' CA, by listeners that allow an expired
+    /// one.
     pub fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
-        self.material()
-            .is_some_and(|material| material.allows_expiry_of(certificate))
+        self.current_configs()
+            .is_some_and(|configs| configs.allows_expiry_of(certificate))
     }
 
     /// Loads the configuration for new settings without applying it. This is the step of a reload
     /// that can fail.
     pub fn prepare(&self, settings: &Settings) -> Result<Option<ListenerConfigs>, String> {
-        self.material()
-            .map(|material| material.reload(settings))
+        self.current_configs()
+            .map(|configs| configs.reload(settings))
             .transpose()
     }
 
@@ -98,7 +99,7 @@ impl Tls {
 
     /// Reloads the certificates, keys and revocation lists if one of their files has changed.
     pub fn refresh(&self) -> Result<(), String> {
-        let Some(old) = self.material() else {
+        let Some(old) = self.current_configs() else {
             return Ok(());
         };
         let Some(new) = old.reload_changed()? else {

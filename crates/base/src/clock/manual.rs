@@ -11,12 +11,14 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub struct ManualTime {
     state: watch::Sender<State>,
+    /// The number of existing [`TimerWorkGuard`]s, one for each round of timed work.
     rounds: AtomicUsize,
 }
 
 #[derive(Debug)]
 struct State {
     now_ms: u64,
+    /// Whether the timers are paused.
     is_held: bool,
 }
 
@@ -45,12 +47,12 @@ impl ManualTime {
             .send_modify(|state| state.now_ms += super::millis(time));
     }
 
-    /// Holds or releases the timers. A held timer does not fire, even if it is due.
-    pub fn set_timers_paused(&self, is_held: bool) {
-        self.state.send_modify(|state| state.is_held = is_held);
+    /// Pauses or resumes the timers. A paused timer does not fire, even if it is due.
+    pub fn set_timers_paused(&self, is_paused: bool) {
+        self.state.send_modify(|state| state.is_held = is_paused);
     }
 
-    /// Whether a [`TimerWorkGuard`] is in progress.
+    /// Whether a [`TimerWorkGuard`] exists.
     pub fn has_timer_work(&self) -> bool {
         self.rounds.load(Ordering::SeqCst) > 0
     }
@@ -62,18 +64,18 @@ impl ManualTime {
 
     #[cold]
     pub(super) fn should_fire(&self, due_ms: u64) -> bool {
-        self.state.borrow().fires(due_ms)
+        self.state.borrow().should_fire(due_ms)
     }
 
     pub(super) async fn sleep_until(&self, due_ms: u64) {
         let mut changes = self.state.subscribe();
         // The wait cannot fail, because `self` owns the sender.
-        let _ = changes.wait_for(|state| state.fires(due_ms)).await;
+        let _ = changes.wait_for(|state| state.should_fire(due_ms)).await;
     }
 }
 
 impl State {
-    fn fires(&self, due_ms: u64) -> bool {
+    fn should_fire(&self, due_ms: u64) -> bool {
         !self.is_held && due_ms <= self.now_ms
     }
 }

@@ -1,4 +1,5 @@
-//! Constraints between the settings of the continuous backup and the standby.
+//! Constraints between the settings of the continuous backup and of a standby, which is a server
+//! that follows the backup of another server.
 
 use super::Settings;
 use super::constraints::SettingError;

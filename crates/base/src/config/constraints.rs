@@ -1,5 +1,5 @@
-//! The checks that run after all layers are merged: constraints between settings, and those that a
-//! setting's rule cannot express.
+//! The checks that run after the defaults, the file, the environment and the flags are merged. They
+//! cover constraints between settings, and constraints that a setting's declaration cannot express.
 
 use super::Settings;
 
@@ -46,25 +46,26 @@ impl Settings {
 
     /// Checks that the limits on partly received messages leave room for the largest message.
     fn check_assembly_limits(&self) -> Result<(), SettingError> {
-        let connection = self.assembling_bytes_per_connection;
-        let node = self.assembling_bytes_per_node;
-        if connection < self.message_bytes_max {
+        let connection_limit = self.assembling_bytes_per_connection;
+        let node_limit = self.assembling_bytes_per_node;
+        if connection_limit < self.message_bytes_max {
             return Err(SettingError::new(
                 "assembling_bytes_per_connection",
                 format!(
-                    "assembling_bytes_per_connection ({connection}) is below message_bytes_max \
-                     ({}), so a message of that size could never be received: raise the first or \
-                     lower the second",
+                    "assembling_bytes_per_connection ({connection_limit}) is below \
+                     message_bytes_max ({}), so a message of that size could never be received: \
+                     raise the first or lower the second",
                     self.message_bytes_max
                 ),
             ));
         }
-        if node < connection {
+        if node_limit < connection_limit {
             return Err(SettingError::new(
                 "assembling_bytes_per_node",
                 format!(
-                    "assembling_bytes_per_node ({node}) is below assembling_bytes_per_connection \
-                     ({connection}): raise the first or lower the second"
+                    "assembling_bytes_per_node ({node_limit}) is below \
+                     assembling_bytes_per_connection ({connection_limit}): raise the first or \
+                     lower the second"
                 ),
             ));
         }

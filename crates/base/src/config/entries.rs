@@ -1,4 +1,5 @@
-//! Validates the tables of the settings file: users, additional listeners, rules and backends.
+//! Validates the tables of the settings file, such as `[users.ada]` and `[[ingest_rules]]`. Each
+//! table is an *entry* of its setting, and a [`Rule`] describes the valid values of one key.
 //!
 //! Invariant: an error gives the line of the offending table or key.
 
@@ -33,53 +34,15 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
     };
 
     for entry in entries("users") {
-        if entry.short_name().contains(char::is_control) {
-            return Err(error_at(
-                entry.line,
-                "users: a user name must not contain control characters".to_owned(),
-            ));
-        }
-        let advice = format!(
-            "`menzil hash-password {}` prints the whole entry",
-            entry.short_name()
-        );
-        entry.check(rule_of_user, &["password_hash"], &advice)?;
+        check_user(&entry)?;
     }
 
     for entry in entries("mqtt_listeners") {
-        // The name must be a single word in the ready line, which lists the listeners.
-        if entry
-            .short_name()
-            .contains(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-        {
-            return Err(error_at(
-                entry.line,
-                format!(
-                    "{}: a listener name may contain only letters, digits and _",
-                    entry.name
-                ),
-            ));
-        }
-        entry.check(
-            listeners::rule_for_key,
-            &["address"],
-            "a minimal entry is address = \"HOST:PORT\"",
-        )?;
+        check_mqtt_listener(&entry)?;
     }
 
-    for mut entry in entries("tls_listeners") {
-        // An empty string clears a setting of any type, so such keys skip the type check. Unknown
-        // keys are kept, so that they are reported.
-        let values = entry.values;
-        entry.keys.retain(|Key { name, .. }| {
-            let text = values.and_then(|table| table.get(name)?.as_str());
-            text != Some("") || tls::rule_for_key(name).is_err()
-        });
-        entry.check(
-            tls::rule_for_key,
-            &[],
-            "write [tls_listeners.NAME] above its keys",
-        )?;
+    for entry in entries("tls_listeners") {
+        check_tls_listener(entry)?;
     }
 
     for entry in entries("ingest_rules") {
@@ -100,25 +63,76 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), FileError> {
     Ok(())
 }
 
+fn check_user(entry: &Entry<'_>) -> Result<(), FileError> {
+    if entry.short_name().contains(char::is_control) {
+        return Err(error_at(
+            entry.line,
+            "users: a user name must not contain control characters".to_owned(),
+        ));
+    }
+    let advice = format!(
+        "`menzil hash-password {}` prints the whole entry",
+        entry.short_name()
+    );
+    entry.check(rule_for_user_key, &["password_hash"], &advice)
+}
+
+fn check_mqtt_listener(entry: &Entry<'_>) -> Result<(), FileError> {
+    // The name must be a single word in the list of listeners that the server prints when it is
+    // ready.
+    if entry
+        .short_name()
+        .contains(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+    {
+        return Err(error_at(
+            entry.line,
+            format!(
+                "{}: a listener name may contain only letters, digits and _",
+                entry.name
+            ),
+        ));
+    }
+    entry.check(
+        listeners::rule_for_key,
+        &["address"],
+        "a minimal entry is address = \"HOST:PORT\"",
+    )
+}
+
+fn check_tls_listener(mut entry: Entry<'_>) -> Result<(), FileError> {
+    // An empty string clears a setting of any type, so such keys skip the type check. Unknown
+    // keys are kept, so that they are reported.
+    let values = entry.values;
+    entry.keys.retain(|Key { name, .. }| {
+        let text = values.and_then(|table| table.get(name)?.as_str());
+        text != Some("") || tls::rule_for_key(name).is_err()
+    });
+    entry.check(
+        tls::rule_for_key,
+        &[],
+        "write [tls_listeners.NAME] above its keys",
+    )
+}
+
 /// Replaces the other spellings of booleans, such as `"on"`, wherever a boolean is expected.
 pub(super) fn normalize_booleans(file: &mut Table) {
     for (setting, value) in file {
-        read_booleans_at(&[setting.as_str()], value);
+        normalize_booleans_at(&[setting.as_str()], value);
     }
 }
 
 /// Converts the booleans in `value` recursively. `path` lists the keys that lead to `value`.
-fn read_booleans_at(path: &[&str], value: &mut Value) {
+fn normalize_booleans_at(path: &[&str], value: &mut Value) {
     let parsed = match &mut *value {
         Value::Table(table) => {
             for (key, inner) in table {
-                read_booleans_at(&[path, &[key.as_str()]].concat(), inner);
+                normalize_booleans_at(&[path, &[key.as_str()]].concat(), inner);
             }
             None
         }
         Value::Array(items) => {
             for item in items.iter_mut().filter(|item| item.is_table()) {
-                read_booleans_at(path, item);
+                normalize_booleans_at(path, item);
             }
             None
         }
@@ -136,19 +150,19 @@ fn read_booleans_at(path: &[&str], value: &mut Value) {
 fn takes_boolean(path: &[&str]) -> bool {
     let found = match *path {
         [setting] => rule_for_setting(setting),
-        ["users", _, key] => rule_of_user(key).ok(),
+        ["users", _, key] => rule_for_user_key(key).ok(),
         ["mqtt_listeners", _, key] => listeners::rule_for_key(key).ok(),
         ["tls_listeners", _, key] => tls::rule_for_key(key).ok(),
         ["ingest_rules", key] => ingest::rule_for_key(key).ok(),
         // The keys of other tables, such as `[ldap]`, have no rules, so try the value `true`.
-        [_, _] => return try_value(path, true.into()).is_ok(),
+        [_, _] => return try_deserialize(path, true.into()).is_ok(),
         _ => None,
     };
     matches!(found, Some(Rule::Boolean))
 }
 
 /// Tries to deserialise settings that consist only of `value` at the key `path`.
-fn try_value(path: &[&str], mut value: Value) -> Result<(), String> {
+fn try_deserialize(path: &[&str], mut value: Value) -> Result<(), String> {
     for &key in path.iter().rev() {
         value = Value::Table(Table::from_iter([(key.to_owned(), value)]));
     }
@@ -165,10 +179,10 @@ pub(super) fn find_invalid_key<'a>(
     path: &[&'a str],
     value: &'a Value,
 ) -> Option<(Vec<&'a str>, String)> {
-    let message = try_value(path, value.clone()).err()?;
+    let message = try_deserialize(path, value.clone()).err()?;
 
     // An empty table or list is accepted only by a key of that type, which reveals the type.
-    let expects_table = try_value(path, Table::new().into()).is_ok();
+    let expects_table = try_deserialize(path, Table::new().into()).is_ok();
     if expects_table && let Some(table) = value.as_table() {
         for (key, inner) in table {
             let inner_path = [path, &[key.as_str()]].concat();
@@ -178,7 +192,7 @@ pub(super) fn find_invalid_key<'a>(
         }
     }
 
-    let is_list = value.is_array() && try_value(path, Value::Array(Vec::new())).is_ok();
+    let is_list = value.is_array() && try_deserialize(path, Value::Array(Vec::new())).is_ok();
     let explanation = reword_serde_error(&path.join("."), is_list, &message);
     Some((path.to_vec(), explanation))
 }
@@ -254,11 +268,11 @@ impl Entry<'_> {
 
     /// Checks that each key follows its rule, and that the `required` keys are present.
     ///
-    /// `rule_of` returns a key's valid values, or a hint if the key is unknown. `advice` is added
-    /// to the error if the entry is not a table or lacks a required key.
+    /// `rule_for_key` returns a key's valid values, or a hint if the key is unknown. `advice` is
+    /// added to the error if the entry is not a table or lacks a required key.
     fn check(
         &self,
-        rule_of: fn(&str) -> Result<Rule, String>,
+        rule_for_key: fn(&str) -> Result<Rule, String>,
         required: &[&str],
         advice: &str,
     ) -> Result<(), FileError> {
@@ -270,7 +284,7 @@ impl Entry<'_> {
             ));
         };
         for Key { line, name } in &self.keys {
-            let key_rule = rule_of(name).map_err(|mut hint| {
+            let key_rule = rule_for_key(name).map_err(|mut hint| {
                 if rule_for_setting(name).is_some() {
                     hint += "; if you mean the top-level setting, move it above the first table";
                 }
@@ -295,7 +309,7 @@ impl Entry<'_> {
     }
 }
 
-fn rule_of_user(key: &str) -> Result<Rule, String> {
+fn rule_for_user_key(key: &str) -> Result<Rule, String> {
     match key {
         "password_hash" => Ok(Rule::Hash),
         "scram_sha_256" => Ok(Rule::Scram),

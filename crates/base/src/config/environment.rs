@@ -61,8 +61,7 @@ fn is_service_link(name: &str, value: &str) -> bool {
         let known = ["_TCP", "_UDP", "_SCTP"];
         protocol != rest && known.iter().any(|suffix| protocol.starts_with(suffix))
     });
-    name.ends_with("_SERVICE_HOST")
-        || name.contains("_SERVICE_PORT")
-        || name.ends_with("_PORT") && (value.contains("://") || name == "MENZIL_PORT")
-        || is_numbered_port
+    let is_service_address = name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT");
+    let is_port_url = name.ends_with("_PORT") && (value.contains("://") || name == "MENZIL_PORT");
+    is_service_address || is_port_url || is_numbered_port
 }

@@ -27,41 +27,42 @@ pub(super) struct Key {
     pub(super) name: String,
 }
 
-/// Reads a TOML file as a layer, which is the settings from one source together with the file and
-/// line of each. Undecodable bytes are allowed only in comments.
+/// Reads a TOML file into a [`Translation`], the form in which the files of all supported formats
+/// are merged. It has the settings and the line of each. Undecodable bytes are allowed only in
+/// comments.
 pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, ConfigError> {
     let text = decoded.as_str_lossy();
-    let place_of = |line: usize| format!("{}:{line}", path.display());
-    let mut layer = Translation::default();
+    let format_place = |line: usize| format!("{}:{line}", path.display());
+    let mut translation = Translation::default();
     // A syntax error is ignored here, because `parse` reports it below with its line.
-    layer.table = toml::from_str(text).unwrap_or_default();
-    entries::normalize_booleans(&mut layer.table);
+    translation.table = toml::from_str(text).unwrap_or_default();
+    entries::normalize_booleans(&mut translation.table);
 
     // The serialised table has no comments, so an undecodable byte in it comes from a key or value.
-    if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
+    if text.contains('\0') || !decoded.is_intact(&translation.table.to_string()) {
         let error = decoded
             .content_lines()
             .find_map(Result::err)
             .unwrap_or(EncodingError { line: 1 });
         return Err(ConfigError {
-            place: place_of(error.line),
+            place: format_place(error.line),
             what: error.to_string(),
         });
     }
 
-    // This call only validates. The layer keeps the table, which has only the keys that the file
-    // sets.
+    // This call only validates. The translation keeps the table, which has only the keys that the
+    // file sets.
     parse(text).map_err(|error| ConfigError {
         place: error
             .line
-            .map_or_else(|| path.display().to_string(), place_of),
+            .map_or_else(|| path.display().to_string(), format_place),
         what: error.what,
     })?;
-    layer.places = keys(text)
+    translation.places = keys(text)
         .into_iter()
-        .map(|key| (key.name, place_of(key.line)))
+        .map(|key| (key.name, format_place(key.line)))
         .collect();
-    Ok(layer)
+    Ok(translation)
 }
 
 /// Validates each setting as it is written, in file order, and then deserialises the file.
@@ -139,7 +140,7 @@ pub(super) fn line_number_at(text: &str, offset: usize) -> usize {
 /// Explains an error of the TOML parser.
 fn syntax_error(error: &toml::de::Error, text: &str) -> FileError {
     let error_offset = error.span().map_or(text.len(), |span| span.start);
-    if let Some((line, key)) = unclosed_list(text, error_offset) {
+    if let Some((line, key)) = find_unclosed_list(text, error_offset) {
         return FileError {
             line: Some(line),
             what: format!("{key}: the list that begins here has no closing ]"),
@@ -169,37 +170,42 @@ fn syntax_error(error: &toml::de::Error, text: &str) -> FileError {
 ///
 /// The parser reports such a list at the next setting or at the end of the file, so `error_offset`
 /// alone would point to the wrong line.
-fn unclosed_list(text: &str, error_offset: usize) -> Option<(usize, &str)> {
+fn find_unclosed_list(text: &str, error_offset: usize) -> Option<(usize, &str)> {
     // The line number and key of the list that is still open, if there is one.
-    let mut open = None;
+    let mut open_list = None;
     let mut offset = 0;
     for (number, line) in text.split_inclusive('\n').enumerate() {
-        let key = line
-            .split_once('=')
-            .map(|(key, _)| key.trim())
-            .filter(|key| {
-                key.bytes()
-                    .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
-            });
-        let is_reached =
-            offset > error_offset || (offset + line.len() > error_offset && open.is_some());
+        let key = assigned_key(line);
+        let starts_after_error = offset > error_offset;
+        let ends_after_error = offset + line.len() > error_offset;
+        let has_reached_error = starts_after_error || (ends_after_error && open_list.is_some());
         // Stop at the first setting or table header after the error: an open list should end before
         // it.
-        if is_reached && (key.is_some() || line.starts_with('[')) {
+        if has_reached_error && (key.is_some() || line.starts_with('[')) {
             break;
         }
 
         if let Some(key) = key {
             let value = line.split_once('=').map_or("", |(_, value)| value.trim());
-            open = value.starts_with('[').then_some((number + 1, key));
+            open_list = value.starts_with('[').then_some((number + 1, key));
         }
         let before_comment = line.split('#').next().unwrap_or_default();
         if before_comment.contains(']') {
-            open = None;
+            open_list = None;
         }
         offset += line.len();
     }
-    open
+    open_list
+}
+
+/// Returns the text before `=`, if it consists of lowercase letters and underscores.
+fn assigned_key(line: &str) -> Option<&str> {
+    let (key, _) = line.split_once('=')?;
+    let key = key.trim();
+    let is_setting_name = key
+        .bytes()
+        .all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    is_setting_name.then_some(key)
 }
 
 #[cfg(test)]

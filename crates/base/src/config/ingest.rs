@@ -10,7 +10,7 @@ use menzil_model::{CollectionName, Name, TopicLevels};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
-use super::rules::Rule;
+use super::rules::Rule as ValidValues;
 use super::text::parse_boolean;
 use super::{Settings, Size};
 use crate::topic_pattern::Pattern;
@@ -37,19 +37,19 @@ pub struct IngestRule {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub binding_key: Option<String>,
     /// Documents are deleted at this age.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_age_seconds: Option<u64>,
     /// The oldest documents beyond this number are deleted.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_documents: Option<u64>,
     /// The oldest documents beyond this size are deleted.
-    #[serde(default, deserialize_with = "size")]
+    #[serde(default, deserialize_with = "deserialize_size")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
     /// Messages that may wait for the sink. Default 1 000 000.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog_max: Option<u64>,
     /// What happens to new messages when the backlog is full. Default `refuse`.
@@ -62,31 +62,31 @@ pub struct IngestRule {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic_levels: Option<String>,
     /// Whether documents get `_headers` and `_properties`.
-    #[serde(default, deserialize_with = "flag")]
+    #[serde(default, deserialize_with = "deserialize_boolean")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_headers: Option<bool>,
     /// Whether each element of a JSON array becomes a document.
-    #[serde(default, deserialize_with = "flag")]
+    #[serde(default, deserialize_with = "deserialize_boolean")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split: Option<bool>,
     /// Whether each topic and numeric field of the collection is a series.
-    #[serde(default, deserialize_with = "flag")]
+    #[serde(default, deserialize_with = "deserialize_boolean")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub series: Option<bool>,
     /// The limit on the number of series. Default 100,000.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub series_max: Option<u64>,
     /// Rollups by quarter of an hour are deleted at this age.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quarter_hour_max_age_seconds: Option<u64>,
     /// Rollups by hour are deleted at this age.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hour_max_age_seconds: Option<u64>,
     /// Rollups by day are deleted at this age.
-    #[serde(default, deserialize_with = "number")]
+    #[serde(default, deserialize_with = "deserialize_number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub day_max_age_seconds: Option<u64>,
 }
@@ -101,24 +101,26 @@ pub enum IngestOverflow {
     Drop,
 }
 
-fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    read(deserializer, "a whole number above 0", |text| {
+fn deserialize_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    deserialize_optional(deserializer, "a whole number above 0", |text| {
         text.parse().ok()
     })
 }
 
-fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    read(deserializer, super::size::SYNTAX_HINT, |text| {
+fn deserialize_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    deserialize_optional(deserializer, super::size::SYNTAX_HINT, |text| {
         text.parse().ok().map(|Size(bytes)| bytes)
     })
 }
 
-fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
-    read(deserializer, "true or false", parse_boolean)
+fn deserialize_boolean<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<bool>, D::Error> {
+    deserialize_optional(deserializer, "true or false", parse_boolean)
 }
 
 /// Reads an optional value, with or without quotes.
-fn read<'de, D: Deserializer<'de>, T>(
+fn deserialize_optional<'de, D: Deserializer<'de>, T>(
     deserializer: D,
     expected: &str,
     parse: fn(&str) -> Option<T>,
@@ -140,7 +142,7 @@ fn read<'de, D: Deserializer<'de>, T>(
 const RULES_MAX: usize = 1000;
 const SERIES_MAX: u64 = 1_000_000;
 
-/// JSON represents whole numbers exactly up to here.
+/// The largest value of a limit. Many JSON parsers cannot represent larger whole numbers exactly.
 const LIMIT_MAX: u64 = 1 << 53;
 
 impl IngestRule {
@@ -295,13 +297,13 @@ impl IngestRule {
     /// The first option of the collection to which the two rules give different values.
     fn conflicting_key(&self, other: &Self) -> Option<&'static str> {
         for ((key, limit), (_, other_limit)) in self.limits().zip(other.limits()) {
-            if differ(limit, other_limit) {
+            if are_set_and_differ(limit, other_limit) {
                 return Some(key);
             }
         }
-        if differ(self.overflow, other.overflow) {
+        if are_set_and_differ(self.overflow, other.overflow) {
             Some("overflow")
-        } else if differ(self.series, other.series) {
+        } else if are_set_and_differ(self.series, other.series) {
             Some("series")
         } else {
             None
@@ -331,8 +333,7 @@ impl IngestRule {
     }
 }
 
-/// Whether both values are set, and are not equal.
-fn differ<T: PartialEq>(left: Option<T>, right: Option<T>) -> bool {
+fn are_set_and_differ<T: PartialEq>(left: Option<T>, right: Option<T>) -> bool {
     matches!((left, right), (Some(left), Some(right)) if left != right)
 }
 
@@ -355,7 +356,7 @@ impl Settings {
         }
         let texts = self.ingest.split(',').map(str::trim);
         for text in texts.filter(|text| !text.is_empty()) {
-            parse_short(text)
+            parse_short_rule(text)
                 .and_then(|rule| self.add_ingest_rule(&mut by_vhost, rule))
                 .map_err(|error| ("ingest", format!("ingest rule {text:?}: {error}")))?;
         }
@@ -383,6 +384,7 @@ impl Settings {
 
         let rules = by_vhost.entry(vhost).or_default();
         if rule.name.is_none() {
+            // Use the first free name of `COLLECTION`, `COLLECTION-2`, `COLLECTION-3` and so on.
             let numbered = (2..=RULES_MAX + 1).map(|n| format!("{}-{n}", rule.collection));
             let mut names = std::iter::once(rule.collection.clone()).chain(numbered);
             rule.name = names.find(|name| rules.iter().all(|other| other.name() != name));
@@ -395,7 +397,7 @@ impl Settings {
 
 /// Parses `FILTER:COLLECTION`. The last colon separates them, because a topic level may contain a
 /// colon, and a collection name may not.
-fn parse_short(text: &str) -> Result<IngestRule, String> {
+fn parse_short_rule(text: &str) -> Result<IngestRule, String> {
     let (topic, collection) = text
         .rsplit_once(':')
         .ok_or("write FILTER:COLLECTION, such as sensors/#:readings")?;
@@ -407,20 +409,20 @@ fn parse_short(text: &str) -> Result<IngestRule, String> {
 }
 
 /// The type of a key of `[[ingest_rules]]`, or why there is no such key.
-pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
+pub(super) fn rule_for_key(key: &str) -> Result<ValidValues, String> {
     match key {
         "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" | "time_field"
-        | "topic_levels" => Ok(Rule::Text),
-        "keep_headers" | "split" | "series" => Ok(Rule::Boolean),
-        "max_bytes" => Ok(Rule::Bytes(1, LIMIT_MAX)),
-        "series_max" => Ok(Rule::Number(1, SERIES_MAX)),
+        | "topic_levels" => Ok(ValidValues::Text),
+        "keep_headers" | "split" | "series" => Ok(ValidValues::Boolean),
+        "max_bytes" => Ok(ValidValues::Bytes(1, LIMIT_MAX)),
+        "series_max" => Ok(ValidValues::Number(1, SERIES_MAX)),
         "max_age_seconds"
         | "max_documents"
         | "backlog_max"
         | "quarter_hour_max_age_seconds"
         | "hour_max_age_seconds"
-        | "day_max_age_seconds" => Ok(Rule::Number(1, LIMIT_MAX)),
-        "overflow" => Ok(Rule::OneOf(&["refuse", "drop"])),
+        | "day_max_age_seconds" => Ok(ValidValues::Number(1, LIMIT_MAX)),
+        "overflow" => Ok(ValidValues::OneOf(&["refuse", "drop"])),
         _ => Err(
             "valid rule settings are name, vhost, collection, topic, exchange, binding_key, \
              max_age_seconds, max_documents, max_bytes, backlog_max, overflow, time_field, \

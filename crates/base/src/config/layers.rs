@@ -3,8 +3,8 @@
 //!
 //! Invariant: a layer overrides only the keys that it sets, and an error names the value's source.
 //!
-//! A *layer* is the settings from one of these sources. A *place* is where a value was set: a file
-//! and line, a variable or a flag.
+//! A *layer* is the settings from one of these sources, in the form of a [`Translation`]. A *place*
+//! is where a value was set: a file and line, a variable or a flag.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -146,10 +146,9 @@ impl Layers {
         })?;
 
         let is_local = |address: &str| address.starts_with("127.");
-        if format == Format::RabbitMq
-            && !self.places.contains_key("amqp")
-            && self.settings.amqp.each().any(is_local)
-        {
+        let defaults_to_loopback =
+            !self.places.contains_key("amqp") && self.settings.amqp.each().any(is_local);
+        if format == Format::RabbitMq && defaults_to_loopback {
             self.notices.push(Notice {
                 place: path.display().to_string(),
                 key: "listeners.tcp".to_owned(),
@@ -172,29 +171,9 @@ impl Layers {
         };
         let mut table = Table::try_from(&self.settings).map_err(|e| error(e.to_string()))?;
 
-        for (key, value) in layer.fallback {
-            // A `RABBITMQ_*` variable must not switch the server from a directory with data to one
-            // without. Every initialised data directory contains the file `format`.
-            let has_data = |directory: &Path| directory.join("format").exists();
-            let abandons_data = key == "data_dir"
-                && has_data(&self.settings.data_dir)
-                && !has_data(Path::new(value.as_str().unwrap_or_default()));
-            if !self.places.contains_key(&key) && !abandons_data {
-                self.places.insert(key.clone(), "RABBITMQ_*".to_owned());
-                table.insert(key, value);
-            }
-        }
+        self.add_fallbacks(layer.fallback, &mut table);
 
-        for (setting, port) in layer.plugin_ports {
-            let mqtt = self.settings.mqtt.each().next();
-            let host = mqtt
-                .and_then(|address| address.rsplit_once(':'))
-                .map_or("127.0.0.1", |(host, _)| host);
-            let address = Address::on(&format!("{host}:{port}"));
-            if !self.places.contains_key(setting) {
-                table.insert(setting.to_owned(), address.to_string().into());
-            }
-        }
+        self.add_plugin_listeners(&layer.plugin_ports, &mut table);
 
         table.extend(layer.table);
         self.settings = Settings::from_table(table).map_err(|e| error(e.message().to_owned()))?;
@@ -208,6 +187,36 @@ impl Layers {
         Ok(())
     }
 
+    /// Adds each of the `fallbacks` to `table`, unless an earlier layer has set that setting.
+    fn add_fallbacks(&mut self, fallbacks: Table, table: &mut Table) {
+        for (key, value) in fallbacks {
+            // A `RABBITMQ_*` variable must not switch the server from a directory with data to one
+            // without. Every initialised data directory contains the file `format`.
+            let has_data = |directory: &Path| directory.join("format").exists();
+            let abandons_data = key == "data_dir"
+                && has_data(&self.settings.data_dir)
+                && !has_data(Path::new(value.as_str().unwrap_or_default()));
+            if !self.places.contains_key(&key) && !abandons_data {
+                self.places.insert(key.clone(), "RABBITMQ_*".to_owned());
+                table.insert(key, value);
+            }
+        }
+    }
+
+    /// Adds the listeners of enabled RabbitMQ plugins to `table`, on the host of the MQTT listener.
+    fn add_plugin_listeners(&self, ports: &[(&str, u16)], table: &mut Table) {
+        for &(setting, port) in ports {
+            let mqtt = self.settings.mqtt.each().next();
+            let host = mqtt
+                .and_then(|address| address.rsplit_once(':'))
+                .map_or("127.0.0.1", |(host, _)| host);
+            let address = Address::on(&format!("{host}:{port}"));
+            if !self.places.contains_key(setting) {
+                table.insert(setting.to_owned(), address.to_string().into());
+            }
+        }
+    }
+
     /// Overwrites one key by text from the environment or a flag.
     fn set(&mut self, key: &str, text: &str, place: &str) -> Result<(), ConfigError> {
         let error = |what: String| ConfigError {
@@ -219,7 +228,7 @@ impl Layers {
             Some(old) if !is_file_only(key) => old,
             Some(_) | None => return Err(error(unknown_key_error(key, &table))),
         };
-        let value = parse_like(old, text).map_err(error)?;
+        let value = parse_as_type_of(old, text).map_err(error)?;
         if let Some(rule) = rule_for_setting(key) {
             rule.check(key, &value).map_err(error)?;
         }
@@ -240,13 +249,13 @@ fn is_file_only(key: &str) -> bool {
 
 /// Parses `text` as a value of the same type as `old`. An invalid number or boolean stays a string,
 /// which the setting's rule then rejects.
-fn parse_like(old: &Value, text: &str) -> Result<Value, String> {
-    let plain = || Value::String(text.to_owned());
+fn parse_as_type_of(old: &Value, text: &str) -> Result<Value, String> {
+    let as_string = || Value::String(text.to_owned());
     Ok(match old {
-        Value::Integer(_) => text.parse().map_or_else(|_| plain(), Value::Integer),
-        Value::Boolean(_) => parse_boolean(text).map_or_else(plain, Value::Boolean),
+        Value::Integer(_) => text.parse().map_or_else(|_| as_string(), Value::Integer),
+        Value::Boolean(_) => parse_boolean(text).map_or_else(as_string, Value::Boolean),
         Value::Array(_) => Value::Array(parse_list(text)?),
-        Value::String(_) | Value::Float(_) | Value::Datetime(_) | Value::Table(_) => plain(),
+        Value::String(_) | Value::Float(_) | Value::Datetime(_) | Value::Table(_) => as_string(),
     })
 }
 
@@ -286,17 +295,19 @@ pub(super) fn unknown_key_error(key: &str, known: &Table) -> String {
     if is_file_only(key) {
         return format!("{key} can be set only in the settings file: specify one with --config");
     }
+    // One typing error is allowed, and another for every four characters.
+    let distance_max = 1 + key.len() / 4;
     let nearest = known
         .keys()
         .map(|candidate| (edit_distance(candidate, key), candidate))
         .min()
-        .filter(|(distance, _)| *distance <= 1 + key.len() / 4)
+        .filter(|(distance, _)| *distance <= distance_max)
         .map_or_else(String::new, |(_, name)| format!(" (did you mean {name}?)"));
     format!("unknown setting {key}{nearest}; all are listed by `menzil server --print-config`")
 }
 
 /// The Levenshtein distance between two names. If `key` has at least three bytes and one name is a
-/// prefix of the other, the result is 1.
+/// prefix of the other, the result is 1, so that an abbreviation counts as a close match.
 pub fn edit_distance(candidate: &str, key: &str) -> usize {
     if key.len() > 2 && (candidate.starts_with(key) || key.starts_with(candidate)) {
         return 1;

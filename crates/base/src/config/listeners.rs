@@ -50,7 +50,7 @@ impl Settings {
     /// All listeners, including those that are off.
     pub fn listeners(&self) -> Result<Vec<Listener>, String> {
         // Each listener gets a copy of the settings. The copy has no listener tables, and none of
-        // the settings that depend on them, so that `overlay` can validate it alone.
+        // the settings that depend on them, so that `listener_from_table` can validate it alone.
         let common = Self {
             users: BTreeMap::new(),
             mqtt_listeners: BTreeMap::new(),
@@ -61,7 +61,7 @@ impl Settings {
             tls_listeners: BTreeMap::new(),
             ..self.clone()
         };
-        let standard = LISTENERS.iter().map(|listener| {
+        let built_in = LISTENERS.iter().map(|listener| {
             Ok(Listener {
                 name: listener.setting.to_owned(),
                 address: (listener.address)(self).clone(),
@@ -74,9 +74,9 @@ impl Settings {
         });
         let additional = self.mqtt_listeners.iter().map(|(name, table)| {
             let name = format!("mqtt_listeners.{name}");
-            overlay(&common, &name, table).map_err(|what| format!("{name}: {what}"))
+            listener_from_table(&common, &name, table).map_err(|what| format!("{name}: {what}"))
         });
-        standard.chain(additional).collect()
+        built_in.chain(additional).collect()
     }
 
     /// The listeners that have a mount point or files of their own.
@@ -89,12 +89,12 @@ impl Settings {
 
     /// Whether `mqtt_anonymous_user` names that user, on any listener.
     pub fn is_mqtt_anonymous_user(&self, name: &[u8]) -> bool {
-        let mut named = self
+        let mut anonymous_users = self
             .mqtt_listeners
             .values()
             .filter_map(|table| table.get("anonymous_user")?.as_str())
             .chain([self.mqtt_anonymous_user.as_str()]);
-        !name.is_empty() && named.any(|user| user.as_bytes() == name)
+        !name.is_empty() && anonymous_users.any(|user| user.as_bytes() == name)
     }
 
     /// Whether `mqtt_certificate_any_user` is set, on any listener.
@@ -106,20 +106,20 @@ impl Settings {
 }
 
 /// Builds the listener of an `[mqtt_listeners.NAME]` table, whose keys override `common`.
-fn overlay(common: &Settings, name: &str, table: &Table) -> Result<Listener, String> {
+fn listener_from_table(common: &Settings, name: &str, table: &Table) -> Result<Listener, String> {
     let mut merged = Table::try_from(common).map_err(|error| error.to_string())?;
     merged.extend(
         table
             .iter()
-            .filter_map(|(key, value)| Some((setting_of(key)?, value.clone()))),
+            .filter_map(|(key, value)| Some((overridden_setting(key)?, value.clone()))),
     );
     let settings = Settings::from_table(merged).map_err(|error| error.message().to_owned())?;
     settings.check().map_err(|error| error.message)?;
 
     let text = |key| table.get(key).and_then(Value::as_str).unwrap_or_default();
     check_mount_point(text("mount_point")).map_err(|what| format!("mount_point: {what}"))?;
-    let is_scoped =
-        table.contains_key("mount_point") || FILES.iter().any(|key| table.contains_key(*key));
+    let is_scoped = table.contains_key("mount_point")
+        || ACCESS_FILES.iter().any(|key| table.contains_key(*key));
     let scope = if is_scoped {
         name.strip_prefix("mqtt_listeners.")
     } else {
@@ -160,11 +160,11 @@ pub(super) fn is_off(table: &Table) -> bool {
 }
 
 /// The setting that a key of a listener overrides.
-fn setting_of(key: &str) -> Option<String> {
+fn overridden_setting(key: &str) -> Option<String> {
     if key == "connections_max" {
         return Some(key.to_owned());
     }
-    (OVERRIDABLE.contains(&key) || FILES.contains(&key)).then(|| format!("mqtt_{key}"))
+    (OVERRIDABLE.contains(&key) || ACCESS_FILES.contains(&key)).then(|| format!("mqtt_{key}"))
 }
 
 /// The rule for a key of a listener, or why there is no such key.
@@ -174,31 +174,31 @@ pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
         "tls" => Ok(Rule::Boolean),
         "mount_point" => Ok(Rule::PacketText),
         "transport" => Ok(Rule::OneOf(&["tcp", "websocket"])),
-        _ => setting_of(key)
+        _ => overridden_setting(key)
             .and_then(|setting| rule_for_setting(&setting))
-            .ok_or_else(|| unknown(key)),
+            .ok_or_else(|| unknown_key_advice(key)),
     }
 }
 
 /// Returns the advice for a key that is not valid in a listener's table.
-fn unknown(key: &str) -> String {
-    let bare = key.strip_prefix("mqtt_").unwrap_or(key);
-    if OVERRIDABLE.contains(&bare) || FILES.contains(&bare) {
-        format!("in a listener table, this setting is named {bare}")
-    } else if rule_for_setting(&format!("mqtt_{bare}")).is_some() {
-        format!("mqtt_{bare} applies to all listeners: set it above the first table")
+fn unknown_key_advice(key: &str) -> String {
+    let unprefixed = key.strip_prefix("mqtt_").unwrap_or(key);
+    if OVERRIDABLE.contains(&unprefixed) || ACCESS_FILES.contains(&unprefixed) {
+        format!("in a listener table, this setting is named {unprefixed}")
+    } else if rule_for_setting(&format!("mqtt_{unprefixed}")).is_some() {
+        format!("mqtt_{unprefixed} applies to all listeners: set it above the first table")
     } else {
         format!(
             "valid listener settings are address, transport, connections_max, tls, {}, \
              mount_point, {}",
             OVERRIDABLE.join(", "),
-            FILES.join(", ")
+            ACCESS_FILES.join(", ")
         )
     }
 }
 
 /// The files of users and rules that a listener may replace, without the prefix `mqtt_`.
-const FILES: [&str; 3] = ["password_file", "acl_file", "dynamic_security_file"];
+const ACCESS_FILES: [&str; 3] = ["password_file", "acl_file", "dynamic_security_file"];
 
 /// Other settings that a listener may override, without the prefix `mqtt_`.
 const OVERRIDABLE: &[&str] = &[

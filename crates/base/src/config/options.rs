@@ -74,6 +74,21 @@ impl Settings {
             }
         }
 
+        self.check_url_paths()?;
+
+        if self.cluster_name.len() > Name::BYTES_MAX {
+            let message = "cluster_name must be at most 255 bytes long";
+            return Err(SettingError::new("cluster_name", message));
+        }
+        if self.log_virtual_host.len() > Name::BYTES_MAX {
+            let message = "log_virtual_host must be at most 255 bytes long";
+            return Err(SettingError::new("log_virtual_host", message));
+        }
+        self.check_logging()?;
+        self.check_pair_lists()
+    }
+
+    fn check_url_paths(&self) -> Result<(), SettingError> {
         for (key, path) in [
             ("http_path_prefix", &self.http_path_prefix),
             ("metrics_path", &self.metrics_path),
@@ -90,17 +105,7 @@ impl Settings {
             let message = "http_path_prefix is /api, which would hide the API: choose another path";
             return Err(SettingError::new("http_path_prefix", message));
         }
-
-        if self.cluster_name.len() > Name::BYTES_MAX {
-            let message = "cluster_name must be at most 255 bytes long";
-            return Err(SettingError::new("cluster_name", message));
-        }
-        if self.log_virtual_host.len() > Name::BYTES_MAX {
-            let message = "log_virtual_host must be at most 255 bytes long";
-            return Err(SettingError::new("log_virtual_host", message));
-        }
-        self.check_logging()?;
-        self.check_pair_lists()
+        Ok(())
     }
 
     fn check_pair_lists(&self) -> Result<(), SettingError> {

@@ -34,8 +34,8 @@ pub enum Protocol {
     StompWs,
 }
 
-/// A protocol's names in each interface, and its rules. In each array of two, the first element
-/// applies without TLS and the second with TLS.
+/// A protocol's names in each interface, and two properties of its behaviour. In each array of two,
+/// the first element applies without TLS and the second with TLS.
 pub struct ProtocolNames {
     /// The protocol's name in the log.
     pub log: &'static str,
@@ -49,8 +49,8 @@ pub struct ProtocolNames {
     aliases: [&'static [&'static str]; 2],
     /// Whether the ready line lists the protocol's non-TLS listener even when it is off.
     pub is_listed_when_off: bool,
-    /// Whether only tokens are checked when a connected client updates its secret. If so, an update
-    /// of any other secret succeeds without a check.
+    /// Whether a connected client can renew only a token, such as an OAuth 2 token. If so, a
+    /// request to update any other secret succeeds without a check.
     pub renews_only_tokens: bool,
 }
 
@@ -167,20 +167,20 @@ impl Protocol {
 
     /// The name of its listeners in the management API.
     pub fn api_name(self, is_tls: bool) -> &'static str {
-        pick(self.names().api, is_tls)
+        select_by_tls(self.names().api, is_tls)
     }
 
     /// The [`Self::api_name`] that an alias stands for.
     pub fn resolve_alias(alias: &str) -> Option<&'static str> {
         let has_alias = |listener: &&BuiltInListener| {
-            pick(listener.protocol.names().aliases, listener.is_tls).contains(&alias)
+            select_by_tls(listener.protocol.names().aliases, listener.is_tls).contains(&alias)
         };
         let listener = LISTENERS.iter().find(has_alias)?;
         Some(listener.protocol.api_name(listener.is_tls))
     }
 }
 
-fn pick<T>([plain, tls]: [T; 2], is_tls: bool) -> T {
+fn select_by_tls<T>([plain, tls]: [T; 2], is_tls: bool) -> T {
     if is_tls { tls } else { plain }
 }
 

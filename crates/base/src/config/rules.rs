@@ -45,7 +45,8 @@ pub(super) enum Rule {
     PacketText,
     /// A topic filter, which may contain placeholders.
     Filter,
-    /// A SUBACK reason code for a denied subscription.
+    /// A SUBACK reason code for a denied subscription: 0x80 (unspecified error), 0x83
+    /// (implementation specific error), 0x87 (not authorized) or 0x8F (topic filter invalid).
     SubAckCode,
     /// A table for each listener.
     Listeners,
@@ -65,7 +66,7 @@ pub(super) fn rule_for_setting(key: &str) -> Option<Rule> {
 impl Rule {
     /// Checks `value` against this rule. The error names the setting `key` and its valid values.
     pub(super) fn check(self, key: &str, value: &Value) -> Result<(), String> {
-        let shown = Shown(value);
+        let shown = InlineValue(value);
         let invalid = || Err(format!("{key} is {shown}: it must be {self}"));
         let out_of_range = |value: &dyn fmt::Display, range: &dyn fmt::Display| {
             Err(format!("{key} is {value}: it must be {range}"))
@@ -79,7 +80,7 @@ impl Rule {
                 out_of_range(number, &format_args!("from {min} to {max}"))
             }
             (Self::Bytes(min, max), Value::Integer(_) | Value::String(_)) => {
-                let Some(size) = size(value) else {
+                let Some(size) = parse_size(value) else {
                     return invalid();
                 };
                 let min = Size(min);
@@ -133,7 +134,7 @@ impl Rule {
     }
 }
 
-fn size(value: &Value) -> Option<Size> {
+fn parse_size(value: &Value) -> Option<Size> {
     match value {
         Value::Integer(number) => u64::try_from(*number).ok().map(Size),
         Value::String(text) => text.parse().ok(),
@@ -186,9 +187,9 @@ impl fmt::Display for Rule {
 }
 
 /// Displays a value in TOML syntax, except for a table, which would not fit in a line.
-struct Shown<'a>(&'a Value);
+struct InlineValue<'a>(&'a Value);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for InlineValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Value::Table(_) => f.write_str("a table"),

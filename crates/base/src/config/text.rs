@@ -1,4 +1,5 @@
-//! Setting values that are written as text: booleans, listener addresses, log options and MQTT modes.
+//! Setting values that are written as text: booleans, listener addresses, log options and MQTT
+//! modes.
 
 use std::fmt;
 use std::str::FromStr;

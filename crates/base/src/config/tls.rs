@@ -13,7 +13,7 @@ use super::rules::{Rule, rule_for_setting};
 use super::{LoginFrom, SanType, Settings, listeners};
 
 /// The settings that a listener may override, without the prefix `tls_`.
-const KEYS: [&str; 11] = [
+const OVERRIDABLE_KEYS: [&str; 11] = [
     "certificate",
     "key",
     "key_password",
@@ -67,7 +67,7 @@ pub(crate) struct NameField {
 }
 
 /// Reads `distinguished_name` or `TYPE:INDEX`.
-fn name_field(text: &str) -> Option<NameField> {
+fn parse_name_field(text: &str) -> Option<NameField> {
     if text == "distinguished_name" {
         return Some(NameField {
             source: LoginFrom::DistinguishedName,
@@ -114,34 +114,38 @@ impl Settings {
     pub(crate) fn tls_options(&self, listener: &str) -> Result<TlsOptions, String> {
         let table = self.tls_listeners.get(listener);
         Ok(TlsOptions {
-            certificate: resolve(table, "certificate", &self.tls_certificate)?,
-            key: resolve(table, "key", &self.tls_key)?,
-            key_password: resolve(table, "key_password", &self.tls_key_password)?,
-            client_ca: resolve(table, "client_ca", &self.tls_client_ca)?,
-            client_certificates: resolve(
+            certificate: value_or_inherited(table, "certificate", &self.tls_certificate)?,
+            key: value_or_inherited(table, "key", &self.tls_key)?,
+            key_password: value_or_inherited(table, "key_password", &self.tls_key_password)?,
+            client_ca: value_or_inherited(table, "client_ca", &self.tls_client_ca)?,
+            client_certificates: value_or_inherited(
                 table,
                 "client_certificates",
                 &self.tls_client_certificates,
             )?,
-            client_crl: resolve(table, "client_crl", &self.tls_client_crl)?,
-            // The default depth is unlimited, not 0. Resolving it as an `Option` makes an empty
-            // string give `None`.
-            client_depth: resolve(table, "client_depth", &Some(self.tls_client_depth))?
+            client_crl: value_or_inherited(table, "client_crl", &self.tls_client_crl)?,
+            // An empty string must give an unlimited depth, but the default of `u8` is 0. The depth
+            // is therefore read as an `Option`, whose default is `None`.
+            client_depth: value_or_inherited(table, "client_depth", &Some(self.tls_client_depth))?
                 .unwrap_or(u8::MAX),
             is_client_certificate_optional: self
                 .tls_client_optional
                 .iter()
                 .any(|name| name == listener),
-            allows_expired_ca: resolve(table, "allow_expired_ca", &self.tls_allow_expired_ca)?,
-            versions: resolve(table, "versions", &self.tls_versions)?,
-            ciphers: resolve(table, "ciphers", &self.tls_ciphers)?,
+            allows_expired_ca: value_or_inherited(
+                table,
+                "allow_expired_ca",
+                &self.tls_allow_expired_ca,
+            )?,
+            versions: value_or_inherited(table, "versions", &self.tls_versions)?,
+            ciphers: value_or_inherited(table, "ciphers", &self.tls_ciphers)?,
             login_field: LoginField {
                 user: NameField {
-                    source: resolve(table, "login_from", &self.tls_login_from)?,
+                    source: value_or_inherited(table, "login_from", &self.tls_login_from)?,
                     san_type: self.tls_login_san_type,
                     san_index: self.tls_login_san_index,
                 },
-                client_id: name_field(&self.tls_client_id_from),
+                client_id: parse_name_field(&self.tls_client_id_from),
             },
             overrides: table.map(|table| (listener.to_owned(), table.clone())),
         })
@@ -149,9 +153,9 @@ impl Settings {
 
     /// Checks the TLS settings, and rejects tables and revocation lists that would have no effect.
     pub(super) fn check_tls(&self) -> Result<(), SettingError> {
-        const NO_CA: &str = "without it, client certificates are not requested";
+        const WHY_CA_IS_NEEDED: &str = "without it, client certificates are not requested";
         let field = &self.tls_client_id_from;
-        if !field.is_empty() && name_field(field).is_none() {
+        if !field.is_empty() && parse_name_field(field).is_none() {
             let message = format!(
                 "tls_client_id_from is {field:?}: it must be distinguished_name, or TYPE:INDEX \
                  with the type dns, ip, email, uri or other_name"
@@ -176,11 +180,13 @@ impl Settings {
                 has_ca = true;
             } else if table.contains_key("client_crl") && !options.client_crl.as_os_str().is_empty()
             {
-                return Err(invalid(&format!("client_crl needs client_ca: {NO_CA}")));
+                return Err(invalid(&format!(
+                    "client_crl needs client_ca: {WHY_CA_IS_NEEDED}"
+                )));
             }
         }
         if !has_ca && !self.tls_client_crl.as_os_str().is_empty() {
-            let message = format!("tls_client_crl needs tls_client_ca: {NO_CA}");
+            let message = format!("tls_client_crl needs tls_client_ca: {WHY_CA_IS_NEEDED}");
             return Err(SettingError::new("tls_client_crl", message));
         }
         Ok(())
@@ -189,7 +195,7 @@ impl Settings {
 
 /// Returns the value of `key` in a listener's table, or `inherited` if the table does not set it.
 /// An empty string gives the type's default value.
-fn resolve<T>(table: Option<&Table>, key: &str, inherited: &T) -> Result<T, String>
+fn value_or_inherited<T>(table: Option<&Table>, key: &str, inherited: &T) -> Result<T, String>
 where
     T: Clone + Default + DeserializeOwned,
 {
@@ -205,7 +211,7 @@ where
 
 /// The rule for a key of a table, or why there is no such key.
 pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
-    if KEYS.contains(&key)
+    if OVERRIDABLE_KEYS.contains(&key)
         && let Some(rule) = rule_for_setting(&format!("tls_{key}"))
     {
         return Ok(rule);
@@ -213,6 +219,6 @@ pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     Err(format!(
         "valid keys are {}; a listener name with a dot needs quotes, as in \
              [tls_listeners.\"mqtt_listeners.NAME\"]",
-        KEYS.join(", ")
+        OVERRIDABLE_KEYS.join(", ")
     ))
 }

@@ -32,7 +32,7 @@ pub enum Access {
     Deny,
 }
 
-/// The rule for a key of `[[mqtt_topics]]`. The error lists the valid keys.
+/// The valid values of a key of `[[mqtt_topics]]`. The error lists the valid keys.
 pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     match key {
         "filter" => Ok(Rule::Filter),

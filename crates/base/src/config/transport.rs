@@ -76,7 +76,7 @@ impl From<Network> for String {
 }
 
 impl Settings {
-    /// Whether the listener of that setting has TLS.
+    /// Whether a listener, such as `amqp_tls` or `mqtt_listeners.NAME`, uses TLS.
     pub fn is_tls(&self, listener: &str) -> bool {
         match self.listener_table(listener) {
             Some(table) => has_tls(table),

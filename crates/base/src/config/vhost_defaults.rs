@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[non_exhaustive]
 pub struct DefaultUser {
     /// A regular expression for the names of virtual hosts. Default `.*`.
-    #[serde(default = "everything")]
+    #[serde(default = "match_all_pattern")]
     pub vhost_pattern: String,
     /// The password of a new user. Default none.
     pub password: Option<String>,
@@ -18,13 +18,13 @@ pub struct DefaultUser {
     #[serde(default)]
     pub tags: Vec<String>,
     /// The configure permission. Default `.*`.
-    #[serde(default = "everything")]
+    #[serde(default = "match_all_pattern")]
     pub configure: String,
     /// The write permission. Default `.*`.
-    #[serde(default = "everything")]
+    #[serde(default = "match_all_pattern")]
     pub write: String,
     /// The read permission. Default `.*`.
-    #[serde(default = "everything")]
+    #[serde(default = "match_all_pattern")]
     pub read: String,
 }
 
@@ -34,7 +34,7 @@ pub struct DefaultUser {
 #[non_exhaustive]
 pub struct DefaultLimits {
     /// A regular expression for the names of virtual hosts. Default `.*`.
-    #[serde(default = "everything")]
+    #[serde(default = "match_all_pattern")]
     pub vhost_pattern: String,
     /// The limit `max-connections`.
     pub max_connections: Option<i64>,
@@ -48,10 +48,10 @@ pub struct DefaultLimits {
 #[non_exhaustive]
 pub struct DefaultPolicy {
     /// A regular expression for the names of virtual hosts. Default `.*`.
-    #[serde(default = "everything")]
+    #[serde(default = "match_all_pattern")]
     pub vhost_pattern: String,
     /// The policy's pattern. Default `.*`.
-    #[serde(default = "everything")]
+    #[serde(default = "match_all_pattern")]
     pub queue_pattern: String,
     /// The kind of objects that it applies to. Default `all`.
     pub apply_to: Option<String>,
@@ -60,6 +60,6 @@ pub struct DefaultPolicy {
     pub definition: BTreeMap<String, i64>,
 }
 
-fn everything() -> String {
+fn match_all_pattern() -> String {
     ".*".to_owned()
 }

@@ -33,7 +33,7 @@ impl Watermark {
         }
     }
 
-    /// Checks that it is valid as a memory watermark: a fraction must not exceed 1.
+    /// Checks that this value is valid as a memory watermark: a fraction must not exceed 1.
     pub fn check_of_memory(self) -> Result<(), String> {
         match self {
             Self::Relative(fraction) if fraction > 1.0 => Err(format!(

@@ -5,30 +5,31 @@ use std::path::Path;
 
 /// The resident memory of this process.
 pub fn resident_bytes() -> Option<u64> {
-    bytes_of(Path::new("/proc/self/status"), "VmRSS:")
+    read_size_field(Path::new("/proc/self/status"), "VmRSS:")
 }
 
 /// CPU time of this process, user and system, in ticks of 10 ms.
 pub fn cpu_ticks() -> Option<u64> {
     let stat = read_to_string("/proc/self/stat").ok()?;
-    // Fields 14 and 15 of proc_pid_stat(5). Field 2 is in parentheses and may contain spaces.
+    // The times are fields 14 and 15 of proc_pid_stat(5). Field 2, the name in parentheses, may
+    // contain spaces, so counting starts after it, at field 3.
     let (_, after_name) = stat.rsplit_once(')')?;
-    let times = after_name.split_whitespace().skip(11).take(2);
+    let times = after_name.split_whitespace().skip(14 - 3).take(2);
     times.map(|ticks| ticks.parse::<u64>().ok()).sum()
 }
 
 /// The least of the machine's memory and the limits of the control groups that the process is in.
 pub fn memory_limit_bytes() -> Option<u64> {
-    memory_under(Path::new("/"))
+    memory_limit_under(Path::new("/"))
 }
 
 /// Implements [`memory_limit_bytes`] for the file system at `root`, which tests can replace.
-fn memory_under(root: &Path) -> Option<u64> {
+fn memory_limit_under(root: &Path) -> Option<u64> {
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     groups
         .lines()
-        .filter_map(|line| limit_of(root, line))
-        .chain(bytes_of(&root.join("proc/meminfo"), "MemTotal:"))
+        .filter_map(|line| cgroup_limit_bytes(root, line))
+        .chain(read_size_field(&root.join("proc/meminfo"), "MemTotal:"))
         .min()
 }
 
@@ -36,7 +37,7 @@ fn memory_under(root: &Path) -> Option<u64> {
 ///
 /// The group's ancestors are read too, because their limits also apply, and because a container may
 /// have its own group mounted as the root.
-fn limit_of(root: &Path, line: &str) -> Option<u64> {
+fn cgroup_limit_bytes(root: &Path, line: &str) -> Option<u64> {
     let (_hierarchy, rest) = line.split_once(':')?;
     let (controllers, group) = rest.split_once(":/")?;
     // The line of a version 2 group names no controllers.
@@ -59,7 +60,7 @@ fn limit_of(root: &Path, line: &str) -> Option<u64> {
 }
 
 /// Reads a line such as `MemTotal: 8 kB` from a file, and returns its value in bytes.
-fn bytes_of(file: &Path, key: &str) -> Option<u64> {
+fn read_size_field(file: &Path, key: &str) -> Option<u64> {
     let text = read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;
     value
@@ -89,7 +90,7 @@ mod tests {
             let path = root.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
-            assert_eq!(memory_under(root.path()), Some(bytes), "{file}");
+            assert_eq!(memory_limit_under(root.path()), Some(bytes), "{file}");
         }
     }
 }

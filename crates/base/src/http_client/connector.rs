@@ -28,7 +28,7 @@ use super::urls::{host, is_https, port};
 pub(super) struct Connector {
     tls: TlsConnector,
     pub(super) proxy: Option<Arc<Proxy>>,
-    /// The time limit for connecting. By default, only that of the request applies.
+    /// The time limit for connecting. By default, only the time limit of the whole request applies.
     pub(super) timeout: Duration,
 }
 

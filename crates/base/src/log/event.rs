@@ -1,7 +1,8 @@
 //! Builds a `tracing` event from a message and its fields.
 //!
 //! `tracing` requires static field names, so each set of names is leaked when it is first seen.
-//! Invariant: names are literals, so there are no more sets than call sites.
+//! Invariant: field names are string literals, so at most one set is leaked for each logging call
+//! in the source code.
 
 use std::sync::OnceLock;
 
@@ -27,7 +28,7 @@ pub(super) fn emit(level: Level, message: &str, fields: &[Field<'_>]) {
         .map(|(name, value)| (*name, tracing_value(*value)))
         .unzip();
     let values: Vec<_> = values.iter().map(|value| Some(&**value)).collect();
-    let metadata = Site::of(level, &names).init_metadata();
+    let metadata = Site::find_or_register(level, &names).init_metadata();
     if tracing::dispatcher::get_default(|subscriber| subscriber.enabled(metadata)) {
         Event::dispatch(metadata, &metadata.fields().value_set_all(&values));
     }
@@ -52,7 +53,7 @@ struct Site {
 
 impl Site {
     /// Returns the site for this level and these names, and registers it on first use.
-    fn of(level: Level, names: &[&str]) -> &'static Self {
+    fn find_or_register(level: Level, names: &[&str]) -> &'static Self {
         static SITES: Mutex<Vec<&Site>> = Mutex::new(Vec::new());
         let mut sites = SITES.lock();
         if let Some(site) = sites

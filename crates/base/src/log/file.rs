@@ -39,7 +39,7 @@ impl LogFile {
             bytes_max: settings.log_file_bytes_max.0,
             schedule: RotationSchedule::parse(&settings.log_rotation_date),
             files_kept: settings.log_files_kept,
-            last_write: Mutex::new(modified.map_or(0, seconds)),
+            last_write: Mutex::new(modified.map_or(0, unix_seconds)),
         };
         // Appending nothing creates the file, and shows at startup whether it is writable.
         match fs::create_dir_all(directory).and_then(|()| file.append("")) {
@@ -51,13 +51,13 @@ impl LogFile {
     /// Appends a line, after rotating the file if it is full or the schedule is due.
     pub(super) fn append(&self, line: &str) -> io::Result<()> {
         let mut last_write = self.last_write.lock();
-        let before = *last_write;
-        let now = seconds(SystemTime::now());
+        let previous_write = *last_write;
+        let now = unix_seconds(SystemTime::now());
         *last_write = now;
 
         let is_due = self
             .schedule
-            .is_some_and(|schedule| falls_between(schedule, before, now));
+            .is_some_and(|schedule| is_rotation_due(schedule, previous_write, now));
         let must_rotate = |metadata: fs::Metadata| {
             let is_full = self.bytes_max > 0 && metadata.len() + line.len() as u64 > self.bytes_max;
             metadata.is_file() && metadata.len() > 0 && (is_due || is_full)
@@ -83,38 +83,38 @@ impl LogFile {
         for number in (1..self.files_kept).rev() {
             // The older files do not exist until the log has been rotated often enough.
             let _ = fs::rename(
-                numbered(&self.path, number - 1),
-                numbered(&self.path, number),
+                rotated_path(&self.path, number - 1),
+                rotated_path(&self.path, number),
             );
         }
-        fs::rename(&self.path, numbered(&self.path, 0))
+        fs::rename(&self.path, rotated_path(&self.path, 0))
     }
 }
 
-fn numbered(path: &Path, number: u16) -> PathBuf {
+fn rotated_path(path: &Path, number: u16) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
 }
 
-fn seconds(time: SystemTime) -> u64 {
+fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs()
 }
 
-/// Whether a scheduled rotation lies after `before`, up to and including `now`. Both are in seconds
-/// since 1970.
-fn falls_between(schedule: RotationSchedule, before: u64, now: u64) -> bool {
+/// Whether a scheduled rotation lies after `previous_write`, up to and including `now`. Both are in
+/// seconds since 1970.
+fn is_rotation_due(schedule: RotationSchedule, previous_write: u64, now: u64) -> bool {
     let period = match schedule.hour {
         Some(_) => DAY_SECONDS,
         None => HOUR_SECONDS,
     };
     let offset = schedule.hour.unwrap_or(0) * HOUR_SECONDS + schedule.minute * 60;
     // Take the scheduled time in each hour or day of the interval, and check its date.
-    (before / period..=now / period)
+    (previous_write / period..=now / period)
         .map(|number| number * period + offset)
-        .filter(|time| before < *time && *time <= now)
+        .filter(|time| previous_write < *time && *time <= now)
         .any(|time| {
             schedule.weekday.is_none_or(|day| day == weekday(time))
                 && schedule.day.is_none_or(|day| is_on_day(time, day))
@@ -128,7 +128,7 @@ fn is_on_day(time: u64, day: u64) -> bool {
 }
 
 fn day_of_month(time: u64) -> u64 {
-    Date::of(&format_timestamp(time * 1000)).day
+    Date::from_timestamp(&format_timestamp(time * 1000)).day
 }
 
 /// The day of the week, where 0 is Sunday.
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_schedule_is_due_first_at_its_next_time() {
-        let at = |text| seconds(humantime::parse_rfc3339(text).unwrap());
+        let at = |text| unix_seconds(humantime::parse_rfc3339(text).unwrap());
         let tuesday = at("2026-02-10T12:45:00Z");
         for (text, next) in [
             ("$H30", "2026-02-10T13:30:00Z"),
@@ -156,9 +156,9 @@ mod tests {
         ] {
             let schedule = RotationSchedule::parse(text).unwrap();
             let next = at(next);
-            assert!(!falls_between(schedule, tuesday, next - 1), "{text}");
-            assert!(falls_between(schedule, tuesday, next), "{text}");
-            assert!(!falls_between(schedule, next, next + 60), "{text}");
+            assert!(!is_rotation_due(schedule, tuesday, next - 1), "{text}");
+            assert!(is_rotation_due(schedule, tuesday, next), "{text}");
+            assert!(!is_rotation_due(schedule, next, next + 60), "{text}");
         }
         for text in ["", "$", "D0", "$D", "$D24", "$W7", "$M0", "$W1M1", "$D0x"] {
             assert!(RotationSchedule::parse(text).is_none(), "{text}");

@@ -50,22 +50,22 @@ impl Request {
             year,
             month,
             day,
-            clock,
-        } = Date::of(&time);
-        let user = escaped(user.unwrap_or("-").as_bytes()).replace(' ', "\\x20");
-        let line = escaped(self.line.as_bytes());
-        let referer = escaped(&self.referer);
-        let agent = escaped(&self.agent);
+            time_of_day,
+        } = Date::from_timestamp(&time);
+        let user = truncate_and_escape(user.unwrap_or("-").as_bytes()).replace(' ', "\\x20");
+        let line = truncate_and_escape(self.line.as_bytes());
+        let referer = truncate_and_escape(&self.referer);
+        let agent = truncate_and_escape(&self.agent);
         let peer = self.peer.to_canonical();
         // A full disk must not fail the request.
         let _ = file.append(&format!(
-            "{peer} - {user} [{day:02}/{month}/{year}:{clock} +0000] \"{line}\" {status} {bytes} \
-             \"{referer}\" \"{agent}\"\n"
+            "{peer} - {user} [{day:02}/{month}/{year}:{time_of_day} +0000] \"{line}\" \
+             {status} {bytes} \"{referer}\" \"{agent}\"\n"
         ));
     }
 }
 
-fn escaped(text: &[u8]) -> String {
+fn truncate_and_escape(text: &[u8]) -> String {
     let start = text.get(..FIELD_BYTES_MAX).unwrap_or(text);
     Escaped(start).to_string().replace('"', "\\\"")
 }

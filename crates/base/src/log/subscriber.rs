@@ -2,8 +2,10 @@
 //!
 //! Invariant: each line is a single write, so lines from different threads do not interleave.
 //!
-//! A *follower* receives the lines inside the process, to publish them to the exchange
-//! `amq.rabbitmq.log`. Levels compare by verbosity, so `Error` is the smallest.
+//! One destination is a channel whose receivers publish the lines to the exchange
+//! `amq.rabbitmq.log`.
+//!
+//! Levels compare by verbosity, so `Error` is the smallest.
 
 use std::io::Write as _;
 use std::sync::OnceLock;
@@ -31,13 +33,13 @@ const CATEGORIES: [(&str, &[&str]); 4] = [
     ("queue", &["queue"]),
 ];
 
-/// The number of lines that a follower may lag behind before it misses some.
-const FOLLOWED_LINES_MAX: usize = 4096;
-/// The length to which lines are truncated for followers.
-const FOLLOWED_LINE_BYTES_MAX: usize = 8 << 10;
+/// The number of lines that a receiver for the exchange may lag behind before it misses some.
+const EXCHANGE_LINES_MAX: usize = 4096;
+/// The length to which lines are truncated for the exchange.
+const EXCHANGE_LINE_BYTES_MAX: usize = 8 << 10;
 
-static LEVELS: RwLock<Levels> = RwLock::new(Levels::only(LogLevel::Info));
-static FOLLOWERS: OnceLock<broadcast::Sender<(LogLevel, String)>> = OnceLock::new();
+static LEVELS: RwLock<Levels> = RwLock::new(Levels::without_categories(LogLevel::Info));
+static EXCHANGE_SENDER: OnceLock<broadcast::Sender<(LogLevel, String)>> = OnceLock::new();
 
 /// The least severe levels that are logged.
 struct Levels {
@@ -47,15 +49,15 @@ struct Levels {
 }
 
 impl Levels {
-    const fn only(default: LogLevel) -> Self {
+    const fn without_categories(default: LogLevel) -> Self {
         Self {
             default,
             categories: [None; CATEGORIES.len()],
         }
     }
 
-    /// The level that applies to an event: that of its category, or else the default.
-    fn of(&self, metadata: &Metadata<'_>) -> LogLevel {
+    /// The level that applies to an event: the level of its category, or else the default.
+    fn level_for_event(&self, metadata: &Metadata<'_>) -> LogLevel {
         for ((_, names), level) in CATEGORIES.iter().zip(self.categories) {
             if names
                 .iter()
@@ -79,14 +81,14 @@ pub(super) struct LogSubscriber {
     format: LogFormat,
     file: Option<LogFile>,
     syslog: Option<Syslog>,
-    /// The least severe level that is sent to followers.
+    /// The least severe level that is sent to the exchange.
     exchange_level: LogLevel,
     sink: Option<super::Sink>,
 }
 
 /// Sets the least severe level that is logged. As in RabbitMQ, it applies to all categories.
 pub fn set_level(level: LogLevel) {
-    Levels::only(level).install();
+    Levels::without_categories(level).install();
 }
 
 /// The least severe level that is logged, unless a category has its own.
@@ -96,11 +98,11 @@ pub fn level() -> LogLevel {
 
 /// Returns a receiver of the lines for `amq.rabbitmq.log`, from now on. Logging never waits for it.
 pub fn subscribe() -> broadcast::Receiver<(LogLevel, String)> {
-    let followers = FOLLOWERS.get_or_init(|| broadcast::Sender::new(FOLLOWED_LINES_MAX));
-    followers.subscribe()
+    let sender = EXCHANGE_SENDER.get_or_init(|| broadcast::Sender::new(EXCHANGE_LINES_MAX));
+    sender.subscribe()
 }
 
-fn level_of(level: Level) -> LogLevel {
+fn to_log_level(level: Level) -> LogLevel {
     match level {
         Level::ERROR => LogLevel::Error,
         Level::WARN => LogLevel::Warn,
@@ -138,9 +140,10 @@ impl Subscriber for LogSubscriber {
     /// data.
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
+        let is_library_detail = level > Level::WARN && metadata.target() != TARGET;
         metadata.is_event()
-            && level_of(level) <= LEVELS.read().of(metadata)
-            && (level <= Level::WARN || metadata.target() == TARGET)
+            && to_log_level(level) <= LEVELS.read().level_for_event(metadata)
+            && !is_library_detail
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -157,7 +160,7 @@ impl Subscriber for LogSubscriber {
     fn event(&self, event: &Event<'_>) {
         let mut content = EventContent::default();
         event.record(&mut content);
-        let level = level_of(*event.metadata().level());
+        let level = to_log_level(*event.metadata().level());
         let since_epoch = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
@@ -183,11 +186,11 @@ impl Subscriber for LogSubscriber {
         if let Some(syslog) = &self.syslog {
             syslog.send(&time, level, &text);
         }
-        if let Some(followers) = FOLLOWERS.get()
+        if let Some(sender) = EXCHANGE_SENDER.get()
             && level <= self.exchange_level
         {
-            let truncated = text.get(..text.floor_char_boundary(FOLLOWED_LINE_BYTES_MAX));
-            let _ = followers.send((level, truncated.unwrap_or_default().to_owned()));
+            let truncated = text.get(..text.floor_char_boundary(EXCHANGE_LINE_BYTES_MAX));
+            let _ = sender.send((level, truncated.unwrap_or_default().to_owned()));
         }
         if let Some(sink) = self.sink {
             sink(since_epoch, level, &content.message, &fields);

@@ -16,6 +16,7 @@ pub(super) struct Syslog {
     socket: UdpSocket,
     server: SocketAddr,
     options: SyslogOptions,
+    /// The most verbose level that is sent. A more verbose level compares as greater.
     level: LogLevel,
 }
 
@@ -52,6 +53,7 @@ impl Syslog {
         if level > self.level {
             return;
         }
+        // RFC 5424 §6.2.1 defines the severity codes and the formula for the priority.
         let severity = match level {
             LogLevel::Error => 3,
             LogLevel::Warn => 4,
@@ -69,9 +71,12 @@ impl Syslog {
             format!("<{priority}>1 {time} {host} {identity} {pid} - - {line}")
         } else {
             let Date {
-                month, day, clock, ..
-            } = Date::of(time);
-            format!("<{priority}>{month} {day:2} {clock} {host} {identity}[{pid}]: {line}")
+                month,
+                day,
+                time_of_day,
+                ..
+            } = Date::from_timestamp(time);
+            format!("<{priority}>{month} {day:2} {time_of_day} {host} {identity}[{pid}]: {line}")
         };
         datagram.truncate(datagram.floor_char_boundary(DATAGRAM_BYTES_MAX));
         let _ = self.socket.send_to(datagram.as_bytes(), self.server);

@@ -1,7 +1,7 @@
 //! Password hashes in the formats of `mosquitto_passwd`. Invariant: a check has bounded cost.
 //!
 //! ```text
-//! $6$SALT$HASH                             SHA-512 of password and salt, up to 1.6
+//! $6$SALT$HASH                             SHA-512 of password and salt, up to mosquitto 1.6
 //! $7$ROUNDS$SALT$HASH                      PBKDF2 with HMAC-SHA-512 (RFC 8018 §5.2), since 2.0
 //! $argon2id$v=19$m=…,t=…,p=…$SALT$HASH     since 2.1; its salt may be longer than PHC allows
 //! ```
@@ -45,7 +45,7 @@ impl MosquittoHash {
                     .ok()
                     .filter(|rounds: &NonZeroU32| rounds.get() <= ROUNDS_MAX)?,
             },
-            ["argon2id", "v=19", costs] => Method::Argon2id(params_of(costs)?),
+            ["argon2id", "v=19", costs] => Method::Argon2id(parse_argon2_costs(costs)?),
             _ => return None,
         };
 
@@ -108,16 +108,16 @@ impl MosquittoHash {
 }
 
 /// Parses `m=…,t=…,p=…`. Returns `None` if a cost is malformed or too high.
-fn params_of(costs: &str) -> Option<Params> {
+fn parse_argon2_costs(costs: &str) -> Option<Params> {
     let mut costs = costs.split(',');
-    let mut next = |name, max: u32| {
+    let mut next_cost = |name, max: u32| {
         let cost = costs.next()?.strip_prefix(name)?.parse().ok();
         cost.filter(|cost| *cost <= max)
     };
     Params::new(
-        next("m=", MEMORY_KIB_MAX)?,
-        next("t=", PASSES_MAX)?,
-        next("p=", LANES_MAX)?,
+        next_cost("m=", MEMORY_KIB_MAX)?,
+        next_cost("t=", PASSES_MAX)?,
+        next_cost("p=", LANES_MAX)?,
         None,
     )
     .ok()

@@ -24,7 +24,7 @@ impl ScramKeys {
         Ok(Self(ScramCredentials::derive(password.reveal(), &salt)))
     }
 
-    fn read(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let (parameters, keys) = text.strip_prefix(PREFIX)?.split_once('$')?;
         let (iterations, salt) = parameters.split_once(':')?;
         let (stored, server) = keys.split_once(':')?;
@@ -45,7 +45,7 @@ impl TryFrom<String> for ScramKeys {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        Self::read(&text).ok_or_else(|| {
+        Self::parse(&text).ok_or_else(|| {
             format!(
                 "expected {PREFIX}ITERATIONS:SALT$KEY:KEY with at least {ITERATIONS} iterations: \
                  generate one with `menzil hash-password --scram`"

@@ -1,12 +1,10 @@
-//! A password hash in the catalog, in the format that the API and definitions files use.
+//! A stored password hash, in the format that the HTTP API and definitions files use.
 //!
 //! ```text
 //! password_hash := "" | base64(PHC string of argon2id) | base64(salt:4 ‖ digest(salt ‖ password))
 //! ```
 //!
 //! The last form is RabbitMQ's; its length identifies the digest.
-//!
-//! The catalog is the node's store of users and permissions.
 
 use std::fmt;
 
@@ -79,9 +77,9 @@ impl StoredPassword {
         Ok(match hashing {
             _ if password.reveal().is_empty() => Self::None,
             Hashing::Argon2id => Self::Argon2id(PasswordHash::of(password)?),
-            Hashing::Sha256 => Self::Sha256(salted::<Sha256>(salt, password)),
-            Hashing::Sha512 => Self::Sha512(salted::<Sha512>(salt, password)),
-            Hashing::Md5 => Self::Md5(salted::<Md5>(salt, password)),
+            Hashing::Sha256 => Self::Sha256(salt_and_digest::<Sha256>(salt, password)),
+            Hashing::Sha512 => Self::Sha512(salt_and_digest::<Sha512>(salt, password)),
+            Hashing::Md5 => Self::Md5(salt_and_digest::<Md5>(salt, password)),
         })
     }
 
@@ -102,7 +100,7 @@ impl StoredPassword {
     /// Returns the hash of the default password, `guest`. That password is public, so a fixed salt
     /// is sufficient.
     pub fn guest_default() -> Self {
-        Self::Sha256(salted::<Sha256>(*b"salt", &Secret::new("guest")))
+        Self::Sha256(salt_and_digest::<Sha256>(*b"salt", &Secret::new("guest")))
     }
 
     /// The hash algorithm. As in RabbitMQ, it is SHA-256 for a user without a password.
@@ -127,7 +125,7 @@ impl StoredPassword {
     }
 }
 
-fn salted<D: Digest>(salt: [u8; 4], password: &Secret) -> Vec<u8> {
+fn salt_and_digest<D: Digest>(salt: [u8; 4], password: &Secret) -> Vec<u8> {
     let digest = D::new()
         .chain_update(salt)
         .chain_update(password.reveal())
@@ -139,7 +137,8 @@ fn salted<D: Digest>(salt: [u8; 4], password: &Secret) -> Vec<u8> {
 ///
 /// An empty password never matches.
 fn matches_salted<D: Digest>(stored: &[u8], password: &Secret) -> bool {
-    let computed = salted::<D>(stored.first_chunk().copied().unwrap_or_default(), password);
+    let computed =
+        salt_and_digest::<D>(stored.first_chunk().copied().unwrap_or_default(), password);
     // `black_box` discourages the compiler from stopping at the first difference.
     let difference = computed
         .iter()
@@ -160,7 +159,7 @@ impl TryFrom<String> for StoredPassword {
         if bytes.starts_with(b"$argon2") {
             return Self::try_from(String::from_utf8_lossy(&bytes).into_owned());
         }
-        // Each length is that of the digest plus 4 bytes of salt.
+        // Each length is the size of the digest plus 4 bytes of salt.
         match bytes.len() {
             0 => Ok(Self::None),
             20 => Ok(Self::Md5(bytes)),

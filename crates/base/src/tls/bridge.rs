@@ -54,7 +54,7 @@ impl BridgeTls {
         socket: impl Future<Output = io::Result<TcpStream>>,
     ) -> Result<TlsStream<TcpStream>, String> {
         let options = self.clone();
-        let config = tokio::task::spawn_blocking(move || options.config())
+        let config = tokio::task::spawn_blocking(move || options.build_config())
             .await
             .map_err(|error| error.to_string())??;
         let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
@@ -66,7 +66,7 @@ impl BridgeTls {
             .map_err(|error| describe_bridge_failure(&error))
     }
 
-    fn verifier(&self) -> Result<ServerVerifier, String> {
+    fn build_verifier(&self) -> Result<ServerVerifier, String> {
         let mut authorities = Authorities::default();
         let mut sources = Vec::new();
         for (key, path) in [
@@ -89,14 +89,14 @@ impl BridgeTls {
         })
     }
 
-    fn config(&self) -> Result<ClientConfig, String> {
+    fn build_config(&self) -> Result<ClientConfig, String> {
         let versions = if self.requires_tls_1_3 {
             vec![&TLS13]
         } else {
             vec![&TLS13, &TLS12]
         };
         let mut config = self
-            .verifier()?
+            .build_verifier()?
             .into_config_with_versions(&versions)
             .map_err(|error| error.to_string())?;
         if !self.alpn.is_empty() {

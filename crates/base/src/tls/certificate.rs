@@ -24,10 +24,11 @@ pub struct Certificate {
     pub not_before: u64,
     /// The end of the validity period, in seconds since 1970.
     pub not_after: u64,
-    /// The names to log its owner in with, in the order in which they are tried. A name that is
-    /// too long is omitted, because its truncated form could be another user's.
+    /// The user names for a login with this certificate, in the order in which they are tried. A
+    /// name that is too long is omitted, because its truncated form could be another user's.
     pub user_names: Vec<Name>,
-    /// The MQTT client identifiers that its owner may use. If there are none, any is allowed.
+    /// The MQTT client identifiers that a client with this certificate may use. If there are none,
+    /// any is allowed.
     pub client_ids: Vec<String>,
 }
 
@@ -35,11 +36,11 @@ impl Certificate {
     pub(super) fn parse(der: &[u8], login_field: LoginField) -> der::Result<Self> {
         let certificate = x509_cert::Certificate::from_der(der)?;
         let content = certificate.tbs_certificate();
-        let mut user_names = names(content, login_field.user)?;
+        let mut user_names = names_in_field(content, login_field.user)?;
         user_names.dedup();
         user_names.retain(|name| !name.is_empty());
         let client_ids = match login_field.client_id {
-            Some(field) => names(content, field)?,
+            Some(field) => names_in_field(content, field)?,
             None => Vec::new(),
         };
         Ok(Self {
@@ -57,8 +58,8 @@ impl Certificate {
 }
 
 /// Returns the names in one field of a certificate. A distinguished name is returned both in
-/// RabbitMQ's format and in that of RFC 4514.
-fn names(certificate: &TbsCertificate, field: NameField) -> der::Result<Vec<String>> {
+/// RabbitMQ's format and in the format of RFC 4514.
+fn names_in_field(certificate: &TbsCertificate, field: NameField) -> der::Result<Vec<String>> {
     let subject = certificate.subject();
     let mut names = Vec::new();
     match field.source {
@@ -82,7 +83,7 @@ fn names(certificate: &TbsCertificate, field: NameField) -> der::Result<Vec<Stri
             };
             let selected = alternatives
                 .iter()
-                .filter_map(alternative)
+                .filter_map(parse_alternative_name)
                 .filter(|(kind, _)| *kind == field.san_type)
                 .nth(field.san_index);
             if let Some((_, text)) = selected {
@@ -96,7 +97,7 @@ fn names(certificate: &TbsCertificate, field: NameField) -> der::Result<Vec<Stri
 
 /// The type and text of an alternative name, or `None` for an unsupported type. An unreadable name
 /// has no text, but still counts for the index among the names of its type.
-fn alternative(name: &GeneralName) -> Option<(SanType, Option<String>)> {
+fn parse_alternative_name(name: &GeneralName) -> Option<(SanType, Option<String>)> {
     Some(match name {
         GeneralName::DnsName(name) => (SanType::Dns, Some(name.to_string())),
         GeneralName::Rfc822Name(name) => (SanType::Email, Some(name.to_string())),

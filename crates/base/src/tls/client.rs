@@ -1,4 +1,5 @@
-//! TLS for outgoing connections: to an identity provider, an HTTP or LDAP server, or a collector.
+//! TLS for outgoing connections: to an identity provider, an HTTP or LDAP server, or an
+//! OpenTelemetry collector.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use super::key::certified_key;
 use super::{PemFile, provider};
 use crate::config::Settings;
 
-/// The TLS settings in a backend's table.
+/// The TLS settings in one table of the settings file, such as `[ldap]`.
 #[derive(Clone, Copy, Default)]
 pub struct ClientOptions<'a> {
     /// The name of the table, for error messages.
@@ -30,7 +31,12 @@ impl ClientOptions<'_> {
             Some(path) => PemFile::read_file_or_directory(&setting("ca"), path)?,
             None => PemFile::read_file_or_directory("auth_ca", &settings.auth_ca)?,
         };
-        let mut config = config(file.as_ref(), file.is_none())?;
+        let mut config = config_trusting(match &file {
+            Some(file) => TrustedCas::OnlyFile(file),
+            None => TrustedCas::System {
+                additional_file: None,
+            },
+        })?;
 
         let read = |key, path: Option<&Path>| match path {
             Some(path) => PemFile::read(&setting(key), path),
@@ -57,26 +63,39 @@ impl ClientOptions<'_> {
     }
 }
 
-/// Builds the configuration for a collector. It trusts `log_otlp_ca`, or else both `auth_ca` and
-/// the system's CAs.
+/// Builds the configuration for an OpenTelemetry collector. It trusts `log_otlp_ca`, or else both
+/// `auth_ca` and the system's CAs.
 #[cfg(feature = "otlp")]
 pub(crate) fn collector_config(settings: &Settings) -> Result<ClientConfig, String> {
     if let Some(collector_ca) =
         PemFile::read_file_or_directory("log_otlp_ca", &settings.log_otlp_ca)?
     {
-        // The second argument says whether the system's CAs are trusted too.
-        return config(Some(&collector_ca), false);
+        return config_trusting(TrustedCas::OnlyFile(&collector_ca));
     }
     let auth_ca = PemFile::read_file_or_directory("auth_ca", &settings.auth_ca)?;
-    config(auth_ca.as_ref(), true)
+    config_trusting(TrustedCas::System {
+        additional_file: auth_ca.as_ref(),
+    })
 }
 
-fn config(file: Option<&PemFile>, trusts_system: bool) -> Result<ClientConfig, String> {
+#[derive(Clone, Copy)]
+enum TrustedCas<'a> {
+    OnlyFile(&'a PemFile),
+    System {
+        additional_file: Option<&'a PemFile>,
+    },
+}
+
+fn config_trusting(cas: TrustedCas<'_>) -> Result<ClientConfig, String> {
+    let file = match cas {
+        TrustedCas::OnlyFile(file) => Some(file),
+        TrustedCas::System { additional_file } => additional_file,
+    };
     let mut authorities = Authorities::default();
     if let Some(file) = file {
         file.add_to_authorities(&mut authorities)?;
     }
-    if trusts_system {
+    if matches!(cas, TrustedCas::System { .. }) {
         authorities.add_system();
     }
     let source = file.map_or("", |file| file.place.as_str());

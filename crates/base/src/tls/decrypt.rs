@@ -105,7 +105,7 @@ fn parse_pbes2<'a>(der: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
     let cipher = CIPHERS.iter().find(|cipher| cipher.oid == encryption.oid)?;
     Some(Encrypted {
         cipher,
-        key: derive(derivation.parameters?, password, cipher.key_bytes)?,
+        key: derive_key(derivation.parameters?, password, cipher.key_bytes)?,
         iv: encryption.parameters?.value().to_vec(),
         data: data.value(),
     })
@@ -113,7 +113,7 @@ fn parse_pbes2<'a>(der: &'a [u8], password: &[u8]) -> Option<Encrypted<'a>> {
 
 /// Derives a key with PBKDF2. `parameters` are the salt, the iteration count, and optionally a
 /// length and a hash function.
-fn derive(parameters: AnyRef<'_>, password: &[u8], key_bytes: usize) -> Option<Secret> {
+fn derive_key(parameters: AnyRef<'_>, password: &[u8], key_bytes: usize) -> Option<Secret> {
     let parameters: Vec<AnyRef<'_>> = parameters.decode_as().ok()?;
     let iterations: u32 = parameters.get(1)?.decode_as().ok()?;
     let iterations = NonZeroU32::new(iterations).filter(|count| count.get() <= ITERATIONS_MAX)?;

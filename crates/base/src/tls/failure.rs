@@ -25,7 +25,7 @@ pub fn describe_failure(error: &io::Error) -> String {
         Some(Error::InvalidCertificate(reason)) => {
             return format!(
                 "TLS: the client certificate is refused: {}",
-                refusal(reason)
+                describe_client_certificate_error(reason)
             );
         }
         _ => return format!("TLS: {error}"),
@@ -37,7 +37,7 @@ pub fn describe_failure(error: &io::Error) -> String {
 pub(super) fn describe_bridge_failure(error: &io::Error) -> String {
     let advice = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(reason)) => {
-            let reason = bridge_refusal(reason);
+            let reason = describe_broker_certificate_error(reason);
             return format!("TLS: the broker's certificate is refused: {reason}");
         }
         Some(Error::InvalidMessage(_)) | None => "check that the port uses TLS",
@@ -53,7 +53,7 @@ pub(super) fn describe_bridge_failure(error: &io::Error) -> String {
     clippy::wildcard_enum_match_arm,
     reason = "the other variants are described as for a client's certificate"
 )]
-fn bridge_refusal(error: &CertificateError) -> String {
+fn describe_broker_certificate_error(error: &CertificateError) -> String {
     const UNTRUSTED: &str =
         "no valid chain leads to a trusted CA: check bridge_cafile or bridge_capath";
     match error {
@@ -74,7 +74,7 @@ fn bridge_refusal(error: &CertificateError) -> String {
         {
             format!("{UNTRUSTED} ({other})")
         }
-        other => refusal(other),
+        other => describe_client_certificate_error(other),
     }
 }
 
@@ -83,7 +83,7 @@ fn bridge_refusal(error: &CertificateError) -> String {
     reason = "rustls describes the other variants well enough"
 )]
 /// Explains why a client's certificate was refused. In the text, "it" is that certificate.
-fn refusal(error: &CertificateError) -> String {
+fn describe_client_certificate_error(error: &CertificateError) -> String {
     let reason = match error {
         CertificateError::UnknownIssuer => {
             "neither its issuer nor the certificate itself is in tls_client_ca; a version 1 \
@@ -108,7 +108,7 @@ fn refusal(error: &CertificateError) -> String {
         CertificateError::UnsupportedSignatureAlgorithmContext {
             signature_algorithm_id,
             ..
-        } => return unsupported_signature(signature_algorithm_id),
+        } => return describe_unsupported_signature(signature_algorithm_id),
         // rustls passes these on from webpki, whose text is the name of the variant.
         CertificateError::Other(other) => match other.to_string().as_str() {
             "CaUsedAsEndEntity" => "it is self-signed or a CA, and is not in tls_client_ca",
@@ -120,7 +120,7 @@ fn refusal(error: &CertificateError) -> String {
     reason.to_owned()
 }
 
-fn unsupported_signature(algorithm: &[u8]) -> String {
+fn describe_unsupported_signature(algorithm: &[u8]) -> String {
     let oid =
         SliceReader::new(algorithm).and_then(|mut reader| <ObjectIdentifier>::decode(&mut reader));
     let oid = oid.map_or_else(|_| "unknown".to_owned(), |oid| oid.to_string());

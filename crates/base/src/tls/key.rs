@@ -15,8 +15,8 @@ use super::decrypt::{DecryptError, decrypt, sequence_fields};
 use super::{PemFile, public_key};
 use crate::Secret;
 
-const SUPPORTED: &str = "RSA with 2048, 3072 or 4096 bits and an exponent of at least 65537, ECDSA \
-                         with P-256 or P-384, and Ed25519";
+const SUPPORTED_KEYS: &str = "RSA with 2048, 3072 or 4096 bits and an exponent of at least \
+                              65537, ECDSA with P-256 or P-384, and Ed25519";
 
 /// Loads a certificate chain and its private key, and checks that they match. `setting` returns the
 /// full name of a setting, for error messages.
@@ -32,28 +32,19 @@ pub(super) fn certified_key(
         .first()
         .ok_or_else(|| chain.error("no certificate"))?;
     let public = first.subject_public_key_info();
-    // Signing supports fewer RSA sizes than verifying does.
-    let unsupported_size = public_key::rsa_bits(public)
-        .filter(|bits| ![2048, 3072, 4096].contains(bits))
-        .map(|bits| format!("RSA with {bits} bits"));
-    if let Some(kind) = unsupported_size.or_else(|| public_key::describe_unsupported(public)) {
-        return Err(chain.error(format!(
-            "the certificate's key is {kind}, which is not supported: issue a certificate for a \
-             new key; supported are {SUPPORTED}"
-        )));
-    }
+    check_key_type(public, chain)?;
 
-    let der = private_key(key, password, &setting("key_password"))?;
+    let der = read_private_key(key, password, &setting("key_password"))?;
     // An EC key that lacks its public part loads only after that part is added.
-    let signer = load(der.reveal(), provider)
-        .or_else(|| load(with_public_key(der.reveal(), public)?.reveal(), provider));
+    let signer = load_signing_key(der.reveal(), provider)
+        .or_else(|| load_signing_key(with_public_key(der.reveal(), public)?.reveal(), provider));
     let mismatch = format!(
         "the key does not match the first certificate in {}",
         setting("certificate")
     );
     let signer = signer.ok_or_else(|| {
         key.error(format!(
-            "{mismatch}, or is not supported; supported are {SUPPORTED}"
+            "{mismatch}, or is not supported; supported are {SUPPORTED_KEYS}"
         ))
     })?;
 
@@ -67,8 +58,23 @@ pub(super) fn certified_key(
     Ok(CertifiedKey::new(certificates, signer))
 }
 
+/// Fails if Menzil cannot sign with a key of this type. The error names the file `chain`.
+fn check_key_type(public: &SubjectPublicKeyInfoOwned, chain: &PemFile) -> Result<(), String> {
+    // Signing supports fewer RSA sizes than verifying does.
+    let unsupported_size = public_key::rsa_bits(public)
+        .filter(|bits| ![2048, 3072, 4096].contains(bits))
+        .map(|bits| format!("RSA with {bits} bits"));
+    if let Some(kind) = unsupported_size.or_else(|| public_key::describe_unsupported(public)) {
+        return Err(chain.error(format!(
+            "the certificate's key is {kind}, which is not supported: issue a certificate for a \
+             new key; supported are {SUPPORTED_KEYS}"
+        )));
+    }
+    Ok(())
+}
+
 /// The DER of the first private key in the file, decrypted.
-fn private_key(file: &PemFile, password: &str, setting: &str) -> Result<Secret, String> {
+fn read_private_key(file: &PemFile, password: &str, setting: &str) -> Result<Secret, String> {
     let sections = file.sections(|label| label.ends_with("PRIVATE KEY"))?;
     let section = sections.into_iter().next().ok_or_else(|| {
         file.error("found no private key in PEM format; convert a DER or PKCS#12 file with openssl")
@@ -90,7 +96,7 @@ fn private_key(file: &PemFile, password: &str, setting: &str) -> Result<Secret, 
     })
 }
 
-fn load(der: &[u8], provider: &CryptoProvider) -> Option<Arc<dyn SigningKey>> {
+fn load_signing_key(der: &[u8], provider: &CryptoProvider) -> Option<Arc<dyn SigningKey>> {
     let key = PrivateKeyDer::try_from(der).ok()?.clone_key();
     provider.key_provider.load_private_key(key).ok()
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_tls::{Authorities, CaTracker, ServerVerifier, Trust};
 use rustls::ClientConfig;
-use rustls::sign::SingleCertAndKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 
 use super::key::certified_key;
@@ -25,7 +25,7 @@ pub struct LinkTls {
     pub skips_verification: bool,
     /// `server_name_indication=disable`: the host's name is neither sent nor checked.
     pub ignores_host_name: bool,
-    /// `depth`: the most intermediate CAs.
+    /// `depth`: the maximum number of intermediate CAs.
     pub depth: Option<u32>,
     /// The only TLS version that `versions` allows: 2 for TLS 1.2, or 3 for TLS 1.3. `None` allows
     /// both.
@@ -58,6 +58,26 @@ impl LinkTls {
             None => Trust::Authorities(Authorities::system()),
         };
 
+        let mut config = self.config_trusting(trust)?;
+
+        match (&self.certificate, &self.key) {
+            (None, None) => {}
+            (None, Some(_)) => return Err("keyfile needs certfile".to_owned()),
+            (Some(path), key) => {
+                let chain = read_pem("certfile", path)?;
+                let key_file = key
+                    .as_ref()
+                    .map(|path| read_pem("keyfile", path))
+                    .transpose()?;
+                let key = self.load_client_key(&chain, key_file.as_ref().unwrap_or(&chain))?;
+                config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
+            }
+        }
+        Ok(Arc::new(config))
+    }
+
+    /// Builds a configuration without a client certificate.
+    fn config_trusting(&self, trust: Trust) -> Result<ClientConfig, String> {
         let versions = match self.minor_version {
             Some(2) => vec![&TLS12],
             Some(_) => vec![&TLS13],
@@ -77,32 +97,15 @@ impl LinkTls {
             .into_config_with_versions(&versions)
             .map_err(|error| error.to_string())?;
         config.enable_sni = !self.ignores_host_name;
+        Ok(config)
+    }
 
-        match (&self.certificate, &self.key) {
-            (None, None) => {}
-            (None, Some(_)) => return Err("keyfile needs certfile".to_owned()),
-            (Some(path), key) => {
-                let chain = read_pem("certfile", path)?;
-                let key_file = key
-                    .as_ref()
-                    .map(|path| read_pem("keyfile", path))
-                    .transpose()?;
-                // Errors name either the certificate or the key's password, and must use the URI's
-                // terms.
-                let parameter = |key: &str| match key {
-                    "certificate" => "certfile".to_owned(),
-                    _ => "the parameter password".to_owned(),
-                };
-                let key = certified_key(
-                    &chain,
-                    key_file.as_ref().unwrap_or(&chain),
-                    &self.key_password,
-                    &parameter,
-                    &provider(),
-                )?;
-                config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
-            }
-        }
-        Ok(Arc::new(config))
+    fn load_client_key(&self, chain: &PemFile, key_file: &PemFile) -> Result<CertifiedKey, String> {
+        // Errors name either the certificate or the key's password, and must use the URI's terms.
+        let parameter = |key: &str| match key {
+            "certificate" => "certfile".to_owned(),
+            _ => "the parameter password".to_owned(),
+        };
+        certified_key(chain, key_file, &self.key_password, &parameter, &provider())
     }
 }

@@ -1,6 +1,6 @@
 //! Builds the rustls configuration of each listener from its options and files.
 //!
-//! TLS *material* is the certificates, keys and revocation lists. A reload builds a new
+//! The files contain the certificates, keys and revocation lists. A reload builds a new
 //! [`ListenerConfigs`], so an invalid file leaves the old one unchanged.
 
 use std::collections::BTreeMap;
@@ -22,10 +22,10 @@ use crate::config::{LoginField, Settings, TLS_VERSIONS, TlsOptions};
 use crate::log;
 
 /// The configurations of the running TLS listeners, by name.
-pub struct ListenerConfigs(BTreeMap<String, Arc<Profile>>);
+pub struct ListenerConfigs(BTreeMap<String, Arc<SharedConfig>>);
 
 /// One configuration, shared by the listeners that have the same options.
-struct Profile {
+struct SharedConfig {
     options: TlsOptions,
     files: Files,
     config: Arc<ServerConfig>,
@@ -53,56 +53,56 @@ struct Files {
 impl ListenerConfigs {
     /// Loads the files of every TLS listener. An error names the setting, its file and the problem.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
-        let mut material = Self(BTreeMap::new());
+        let mut configs = Self(BTreeMap::new());
         for name in settings.tls_listener_names() {
-            material.add(&name, settings.tls_options(&name)?)?;
+            configs.add(&name, settings.tls_options(&name)?)?;
         }
-        Ok(material)
+        Ok(configs)
     }
 
     /// Loads new settings for the running listeners. A listener that was removed from the settings
     /// stays open until a restart, so it keeps its old configuration.
     pub(super) fn reload(&self, settings: &Settings) -> Result<Self, String> {
-        let mut material = Self(BTreeMap::new());
+        let mut configs = Self(BTreeMap::new());
         let configured = settings.tls_listener_names();
         for (name, old) in &self.0 {
             if configured.contains(name) {
-                material.add(name, settings.tls_options(name)?)?;
+                configs.add(name, settings.tls_options(name)?)?;
             } else {
-                material.0.insert(name.clone(), Arc::clone(old));
+                configs.0.insert(name.clone(), Arc::clone(old));
             }
         }
-        Ok(material)
+        Ok(configs)
     }
 
     /// Reloads the listeners whose files have changed. Returns `None` if no file has changed.
     pub(super) fn reload_changed(&self) -> Result<Option<Self>, String> {
-        let mut material = Self(BTreeMap::new());
+        let mut configs = Self(BTreeMap::new());
         let mut has_changed = false;
         for (name, old) in &self.0 {
             if Files::read(&old.options)? == old.files {
-                material.0.insert(name.clone(), Arc::clone(old));
+                configs.0.insert(name.clone(), Arc::clone(old));
             } else {
-                material.add(name, old.options.clone())?;
+                configs.add(name, old.options.clone())?;
                 has_changed = true;
             }
         }
-        Ok(has_changed.then_some(material))
+        Ok(has_changed.then_some(configs))
     }
 
     /// Returns a listener's acceptor and the certificate fields that identify its clients, or
     /// `None` if there is no such TLS listener.
     pub(super) fn acceptor(&self, listener: &str) -> Option<(TlsAcceptor, LoginField)> {
-        let profile = self.0.get(listener)?;
+        let shared = self.0.get(listener)?;
         Some((
-            Arc::clone(&profile.config).into(),
-            profile.options.login_field,
+            Arc::clone(&shared.config).into(),
+            shared.options.login_field,
         ))
     }
 
     pub(super) fn certificates(&self) -> Vec<Certificate> {
         let mut certificates = Vec::new();
-        for certificate in self.0.values().flat_map(|profile| &profile.certificates) {
+        for certificate in self.0.values().flat_map(|shared| &shared.certificates) {
             if !certificates.contains(certificate) {
                 certificates.push(certificate.clone());
             }
@@ -116,12 +116,12 @@ impl ListenerConfigs {
         let mut subjects: Vec<_> = self
             .0
             .values()
-            .flat_map(|profile| profile.unusable_cas.clone())
+            .flat_map(|shared| shared.unusable_cas.clone())
             .collect();
         for verifier in self
             .0
             .values()
-            .filter_map(|profile| profile.verifier.as_ref())
+            .filter_map(|shared| shared.verifier.as_ref())
         {
             subjects.extend(verifier.refused_issuers());
         }
@@ -133,32 +133,32 @@ impl ListenerConfigs {
     /// Whether the expiry of `certificate` is tolerated. That requires every listener that uses it
     /// to use it as a client CA, with `allow_expired_ca` set.
     pub(super) fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
-        self.0.values().all(|profile| {
-            let position = profile
+        self.0.values().all(|shared| {
+            let position = shared
                 .certificates
                 .iter()
                 .position(|listed| listed == certificate);
             position.is_none_or(|index| {
-                index >= profile.chain_length && profile.options.allows_expired_ca
+                index >= shared.chain_length && shared.options.allows_expired_ca
             })
         })
     }
 
     fn add(&mut self, listener: &str, options: TlsOptions) -> Result<(), String> {
-        let profile = match self.0.values().find(|other| other.options == options) {
+        let shared = match self.0.values().find(|other| other.options == options) {
             Some(same) => Arc::clone(same),
-            None => Arc::new(Profile::load(options)?),
+            None => Arc::new(SharedConfig::load(options)?),
         };
-        self.0.insert(listener.to_owned(), profile);
+        self.0.insert(listener.to_owned(), shared);
         Ok(())
     }
 }
 
-impl Profile {
+impl SharedConfig {
     fn load(options: TlsOptions) -> Result<Self, String> {
         let files = Files::read(&options)?;
-        let verifier = files.verifier(&options)?;
-        let config = Arc::new(files.config(&options, verifier.clone())?);
+        let verifier = files.build_verifier(&options)?;
+        let config = Arc::new(files.build_server_config(&options, verifier.clone())?);
         let mut certificates = Vec::new();
         for file in std::iter::once(&files.chain).chain(&files.authorities) {
             for der in file.certificates()? {
@@ -167,16 +167,7 @@ impl Profile {
             }
         }
 
-        let now = UnixTime::now().as_secs();
-        for certificate in certificates
-            .iter()
-            .filter(|certificate| certificate.not_after < now)
-        {
-            log::warn(
-                "a certificate has expired: renew it",
-                &[("subject", &certificate.subject)],
-            );
-        }
+        warn_about_expired(&certificates);
 
         let unusable_cas = files.unusable_cas()?;
         for subject in &unusable_cas {
@@ -195,6 +186,19 @@ impl Profile {
             verifier,
             certificates,
         })
+    }
+}
+
+fn warn_about_expired(certificates: &[Certificate]) {
+    let now = UnixTime::now().as_secs();
+    for certificate in certificates
+        .iter()
+        .filter(|certificate| certificate.not_after < now)
+    {
+        log::warn(
+            "a certificate has expired: renew it",
+            &[("subject", &certificate.subject)],
+        );
     }
 }
 
@@ -233,11 +237,13 @@ impl Files {
             .into_iter()
             .map(|(certificate, _)| certificate);
         let (mut unusable, others): (Vec<_>, Vec<_>) = listed.partition(is_unusable_ca);
-        unusable.retain(|certificate| {
-            others.iter().filter(|other| can_issue(other)).all(|other| {
-                other.subject_public_key_info() != certificate.subject_public_key_info()
-            })
-        });
+        let usable_keys: Vec<_> = others
+            .iter()
+            .filter(|other| can_issue(other))
+            .map(x509_cert::TbsCertificate::subject_public_key_info)
+            .collect();
+        unusable
+            .retain(|certificate| !usable_keys.contains(&certificate.subject_public_key_info()));
         Ok(unusable
             .iter()
             .map(|certificate| certificate.subject().to_string())
@@ -248,7 +254,7 @@ impl Files {
         self.authorities.is_some() || self.clients.is_some()
     }
 
-    fn config(
+    fn build_server_config(
         &self,
         options: &TlsOptions,
         verifier: Option<Arc<ClientVerifier>>,
@@ -296,7 +302,7 @@ impl Files {
     }
 
     /// Builds the verifier of client certificates, or returns `None` if clients are not verified.
-    fn verifier(&self, options: &TlsOptions) -> Result<Option<Arc<ClientVerifier>>, String> {
+    fn build_verifier(&self, options: &TlsOptions) -> Result<Option<Arc<ClientVerifier>>, String> {
         if !self.verifies_clients() {
             return Ok(None);
         }

@@ -148,25 +148,33 @@ impl Entries {
     }
 }
 
+/// Where a file format allows comments.
+#[derive(Clone, Copy)]
+pub(super) enum Comments {
+    WholeLineOnly,
+    AlsoAfterValue,
+}
+
 /// Returns the lines that are neither empty nor comments, each preceded by its `FILE:LINE`.
 ///
-/// Undecodable bytes are an error except in comments. `has_trailing_comments` says whether the
-/// format allows a comment after a value. Such comments remain in the returned lines.
+/// Undecodable bytes are an error except in comments. A comment after a value remains in the
+/// returned line.
 pub(super) fn content_lines<'a>(
     path: &Path,
     text: &'a Text<'_>,
-    has_trailing_comments: bool,
+    comments: Comments,
 ) -> Result<Vec<(String, &'a str)>, ConfigError> {
     let mut lines = Vec::new();
     for (line, number) in text.as_str_lossy().lines().map(str::trim_ascii).zip(1..) {
         let place = format!("{}:{number}", path.display());
         let is_comment = line.starts_with('#');
         // After a quote, `#` may be part of the value, so the whole line must be decodable.
-        let code = match line.split_once('#') {
-            Some((code, _)) if is_comment || has_trailing_comments && !code.contains('\'') => code,
-            Some(_) | None => line,
+        let before_comment = match (line.split_once('#'), comments) {
+            _ if is_comment => "",
+            (Some((before, _)), Comments::AlsoAfterValue) if !before.contains('\'') => before,
+            _ => line,
         };
-        if !text.is_intact(code) || line.contains('\0') {
+        if !text.is_intact(before_comment) || line.contains('\0') {
             let what = crate::text_file::EncodingError { line: number }.to_string();
             return Err(ConfigError { place, what });
         }

@@ -66,9 +66,9 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     }
 
     let mut packet_bytes = u64::MAX;
-    for (key, extra) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
+    for (key, header_bytes) in [("max_packet_size", 0), ("message_size_limit", HEADER_BYTES)] {
         if let Some(entry) = entries.take(key) {
-            packet_bytes = packet_bytes.min(entry.parse_limit()?.saturating_add(extra));
+            packet_bytes = packet_bytes.min(entry.parse_limit()?.saturating_add(header_bytes));
             out.set_number("mqtt_packet_bytes_max", packet_bytes, &entry)?;
         }
     }
@@ -79,6 +79,7 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     ] {
         if let Some(entry) = entries.take(key) {
             out.set_number(setting, entry.parse_number()?, &entry)?;
+            // The values 0 and 65,535 set no limit, so they need no notice.
             if key == "max_keepalive" && (1..65_535).contains(&entry.parse_number()?) {
                 out.add_notice(&entry, "applies only to MQTT 5 clients".to_owned());
             }

@@ -30,7 +30,7 @@ pub(super) use ignored::is_known_key;
 
 /// How the value of a key is converted for its setting.
 #[derive(Clone, Copy)]
-enum Kind {
+enum Conversion {
     Text,
     Boolean,
     Number,
@@ -45,82 +45,82 @@ enum Kind {
 /// The keys that correspond to one setting, as (RabbitMQ's key, Menzil's setting, conversion). If
 /// two keys for the same setting are present, the later row takes precedence.
 #[rustfmt::skip]
-const DIRECT: &[(&str, &str, Kind)] = &[
-    ("heartbeat", "heartbeat_seconds", Kind::Number),
-    ("frame_max", "frame_max", Kind::Limit),
-    ("initial_frame_max", "initial_frame_max", Kind::Limit),
-    ("session_max_per_connection", "amqp1_sessions_max", Kind::Number),
-    ("link_max_per_session", "amqp1_links_max", Kind::Number),
-    ("stream.frame_max", "stream_frame_max", Kind::Limit),
-    ("stream.initial_frame_max", "stream_initial_frame_max", Kind::Limit),
-    ("stream.heartbeat", "stream_heartbeat_seconds", Kind::Limit),
-    ("stream.max_super_stream_partitions", "stream_partitions_max", Kind::Number),
-    ("stream.max_uncompressed_sub_entry_batch_size", "stream_batch_bytes_max", Kind::Number),
-    ("stream.advertised_tls_host", "stream_advertised_host", Kind::Text),
-    ("stream.advertised_host", "stream_advertised_host", Kind::Text),
-    ("stream.advertised_port", "stream_advertised_port", Kind::Number),
-    ("stream.advertised_tls_port", "stream_advertised_tls_port", Kind::Number),
-    ("channel_max", "channel_max", Kind::Limit),
-    ("max_channels", "channel_max", Kind::Limit),
-    ("max_channels_per_connection", "channel_max", Kind::Limit),
-    ("ranch_connection_max", "connections_max", Kind::Limit),
-    ("connection_max", "connections_max", Kind::Limit),
-    ("max_connections", "connections_max", Kind::Limit),
-    ("handshake_timeout", "handshake_timeout_seconds", Kind::Milliseconds),
-    ("max_message_size", "message_bytes_max", Kind::Number),
-    ("ssl_cert_login_from", "tls_login_from", Kind::Text),
-    ("ssl_cert_login_san_type", "tls_login_san_type", Kind::Text),
-    ("ssl_cert_login_san_index", "tls_login_san_index", Kind::Number),
-    ("management.login_session_timeout", "http_session_seconds", Kind::Minutes),
-    ("event_exchange.vhost", "event_virtual_host", Kind::Text),
-    ("mqtt.exchange", "mqtt_exchange", Kind::Text),
-    ("mqtt.prefetch", "mqtt_in_flight_max", Kind::Limit),
-    ("mqtt.ssl_cert_login", "mqtt_certificate_login", Kind::Boolean),
-    ("mqtt.subscription_ttl", "mqtt_session_expiry_max", Kind::Milliseconds),
-    ("mqtt.max_session_expiry_interval_seconds", "mqtt_session_expiry_max", Kind::Number),
-    ("mqtt.max_packet_size_authenticated", "mqtt_packet_bytes_max", Kind::Number),
-    ("mqtt.max_packet_size_unauthenticated", "mqtt_connect_bytes_max", Kind::Number),
-    ("mqtt.topic_alias_maximum", "mqtt_topic_alias_max", Kind::Number),
-    ("cluster_name", "cluster_name", Kind::Text),
-    ("cluster_formation.target_cluster_size_hint", "cluster_size_hint", Kind::Number),
-    ("consumer_timeout", "consumer_timeout_ms", Kind::Number),
-    ("consumer_max_per_channel", "consumers_per_channel_max", Kind::Limit),
-    ("channel_max_per_node", "channels_per_node_max", Kind::Limit),
-    ("max_channels_per_node", "channels_per_node_max", Kind::Limit),
-    ("vhost_max", "virtual_hosts_max", Kind::Limit),
-    ("cluster_queue_limit", "queues_max", Kind::Number),
-    ("cluster_exchange_limit", "exchanges_max", Kind::Number),
-    ("total_memory_available_override_value", "memory_bytes", Kind::Number),
-    ("definitions.skip_if_unchanged", "definitions_skip_unchanged", Kind::Boolean),
-    ("product.name", "product_name", Kind::Text),
-    ("product.version", "product_version", Kind::Text),
-    ("management.path_prefix", "http_path_prefix", Kind::Text),
-    ("management.http.max_body_size", "http_body_bytes_max", Kind::Limit),
-    ("prometheus.path", "metrics_path", Kind::Text),
-    ("prometheus.return_per_object_metrics", "metrics_per_object", Kind::Boolean),
-    ("prometheus.authentication.enabled", "metrics_login", Kind::Boolean),
-    ("motd_file", "motd_file", Kind::Text),
-    ("log.default.rotation.date", "log_rotation_date", Kind::Text),
-    ("log.default.rotation.size", "log_file_bytes_max", Kind::Number),
-    ("log.default.rotation.count", "log_files_kept", Kind::Number),
-    ("log.file.rotation.date", "log_rotation_date", Kind::Text),
-    ("log.file.rotation.size", "log_file_bytes_max", Kind::Number),
-    ("log.file.rotation.count", "log_files_kept", Kind::Number),
-    ("shovel.topology.predeclared", "shovel_predeclared", Kind::Boolean),
-    ("deprecated_features.permit.amqp_address_v1", "amqp1_address_v1", Kind::Boolean),
-    ("deprecated_features.permit.amqp_filter_set_bug", "amqp1_bare_filters", Kind::Boolean),
-    ("stomp.default_vhost", "stomp_virtual_host", Kind::Text),
-    ("stomp.default_topic_exchange", "stomp_exchange", Kind::Text),
-    ("stomp.default_nack_requeue", "stomp_nack_requeue", Kind::Boolean),
-    ("stomp.ssl_cert_login", "stomp_certificate_login", Kind::Boolean),
-    ("stomp.implicit_connect", "stomp_implicit_connect", Kind::Boolean),
-    ("stomp.hide_server_info", "stomp_hide_server", Kind::Boolean),
-    ("stomp.max_frame_size", "stomp_frame_max", Kind::Limit),
-    ("stomp.max_frame_size_unauthenticated", "stomp_initial_frame_max", Kind::Limit),
-    ("stomp.login_timeout", "stomp_login_timeout_seconds", Kind::Milliseconds),
-    ("web_stomp.ws_path", "stomp_ws_path", Kind::Text),
-    ("web_stomp.ws_frame", "stomp_ws_frame", Kind::Text),
-    ("web_stomp.use_http_auth", "stomp_ws_http_auth", Kind::Boolean),
+const DIRECT_KEYS: &[(&str, &str, Conversion)] = &[
+    ("heartbeat", "heartbeat_seconds", Conversion::Number),
+    ("frame_max", "frame_max", Conversion::Limit),
+    ("initial_frame_max", "initial_frame_max", Conversion::Limit),
+    ("session_max_per_connection", "amqp1_sessions_max", Conversion::Number),
+    ("link_max_per_session", "amqp1_links_max", Conversion::Number),
+    ("stream.frame_max", "stream_frame_max", Conversion::Limit),
+    ("stream.initial_frame_max", "stream_initial_frame_max", Conversion::Limit),
+    ("stream.heartbeat", "stream_heartbeat_seconds", Conversion::Limit),
+    ("stream.max_super_stream_partitions", "stream_partitions_max", Conversion::Number),
+    ("stream.max_uncompressed_sub_entry_batch_size", "stream_batch_bytes_max", Conversion::Number),
+    ("stream.advertised_tls_host", "stream_advertised_host", Conversion::Text),
+    ("stream.advertised_host", "stream_advertised_host", Conversion::Text),
+    ("stream.advertised_port", "stream_advertised_port", Conversion::Number),
+    ("stream.advertised_tls_port", "stream_advertised_tls_port", Conversion::Number),
+    ("channel_max", "channel_max", Conversion::Limit),
+    ("max_channels", "channel_max", Conversion::Limit),
+    ("max_channels_per_connection", "channel_max", Conversion::Limit),
+    ("ranch_connection_max", "connections_max", Conversion::Limit),
+    ("connection_max", "connections_max", Conversion::Limit),
+    ("max_connections", "connections_max", Conversion::Limit),
+    ("handshake_timeout", "handshake_timeout_seconds", Conversion::Milliseconds),
+    ("max_message_size", "message_bytes_max", Conversion::Number),
+    ("ssl_cert_login_from", "tls_login_from", Conversion::Text),
+    ("ssl_cert_login_san_type", "tls_login_san_type", Conversion::Text),
+    ("ssl_cert_login_san_index", "tls_login_san_index", Conversion::Number),
+    ("management.login_session_timeout", "http_session_seconds", Conversion::Minutes),
+    ("event_exchange.vhost", "event_virtual_host", Conversion::Text),
+    ("mqtt.exchange", "mqtt_exchange", Conversion::Text),
+    ("mqtt.prefetch", "mqtt_in_flight_max", Conversion::Limit),
+    ("mqtt.ssl_cert_login", "mqtt_certificate_login", Conversion::Boolean),
+    ("mqtt.subscription_ttl", "mqtt_session_expiry_max", Conversion::Milliseconds),
+    ("mqtt.max_session_expiry_interval_seconds", "mqtt_session_expiry_max", Conversion::Number),
+    ("mqtt.max_packet_size_authenticated", "mqtt_packet_bytes_max", Conversion::Number),
+    ("mqtt.max_packet_size_unauthenticated", "mqtt_connect_bytes_max", Conversion::Number),
+    ("mqtt.topic_alias_maximum", "mqtt_topic_alias_max", Conversion::Number),
+    ("cluster_name", "cluster_name", Conversion::Text),
+    ("cluster_formation.target_cluster_size_hint", "cluster_size_hint", Conversion::Number),
+    ("consumer_timeout", "consumer_timeout_ms", Conversion::Number),
+    ("consumer_max_per_channel", "consumers_per_channel_max", Conversion::Limit),
+    ("channel_max_per_node", "channels_per_node_max", Conversion::Limit),
+    ("max_channels_per_node", "channels_per_node_max", Conversion::Limit),
+    ("vhost_max", "virtual_hosts_max", Conversion::Limit),
+    ("cluster_queue_limit", "queues_max", Conversion::Number),
+    ("cluster_exchange_limit", "exchanges_max", Conversion::Number),
+    ("total_memory_available_override_value", "memory_bytes", Conversion::Number),
+    ("definitions.skip_if_unchanged", "definitions_skip_unchanged", Conversion::Boolean),
+    ("product.name", "product_name", Conversion::Text),
+    ("product.version", "product_version", Conversion::Text),
+    ("management.path_prefix", "http_path_prefix", Conversion::Text),
+    ("management.http.max_body_size", "http_body_bytes_max", Conversion::Limit),
+    ("prometheus.path", "metrics_path", Conversion::Text),
+    ("prometheus.return_per_object_metrics", "metrics_per_object", Conversion::Boolean),
+    ("prometheus.authentication.enabled", "metrics_login", Conversion::Boolean),
+    ("motd_file", "motd_file", Conversion::Text),
+    ("log.default.rotation.date", "log_rotation_date", Conversion::Text),
+    ("log.default.rotation.size", "log_file_bytes_max", Conversion::Number),
+    ("log.default.rotation.count", "log_files_kept", Conversion::Number),
+    ("log.file.rotation.date", "log_rotation_date", Conversion::Text),
+    ("log.file.rotation.size", "log_file_bytes_max", Conversion::Number),
+    ("log.file.rotation.count", "log_files_kept", Conversion::Number),
+    ("shovel.topology.predeclared", "shovel_predeclared", Conversion::Boolean),
+    ("deprecated_features.permit.amqp_address_v1", "amqp1_address_v1", Conversion::Boolean),
+    ("deprecated_features.permit.amqp_filter_set_bug", "amqp1_bare_filters", Conversion::Boolean),
+    ("stomp.default_vhost", "stomp_virtual_host", Conversion::Text),
+    ("stomp.default_topic_exchange", "stomp_exchange", Conversion::Text),
+    ("stomp.default_nack_requeue", "stomp_nack_requeue", Conversion::Boolean),
+    ("stomp.ssl_cert_login", "stomp_certificate_login", Conversion::Boolean),
+    ("stomp.implicit_connect", "stomp_implicit_connect", Conversion::Boolean),
+    ("stomp.hide_server_info", "stomp_hide_server", Conversion::Boolean),
+    ("stomp.max_frame_size", "stomp_frame_max", Conversion::Limit),
+    ("stomp.max_frame_size_unauthenticated", "stomp_initial_frame_max", Conversion::Limit),
+    ("stomp.login_timeout", "stomp_login_timeout_seconds", Conversion::Milliseconds),
+    ("web_stomp.ws_path", "stomp_ws_path", Conversion::Text),
+    ("web_stomp.ws_frame", "stomp_ws_frame", Conversion::Text),
+    ("web_stomp.use_http_auth", "stomp_ws_http_auth", Conversion::Boolean),
 ];
 
 /// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
@@ -145,7 +145,7 @@ pub(in crate::config) fn translate_variables(
     let mut entries = Entries::default();
     let mut out = Translation::default();
     variables::read(environment, &mut entries, &mut out)?;
-    apply(entries, out)
+    translate_entries(entries, out)
 }
 
 /// Translates `rabbitmq.conf` and the files beside it, with the variables.
@@ -164,27 +164,30 @@ pub(in crate::config) fn translate(
     out.set_derived("mqtt_translation", "plain");
     out.set_derived("mqtt_anonymous_user", "guest");
 
-    let file = environment
+    let plugins_file = environment
         .get("RABBITMQ_ENABLED_PLUGINS_FILE")
         .map_or_else(|| path.with_file_name("enabled_plugins"), PathBuf::from);
-    let mut enabled = plugins::read(&file)?;
+    let mut enabled = plugins::read(&plugins_file)?;
     if let Some(enabled) = &mut enabled {
         apply_trust_store_plugin(enabled, &mut entries, &mut out);
     }
-    let mut out = apply(entries, out)?;
+    let mut out = translate_entries(entries, out)?;
     if let Some(enabled) = enabled {
-        report_plugins(&file, &enabled, &mut out)?;
+        report_plugins(&plugins_file, &enabled, &mut out)?;
         listeners::apply_plugins(&enabled, &mut out);
     }
     Ok(out)
 }
 
 /// Translates all entries, and reports those that have no setting.
-fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, ConfigError> {
+fn translate_entries(
+    mut entries: Entries,
+    mut out: Translation,
+) -> Result<Translation, ConfigError> {
     stomp::translate(&mut entries, &mut out)?;
-    for (key, setting, kind) in DIRECT {
+    for (key, setting, conversion) in DIRECT_KEYS {
         if let Some(entry) = entries.take(key) {
-            set_direct(setting, *kind, &entry, &mut out)?;
+            set_direct(setting, *conversion, &entry, &mut out)?;
         }
     }
 
@@ -217,28 +220,28 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
     Ok(out)
 }
 
-/// Converts the value of `entry` as `kind` says, and stores it in `setting`. `u64::MAX` stands for
-/// the largest value that the setting allows.
+/// Converts the value of `entry` as `conversion` says, and stores it in `setting`. `u64::MAX`
+/// stands for the largest value that the setting allows.
 fn set_direct(
     setting: &str,
-    kind: Kind,
+    conversion: Conversion,
     entry: &Entry,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let number = match kind {
-        Kind::Text => return out.set(setting, entry.value.as_str(), entry),
-        Kind::Boolean => return out.set(setting, entry.parse_boolean()?, entry),
+    let number = match conversion {
+        Conversion::Text => return out.set(setting, entry.value.as_str(), entry),
+        Conversion::Boolean => return out.set(setting, entry.parse_boolean()?, entry),
         _ if matches!(entry.first_word(), "infinity" | "undefined" | "false") => u64::MAX,
-        Kind::Limit if entry.parse_limit() == Ok(u64::MAX) => u64::MAX,
-        Kind::Number | Kind::Limit
+        Conversion::Limit if entry.parse_limit() == Ok(u64::MAX) => u64::MAX,
+        Conversion::Number | Conversion::Limit
             if matches!(rule_for_setting(setting), Some(Rule::Bytes(..))) =>
         {
             entry.parse_size()?
         }
-        Kind::Number => entry.parse_number()?,
-        Kind::Limit => entry.parse_limit()?,
-        Kind::Milliseconds => entry.parse_number()?.div_ceil(1000),
-        Kind::Minutes => entry.parse_number()?.saturating_mul(60),
+        Conversion::Number => entry.parse_number()?,
+        Conversion::Limit => entry.parse_limit()?,
+        Conversion::Milliseconds => entry.parse_number()?.div_ceil(1000),
+        Conversion::Minutes => entry.parse_number()?.saturating_mul(60),
     };
     out.set_number(setting, number, entry)
 }
@@ -272,8 +275,9 @@ fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<
 
 const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
 
-/// Ignores the trust store's keys unless its plugin is enabled. The plugin is supported only with a
-/// directory, and is then removed from `enabled` so that it is not refused.
+/// Ignores the trust store's keys unless its plugin is enabled. Menzil supports that plugin only if
+/// it reads certificates from a directory. In that case, it is removed from `enabled`, because
+/// `report_plugins` would refuse it.
 fn apply_trust_store_plugin(
     enabled: &mut Vec<String>,
     entries: &mut Entries,
@@ -288,12 +292,16 @@ fn apply_trust_store_plugin(
     }
 }
 
-fn report_plugins(file: &Path, names: &[String], out: &mut Translation) -> Result<(), ConfigError> {
+fn report_plugins(
+    plugins_file: &Path,
+    names: &[String],
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     for name in names {
         let entry = Entry {
             key: name.clone(),
             value: String::new(),
-            place: file.display().to_string(),
+            place: plugins_file.display().to_string(),
             directory: PathBuf::new(),
         };
         match plugins::support(name) {

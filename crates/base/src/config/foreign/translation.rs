@@ -1,4 +1,5 @@
-//! The settings that another broker's configuration results in, and the keys that have no effect.
+//! The result of translating the configuration of RabbitMQ or mosquitto: Menzil's settings, and
+//! notices about the keys that have no effect or a different one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,14 +46,14 @@ pub(in crate::config) struct Translation {
     pub(in crate::config) table: Table,
     /// Settings that apply only if the settings file does not have them.
     pub(in crate::config) fallback: Table,
-    /// The source of each setting.
+    /// The file and line, or the variable, from which each setting comes.
     pub(in crate::config) places: BTreeMap<String, String>,
     pub(in crate::config) notices: Vec<Notice>,
     /// The setting and port of each listener that an enabled plugin opens. Such a listener binds
     /// the same host as the `mqtt` listener, unless its address is set explicitly.
     pub(in crate::config) plugin_ports: Vec<(&'static str, u16)>,
     /// The TLS options of the first TLS listener, which the others inherit.
-    tls: Option<Table>,
+    first_tls_options: Option<Table>,
 }
 
 impl Translation {
@@ -113,15 +114,15 @@ impl Translation {
     /// Clamps `number` to the range of `setting`, and adds a notice if that changes it. `u64::MAX`
     /// means "no limit", and is clamped without a notice.
     pub(super) fn clamp_to_range(&mut self, setting: &str, number: u64, entry: &Entry) -> i64 {
-        let allowed = match rule_for_setting(setting) {
+        let clamped = match rule_for_setting(setting) {
             Some(Rule::Number(min, max) | Rule::Bytes(min, max)) => number.clamp(min, max),
             _ => number,
         };
-        if allowed != number && number != u64::MAX {
-            let what = format!("is applied as {setting} = {allowed}, the nearest valid value");
+        if clamped != number && number != u64::MAX {
+            let what = format!("is applied as {setting} = {clamped}, the nearest valid value");
             self.add_notice(entry, what);
         }
-        i64::try_from(allowed).unwrap_or(i64::MAX)
+        i64::try_from(clamped).unwrap_or(i64::MAX)
     }
 
     /// Reports that an entry has no effect.
@@ -145,11 +146,11 @@ impl Translation {
     /// listener's options become the top-level `tls_*` settings, and later listeners store only
     /// their differences.
     pub(super) fn set_tls(&mut self, listener: &str, options: &Table) {
-        let Some(first) = &self.tls else {
+        let Some(first) = &self.first_tls_options else {
             for (key, value) in options {
                 self.set_derived(&format!("tls_{key}"), value.clone());
             }
-            self.tls = Some(options.clone());
+            self.first_tls_options = Some(options.clone());
             return;
         };
 
@@ -175,25 +176,25 @@ impl Translation {
         names: &[&str],
         entry: &Entry,
     ) -> Result<Value, ConfigError> {
-        let (mut known, unknown): (Vec<_>, Vec<_>) =
+        let (mut supported, unsupported): (Vec<_>, Vec<_>) =
             names.iter().partition(|name| is_supported_cipher(name));
-        if known.is_empty() {
+        if supported.is_empty() {
             return Err(entry.unsupported_restriction_error(
                 "Menzil has none of these cipher suites; add an ECDHE suite with GCM or ChaCha20, \
                  or remove the list",
             ));
         }
-        if !unknown.is_empty() {
+        if !unsupported.is_empty() {
             let what = format!(
                 "is applied without {}, which Menzil lacks",
-                unknown.join(", ")
+                unsupported.join(", ")
             );
             self.add_notice(entry, what);
         }
-        if !known.iter().any(|name| TLS_1_3_CIPHERS.contains(name)) {
-            known.extend(TLS_1_3_CIPHERS);
+        if !supported.iter().any(|name| TLS_1_3_CIPHERS.contains(name)) {
+            supported.extend(TLS_1_3_CIPHERS);
         }
-        Ok(known.into())
+        Ok(supported.into())
     }
 }
 

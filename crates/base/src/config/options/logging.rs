@@ -89,13 +89,13 @@ impl SyslogOptions {
             is_rfc5424: false,
         };
         for item in list {
-            options.set(item).ok_or(item.as_str())?;
+            options = options.with_item(item).ok_or(item.as_str())?;
         }
         Ok(options)
     }
 
     /// Applies one `NAME=VALUE`. Returns `None` if it is invalid.
-    fn set(&mut self, item: &str) -> Option<()> {
+    fn with_item(mut self, item: &str) -> Option<Self> {
         let (name, value) = item.split_once('=')?;
         let is_word = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic());
         match (name, value) {
@@ -110,11 +110,11 @@ impl SyslogOptions {
             ("protocol", "rfc3164" | "rfc5424") => self.is_rfc5424 = value == "rfc5424",
             _ => return None,
         }
-        Some(())
+        Some(self)
     }
 }
 
-fn level(name: &str) -> Option<LogLevel> {
+fn parse_level(name: &str) -> Option<LogLevel> {
     serde_json::from_value(name.into()).ok()
 }
 
@@ -122,7 +122,7 @@ impl Settings {
     /// The level that `log_levels` gives a category or destination.
     pub(crate) fn log_level_for(&self, name: &str) -> Option<LogLevel> {
         let (_, value) = name_value_pairs(&self.log_levels).find(|(key, _)| *key == name)?;
-        level(value)
+        parse_level(value)
     }
 
     pub(super) fn check_logging(&self) -> Result<(), SettingError> {
@@ -146,7 +146,7 @@ impl Settings {
             &self.log_levels,
             "NAME=LEVEL, with connection, queue, federation, syslog or exchange, and error, warn, \
              info or debug",
-            |name, value| LEVEL_NAMES.contains(&name) && level(value).is_some(),
+            |name, value| LEVEL_NAMES.contains(&name) && parse_level(value).is_some(),
         )
     }
 }

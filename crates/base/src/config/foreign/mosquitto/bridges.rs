@@ -7,6 +7,7 @@ use crate::config::ConfigError;
 use crate::config::foreign::entry::Entry;
 use crate::config::foreign::translation::Translation;
 
+const KEEPALIVE_SECONDS_MIN: i64 = 5;
 const STAYS_CONNECTED: &str = "the bridge stays connected, and sends each message at once";
 
 /// Keys that have no effect, and the reason.
@@ -35,7 +36,7 @@ pub(super) fn add_entry(
             .take_while(|word| !word.starts_with('#'))
     };
     // Like mosquitto, use the minimum in place of a smaller number.
-    let at_least = |word: &str, min: i64| match word.parse::<i64>() {
+    let parse_at_least = |word: &str, min: i64| match word.parse::<i64>() {
         Ok(number) => Ok(number.max(min)),
         Err(_) => Err(entry.invalid_value_error("a whole number")),
     };
@@ -75,19 +76,27 @@ pub(super) fn add_entry(
         | "bridge_insecure"
         | "bridge_outgoing_retain"
         | "bridge_tls_use_os_certs" => (key, entry.parse_boolean()?.into()),
-        "keepalive_interval" => (key, at_least(entry.first_word(), 5)?.into()),
+        "keepalive_interval" => (
+            key,
+            parse_at_least(entry.first_word(), KEEPALIVE_SECONDS_MIN)?.into(),
+        ),
         "bridge_max_packet_size" | "bridge_receive_maximum" | "bridge_session_expiry_interval" => {
-            (key, at_least(entry.first_word(), 0)?.into())
+            (key, parse_at_least(entry.first_word(), 0)?.into())
         }
-        // One number is a constant pause. Two are the shortest and the longest.
+        // One number is a constant pause before reconnecting. Two numbers are the shortest and the
+        // longest pause.
         "restart_timeout" => {
             let longest = words().take(2).last().unwrap_or_default();
             (
                 key,
-                vec![at_least(entry.first_word(), 1)?, at_least(longest, 1)?].into(),
+                vec![
+                    parse_at_least(entry.first_word(), 1)?,
+                    parse_at_least(longest, 1)?,
+                ]
+                .into(),
             )
         }
-        _ => return report(entry, out),
+        _ => return report_untranslated(entry, out),
     };
     bridge.insert(key.to_owned(), value);
     Ok(())
@@ -95,7 +104,7 @@ pub(super) fn add_entry(
 
 /// Handles a key that has no setting. An unknown one is an error, because a misspelt
 /// `bridge_cafile` would send the password in plain text.
-fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
+fn report_untranslated(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
     if let Some((_, reason)) = IGNORED.iter().find(|(keys, _)| keys.contains(&key)) {
         out.report_ignored(entry, reason);

@@ -1,9 +1,13 @@
-//! The keys of `mosquitto.conf`: where they apply, and those that have no setting.
+//! Lists the keys of `mosquitto.conf` with the section that each belongs to, and reports the keys
+//! for which Menzil has no setting.
 
 use super::super::entry::Entry;
 use super::Translation;
 use crate::config::ConfigError;
 use crate::config::layers::edit_distance;
+
+/// The largest edit distance at which a known key is suggested for an unknown one.
+const TYPING_ERRORS_MAX: usize = 2;
 
 /// What a key applies to.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -123,7 +127,7 @@ pub(super) fn unknown_key_error(entry: &Entry) -> ConfigError {
         .flat_map(|(_, keys)| keys.iter())
         .map(|key| (edit_distance(key, &entry.key), key))
         .min();
-    match nearest.filter(|(distance, _)| *distance <= 2) {
+    match nearest.filter(|(distance, _)| *distance <= TYPING_ERRORS_MAX) {
         Some((_, key)) => entry.error(format_args!("unknown key; did you mean {key}?")),
         None => entry.error("mosquitto.conf has no such key: correct or remove it"),
     }

@@ -4,8 +4,9 @@
 //! second listener with the same transport, becomes the table `[mqtt_listeners.port_PORT]`.
 //!
 //! If the listeners differ in their password files, ACL files or mount points, those go into each
-//! listener's table. The top-level settings then admit none of these listeners' clients, because
-//! the HTTP port and the Redis listener also use the top-level settings.
+//! listener's table. The top-level settings, which the HTTP port and the Redis listener use, then
+//! lack these restrictions. They are therefore set to refuse anonymous clients, unverified user
+//! names and certificate logins.
 //!
 //! To *take* an option is to remove it from the parsed file. Options that nothing takes are
 //! reported. [`Translation::set_derived`] stores a setting without validating it or recording its
@@ -25,7 +26,7 @@ use crate::config::{ConfigError, MQTT_VERSIONS};
 const DEFAULT_PORT: u16 = 1883;
 
 /// The options that the listeners share unless `per_listener_settings` is true.
-const SHARED: [&str; 5] = [
+const SHARED_OPTIONS: [&str; 5] = [
     "allow_anonymous",
     "allow_zero_length_clientid",
     "password_file",
@@ -34,7 +35,7 @@ const SHARED: [&str; 5] = [
 ];
 
 /// The options that decide on a client's user and topics, and their keys in a listener's table.
-const ACCESS: [(&str, &str); 4] = [
+const ACCESS_OPTIONS: [(&str, &str); 4] = [
     ("password_file", "password_file"),
     ("acl_file", "acl_file"),
     (DYNAMIC_SECURITY_FILE, "dynamic_security_file"),
@@ -51,7 +52,7 @@ struct Listener {
     /// except for those that are copied from `access`.
     options: Table,
     connections_max: Option<i64>,
-    /// The [`ACCESS`] options that are set, by the keys of `[mqtt_listeners.NAME]`.
+    /// The [`ACCESS_OPTIONS`] that are set, by the keys of `[mqtt_listeners.NAME]`.
     access: BTreeMap<&'static str, Entry>,
 }
 
@@ -73,7 +74,7 @@ fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener
         }
     }
 
-    let shared = SHARED.map(|key| file.global.take(key));
+    let shared = SHARED_OPTIONS.map(|key| file.global.take(key));
     let mut listeners = Vec::new();
     for mut entries in sections {
         for entry in shared.iter().flatten() {
@@ -114,13 +115,13 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
         out.set_derived(&format!("mqtt_{key}"), value.clone());
     }
 
-    let is_alone = listeners.len() == 1;
+    let is_only_listener = listeners.len() == 1;
     for mut listener in listeners {
         // The limit of the only listener becomes the node's limit, unless that is already set.
-        if is_alone && let Some(limit) = listener.connections_max.take() {
+        if is_only_listener && let Some(limit) = listener.connections_max.take() {
             out.table.entry("connections_max").or_insert(limit.into());
         }
-        listener.apply(&top_level, out);
+        listener.add_to_settings(&top_level, out);
     }
     Ok(())
 }
@@ -160,17 +161,17 @@ fn have_same_file(listeners: &[Listener], key: &str, may_lack: fn(&Listener) -> 
 
 /// Stores the files that all listeners share as top-level settings.
 fn set_shared_files(listeners: &[Listener], out: &mut Translation) -> Result<(), ConfigError> {
-    for (_, key) in ACCESS {
+    for (_, key) in ACCESS_OPTIONS {
         let Some(entry) = listeners
             .iter()
             .find_map(|listener| listener.access.get(key))
         else {
             continue;
         };
-        let is_open = |listener: &Listener| {
+        let needed_no_password = |listener: &Listener| {
             !listener.access.contains_key(key) && listener.is_enabled("unverified_users")
         };
-        if listeners.iter().any(is_open) {
+        if listeners.iter().any(needed_no_password) {
             let what = "applies to all listeners: its users need their password on each";
             out.add_notice(entry, what.to_owned());
         }
@@ -208,37 +209,17 @@ impl Listener {
         let address = take_address(entries)?;
         let mut options = Table::new();
         let tls = take_tls(entries, &mut options, out)?;
-        let access: BTreeMap<_, _> = ACCESS
-            .into_iter()
-            .filter_map(|(option, key)| Some((key, entries.take(option)?)))
-            .collect();
-        if let Some(entry) = access.get("mount_point") {
-            check_mount_point(&entry.value).map_err(|what| entry.error(what))?;
-        }
+        let access = take_access_options(entries)?;
 
         let has_users =
             access.contains_key("password_file") || access.contains_key("dynamic_security_file");
-        let general = entries.take_boolean("allow_anonymous")?;
-        let allowed = entries
-            .take_boolean("listener_allow_anonymous")?
-            .or(general);
-        // Without any listener, mosquitto serves anonymous clients on loopback.
-        let is_open = allowed.unwrap_or_else(|| address.is_none());
-        let anonymous = match allowed {
-            Some(true) => "always",
-            None if address.is_none() => "loopback",
-            Some(false) | None => "never",
-        };
+        let anonymous = take_anonymous_access(entries, address.as_deref())?;
+        let accepts_unverified_users = anonymous != "never" && !has_users;
         options.insert("anonymous".into(), anonymous.into());
-        options.insert("unverified_users".into(), (is_open && !has_users).into());
+        options.insert("unverified_users".into(), accepts_unverified_users.into());
 
         take_limits(entries, &mut options, out)?;
-        let connections_max = match entries.take("max_connections") {
-            Some(entry) if entry.parse_limit()? != u64::MAX => {
-                Some(out.clamp_to_range("connections_max", entry.parse_limit()?, &entry))
-            }
-            Some(_) | None => None,
-        };
+        let connections_max = take_connections_max(entries, out)?;
         Ok(Some(Self {
             address: address.unwrap_or_else(|| resolve("localhost", DEFAULT_PORT, |_| true)),
             is_websocket,
@@ -271,7 +252,7 @@ impl Listener {
     /// Adds the listener to the settings. It uses the built-in setting for its transport, such as
     /// `mqtt_tls`, if that is unused and the listener's options equal `top_level`. Otherwise it
     /// gets a table in `mqtt_listeners`.
-    fn apply(mut self, top_level: &Table, out: &mut Translation) {
+    fn add_to_settings(mut self, top_level: &Table, out: &mut Translation) {
         let mut name = match (self.is_websocket, self.tls.is_some()) {
             (false, false) => "mqtt",
             (false, true) => "mqtt_tls",
@@ -285,23 +266,14 @@ impl Listener {
             self.options.insert("connections_max".into(), limit.into());
         }
 
-        let is_free = out
+        let is_built_in_unused = out
             .table
             .get(&name)
             .is_none_or(|address| address.as_str() == Some("off"));
-        if is_free && self.options.is_empty() {
+        if is_built_in_unused && self.options.is_empty() {
             out.set_derived(&name, self.address);
         } else {
-            let port = self.address.rsplit(':').next().unwrap_or_default();
-            let mut key = format!("port_{port}");
-            // Listeners on different addresses can have the same port, but their names must differ.
-            while out
-                .table
-                .get("mqtt_listeners")
-                .is_some_and(|tables| tables.get(&key).is_some())
-            {
-                key.push('_');
-            }
+            let key = unused_table_name(&self.address, out);
             let transport = if self.is_websocket {
                 "websocket"
             } else {
@@ -323,6 +295,65 @@ impl Listener {
     }
 }
 
+/// Returns a name in `mqtt_listeners` for the listener at `address`.
+fn unused_table_name(address: &str, out: &Translation) -> String {
+    let port = address.rsplit(':').next().unwrap_or_default();
+    let mut key = format!("port_{port}");
+    // Listeners on different addresses can have the same port, but their names must differ.
+    while out
+        .table
+        .get("mqtt_listeners")
+        .is_some_and(|tables| tables.get(&key).is_some())
+    {
+        key.push('_');
+    }
+    key
+}
+
+fn take_access_options(
+    entries: &mut Entries,
+) -> Result<BTreeMap<&'static str, Entry>, ConfigError> {
+    let access: BTreeMap<_, _> = ACCESS_OPTIONS
+        .into_iter()
+        .filter_map(|(option, key)| Some((key, entries.take(option)?)))
+        .collect();
+    if let Some(entry) = access.get("mount_point") {
+        check_mount_point(&entry.value).map_err(|what| entry.error(what))?;
+    }
+    Ok(access)
+}
+
+/// Takes the options for anonymous clients, and returns the value for the key `anonymous`.
+/// `address` is `None` if the file has no listener.
+fn take_anonymous_access(
+    entries: &mut Entries,
+    address: Option<&str>,
+) -> Result<&'static str, ConfigError> {
+    let allow_anonymous = entries.take_boolean("allow_anonymous")?;
+    let allowed = entries
+        .take_boolean("listener_allow_anonymous")?
+        .or(allow_anonymous);
+    // Without any listener, mosquitto serves anonymous clients on loopback.
+    Ok(match allowed {
+        Some(true) => "always",
+        None if address.is_none() => "loopback",
+        Some(false) | None => "never",
+    })
+}
+
+/// Takes the connection limit. Returns `None` if the listener has no limit.
+fn take_connections_max(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<Option<i64>, ConfigError> {
+    Ok(match entries.take("max_connections") {
+        Some(entry) if entry.parse_limit()? != u64::MAX => {
+            Some(out.clamp_to_range("connections_max", entry.parse_limit()?, &entry))
+        }
+        Some(_) | None => None,
+    })
+}
+
 /// Takes the address to bind. Returns `None` if the file has no listener.
 fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
     let (allows_ipv4, allows_ipv6) = match entries.take("socket_domain") {
@@ -331,9 +362,9 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
         Some(entry) if entry.first_word() == "ipv6" => (false, true),
         Some(entry) => return Err(entry.invalid_value_error("ipv4 or ipv6")),
     };
-    let bound = entries.take("bind_address");
+    let bind_address = entries.take("bind_address");
     let listener = entries.take("listener").or_else(|| entries.take("port"));
-    let Some(entry) = listener.as_ref().or(bound.as_ref()) else {
+    let Some(entry) = listener.as_ref().or(bind_address.as_ref()) else {
         return Ok(None);
     };
     if listener.is_some() && entry.first_word().contains(':') {
@@ -344,7 +375,7 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
         Some(entry) => entry.parse_port(entry.first_word())?,
         None => DEFAULT_PORT,
     };
-    let host = bound
+    let host = bind_address
         .as_ref()
         .map(Entry::first_word)
         .or_else(|| entry.value.split_whitespace().nth(1))
@@ -372,11 +403,11 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
 /// the IPv6 addresses of a host name are left out if the machine has no IPv6.
 fn resolve(host: &str, port: u16, is_wanted: impl Fn(&SocketAddr) -> bool) -> String {
     let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok();
+    let is_ipv6_literal = host.contains(':');
+    let is_usable = |address: &SocketAddr| address.is_ipv4() || is_ipv6_literal || has_ipv6();
     let resolved = (host, port).to_socket_addrs().into_iter().flatten();
     let mut addresses: Vec<_> = resolved
-        .filter(|address| {
-            is_wanted(address) && (address.is_ipv4() || host.contains(':') || has_ipv6())
-        })
+        .filter(|address| is_wanted(address) && is_usable(address))
         .collect();
     addresses.sort_unstable();
     addresses.dedup();
@@ -389,8 +420,11 @@ fn take_limits(
     options: &mut Table,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let assigns = entries.take_boolean("allow_zero_length_clientid")?;
-    options.insert("assigns_client_ids".into(), assigns.unwrap_or(true).into());
+    let assigns_client_ids = entries.take_boolean("allow_zero_length_clientid")?;
+    options.insert(
+        "assigns_client_ids".into(),
+        assigns_client_ids.unwrap_or(true).into(),
+    );
     for (keys, name, default) in [
         (["max_qos", "maximum_qos"].as_slice(), "qos_max", 2),
         (["max_topic_alias"].as_slice(), "topic_alias_max", 10),
@@ -430,7 +464,7 @@ fn take_client_verification(
 ) -> Result<Table, ConfigError> {
     let mut tls = Table::new();
     let required = entries.take("require_certificate");
-    let mut logs_in = false;
+    let mut has_certificate_login = false;
     if let Some(required) = &required
         && required.parse_boolean()?
     {
@@ -447,7 +481,7 @@ fn take_client_verification(
             ("use_identity_as_username", "common_name"),
         ] {
             if entries.take_boolean(key)? == Some(true) {
-                logs_in = true;
+                has_certificate_login = true;
                 tls.insert("login_from".into(), field.into());
             }
         }
@@ -461,8 +495,8 @@ fn take_client_verification(
             return Err(entry.error("no client could log in: set require_certificate true too"));
         }
     }
-    options.insert("certificate_login".into(), logs_in.into());
-    options.insert("certificate_any_user".into(), logs_in.into());
+    options.insert("certificate_login".into(), has_certificate_login.into());
+    options.insert("certificate_any_user".into(), has_certificate_login.into());
     Ok(tls)
 }
 

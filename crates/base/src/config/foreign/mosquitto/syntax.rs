@@ -4,14 +4,14 @@
 
 use std::path::Path;
 
-use super::super::entry::{Entries, Entry, content_lines, files_with_suffix, read};
+use super::super::entry::{Comments, Entries, Entry, content_lines, files_with_suffix, read};
 use super::Translation;
 use super::keys::{self, Scope};
 use crate::config::ConfigError;
 use crate::text_file::Text;
 
 /// Mosquitto's own plugins whose function is built into Menzil. Lines that load them are skipped.
-const PLUGINS: [&str; 3] = ["password_file", "acl_file", "persist_sqlite"];
+const BUILT_IN_PLUGINS: [&str; 3] = ["password_file", "acl_file", "persist_sqlite"];
 
 /// The option of the dynamic security plugin that names its file.
 pub(super) const DYNAMIC_SECURITY_FILE: &str = "plugin_opt_config_file";
@@ -29,7 +29,7 @@ pub(super) struct File {
     /// The value of `per_listener_settings`: whether each listener has its own security options.
     is_per_listener: bool,
     /// The line that loads the dynamic security plugin, until its file is named.
-    dynamic_security: Option<Entry>,
+    plugin_awaiting_file: Option<Entry>,
     pub(super) bridges: Vec<toml::Table>,
 }
 
@@ -40,7 +40,7 @@ pub(super) fn read_all(
     out: &mut Translation,
 ) -> Result<File, ConfigError> {
     let mut file = File::default();
-    for entry in entries(path, text)? {
+    for entry in parse_entries(path, text)? {
         if entry.key != "include_dir" {
             file.add(entry, out)?;
             continue;
@@ -49,7 +49,7 @@ pub(super) fn read_all(
             .map_err(|error| entry.error(format!("cannot list {}: {error}", entry.value)))?;
         included.sort_by_key(|path| path.to_string_lossy().to_lowercase());
         for path in included {
-            for entry in entries(&path, &Text::decode(&read(&path)?))? {
+            for entry in parse_entries(&path, &Text::decode(&read(&path)?))? {
                 file.add(entry, out)?;
             }
         }
@@ -58,10 +58,9 @@ pub(super) fn read_all(
     Ok(file)
 }
 
-fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
+fn parse_entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
     let mut entries = Vec::new();
-    // `false` says that this format has no trailing comments.
-    for (place, line) in content_lines(path, text, false)? {
+    for (place, line) in content_lines(path, text, Comments::WholeLineOnly)? {
         let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
         entries.push(Entry {
             key: key.to_owned(),
@@ -71,6 +70,12 @@ fn entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError> {
         });
     }
     Ok(entries)
+}
+
+fn loads_built_in_plugin(entry: &Entry) -> bool {
+    BUILT_IN_PLUGINS
+        .iter()
+        .any(|name| entry.value.contains(&format!("_{name}.")))
 }
 
 impl File {
@@ -115,17 +120,14 @@ impl File {
                 // An earlier instance of the plugin must have named its file before another is
                 // loaded.
                 self.check_dynamic_security()?;
-                self.dynamic_security = Some(entry);
+                self.plugin_awaiting_file = Some(entry);
             }
             (DYNAMIC_SECURITY_FILE | "auth_opt_config_file", _) => {
                 self.add_plugin_file(entry, out)?;
             }
-            ("plugin" | "global_plugin", _)
-                if PLUGINS
-                    .iter()
-                    .any(|name| entry.value.contains(&format!("_{name}."))) => {}
+            ("plugin" | "global_plugin", _) if loads_built_in_plugin(&entry) => {}
             ("plugin" | "global_plugin" | "auth_plugin", _) => {
-                keys::report_untranslated(&entry, out)?
+                keys::report_untranslated(&entry, out)?;
             }
             (_, Scope::Bridge) => {
                 let Some(bridge) = self.bridges.last_mut() else {
@@ -133,15 +135,19 @@ impl File {
                 };
                 super::bridges::add_entry(bridge, &entry, out)?;
             }
-            (_, Scope::Security) if !self.is_per_listener => add_once(&mut self.global, entry)?,
+            (_, Scope::Security) if !self.is_per_listener => {
+                add_without_replacing_file(&mut self.global, entry)?;
+            }
             (_, Scope::Global) => self.global.insert(entry),
-            (_, Scope::Listener | Scope::Security) => add_once(self.listener(), entry)?,
+            (_, Scope::Listener | Scope::Security) => {
+                add_without_replacing_file(self.current_listener(), entry)?;
+            }
         }
         Ok(())
     }
 
     /// The options of the listener that is being read.
-    fn listener(&mut self) -> &mut Entries {
+    fn current_listener(&mut self) -> &mut Entries {
         match self.listeners.last_mut() {
             Some(listener) if self.is_in_listener => listener,
             Some(_) | None => &mut self.default_listener,
@@ -154,7 +160,7 @@ impl File {
         mut entry: Entry,
         out: &mut Translation,
     ) -> Result<(), ConfigError> {
-        let Some(plugin) = self.dynamic_security.take() else {
+        let Some(plugin) = self.plugin_awaiting_file.take() else {
             out.report_ignored(&entry, "the dynamic security plugin does not precede it");
             return Ok(());
         };
@@ -162,14 +168,14 @@ impl File {
         out.add_notice(&entry, what.to_owned());
         DYNAMIC_SECURITY_FILE.clone_into(&mut entry.key);
         if self.is_per_listener && plugin.key != "global_plugin" {
-            return add_once(self.listener(), entry);
+            return add_without_replacing_file(self.current_listener(), entry);
         }
-        add_once(&mut self.global, entry)
+        add_without_replacing_file(&mut self.global, entry)
     }
 
     /// Fails if the dynamic security plugin was loaded, but its file was not named.
     fn check_dynamic_security(&self) -> Result<(), ConfigError> {
-        match &self.dynamic_security {
+        match &self.plugin_awaiting_file {
             None => Ok(()),
             Some(plugin) => Err(plugin.unsupported_restriction_error(
                 "name the plugin's file with plugin_opt_config_file",
@@ -179,7 +185,7 @@ impl File {
 }
 
 /// Adds an entry, but fails if it would silently replace a different password or ACL file.
-fn add_once(entries: &mut Entries, entry: Entry) -> Result<(), ConfigError> {
+fn add_without_replacing_file(entries: &mut Entries, entry: Entry) -> Result<(), ConfigError> {
     if let Some(first) = entries.get(&entry.key)
         && entry.key.ends_with("_file")
         && first.value != entry.value

@@ -16,7 +16,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     translate_loopback_users(entries, out)?;
     translate_definitions(entries, out)?;
     translate_default_user(entries, out)?;
-    mechanisms(entries, out)?;
+    translate_mechanisms(entries, out)?;
     translate_anonymous_user(entries, out)?;
     translate_credential_validator(entries, out)?;
     translate_client_id_field(entries, out)?;
@@ -121,9 +121,10 @@ fn translate_loopback_users(
     // default user is `guest` and a variable explicitly sets its name or password to `guest`.
     let user = entries.get("default_user");
     let password = entries.get("default_pass");
-    let names_guest = |entry: &Entry| entry.value == GUEST && entry.place.starts_with("RABBITMQ_");
+    let is_guest_variable =
+        |entry: &Entry| entry.value == GUEST && entry.place.starts_with("RABBITMQ_");
     if user.is_none_or(|entry| entry.value == GUEST)
-        && user.into_iter().chain(password).any(names_guest)
+        && user.into_iter().chain(password).any(is_guest_variable)
     {
         let nobody = Vec::<String>::new();
         out.fallback.insert("loopback_users".into(), nobody.into());
@@ -132,7 +133,7 @@ fn translate_loopback_users(
 }
 
 /// The entry with the URL, if `definitions.import_backend` selects a download.
-fn definitions_url(
+fn take_definitions_url(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<Option<Entry>, ConfigError> {
@@ -152,6 +153,14 @@ fn definitions_url(
         return Err(url.error("write a URL such as https://HOST/PATH"));
     }
 
+    translate_definitions_tls(entries, out)?;
+    Ok(Some(url))
+}
+
+fn translate_definitions_tls(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
     for (key, setting) in [
         ("cacertfile", "ca"),
         ("certfile", "certificate"),
@@ -173,11 +182,11 @@ fn definitions_url(
             out.report_ignored(&entry, "the server is always verified, over TLS 1.2 or 1.3");
         }
     }
-    Ok(Some(url))
+    Ok(())
 }
 
 fn translate_definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let url = definitions_url(entries, out)?;
+    let url = take_definitions_url(entries, out)?;
     let legacy = entries.take("management.load_definitions");
     let path = url.or_else(|| entries.take("definitions.local.path"));
     let top_level = entries.take("load_definitions");
@@ -226,7 +235,7 @@ fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Resul
 }
 
 /// Translates `auth_mechanisms.N` into the list of SASL mechanisms for AMQP.
-fn mechanisms(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_mechanisms(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let listed = entries.take_with_prefix("auth_mechanisms");
     let mut names = Vec::new();
     for (_, entry) in &listed {
@@ -246,30 +255,35 @@ fn translate_anonymous_user(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let shared = entries.take("anonymous_login_user");
-    let is_off = shared.as_ref().is_some_and(|entry| entry.value == "none");
-    if is_off {
+    let all_protocols_user = entries.take("anonymous_login_user");
+    let is_anonymous_disabled = all_protocols_user
+        .as_ref()
+        .is_some_and(|entry| entry.value == "none");
+    if is_anonymous_disabled {
         let mechanisms = out.table.entry("amqp_mechanisms");
         let mechanisms = mechanisms.or_insert(vec!["AMQPLAIN", "PLAIN"].into());
         if let Some(names) = mechanisms.as_array_mut() {
             names.retain(|name| name.as_str() != Some("ANONYMOUS"));
         }
         out.set_derived("mqtt_anonymous", "never");
-    } else if let Some(entry) = shared.as_ref().filter(|entry| entry.value != GUEST) {
+    } else if let Some(entry) = all_protocols_user
+        .as_ref()
+        .filter(|entry| entry.value != GUEST)
+    {
         out.set("amqp_anonymous_user", entry.value.as_str(), entry)?;
     }
 
-    let named = entries.take("mqtt.default_user").or(shared);
-    let user = named.as_ref().map_or(GUEST, |entry| &entry.value);
-    if let Some(entry) = &named
-        && !is_off
+    let mqtt_user = entries.take("mqtt.default_user").or(all_protocols_user);
+    let user = mqtt_user.as_ref().map_or(GUEST, |entry| &entry.value);
+    if let Some(entry) = &mqtt_user
+        && !is_anonymous_disabled
     {
         out.set("mqtt_anonymous_user", user, entry)?;
     }
     let Some(entry) = entries.take("mqtt.allow_anonymous") else {
         return Ok(());
     };
-    if !entry.parse_boolean()? || is_off {
+    if !entry.parse_boolean()? || is_anonymous_disabled {
         return out.set("mqtt_anonymous", "never", &entry);
     }
     allow_anonymous_mqtt(user, &entry, entries, out)
@@ -278,20 +292,21 @@ fn translate_anonymous_user(
 /// Translates `entry`, which is `mqtt.allow_anonymous = true`.
 ///
 /// Menzil does not check the password of the anonymous user. Remote clients are therefore allowed
-/// only if the file is known to create `user` with that password.
+/// only if the file is known to create `user` with the password that RabbitMQ would use for
+/// anonymous logins.
 fn allow_anonymous_mqtt(
     user: &str,
     entry: &Entry,
     entries: &Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let text = |key| out.table.get(key).and_then(|value| value.as_str());
+    let setting_text = |key| out.table.get(key).and_then(|value| value.as_str());
     let password = entries
         .get("mqtt.default_pass")
         .or_else(|| entries.get("anonymous_login_pass"))
         .map_or(GUEST, |entry| &entry.value);
-    let is_created = text("default_user").unwrap_or(GUEST) == user
-        && text("default_pass").unwrap_or(GUEST) == password;
+    let is_created = setting_text("default_user").unwrap_or(GUEST) == user
+        && setting_text("default_pass").unwrap_or(GUEST) == password;
     let loopback = out
         .table
         .get("loopback_users")

@@ -17,7 +17,7 @@ use crate::config::ConfigError;
 
 /// The keys whose value is copied unchanged into a setting.
 #[rustfmt::skip]
-const TEXTS: &[(&str, &str)] = &[
+const TEXT_KEYS: &[(&str, &str)] = &[
     ("auth_http.http_method", "auth_http.http_method"),
     ("auth_http.user_path", "auth_http.user_path"),
     ("auth_http.vhost_path", "auth_http.vhost_path"),
@@ -34,7 +34,7 @@ const TEXTS: &[(&str, &str)] = &[
 
 /// Keys whose value is a path.
 #[rustfmt::skip]
-const PATHS: &[(&str, &str)] = &[
+const PATH_KEYS: &[(&str, &str)] = &[
     ("auth_http.ssl_options.cacertfile", "auth_http.ca"),
     ("auth_http.ssl_options.certfile", "auth_http.certificate"),
     ("auth_http.ssl_options.keyfile", "auth_http.key"),
@@ -43,7 +43,7 @@ const PATHS: &[(&str, &str)] = &[
     ("auth_ldap.ssl_options.keyfile", "ldap.key"),
 ];
 
-/// The keys of an OAuth 2 provider whose value is that of a setting.
+/// The keys of an OAuth 2 provider whose value is copied unchanged into a setting.
 const PROVIDER_TEXTS: &[(&str, &str)] = &[
     ("default_key", "default_key"),
     ("issuer", "issuer"),
@@ -54,13 +54,13 @@ const PROVIDER_TEXTS: &[(&str, &str)] = &[
     ("end_session_endpoint", "end_session_endpoint"),
 ];
 
-/// The keys of a resource server whose value is that of a setting.
+/// The keys of a resource server whose value is copied unchanged into a setting.
 const RESOURCE_SERVER_TEXTS: &[(&str, &str)] = &[
     ("scope_prefix", "scope_prefix"),
     ("resource_server_type", "resource_server_type"),
 ];
 
-/// The keys of the console's login whose value is that of a setting.
+/// The keys of the console's login whose value is copied unchanged into a setting.
 const LOGIN_TEXTS: &[(&str, &str)] = &[
     ("oauth_client_id", "client_id"),
     ("oauth_client_secret", "client_secret"),
@@ -78,7 +78,7 @@ const PROVIDER_URL: &str = "provider_url";
 const HAS_PORTAL: &str = "has_portal";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let order = translate_lists(entries, out)?;
+    let order = translate_backend_lists(entries, out)?;
     for (backend, prefix) in [
         ("http", "auth_http"),
         ("ldap", "auth_ldap"),
@@ -99,16 +99,21 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
 
-    for (key, setting) in TEXTS {
+    for (key, setting) in TEXT_KEYS {
         if let Some(entry) = entries.take(key).filter(|entry| entry.value != "none") {
             out.set(setting, entry.value.as_str(), &entry)?;
         }
     }
-    for (key, setting) in PATHS {
+    for (key, setting) in PATH_KEYS {
         if let Some(entry) = entries.take(key) {
             out.set(setting, entry.path(), &entry)?;
         }
     }
+    translate_timeouts(entries, out)
+}
+
+/// Converts the timeouts from milliseconds to seconds. `u64::MAX` means no limit in both units.
+fn translate_timeouts(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for key in ["auth_ldap.timeout", "auth_http.request_timeout"] {
         if let Some(entry) = entries.take(key) {
             let limit = entry.parse_limit()?;
@@ -124,7 +129,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
 }
 
 /// Translates the backends of clients and those of the HTTP API, and returns both together.
-fn translate_lists(
+fn translate_backend_lists(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<Vec<String>, ConfigError> {
@@ -149,7 +154,7 @@ fn translate_lists(
     let mut backends = Vec::new();
     for (setting, listed) in &lists {
         if let Some((_, first)) = listed.first() {
-            let order = order(listed, &cached)?;
+            let order = ordered_backends(listed, &cached)?;
             out.set(setting, order.clone(), first)?;
             backends.extend(order);
         }
@@ -159,7 +164,10 @@ fn translate_lists(
 
 /// Returns the backends of one list in the order in which they are tried. The key `N.authn` names
 /// the backend that authenticates, `N.authz` the one that authorizes, and `N` one that does both.
-fn order(listed: &[(String, Entry)], cached: &CachedBackends) -> Result<Vec<String>, ConfigError> {
+fn ordered_backends(
+    listed: &[(String, Entry)],
+    cached: &CachedBackends,
+) -> Result<Vec<String>, ConfigError> {
     let mut positions = BTreeMap::<u64, Roles>::new();
     for (name, entry) in listed {
         let (number, role) = name.split_once('.').unwrap_or((name, ""));
@@ -169,10 +177,10 @@ fn order(listed: &[(String, Entry)], cached: &CachedBackends) -> Result<Vec<Stri
         };
         let roles = positions.entry(position).or_default();
         if role != "authz" {
-            roles.authentication = Some(backend(entry, cached.authentication.as_ref())?);
+            roles.authentication = Some(backend_name(entry, cached.authentication.as_ref())?);
         }
         if role != "authn" {
-            roles.authorization = Some(backend(entry, cached.authorization.as_ref())?);
+            roles.authorization = Some(backend_name(entry, cached.authorization.as_ref())?);
         }
     }
     Ok(positions.values().filter_map(Roles::setting).collect())
@@ -193,7 +201,7 @@ struct Roles {
 }
 
 impl Roles {
-    /// The item for `auth_backends`, such as `translate_ldap` or `ldap+internal`.
+    /// The item for `auth_backends`, such as `ldap` or `ldap+internal`.
     fn setting(&self) -> Option<String> {
         match (self.authentication, self.authorization) {
             (Some(first), Some(second)) if first != second => Some(format!("{first}+{second}")),
@@ -204,14 +212,14 @@ impl Roles {
 }
 
 /// Menzil's name for a backend. `cache` is replaced by the backend behind it.
-fn backend(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, ConfigError> {
+fn backend_name(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, ConfigError> {
     let name = entry.value.as_str();
     match name.strip_prefix("rabbit_auth_backend_").unwrap_or(name) {
         "internal" => Ok("internal"),
         "ldap" => Ok("ldap"),
         "http" => Ok("http"),
         "oauth" | "oauth2" => Ok("oauth2"),
-        "cache" => cached.map_or(Ok("internal"), |cached| backend(cached, None)),
+        "cache" => cached.map_or(Ok("internal"), |cached| backend_name(cached, None)),
         _ => {
             Err(entry
                 .unsupported_restriction_error("its backends are internal, ldap, http and oauth2"))
@@ -220,7 +228,7 @@ fn backend(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, Config
 }
 
 /// Removes the entries `PREFIX.NAME` and returns their values.
-fn values(entries: &mut Entries, prefix: &str) -> Vec<String> {
+fn take_values(entries: &mut Entries, prefix: &str) -> Vec<String> {
     entries
         .take_with_prefix(prefix)
         .into_iter()
@@ -235,7 +243,7 @@ fn translate_ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
         .take("auth_ldap.port")
         .map_or(Ok(389), |entry| entry.parse_port(&entry.value))?;
     let url = |host: &String| format!("{scheme}://{}", format_address(host, port));
-    let servers = values(entries, "auth_ldap.servers");
+    let servers = take_values(entries, "auth_ldap.servers");
     out.set_in_table(
         "ldap",
         "servers",
@@ -269,8 +277,8 @@ fn translate_ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
 /// resource servers inherit its options.
 fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let mut providers = BTreeMap::new();
-    for (name, prefix) in groups(entries, "auth_oauth2.oauth_providers") {
-        providers.insert(name, provider(entries, &prefix, out));
+    for (name, prefix) in prefixes_by_name(entries, "auth_oauth2.oauth_providers") {
+        providers.insert(name, take_provider(entries, &prefix, out));
     }
     let named_provider = |entry: Option<Entry>, default: &Table| match entry {
         None => Ok(default.clone()),
@@ -278,37 +286,41 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
             entry.invalid_value_error("a name that auth_oauth2.oauth_providers has")
         }),
     };
-    let root_provider = provider(entries, "auth_oauth2", out);
+    let root_provider = take_provider(entries, "auth_oauth2", out);
     let default_name = entries.take("auth_oauth2.default_oauth_provider");
     let default_provider = named_provider(default_name, &root_provider)?;
 
-    let mut common = resource_server(entries, "auth_oauth2")?;
+    let mut common = take_resource_server(entries, "auth_oauth2")?;
     common.insert("verify_iss".into(), false.into());
     let logins = Logins::read(entries, out)?;
-    let mut others = Table::new();
-    for (name, prefix) in groups(entries, "auth_oauth2.resource_servers") {
+    let mut other_servers = Table::new();
+    for (name, prefix) in prefixes_by_name(entries, "auth_oauth2.resource_servers") {
         let id = entries
             .take(&format!("{prefix}.id"))
             .map_or(name, |entry| entry.value);
         let provider = entries.take(&format!("{prefix}.oauth_provider_id"));
         let mut table = named_provider(provider, &default_provider)?;
         table.extend(common.clone());
-        table.extend(resource_server(entries, &prefix)?);
-        others.insert(id.clone(), logins.complete(table, &id).into());
+        table.extend(take_resource_server(entries, &prefix)?);
+        other_servers.insert(id.clone(), logins.add_login(table, &id).into());
     }
 
     let mut root = default_provider;
     root.extend(common);
     if let Some(id) = entries.take("auth_oauth2.resource_server_id") {
         // As in RabbitMQ, the root's keys take precedence.
-        others.remove(&id.value);
-        root = logins.complete(root, &id.value);
+        other_servers.remove(&id.value);
+        root = logins.add_login(root, &id.value);
         root.insert("resource_server_id".into(), id.value.into());
     }
-    root.insert("resource_servers".into(), others.into());
+    root.insert("resource_servers".into(), other_servers.into());
     if logins.common.is_some() {
-        let is_hidden = entries.take_boolean("management.oauth_disable_basic_auth")?;
-        root.insert("password_login".into(), (is_hidden == Some(false)).into());
+        let disables_password_login =
+            entries.take_boolean("management.oauth_disable_basic_auth")?;
+        root.insert(
+            "password_login".into(),
+            (disables_password_login == Some(false)).into(),
+        );
     }
     for (key, value) in root {
         out.set_in_table("oauth2", &key, value);
@@ -317,15 +329,15 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
 }
 
 /// Removes the keys of the OAuth 2 provider under `prefix`, and returns them as settings.
-fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table {
+fn take_provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table {
     let mut table = take_texts(entries, prefix, PROVIDER_TEXTS);
     if let Some(entry) = entries.take(&format!("{prefix}.https.cacertfile")) {
         table.insert("ca".into(), entry.path().into());
     }
 
     let mut algorithms = entries.take_with_prefix(&format!("{prefix}.algorithms"));
-    // If ES512 is the only algorithm, it is kept so that startup fails. An empty list would accept
-    // every algorithm.
+    // Menzil does not support ES512. If that is the only algorithm, it is kept so that startup
+    // fails. An empty list would accept every algorithm.
     if algorithms.iter().any(|(_, entry)| entry.value != "ES512") {
         for (_, entry) in algorithms.extract_if(.., |(_, entry)| entry.value == "ES512") {
             out.report_ignored(&entry, "Menzil does not have ES512");
@@ -375,21 +387,21 @@ fn discovery_url(issuer: &str, path: Option<&Entry>, parameters: &[(String, Entr
 }
 
 /// Takes the keys of a resource server. Unset keys are left out, so that they can be inherited.
-fn resource_server(entries: &mut Entries, prefix: &str) -> Result<Table, ConfigError> {
+fn take_resource_server(entries: &mut Entries, prefix: &str) -> Result<Table, ConfigError> {
     let mut table = take_texts(entries, prefix, RESOURCE_SERVER_TEXTS);
     for key in ["verify_aud", "require_exp"] {
         if let Some(is_on) = entries.take_boolean(&format!("{prefix}.{key}"))? {
             table.insert(key.into(), is_on.into());
         }
     }
-    let claims = values(entries, &format!("{prefix}.preferred_username_claims"));
+    let claims = take_values(entries, &format!("{prefix}.preferred_username_claims"));
     if !claims.is_empty() {
         table.insert("preferred_username_claims".into(), claims.into());
     }
     if let Some(entry) = entries.take(&format!("{prefix}.additional_scopes_key")) {
         table.insert("additional_scopes_keys".into(), words(&entry).into());
     }
-    let aliases = scope_aliases(entries, prefix);
+    let aliases = take_scope_aliases(entries, prefix);
     if !aliases.is_empty() {
         table.insert("scope_aliases".into(), aliases.into());
     }
@@ -411,11 +423,11 @@ impl Logins {
         if entries.take_boolean("management.oauth_enabled")? != Some(true) {
             return Ok(logins);
         }
-        logins.common = Some(login(entries, "management", out)?);
-        for (name, prefix) in groups(entries, "management.oauth_resource_servers") {
+        logins.common = Some(take_login(entries, "management", out)?);
+        for (name, prefix) in prefixes_by_name(entries, "management.oauth_resource_servers") {
             let id = entries.take(&format!("{prefix}.id"));
             let is_off = entries.take_boolean(&format!("{prefix}.disabled"))? == Some(true);
-            let table = login(entries, &prefix, out)?;
+            let table = take_login(entries, &prefix, out)?;
             let overrides = if is_off { None } else { Some(table) };
             logins
                 .by_server
@@ -425,7 +437,7 @@ impl Logins {
     }
 
     /// Adds the login to the table of a resource server.
-    fn complete(&self, mut table: Table, id: &str) -> Table {
+    fn add_login(&self, mut table: Table, id: &str) -> Table {
         let Some(common) = &self.common else {
             return table;
         };
@@ -443,7 +455,11 @@ impl Logins {
 }
 
 /// Removes the login keys under `prefix`, and returns them as settings.
-fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<Table, ConfigError> {
+fn take_login(
+    entries: &mut Entries,
+    prefix: &str,
+    out: &mut Translation,
+) -> Result<Table, ConfigError> {
     let mut table = take_texts(entries, prefix, LOGIN_TEXTS);
     for kind in ["authorization", "token"] {
         let parameters: Table = entries
@@ -473,7 +489,8 @@ fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<T
 /// Replaces the temporary keys of a login, and adds RabbitMQ's defaults.
 fn finish_login(table: &mut Table, id: &str) {
     let url = table.remove(PROVIDER_URL);
-    // A portal starts the login itself and posts a token, so the console needs no client ID.
+    // A portal is an external web page that starts the login itself and posts a token, so the
+    // console needs no client ID.
     if table.remove(HAS_PORTAL) == Some(true.into()) {
         table.remove("client_id");
         if let Some(url) = url.or_else(|| table.get("issuer").cloned()) {
@@ -497,7 +514,7 @@ fn finish_login(table: &mut Table, id: &str) {
 }
 
 /// The names in the keys `PREFIX.NAME.KEY`, each with its `PREFIX.NAME`.
-fn groups(entries: &Entries, prefix: &str) -> BTreeMap<String, String> {
+fn prefixes_by_name(entries: &Entries, prefix: &str) -> BTreeMap<String, String> {
     // The keys are taken from a copy, because the caller still has to translate them.
     let keys = entries.clone().take_with_prefix(prefix);
     keys.iter()
@@ -520,7 +537,7 @@ fn take_texts(entries: &mut Entries, prefix: &str, keys: &[(&str, &str)]) -> Tab
 }
 
 /// Reads `scope_aliases.ALIAS = SCOPES`, and `scope_aliases.N.alias` with `scope_aliases.N.scope`.
-fn scope_aliases(entries: &mut Entries, prefix: &str) -> Table {
+fn take_scope_aliases(entries: &mut Entries, prefix: &str) -> Table {
     let listed: BTreeMap<_, _> = entries
         .take_with_prefix(&format!("{prefix}.scope_aliases"))
         .into_iter()

@@ -10,7 +10,7 @@ use super::Translation;
 use crate::config::ConfigError;
 use crate::config::size::SYNTAX_HINT;
 
-const UNKNOWN: &str = "unknown key: correct or remove it";
+const UNKNOWN_KEY_ERROR: &str = "unknown key: correct or remove it";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     if let Some(entry) = entries.take("default_queue_type") {
@@ -43,7 +43,7 @@ fn translate_users(entries: &mut Entries, out: &mut Translation) -> Result<(), C
                 ));
             }
         };
-        insert(&mut out.table, &["default_users", name, key], value);
+        insert_at_path(&mut out.table, &["default_users", name, key], value);
     }
     Ok(())
 }
@@ -53,10 +53,10 @@ fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), 
         let (name, key) = rest.rsplit_once('.').unwrap_or_default();
         let (key, value) = match key {
             "pattern" => ("vhost_pattern", Value::from(entry.value.as_str())),
-            "max_connections" | "max_queues" => (key, Value::from(integer(&entry)?)),
-            _ => return Err(entry.error(UNKNOWN)),
+            "max_connections" | "max_queues" => (key, Value::from(parse_integer(&entry)?)),
+            _ => return Err(entry.error(UNKNOWN_KEY_ERROR)),
         };
-        insert(&mut out.table, &["default_limits", name, key], value);
+        insert_at_path(&mut out.table, &["default_limits", name, key], value);
     }
     Ok(())
 }
@@ -67,26 +67,26 @@ fn translate_policies(entries: &mut Entries, out: &mut Translation) -> Result<()
         let number = match key {
             "vhost_pattern" | "queue_pattern" | "apply_to" => {
                 let path = ["default_policies", name, key];
-                insert(&mut out.table, &path, entry.value.as_str().into());
+                insert_at_path(&mut out.table, &path, entry.value.as_str().into());
                 continue;
             }
-            "max_length" | "delivery_limit" => integer(&entry)?,
-            "max_length_bytes" => bytes(&entry)?,
-            "expires" | "message_ttl" => milliseconds(&entry)?,
+            "max_length" | "delivery_limit" => parse_integer(&entry)?,
+            "max_length_bytes" => parse_bytes(&entry)?,
+            "expires" | "message_ttl" => parse_milliseconds(&entry)?,
             _ if name.ends_with(".classic_queues") || key.starts_with("max_in_memory_") => {
                 out.report_ignored(&entry, "Menzil stores everything in its journal");
                 continue;
             }
-            _ => return Err(entry.error(UNKNOWN)),
+            _ => return Err(entry.error(UNKNOWN_KEY_ERROR)),
         };
         let key = key.replace('_', "-");
         let path = ["default_policies", name, "definition", &key];
-        insert(&mut out.table, &path, number.into());
+        insert_at_path(&mut out.table, &path, number.into());
     }
     Ok(())
 }
 
-fn integer(entry: &Entry) -> Result<i64, ConfigError> {
+fn parse_integer(entry: &Entry) -> Result<i64, ConfigError> {
     entry
         .value
         .parse()
@@ -94,13 +94,13 @@ fn integer(entry: &Entry) -> Result<i64, ConfigError> {
 }
 
 /// Parses `max_length_bytes`, in which RabbitMQ reads `KB`, `MB` and `GB` as binary units.
-fn bytes(entry: &Entry) -> Result<i64, ConfigError> {
+fn parse_bytes(entry: &Entry) -> Result<i64, ConfigError> {
     let bytes = size::parse(&entry.value, Kilobyte::Binary)
         .map_err(|_| entry.invalid_value_error(SYNTAX_HINT))?;
     Ok(bytes.try_into().unwrap_or(i64::MAX))
 }
 
-fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
+fn parse_milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
     if let Ok(number) = entry.value.parse() {
         return Ok(number);
     }
@@ -112,7 +112,7 @@ fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
 }
 
 /// Sets a key in nested tables, and creates those that are missing.
-fn insert(table: &mut Table, path: &[&str], value: Value) {
+fn insert_at_path(table: &mut Table, path: &[&str], value: Value) {
     match path {
         [] => {}
         [key] => {
@@ -121,7 +121,7 @@ fn insert(table: &mut Table, path: &[&str], value: Value) {
         [key, rest @ ..] => {
             let inner = table.entry(*key).or_insert(Table::new().into());
             if let Some(inner) = inner.as_table_mut() {
-                insert(inner, rest, value);
+                insert_at_path(inner, rest, value);
             }
         }
     }

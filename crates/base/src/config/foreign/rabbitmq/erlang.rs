@@ -48,10 +48,10 @@ pub(super) fn check_files(
         .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
     let classic = config.with_extension("config");
     if !config.exists() && classic.exists() {
-        check(&classic, out)?;
+        check_file(&classic, out)?;
     }
     if advanced.exists() {
-        check(&advanced, out)?;
+        check_file(&advanced, out)?;
     }
     Ok(())
 }
@@ -61,7 +61,7 @@ fn is_erlang_list(text: &Text<'_>) -> bool {
     lines.next().is_some_and(|(_, line)| line.starts_with('['))
 }
 
-/// The lines without comments and spaces.
+/// Returns each line with its number, and without comments and spaces.
 fn code_lines<'a>(text: &'a Text<'_>) -> impl Iterator<Item = (u64, String)> + 'a {
     (1..).zip(text.as_str_lossy().lines().map(strip_comment_and_spaces))
 }
@@ -83,7 +83,7 @@ fn strip_comment_and_spaces(line: &str) -> String {
 }
 
 /// Fails if the file has a restriction, and reports any other terms as having no effect.
-fn check(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
+fn check_file(path: &Path, out: &mut Translation) -> Result<(), ConfigError> {
     let bytes = read(path)?;
     let text = Text::decode(&bytes);
     let entry = |key: &str, place| Entry {
@@ -147,34 +147,46 @@ pub(super) fn read_arguments(
             continue;
         }
 
-        let value = term(&mut words);
+        let value = read_term(&mut words);
         let entry = Entry {
             key: format!("{prefix}{word}"),
             value: value.trim_matches(['"', '\'', '\\', '<', '>']).to_owned(),
             ..variable.clone()
         };
-        // Simple values become entries, as if they were in `rabbitmq.conf`. Other lists and tuples
-        // cannot be translated.
-        if matches!(word, "disk_free_limit" | "vm_memory_high_watermark") && !value.contains('{') {
-            entries.insert(super::variables::watermark_entry(word, entry));
-        } else if word == "loopback_users" && value == "[]" {
-            entries.insert(Entry {
-                value: "none".to_owned(),
-                ..entry
-            });
-        } else if !value.starts_with(['[', '{']) {
-            entries.insert(entry);
-        } else if is_restriction(&entry.key) {
-            return Err(entry.unsupported_restriction_error(ADVICE));
-        } else {
-            out.report_ignored(&entry, ADVICE);
-        }
+        add_argument(word, &value, entry, entries, out)?;
+    }
+    Ok(())
+}
+
+/// Adds the `entry` for one argument. `name` and `term` are its key and value as they were written.
+fn add_argument(
+    name: &str,
+    term: &str,
+    entry: Entry,
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    // Simple values become entries, as if they were in `rabbitmq.conf`. Other lists and tuples
+    // cannot be translated.
+    if matches!(name, "disk_free_limit" | "vm_memory_high_watermark") && !term.contains('{') {
+        entries.insert(super::variables::watermark_entry(name, entry));
+    } else if name == "loopback_users" && term == "[]" {
+        entries.insert(Entry {
+            value: "none".to_owned(),
+            ..entry
+        });
+    } else if !term.starts_with(['[', '{']) {
+        entries.insert(entry);
+    } else if is_restriction(&entry.key) {
+        return Err(entry.unsupported_restriction_error(ADVICE));
+    } else {
+        out.report_ignored(&entry, ADVICE);
     }
     Ok(())
 }
 
 /// Reads one Erlang term, by joining words until all of their brackets are closed.
-fn term<'a>(words: &mut impl Iterator<Item = &'a str>) -> String {
+fn read_term<'a>(words: &mut impl Iterator<Item = &'a str>) -> String {
     let mut term = String::new();
     for word in words {
         term += word;

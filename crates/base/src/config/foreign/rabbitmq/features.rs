@@ -22,12 +22,12 @@ const SWITCHES: [(&str, bool, &str); 11] = [
 ];
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    for (key, disables, feature) in SWITCHES {
-        if entries.take_boolean(key)? == Some(disables) {
+    for (key, disabling_value, feature) in SWITCHES {
+        if entries.take_boolean(key)? == Some(disabling_value) {
             out.push("disabled_features", feature);
         }
     }
-    interceptors(entries, out)?;
+    translate_interceptors(entries, out)?;
 
     for setting in ["cluster_tags", "node_tags"] {
         for (name, entry) in entries.take_with_prefix(setting) {
@@ -35,6 +35,21 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
 
+    translate_limits(entries, out)?;
+
+    if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
+        let response = if entry.parse_boolean()? {
+            "close"
+        } else {
+            "silent"
+        };
+        out.set_derived("mqtt_acknowledges_denied", true);
+        out.set("mqtt_denied_before_5", response, &entry)?;
+    }
+    Ok(())
+}
+
+fn translate_limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (component, entry) in entries.take_with_prefix("runtime_parameters.limits") {
         // A negative number means no limit.
         if !entry.value.starts_with('-') {
@@ -56,22 +71,12 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             out.push("protocol_connections_max", &item);
         }
     }
-
-    if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
-        let response = if entry.parse_boolean()? {
-            "close"
-        } else {
-            "silent"
-        };
-        out.set_derived("mqtt_acknowledges_denied", true);
-        out.set("mqtt_denied_before_5", response, &entry)?;
-    }
     Ok(())
 }
 
 /// Translates RabbitMQ's message interceptors into `message_stamps`, which lists the values that
 /// the broker adds to messages.
-fn interceptors(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_interceptors(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for (name, stamp) in [("timestamp", "timestamp"), ("routing_node", "node")] {
         let key = format!("message_interceptors.incoming.set_header_{name}.overwrite");
         match entries.take_boolean(&key)? {

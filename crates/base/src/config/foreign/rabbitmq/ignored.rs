@@ -6,7 +6,7 @@
 //! dots.
 
 use super::super::entry::Entry;
-use super::{DIRECT, Translation};
+use super::{DIRECT_KEYS, Translation};
 use crate::config::ConfigError;
 use crate::config::layers::edit_distance;
 
@@ -78,16 +78,16 @@ const IGNORED: &[(&[&str], &str)] = &[
 
 /// Groups in which an unknown key stops the start, because any of their keys may be a restriction.
 #[rustfmt::skip]
-const GUARDED: &[&str] = &[
+const SECURITY_GROUPS: &[&str] = &[
     "ssl_options", "auth_ldap.", "auth_http.", "auth_oauth2.", "management.tcp.", "management.ssl.",
     "prometheus.tcp.", "prometheus.ssl.", "web_mqtt.tcp.", "web_mqtt.ssl.", "web_stomp.tcp.",
     "web_stomp.ssl.",
 ];
 
-/// The keys in [`GUARDED`] groups that are safe to ignore, each with the reason. A key matches if
-/// any of its parts is listed.
+/// The keys in [`SECURITY_GROUPS`] that are safe to ignore, each with the reason. A key
+/// matches if any of its parts is listed.
 #[rustfmt::skip]
-const HARMLESS: &[(&[&str], &str)] = &[
+const HARMLESS_PARTS: &[(&[&str], &str)] = &[
     (&["depth"], "no listener verifies clients with it"),
     (&["cacertfile"], "the listener is off or does not verify clients; put issuers in certfile"),
     (&["verify", "peer_verification", "hostname_verification", "fail_if_no_peer_cert", "sni"],
@@ -108,7 +108,7 @@ const HARMLESS: &[(&[&str], &str)] = &[
 
 /// Groups whose keys are all translated or listed above, so that any other is a mistake.
 #[rustfmt::skip]
-const COMPLETE: &[&str] = &[
+const FULLY_KNOWN_GROUPS: &[&str] = &[
     "default_permissions.", "default_policies.", "default_limits.", "runtime_parameters.",
     "queue_types.", "exchange_types.", "management.restrictions.", "management.cors.",
     "management.headers.", "stomp.",
@@ -124,7 +124,7 @@ const PLUGINS: [&str; 6] = [
     "stream.",
 ];
 
-/// Keys that are translated, besides [`DIRECT`].
+/// Keys that are translated, besides [`DIRECT_KEYS`].
 #[rustfmt::skip]
 const TRANSLATED: &[&str] = &[
     "listeners.", "loopback_users", "default_user", "default_pass", "default_vhost",
@@ -137,17 +137,17 @@ const TRANSLATED: &[&str] = &[
     "web_stomp.max_connections", "reverse_dns_lookups",
 ];
 
-/// Parts of unknown keys that suggest a restriction.
+/// Substrings of unknown keys that suggest a restriction.
 #[rustfmt::skip]
-const SENSITIVE: [&str; 9] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "origin", "operator_policy"];
+const RESTRICTION_HINTS: [&str; 9] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "origin", "operator_policy"];
 
 fn known_prefixes() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(prefixes, _)| prefixes.iter());
     let refused = REFUSED.iter().map(|(prefix, _)| prefix);
     TRANSLATED
         .iter()
-        .chain(GUARDED)
-        .chain(COMPLETE)
+        .chain(SECURITY_GROUPS)
+        .chain(FULLY_KNOWN_GROUPS)
         .chain(&PLUGINS)
         .chain(refused)
         .chain(ignored)
@@ -156,7 +156,7 @@ fn known_prefixes() -> impl Iterator<Item = &'static str> {
 
 /// Whether RabbitMQ has such a key.
 pub(in super::super) fn is_known_key(key: &str) -> bool {
-    DIRECT.iter().any(|(name, ..)| *name == key)
+    DIRECT_KEYS.iter().any(|(name, ..)| *name == key)
         || known_prefixes().any(|prefix| key.starts_with(prefix))
 }
 
@@ -177,26 +177,26 @@ pub(super) fn report_untranslated(entry: &Entry, out: &mut Translation) -> Resul
         return Err(entry.error(format_args!("unknown key; did you mean {intended}?")));
     }
 
-    let matches = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
     let has_part = |parts: &[&str]| key.split('.').any(|part| parts.contains(&part));
-    let is_guarded = matches(GUARDED);
-    let reason = if is_guarded {
+    let is_in_security_group = has_prefix(SECURITY_GROUPS);
+    let reason = if is_in_security_group {
         check_backend_revocation(entry)?;
-        HARMLESS.iter().find(|(parts, _)| has_part(parts))
+        HARMLESS_PARTS.iter().find(|(parts, _)| has_part(parts))
     } else {
-        IGNORED.iter().find(|(prefixes, _)| matches(prefixes))
+        IGNORED.iter().find(|(prefixes, _)| has_prefix(prefixes))
     };
+    let may_restrict_access = is_in_security_group
+        || has_prefix(FULLY_KNOWN_GROUPS)
+        || RESTRICTION_HINTS.iter().any(|hint| key.contains(hint));
     match reason {
         Some((_, reason)) => out.report_ignored(entry, reason),
         None if key.ends_with("ssl_options") && entry.value == "none" => {}
-        None if is_guarded
-            || matches(COMPLETE)
-            || SENSITIVE.iter().any(|part| key.contains(part)) =>
-        {
+        None if may_restrict_access => {
             return Err(entry.error("unknown key that may restrict access: correct or remove it"));
         }
-        None if matches(&PLUGINS) => {
-            out.report_ignored(entry, "the built-in plugin lacks this option")
+        None if has_prefix(&PLUGINS) => {
+            out.report_ignored(entry, "the built-in plugin lacks this option");
         }
         None => out.report_ignored(entry, "Menzil does not know this key"),
     }
@@ -216,16 +216,18 @@ fn check_backend_revocation(entry: &Entry) -> Result<(), ConfigError> {
 /// The translated key of which `key` appears to be a misspelling.
 fn intended_key(key: &str) -> Option<String> {
     const ENDINGS: [&str; 3] = ["allow_anonymous", "load_definitions", "disable_basic_auth"];
-    let is_near = |intended: &str, text: &str| {
+    let is_misspelling = |intended: &str, text: &str| {
         let is_prefix = text.starts_with(intended) || intended.starts_with(text);
         // One typing error is allowed, and another for every 12 characters.
         !is_prefix && edit_distance(intended, text) <= 1 + intended.len() / 12
     };
-    let mut full_keys = DIRECT.iter().map(|(name, ..)| name).chain(TRANSLATED);
-    if let Some(intended) = full_keys.find(|intended| is_near(intended, key)) {
+    let mut full_keys = DIRECT_KEYS.iter().map(|(name, ..)| name).chain(TRANSLATED);
+    if let Some(intended) = full_keys.find(|intended| is_misspelling(intended, key)) {
         return Some((*intended).to_owned());
     }
     let (group, last) = key.rsplit_once('.')?;
-    let intended = ENDINGS.iter().find(|intended| is_near(intended, last))?;
+    let intended = ENDINGS
+        .iter()
+        .find(|intended| is_misspelling(intended, last))?;
     Some(format!("{group}.{intended}"))
 }

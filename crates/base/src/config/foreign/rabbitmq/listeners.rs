@@ -10,11 +10,11 @@ use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
 use super::super::translation::format_address;
-use super::{Kind, Translation, set_direct};
+use super::{Conversion, Translation, set_direct};
 use crate::config::{ConfigError, Notice};
 
 /// Listeners with one address: the prefix of their keys, their setting and their default port.
-const WEB: [(&str, &str, u16); 8] = [
+const WEB_LISTENERS: [(&str, &str, u16); 8] = [
     ("management.tcp", "http", 15672),
     ("management.ssl", "http_tls", 15671),
     ("prometheus.tcp", "metrics", 15692),
@@ -29,18 +29,18 @@ const TRUST_STORE: &str = "trust_store.directory";
 
 /// Keys that correspond to one setting.
 #[rustfmt::skip]
-const DIRECT: [(&str, &str, Kind); 4] = [
-    ("reverse_dns_lookups", "reverse_dns_lookups", Kind::Boolean),
-    ("mqtt.login_timeout", "mqtt_login_timeout_seconds", Kind::Milliseconds),
-    ("ssl_handshake_timeout", "tls_handshake_timeout_seconds", Kind::Milliseconds),
-    ("web_mqtt.ws_path", "mqtt_ws_path", Kind::Text),
+const DIRECT_KEYS: [(&str, &str, Conversion); 4] = [
+    ("reverse_dns_lookups", "reverse_dns_lookups", Conversion::Boolean),
+    ("mqtt.login_timeout", "mqtt_login_timeout_seconds", Conversion::Milliseconds),
+    ("ssl_handshake_timeout", "tls_handshake_timeout_seconds", Conversion::Milliseconds),
+    ("web_mqtt.ws_path", "mqtt_ws_path", Conversion::Text),
 ];
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     rename_legacy_keys(entries)?;
-    for (key, setting, kind) in DIRECT {
+    for (key, setting, conversion) in DIRECT_KEYS {
         if let Some(entry) = entries.take(key) {
-            set_direct(setting, kind, &entry, out)?;
+            set_direct(setting, conversion, &entry, out)?;
         }
     }
     if entries.take_boolean("mqtt.sparkplug")? == Some(true) {
@@ -60,7 +60,7 @@ fn translate_protocol_listeners(
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
     // Reading `ssl_options` removes its entries, so the result is kept for later TLS listeners.
-    let mut shared = None;
+    let mut shared_tls = None;
     for (prefix, setting) in [
         ("listeners.tcp", "amqp"),
         ("listeners.ssl", "amqp_tls"),
@@ -75,12 +75,12 @@ fn translate_protocol_listeners(
             continue;
         };
         if setting.ends_with("_tls") {
-            let tls = match shared.take() {
+            let tls = match shared_tls.take() {
                 Some(tls) => tls,
                 None => Tls::take("ssl_options", &entry, entries, out)?,
             };
             tls.apply(setting, out);
-            shared = Some(tls);
+            shared_tls = Some(tls);
         }
     }
     Ok(())
@@ -91,7 +91,7 @@ fn translate_web_listeners(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    for (prefix, setting, port) in WEB {
+    for (prefix, setting, port) in WEB_LISTENERS {
         let Some(entry) = translate_address(prefix, setting, port, entries, out)? else {
             continue;
         };
@@ -161,20 +161,21 @@ fn report_unused_trust_store_keys(entries: &mut Entries, out: &mut Translation) 
     }
 }
 
-/// Closes the listeners of plugins that are not enabled, and opens those of the others.
+/// Closes the listeners of plugins that are not enabled, and opens the listeners of enabled
+/// plugins.
 pub(super) fn apply_plugins(enabled: &[String], out: &mut Translation) {
-    let has = |part: &str| enabled.iter().any(|name| name.ends_with(part));
+    let has_plugin = |part: &str| enabled.iter().any(|name| name.ends_with(part));
     for (is_enabled, settings) in [
-        (has("_management"), ["http", "http_tls"]),
-        (has("_prometheus"), ["metrics", "metrics_tls"]),
-        (has("_mqtt"), ["mqtt", "mqtt_tls"]),
+        (has_plugin("_management"), ["http", "http_tls"]),
+        (has_plugin("_prometheus"), ["metrics", "metrics_tls"]),
+        (has_plugin("_mqtt"), ["mqtt", "mqtt_tls"]),
         (
-            has("_stream") || has("_stream_management"),
+            has_plugin("_stream") || has_plugin("_stream_management"),
             ["stream", "stream_tls"],
         ),
-        (has("_web_mqtt"), ["mqtt_ws", "mqtt_wss"]),
-        (has("_stomp"), ["stomp", "stomp_tls"]),
-        (has("_web_stomp"), ["stomp_ws", "stomp_wss"]),
+        (has_plugin("_web_mqtt"), ["mqtt_ws", "mqtt_wss"]),
+        (has_plugin("_stomp"), ["stomp", "stomp_tls"]),
+        (has_plugin("_web_stomp"), ["stomp_ws", "stomp_wss"]),
     ] {
         if is_enabled {
             continue;
@@ -205,7 +206,7 @@ pub(super) fn enable_plugin_listeners(name: &str, out: &mut Translation) {
         "rabbitmq_web_mqtt" => out.plugin_ports.push(("mqtt_ws", 15675)),
         "rabbitmq_stomp" | "stomp" => out.plugin_ports.push(stomp),
         "web_stomp" => out.plugin_ports.push(("stomp_ws", 15674)),
-        // It depends on the STOMP plugin, which RabbitMQ therefore enables too.
+        // Web STOMP depends on the STOMP plugin, which RabbitMQ therefore enables too.
         "rabbitmq_web_stomp" => out.plugin_ports.extend([stomp, ("stomp_ws", 15674)]),
         _ => {}
     }
@@ -315,12 +316,11 @@ impl Tls {
         out: &mut Translation,
     ) -> Result<Self, ConfigError> {
         let key = |name: &str| format!("{prefix}.{name}");
-        let missing = |name| listener.error(format!("TLS needs a file: set {}", key(name)));
 
         let mut options = Table::new();
         let certificate = entries
             .take(&key("certfile"))
-            .ok_or_else(|| missing("certfile"))?;
+            .ok_or_else(|| missing_file_error(listener, &key("certfile")))?;
         let key_file = entries.take(&key("keyfile"));
         let private_key = key_file.as_ref().unwrap_or(&certificate);
         options.insert("certificate".into(), certificate.path().into());
@@ -329,6 +329,40 @@ impl Tls {
             options.insert("key_password".into(), entry.value.into());
         }
 
+        let mut tls = Self {
+            options,
+            is_client_optional: false,
+        };
+        tls.take_client_verification(prefix, listener, entries, out)?;
+
+        let versions = entries.take_with_prefix(&key("versions"));
+        if let Some((_, first)) = versions.first() {
+            tls.options.insert(
+                "versions".into(),
+                Self::parse_versions(&versions, first, out)?,
+            );
+        }
+        let ciphers = entries.take_with_prefix(&key("ciphers"));
+        if let Some((_, first)) = ciphers.first() {
+            let names: Vec<_> = ciphers
+                .iter()
+                .map(|(_, entry)| entry.value.as_str())
+                .collect();
+            tls.options
+                .insert("ciphers".into(), out.supported_ciphers(&names, first)?);
+        }
+        Ok(tls)
+    }
+
+    /// Removes and translates the options for client certificates.
+    fn take_client_verification(
+        &mut self,
+        prefix: &str,
+        listener: &Entry,
+        entries: &mut Entries,
+        out: &mut Translation,
+    ) -> Result<(), ConfigError> {
+        let key = |name: &str| format!("{prefix}.{name}");
         let has_verify_peer = match entries.take(&key("verify")) {
             Some(entry) if entry.value == "verify_peer" => true,
             Some(entry) if entry.value != "verify_none" => {
@@ -338,49 +372,36 @@ impl Tls {
         };
         let is_required = entries.take_boolean(&key("fail_if_no_peer_cert"))?;
         // As in RabbitMQ, the trust store turns verification on, and adds to the CAs.
-        let store = if prefix == "ssl_options" {
+        let trust_store = if prefix == "ssl_options" {
             entries.take(TRUST_STORE)
         } else {
             None
         };
-        let verifies = has_verify_peer || store.is_some();
-        if verifies {
-            let ca = entries.take(&key("cacertfile"));
-            if ca.is_none() && store.is_none() {
-                return Err(missing("cacertfile"));
-            }
-            if let Some(ca) = ca {
-                options.insert("client_ca".into(), ca.path().into());
-            }
-            if let Some(store) = store {
-                options.insert("client_certificates".into(), store.path().into());
-            }
-            if let Some(entry) = entries.take(&key("depth")) {
-                let depth = out.clamp_to_range("tls_client_depth", entry.parse_number()?, &entry);
-                options.insert("client_depth".into(), depth.into());
-            }
-            check_revocation(prefix, entries)?;
+        let verifies_clients = has_verify_peer || trust_store.is_some();
+        if !verifies_clients {
+            return Ok(());
         }
 
-        let versions = entries.take_with_prefix(&key("versions"));
-        if let Some((_, first)) = versions.first() {
-            options.insert("versions".into(), Self::versions(&versions, first, out)?);
+        self.is_client_optional = is_required == Some(false);
+        let ca = entries.take(&key("cacertfile"));
+        if ca.is_none() && trust_store.is_none() {
+            return Err(missing_file_error(listener, &key("cacertfile")));
         }
-        let ciphers = entries.take_with_prefix(&key("ciphers"));
-        if let Some((_, first)) = ciphers.first() {
-            let names: Vec<_> = ciphers
-                .iter()
-                .map(|(_, entry)| entry.value.as_str())
-                .collect();
-            options.insert("ciphers".into(), out.supported_ciphers(&names, first)?);
+        if let Some(ca) = ca {
+            self.options.insert("client_ca".into(), ca.path().into());
         }
-        Ok(Self {
-            options,
-            is_client_optional: verifies && is_required == Some(false),
-        })
+        if let Some(trust_store) = trust_store {
+            self.options
+                .insert("client_certificates".into(), trust_store.path().into());
+        }
+        if let Some(entry) = entries.take(&key("depth")) {
+            let depth = out.clamp_to_range("tls_client_depth", entry.parse_number()?, &entry);
+            self.options.insert("client_depth".into(), depth.into());
+        }
+        check_revocation(prefix, entries)
     }
 
-    fn versions(
+    fn parse_versions(
         listed: &[(String, Entry)],
         first: &Entry,
         out: &mut Translation,
@@ -391,7 +412,7 @@ impl Tls {
                 "tlsv1.2" => versions.push("1.2"),
                 "tlsv1.3" => versions.push("1.3"),
                 "tlsv1.1" | "tlsv1" | "sslv3" => {
-                    out.report_ignored(entry, "Menzil has TLS 1.2 and 1.3")
+                    out.report_ignored(entry, "Menzil has TLS 1.2 and 1.3");
                 }
                 _ => return Err(entry.invalid_value_error("tlsv1.2 or tlsv1.3")),
             }
@@ -408,6 +429,10 @@ impl Tls {
             out.push("tls_client_optional", listener);
         }
     }
+}
+
+fn missing_file_error(listener: &Entry, key: &str) -> ConfigError {
+    listener.error(format!("TLS needs a file: set {key}"))
 }
 
 /// Fails if `crl_check` is enabled, because Menzil does not download revocation lists.

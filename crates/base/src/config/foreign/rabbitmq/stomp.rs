@@ -5,8 +5,8 @@ use super::super::entry::Entries;
 use super::Translation;
 use crate::config::ConfigError;
 
-/// Translates the plugins' keys. This must run before any of them is taken, because the presence of
-/// any key opens its plugin's listener.
+/// Translates the plugins' keys. This must run before other translations remove keys from
+/// `entries`, because the presence of any key of a plugin opens that plugin's listener.
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     for plugin in ["stomp", "web_stomp"] {
         if entries.has_prefix(plugin) {
@@ -24,12 +24,12 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         entries,
         out,
     )?;
-    default_user(entries, out)
+    translate_default_user(entries, out)
 }
 
 /// Translates the user that STOMP clients act as if they send no login. Menzil does not check
 /// `stomp.default_pass`, so by default only local clients get this user.
-fn default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+fn translate_default_user(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let password = entries.take("stomp.default_pass");
     let user = entries.take("stomp.default_user");
     match (user.filter(|user| user.value != "guest"), password) {

@@ -9,7 +9,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::super::entry::{Entries, Entry, content_lines, files_with_suffix, read};
+use super::super::entry::{Comments, Entries, Entry, content_lines, files_with_suffix, read};
 use super::Environment;
 use crate::config::ConfigError;
 use crate::text_file::Text;
@@ -78,8 +78,7 @@ impl Parser<'_> {
 
     fn parse(&mut self, path: &Path, text: &Text<'_>, depth: usize) -> Result<(), ConfigError> {
         let directory = path.parent().unwrap_or(path);
-        // `true` says that this format allows a comment after a value.
-        for (place, line) in content_lines(path, text, true)? {
+        for (place, line) in content_lines(path, text, Comments::AlsoAfterValue)? {
             let error = |what: &str| ConfigError {
                 place: place.clone(),
                 what: what.to_owned(),
@@ -91,7 +90,7 @@ impl Parser<'_> {
                 self.include(&directory.join(before_comment(included)), depth + 1)?;
                 continue;
             }
-            let (key, value) = split(line).map_err(error)?;
+            let (key, value) = split_assignment(line).map_err(error)?;
             let mut entry = Entry {
                 key: key.replace("\\.", "."),
                 value: String::new(),
@@ -136,18 +135,19 @@ impl Parser<'_> {
 }
 
 /// Splits a line into its key and value. The error omits the line, which may hold a password.
-fn split(line: &str) -> Result<(&str, &str), &'static str> {
+fn split_assignment(line: &str) -> Result<(&str, &str), &'static str> {
     let (key, value) = line.split_once('=').unwrap_or((line, ""));
     let key = key.trim_end();
     let value = value.trim_start();
-    let is_key = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.\\".contains(&byte);
+    let is_key_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.\\".contains(&byte);
     let quoted = value.strip_prefix('\'');
     let value = match quoted.and_then(|rest| rest.split_once('\'')) {
         Some((value, after)) if before_comment(after).is_empty() => value,
         Some(_) | None => before_comment(value),
     };
     let lacks_value = value.is_empty() && quoted.is_none();
-    if key.is_empty() || !key.bytes().all(is_key) || lacks_value {
+    let is_valid_key = !key.is_empty() && key.bytes().all(is_key_byte);
+    if !is_valid_key || lacks_value {
         return Err("expected KEY = VALUE, as in rabbitmq.conf; a comment starts with #");
     }
     Ok((key, value))

@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::super::entry::{Entries, Entry, content_lines, read as read_file};
+use super::super::entry::{Comments, Entries, Entry, content_lines, read as read_file};
 use super::super::translation::format_address;
 use super::{Environment, Translation, erlang};
 use crate::config::ConfigError;
@@ -45,8 +45,7 @@ pub(super) fn with_env_file(
         Vec::new()
     };
     let text = Text::decode(&bytes);
-    // `true` says that this format allows a comment after a value.
-    for (place, line) in content_lines(&path, &text, true)? {
+    for (place, line) in content_lines(&path, &text, Comments::AlsoAfterValue)? {
         let line = line.strip_prefix("export ").unwrap_or(line);
         let Some((name, value)) = line.split_once('=') else {
             continue;
@@ -54,7 +53,9 @@ pub(super) fn with_env_file(
         let name = name.strip_prefix(PREFIX).unwrap_or(name);
         let value = value.split(" #").next().unwrap_or_default().trim();
         let is_path = name.starts_with("MNESIA_") || name.ends_with("_FILE");
-        if (is_path || name.starts_with("NODE_")) && value.contains(['$', '`']) {
+        let is_path_or_address = is_path || name.starts_with("NODE_");
+        let needs_shell = value.contains(['$', '`']);
+        if is_path_or_address && needs_shell {
             let what = format!("{name}: Menzil does not run this file in a shell: write the value");
             return Err(ConfigError { place, what });
         }
@@ -74,7 +75,7 @@ pub(super) fn read(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let get = |name: &str| variable(environment, name);
+    let get = |name: &str| variable_entry(environment, name);
     for name in ["SERVER_START_ARGS", "SERVER_ADDITIONAL_ERL_ARGS"] {
         if let Some(entry) = get(name) {
             erlang::read_arguments(&entry, entries, out)?;
@@ -87,8 +88,8 @@ pub(super) fn read(
         entries.insert(watermark_entry("vm_memory_high_watermark", entry));
     }
 
-    let tls = ["SSL_CERTFILE", "SSL_CACERTFILE", "MANAGEMENT_SSL_CERTFILE"];
-    if let Some(entry) = tls.into_iter().find_map(get) {
+    let tls_variables = ["SSL_CERTFILE", "SSL_CACERTFILE", "MANAGEMENT_SSL_CERTFILE"];
+    if let Some(entry) = tls_variables.into_iter().find_map(get) {
         return Err(entry.unsupported_restriction_error(
             "like RabbitMQ's current image, it takes TLS options from rabbitmq.conf \
              (listeners.ssl.default and ssl_options.*)",
@@ -115,7 +116,7 @@ pub(super) fn read(
 }
 
 /// The variable `RABBITMQ_{name}` as an entry, if it is set.
-fn variable(environment: Environment<'_>, name: &str) -> Option<Entry> {
+fn variable_entry(environment: Environment<'_>, name: &str) -> Option<Entry> {
     let place = format!("{PREFIX}{name}");
     Some(Entry {
         value: environment.get(&place)?.to_owned(),
@@ -133,9 +134,9 @@ fn add_default_user(
 ) -> Result<(), ConfigError> {
     for name in ["DEFAULT_USER", "DEFAULT_PASS", "DEFAULT_VHOST"] {
         let key = name.to_ascii_lowercase();
-        if let Some(entry) = variable(environment, name) {
+        if let Some(entry) = variable_entry(environment, name) {
             entries.insert(entry.with_key(&key));
-        } else if let Some(mut entry) = variable(environment, &format!("{name}_FILE")) {
+        } else if let Some(mut entry) = variable_entry(environment, &format!("{name}_FILE")) {
             entry.value = read_value_file(&entry.value).map_err(|what| entry.error(what))?;
             entries.insert(entry.with_key(&key));
         }
@@ -149,7 +150,7 @@ fn add_fallback_settings(
     environment: Environment<'_>,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let get = |name: &str| variable(environment, name);
+    let get = |name: &str| variable_entry(environment, name);
     let host = get("NODE_IP_ADDRESS");
     let port = get("NODE_PORT");
     if host.is_some() || port.is_some() {
