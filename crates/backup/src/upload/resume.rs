@@ -82,11 +82,7 @@ pub(super) fn resume_upload<'a>(
     } else {
         "backup started with a new base"
     };
-    log::info(
-        message,
-        &[("url", &uploader.archive.to_string()), ("backup", &id)],
-    );
-    uploader.monitor.update(|status| status.id.clone_from(&id));
+    report_start(uploader, &id, message);
     reporter.clear_log_error();
     let last_log = if continues_log { last_log } else { None };
     Ok((
@@ -141,6 +137,16 @@ fn start_separate_backup(reporter: &mut Reporter<'_>) {
         &[("old_backup", &reporter.identity.id)],
     );
     reporter.identity.assign_new_id();
+}
+
+fn report_start(uploader: &Uploader<'_>, id: &str, message: &str) {
+    log::info(
+        message,
+        &[("url", &uploader.archive.to_string()), ("backup", &id)],
+    );
+    uploader
+        .monitor
+        .update(|status| id.clone_into(&mut status.id));
 }
 
 fn record_missing_base(jobs: &Jobs, reporter: &mut Reporter<'_>) {
