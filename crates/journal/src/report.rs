@@ -1,4 +1,8 @@
 //! Reports of opening, verifying and repairing a journal, with their text for the operator.
+//!
+//! The log is stored in *segment* files, as batches of records. A record belongs to a *shard*, such
+//! as a virtual host, and has an index within it. A *checkpoint* is a snapshot of a shard's state.
+//! A *cold file* holds the records that compaction has copied out of other files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -87,7 +91,7 @@ impl fmt::Display for TornTail {
     }
 }
 
-/// A record that is damaged or lost.
+/// A record that recovery skips because it is damaged or lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quarantined {
     /// The shard and index of the record.
@@ -160,12 +164,12 @@ impl Report {
 
     /// Adds the indexes of a file's records to `held`.
     pub(crate) fn add_record_indexes(&mut self, contents: &FileIndex) {
-        for (shard, run) in &contents.shards {
-            let held = self.held.entry(*shard).or_default();
-            for (index, _) in run.record_indexes_and_ordinals(0, u64::MAX) {
-                match held.last_mut() {
+        for (shard, shard_records) in &contents.shards {
+            let ranges = self.held.entry(*shard).or_default();
+            for (index, _) in shard_records.record_indexes_and_ordinals(0, u64::MAX) {
+                match ranges.last_mut() {
                     Some(last) if *last.end() + 1 == index => *last = *last.start()..=index,
-                    _ => held.push(index..=index),
+                    _ => ranges.push(index..=index),
                 }
             }
         }
@@ -184,15 +188,15 @@ impl Report {
     /// Returns those of the ascending `indexes` that have no record, because it is absent or a
     /// repair dropped it. Quarantined records are not included.
     pub fn missing(&self, shard: ShardId, indexes: &[u64]) -> Vec<u64> {
-        let mut held = self.held.get(&shard).cloned().unwrap_or_default();
-        held.sort_unstable_by_key(|run| *run.start());
+        let mut ranges = self.held.get(&shard).cloned().unwrap_or_default();
+        ranges.sort_unstable_by_key(|range| *range.start());
         // A cold (compacted) file may duplicate part of a segment, so ranges can be nested. Extend
         // each range to the highest end so far, or an inner range would hide the rest of the outer
         // one.
         let mut highest_end = 0;
-        for run in &mut held {
-            highest_end = highest_end.max(*run.end());
-            *run = *run.start()..=highest_end;
+        for range in &mut ranges {
+            highest_end = highest_end.max(*range.end());
+            *range = *range.start()..=highest_end;
         }
 
         let quarantined: BTreeSet<u64> = self
@@ -201,14 +205,14 @@ impl Report {
             .filter(|record| record.position.shard == shard)
             .map(|record| record.position.index)
             .collect();
-        let is_held = |index: &u64| {
-            let after = held.partition_point(|run| run.start() <= index);
-            let run = after.checked_sub(1).and_then(|at| held.get(at));
-            run.is_some_and(|run| run.contains(index))
+        let has_record = |index: &u64| {
+            let next_range = ranges.partition_point(|range| range.start() <= index);
+            let range = next_range.checked_sub(1).and_then(|at| ranges.get(at));
+            range.is_some_and(|range| range.contains(index))
         };
         indexes
             .iter()
-            .filter(|index| !is_held(index) && !quarantined.contains(index))
+            .filter(|index| !has_record(index) && !quarantined.contains(index))
             .copied()
             .collect()
     }

@@ -19,49 +19,52 @@ pub(crate) fn repair_compacted_file<D: Disk>(
     let old_name = FileName::Cold(segment_file.segment.id).to_string();
     let bytes = segment_file.read()?;
     let uses_reserve = false;
-    let mut cold = create_compacted_file(disk, new_id, uses_reserve)?;
-    let mut damaged = false;
-    let mut copied = Ok(());
+    let mut new_file = create_compacted_file(disk, new_id, uses_reserve)?;
+
+    let mut found_damage = false;
+    let mut copy_result = Ok(());
     let mut last_position = None;
-    // Copy only records in ascending order, as a cold file requires. `false` says that this is not
-    // the last segment of the log, so a bad final batch counts as damage.
+    // Only the last segment of the log can end in a write that a crash interrupted.
+    let may_end_in_torn_write = false;
     segment_file
         .scanner(&bytes)
-        .scan(false, &mut |event| match event {
-            ScanEvent::Record(found)
-                if copied.is_ok() && last_position < Some(found.position()) =>
-            {
-                copied = cold.push_record(&found.header, event.payload(&bytes));
-                last_position = Some(found.position());
+        .scan(may_end_in_torn_write, &mut |event| match event {
+            ScanEvent::Record(record) => {
+                // The records of a cold file must be in ascending order.
+                let is_in_order = last_position < Some(record.position());
+                if copy_result.is_ok() && is_in_order {
+                    copy_result = new_file.push_record(&record.header, event.payload(&bytes));
+                    last_position = Some(record.position());
+                }
             }
-            ScanEvent::Batch(_) | ScanEvent::Record(_) => {}
+            ScanEvent::Batch(_) => {}
             ScanEvent::DamagedPayload(..)
             | ScanEvent::Missing(_)
             | ScanEvent::HarmlessDamage(_) => {
-                damaged = true;
+                found_damage = true;
             }
         });
-    // If the file turned out to be intact, the copy is not needed.
-    if !damaged
-        && !segment_file.has_damaged_header
-        && !is_unreadable(segment_file)
-        && !is_truncated(segment_file)
-    {
-        discard_compacted_file(disk, &cold);
+
+    let needs_repair = found_damage
+        || segment_file.has_damaged_header
+        || is_unreadable(segment_file)
+        || is_truncated(segment_file);
+    if !needs_repair {
+        discard_compacted_file(disk, &new_file);
         return Ok(Vec::new());
     }
 
-    let finished = copied.and_then(|()| finish_compacted_file(disk, &mut cold));
+    let finished = copy_result.and_then(|()| finish_compacted_file(disk, &mut new_file));
     if finished.is_err() {
-        discard_compacted_file(disk, &cold);
+        discard_compacted_file(disk, &new_file);
     }
     let (_, contents) = finished?;
     let target = quarantine_name(disk, &old_name)?;
     disk.rename(&old_name, &target)?;
     disk.sync_folder()?;
-    let kept = contents.record_count();
+    let record_count = contents.record_count();
     Ok(vec![format!(
-        "{old_name} quarantined as {target}; {kept} intact records were copied to {}",
+        "{old_name} quarantined as {target}; {record_count} intact records were copied to {}",
         FileName::Cold(new_id)
     )])
 }

@@ -97,8 +97,8 @@ pub fn dump_unlocked<D: Disk>(
         });
     }
 
-    let mut used = listing.used_segments.iter().peekable();
-    while let Some(segment_file) = used.next() {
+    let mut segments = listing.used_segments.iter().peekable();
+    while let Some(segment_file) = segments.next() {
         let segment = segment_file.segment.id;
         emit(&Dumped::Segment {
             segment,
@@ -107,7 +107,7 @@ pub fn dump_unlocked<D: Disk>(
         let bytes = segment_file
             .read()
             .map_err(OpenError::io(format!("reading segment {segment}")))?;
-        let is_last = used.peek().is_none();
+        let is_last = segments.peek().is_none();
         let scan = segment_file.scanner(&bytes).scan(is_last, &mut |event| {
             emit_event(event, &bytes, emit);
         });
@@ -128,10 +128,12 @@ pub fn dump_unlocked<D: Disk>(
         let bytes = segment_file
             .read()
             .map_err(OpenError::io(format!("reading cold file {file}")))?;
-        let is_last = false;
-        segment_file.scanner(&bytes).scan(is_last, &mut |event| {
-            emit_event(event, &bytes, emit);
-        });
+        let may_end_in_torn_write = false;
+        segment_file
+            .scanner(&bytes)
+            .scan(may_end_in_torn_write, &mut |event| {
+                emit_event(event, &bytes, emit);
+            });
     }
     Ok(())
 }

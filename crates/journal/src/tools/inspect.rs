@@ -1,7 +1,9 @@
 //! Usage statistics of a data directory: files, record classes, and referenced and reclaimable
 //! space.
 //!
-//! The caller supplies the reference counts. Use `verify` to report damage.
+//! A record is *referenced* while the broker's state needs it, for example as a queued message. The
+//! journal does not interpret that state, so the caller supplies the reference counts through
+//! [`Inspection::need`]. Damage is not reported here; use `verify` for that.
 
 use std::collections::BTreeMap;
 
@@ -59,19 +61,19 @@ impl<D: Disk> Inspection<D> {
         }
 
         // A lenient scan reads every segment, and continues after damage.
-        let mut walk = FullLogScan::lenient(&listing);
+        let mut scan = FullLogScan::lenient(&listing);
         let mut counter = RecordClassCounter {
             replay,
             classes: BTreeMap::new(),
         };
-        walk.run(&listing, &mut counter)?;
-        let cold = cold_scan::load_compacted_files(&listing, &mut counter, &mut walk.report)?;
+        scan.run(&listing, &mut counter)?;
+        let cold_files = cold_scan::load_compacted_files(&listing, &mut counter, &mut scan.report)?;
         let classes = counter.classes;
         let folder_bytes = total_file_bytes(disk)?;
         let prepared = listing.unused_segments.len() as u64;
         let spares = listing.spares.len() as u64;
-        let mut locations = build_location_index(listing, walk);
-        for file in cold {
+        let mut locations = build_location_index(listing, scan);
+        for file in cold_files {
             locations.add_file(file.segment, file.contents, FileKind::Cold);
         }
         Ok(Self {
@@ -130,15 +132,15 @@ impl LogVisitor for RecordClassCounter<'_> {
     }
 }
 
-fn build_location_index<F>(listing: DirectoryListing<F>, walk: FullLogScan) -> LocationIndex<F> {
+fn build_location_index<F>(listing: DirectoryListing<F>, scan: FullLogScan) -> LocationIndex<F> {
     let mut locations = LocationIndex::default();
-    let mut used = listing
+    let mut segments = listing
         .used_segments
         .into_iter()
-        .zip(walk.contents)
+        .zip(scan.contents)
         .peekable();
-    while let Some((segment_file, contents)) = used.next() {
-        let kind = match used.peek() {
+    while let Some((segment_file, contents)) = segments.next() {
+        let kind = match segments.peek() {
             Some(_) => FileKind::Sealed,
             None => FileKind::Open,
         };

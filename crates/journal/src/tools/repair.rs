@@ -9,8 +9,8 @@
 //! │ record 4 │ dropped 5..=6 │ filler │ record 7 │      the same bytes after repair
 //! ```
 //!
-//! A *placeholder* stands for a *run*, which is a range of consecutive lost records of one shard. A
-//! *filler* record has no index, and only occupies the space of damaged bytes.
+//! A *placeholder* stands for a range of consecutive lost records of one shard. A *filler* record
+//! has no index, and only occupies the space of damaged bytes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -54,24 +54,25 @@ fn repair_directory<D: Disk>(
     salvage: Option<&mut Salvage<'_>>,
 ) -> Result<Report, OpenError> {
     let _lock = ensure_locked(disk, lock_existing_journal(disk)?)?;
-    // The resume file indexes part of the last segment, which the repair may change.
+    // The resume file caches the locations of records in the last segment. The repair may change
+    // that segment, which would make the cache wrong.
     resume_file::remove(disk).map_err(OpenError::io(crate::format::names::RESUME))?;
-    let renamed = restore_segment_names(disk)?;
+    let rename_actions = restore_segment_names(disk)?;
     let listing = list_files(disk)?;
-    let mut walk = FullLogScan::lenient(&listing);
+    let mut scan = FullLogScan::lenient(&listing);
     let mut plan = RepairPlan::default();
-    walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
-    walk.run(&listing, &mut plan)?;
-    walk.check_last_segment(&listing)?;
-    let last = walk.last_batch;
-    let mut report = walk.into_report();
-    report.actions = renamed;
+    scan.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
+    scan.run(&listing, &mut plan)?;
+    scan.check_last_segment(&listing)?;
+    let last_batch_of_log = scan.last_batch;
+    let mut report = scan.into_report();
+    report.actions = rename_actions;
 
-    for (at, segment_file) in listing.used_segments.iter().enumerate() {
+    for (position, segment_file) in listing.used_segments.iter().enumerate() {
         let last_batch_number = listing
             .used_segments
-            .get(at + 1)
-            .map_or(last, |next| next.first_batch.saturating_sub(1));
+            .get(position + 1)
+            .map_or(last_batch_of_log, |next| next.first_batch.saturating_sub(1));
         let id = segment_file.segment.id;
         let outcome = repair_segment(disk, segment_file, &plan, last_batch_number)
             .map_err(OpenError::io(FileName::Segment(id).to_string()))?;
@@ -106,6 +107,7 @@ struct RepairPlan {
 struct SegmentDamage {
     /// Records with a damaged payload.
     payloads: Vec<(ScannedRecord, Damage)>,
+    /// Damage that made records unreadable, including their headers.
     missing: Vec<MissingRecords>,
     /// Damaged headers that caused no loss of records.
     harmless: Vec<Damage>,
@@ -113,6 +115,7 @@ struct SegmentDamage {
     records: BTreeMap<u64, RecordHeader>,
     /// The valid batch headers, by offset.
     batches: BTreeMap<u64, BatchHeader>,
+    /// The offset at which the segment's last batch ends.
     end: u64,
 }
 
@@ -185,14 +188,7 @@ fn repair_segment<D: Disk>(
         return Ok(RepairOutcome::default());
     };
     let mut bytes = segment_file.read()?;
-    let known = segment_file
-        .contents
-        .as_ref()
-        .map_or(0, |known| known.end_offset);
-    let full_length = segment_length_in_header(segment_file)?
-        .unwrap_or(0)
-        .max(known)
-        .max(segment_file.segment.length);
+    let full_length = length_before_truncation(segment_file)?;
     let is_truncated = segment_file.segment.length < full_length;
     if is_truncated {
         // Treat the truncated part as damage. Restoring the length gives room for placeholders.
@@ -209,11 +205,11 @@ fn repair_segment<D: Disk>(
         unrepaired,
     } = patch.replace_damaged_records(&plan.lost, last_batch_number);
     patch.restore_headers(last_batch_number);
-    let new = patch.bytes;
+    let repaired_bytes = patch.bytes;
 
-    if is_truncated && let Some(last) = full_length.checked_sub(1) {
+    if is_truncated && let Some(last_offset) = full_length.checked_sub(1) {
         // Writing the last byte extends the file to its full length.
-        segment_file.segment.file.write_at(&[0], last)?;
+        segment_file.segment.file.write_at(&[0], last_offset)?;
         segment_file.segment.file.sync_data()?;
         let id = segment_file.segment.id;
         let truncated_length = segment_file.segment.length;
@@ -221,19 +217,37 @@ fn repair_segment<D: Disk>(
             "bytes {truncated_length} to {full_length} of segment {id} were filled with zeros"
         ));
     }
-    if new != bytes {
-        if segment_file.contents.is_some() && unrepaired.is_empty() {
+    if repaired_bytes != bytes {
+        let has_sidecar = segment_file.contents.is_some();
+        if has_sidecar && unrepaired.is_empty() {
             // Remove the sidecar (index file), which still lists the dropped records. Recovery then
             // scans the segment instead.
             disk.remove(&FileName::Sidecar(segment_file.segment.id).to_string())?;
             disk.sync_folder()?;
         }
-        actions.extend(quarantine_and_overwrite(disk, segment_file, &bytes, &new)?);
+        actions.extend(quarantine_and_overwrite(
+            disk,
+            segment_file,
+            &bytes,
+            &repaired_bytes,
+        )?);
     }
     Ok(RepairOutcome {
         actions,
         unrepaired,
     })
+}
+
+/// Returns the greatest of the lengths that a segment's header, index and file give.
+fn length_before_truncation<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<u64> {
+    let indexed_length = segment_file
+        .contents
+        .as_ref()
+        .map_or(0, |index| index.end_offset);
+    let declared_length = segment_length_in_header(segment_file)?.unwrap_or(0);
+    Ok(declared_length
+        .max(indexed_length)
+        .max(segment_file.segment.length))
 }
 
 fn is_same_location(damage: &Damage, other: &Damage) -> bool {
@@ -282,21 +296,24 @@ fn quarantine_and_overwrite<D: Disk>(
     Ok(actions)
 }
 
+/// The placeholders need more space than the damaged bytes that they would overwrite.
+struct NoSpace;
+
 /// Damaged bytes of a segment, and the lost records whose placeholders will overwrite them.
 struct DamagedRegion {
     offset: u64,
     length: u64,
-    runs: Vec<LostRecordRange>,
+    ranges: Vec<LostRecordRange>,
 }
 
 impl DamagedRegion {
-    fn has_room_for(&self, run: &LostRecordRange) -> bool {
+    fn has_space_for(&self, range: &LostRecordRange) -> bool {
         let used: u64 = self
-            .runs
+            .ranges
             .iter()
             .map(LostRecordRange::placeholder_bytes)
             .sum();
-        used + run.placeholder_bytes() <= self.length
+        used + range.placeholder_bytes() <= self.length
     }
 }
 
@@ -319,12 +336,12 @@ impl<F> SegmentPatch<'_, F> {
         last_batch_number: u64,
     ) -> RepairOutcome {
         let mut outcome = RepairOutcome::default();
-        for (found, damage) in &self.findings.payloads {
-            self.replace_record_with_placeholder(found);
+        for (record, damage) in &self.findings.payloads {
+            self.replace_record_with_placeholder(record);
             outcome.actions.push(format!(
                 "dropped {:?} record {}: {damage}",
-                found.header.class,
-                found.position()
+                record.header.class,
+                record.position()
             ));
         }
 
@@ -334,7 +351,7 @@ impl<F> SegmentPatch<'_, F> {
                 .filter(|lost| is_same_location(&lost.damage, &missing.damage))
                 .collect();
             let replaced = self.replace_missing_records(missing, &lost, last_batch_number);
-            if replaced.is_none() {
+            if replaced.is_err() {
                 outcome.unrepaired.push(format!(
                     "no space in the segment to record the loss: {}",
                     missing.damage
@@ -352,8 +369,9 @@ impl<F> SegmentPatch<'_, F> {
                     self.restore_batch_header(damage.offset, last_batch_number);
                 }
                 DamageKind::RecordHeader => {
-                    // No records were lost here, so the region gets only a filler record.
-                    self.fill_with_placeholders(damage.offset, damage.length, &[]);
+                    // No records were lost here, so the region gets only a filler record. A region
+                    // that is too short for a filler stays as it is.
+                    let _ = self.fill_with_placeholders(damage.offset, damage.length, &[]);
                 }
                 DamageKind::Payload { .. }
                 | DamageKind::SegmentHeader
@@ -375,45 +393,30 @@ impl<F> SegmentPatch<'_, F> {
     }
 
     /// Replaces a record with a placeholder of the same position and length.
-    fn replace_record_with_placeholder(&mut self, found: &ScannedRecord) {
-        let size = found.header.size();
-        let run = LostRecordRange {
-            first: found.position(),
+    fn replace_record_with_placeholder(&mut self, record: &ScannedRecord) {
+        let size = record.header.size();
+        let range = LostRecordRange {
+            first: record.position(),
             count: 1,
-            class: found.header.class,
+            class: record.header.class,
         };
-        self.write_placeholder(found.offset, size, Some(run));
+        self.write_placeholder(record.offset, size, Some(range));
     }
 
-    /// Writes placeholders for the lost ranges over the damaged regions. Returns `None` if they do
-    /// not fit.
+    /// Writes placeholders for the lost ranges over the damaged regions.
     fn replace_missing_records(
         &mut self,
         missing: &MissingRecords,
         lost: &[&LostRecords],
         last_batch_number: u64,
-    ) -> Option<()> {
-        let runs: Vec<LostRecordRange> = lost
+    ) -> Result<(), NoSpace> {
+        let ranges: Vec<LostRecordRange> = lost
             .iter()
             .map(|lost| LostRecordRange::from_lost_records(lost))
             .collect();
         match missing.damage.kind {
             DamageKind::MissingBatches => {
-                // Whole batches are gone, so write one new batch that consists of placeholders.
-                let (start, length) = *missing.regions.first()?;
-                let length = length.max((self.bytes.len() as u64).saturating_sub(start));
-                let needed = batch::HEADER_BYTES + PLACEHOLDER_BYTES * runs.len() as u64;
-                if round_up_to_sector(needed) > length {
-                    return None;
-                }
-                let room = round_up_to_sector(needed) - batch::HEADER_BYTES;
-                self.fill_with_placeholders(start + batch::HEADER_BYTES, room, &runs)?;
-                self.write_batch_header(
-                    start,
-                    start + round_up_to_sector(needed),
-                    last_batch_number,
-                );
-                Some(())
+                self.write_placeholder_batch(missing, &ranges, last_batch_number)
             }
             DamageKind::BatchHeader
             | DamageKind::RecordHeader
@@ -425,91 +428,113 @@ impl<F> SegmentPatch<'_, F> {
                     .map(|&(offset, length)| DamagedRegion {
                         offset,
                         length,
-                        runs: Vec::new(),
+                        ranges: Vec::new(),
                     })
                     .collect();
-                for run in runs {
-                    self.place_in_damaged_region(run, &mut regions)?;
+                for range in ranges {
+                    self.place_in_damaged_region(range, &mut regions)?;
                 }
                 for region in regions {
-                    self.fill_with_placeholders(region.offset, region.length, &region.runs)?;
+                    self.fill_with_placeholders(region.offset, region.length, &region.ranges)?;
                 }
                 // An unknown record count means that the batch header is damaged too.
                 if missing.count.is_none() {
                     self.restore_batch_header(missing.batch_offset, last_batch_number);
                 }
-                Some(())
+                Ok(())
             }
         }
     }
 
+    /// Replaces missing batches with one new batch that consists of placeholders.
+    fn write_placeholder_batch(
+        &mut self,
+        missing: &MissingRecords,
+        ranges: &[LostRecordRange],
+        batch_number: u64,
+    ) -> Result<(), NoSpace> {
+        let (start, length) = *missing.regions.first().ok_or(NoSpace)?;
+        let bytes_to_segment_end = (self.bytes.len() as u64).saturating_sub(start);
+        let batch_bytes =
+            round_up_to_sector(batch::HEADER_BYTES + PLACEHOLDER_BYTES * ranges.len() as u64);
+        if batch_bytes > length.max(bytes_to_segment_end) {
+            return Err(NoSpace);
+        }
+
+        let record_bytes = batch_bytes - batch::HEADER_BYTES;
+        self.fill_with_placeholders(start + batch::HEADER_BYTES, record_bytes, ranges)?;
+        self.write_batch_header(start, start + batch_bytes, batch_number);
+        Ok(())
+    }
+
     /// Chooses the damaged region for the placeholder of lost records, keeping them in index order.
-    /// Returns `None` if no suitable region has room.
     fn place_in_damaged_region(
         &self,
-        run: LostRecordRange,
+        range: LostRecordRange,
         regions: &mut [DamagedRegion],
-    ) -> Option<()> {
+    ) -> Result<(), NoSpace> {
         // The placeholder must lie between the shard's preceding and following intact records.
         let records = self
             .findings
             .records
             .iter()
-            .filter(|(_, header)| header.position.shard == run.first.shard);
-        let mut after = 0;
-        let mut before = u64::MAX;
+            .filter(|(_, header)| header.position.shard == range.first.shard);
+        let mut preceding_offset = 0;
+        let mut following_offset = u64::MAX;
         for (offset, header) in records {
-            if header.position.index < run.first.index {
-                after = *offset;
+            if header.position.index < range.first.index {
+                preceding_offset = *offset;
             } else {
-                before = before.min(*offset);
+                following_offset = following_offset.min(*offset);
             }
         }
         let region = regions
             .iter_mut()
             .rev()
-            .find(|region| (after..before).contains(&region.offset) && region.has_room_for(&run))?;
-        region.runs.push(run);
-        Some(())
+            .find(|region| {
+                (preceding_offset..following_offset).contains(&region.offset)
+                    && region.has_space_for(&range)
+            })
+            .ok_or(NoSpace)?;
+        region.ranges.push(range);
+        Ok(())
     }
 
     /// Fills a region with placeholders for the lost ranges, and the rest with a filler record.
-    /// Returns `None` if they do not fit.
     fn fill_with_placeholders(
         &mut self,
         offset: u64,
         length: u64,
-        runs: &[LostRecordRange],
-    ) -> Option<()> {
+        ranges: &[LostRecordRange],
+    ) -> Result<(), NoSpace> {
         let end = offset + length;
         let mut offset = offset;
-        for (at, run) in runs.iter().enumerate() {
-            let last = at + 1 == runs.len();
+        for (position, range) in ranges.iter().enumerate() {
+            let is_last = position + 1 == ranges.len();
             // The last placeholder takes all the remaining space.
-            let size = if last {
-                end.checked_sub(offset)?
+            let size = if is_last {
+                end.checked_sub(offset).ok_or(NoSpace)?
             } else {
-                run.placeholder_bytes()
+                range.placeholder_bytes()
             };
-            if size < run.placeholder_bytes() {
-                return None;
+            if size < range.placeholder_bytes() {
+                return Err(NoSpace);
             }
-            self.write_placeholder(offset, size, Some(*run));
+            self.write_placeholder(offset, size, Some(*range));
             offset += size;
         }
         if offset < end {
             if end - offset < record::HEADER_BYTES {
-                return None;
+                return Err(NoSpace);
             }
             self.write_placeholder(offset, end - offset, None);
         }
-        Some(())
+        Ok(())
     }
 
-    /// Writes a placeholder of `size` bytes for a range of lost records or, if `run` is `None`, a
-    /// record that only fills the space.
-    fn write_placeholder(&mut self, offset: u64, size: u64, run: Option<LostRecordRange>) {
-        let bytes = encode_placeholder(run, size, offset, self.segment_file.segment.salt);
+    /// Writes a placeholder of `size` bytes for `range`, or a filler if `range` is `None`.
+    fn write_placeholder(&mut self, offset: u64, size: u64, range: Option<LostRecordRange>) {
+        let bytes = encode_placeholder(range, size, offset, self.segment_file.segment.salt);
         self.write(offset, &bytes);
     }
 
@@ -558,10 +583,10 @@ impl<F> SegmentPatch<'_, F> {
     }
 }
 
-/// Encodes a placeholder of `size` bytes, with checksums, for a range of lost records. If `run` is
-/// `None`, the record only fills the space.
+/// Encodes a placeholder of `size` bytes for `range`, or a filler if `range` is `None`. The result
+/// includes its checksums.
 pub(crate) fn encode_placeholder(
-    run: Option<LostRecordRange>,
+    range: Option<LostRecordRange>,
     size: u64,
     offset: u64,
     salt: u64,
@@ -576,11 +601,11 @@ pub(crate) fn encode_placeholder(
         first: position,
         count,
         class,
-    } = run.unwrap_or(filler);
+    } = range.unwrap_or(filler);
     let header = RecordHeader {
         position,
         class,
-        flags: if run.is_some() {
+        flags: if range.is_some() {
             FLAG_DROPPED
         } else {
             FLAG_FILLER
@@ -592,7 +617,7 @@ pub(crate) fn encode_placeholder(
     let mut bytes = header.encode(0).to_vec();
     bytes.resize(to_usize(size), 0);
     // The payload holds the count as a `u64`. Without a payload, the count is 1.
-    if length >= 8 {
+    if length >= COUNT_BYTES {
         crate::layout::write_field(
             &mut bytes,
             to_usize(record::HEADER_BYTES),
@@ -630,7 +655,10 @@ impl LostRecordRange {
     }
 }
 
-const PLACEHOLDER_BYTES: u64 = record::HEADER_BYTES + 8;
+/// The size of the count of lost records in a placeholder's payload.
+const COUNT_BYTES: u64 = 8;
+const PLACEHOLDER_BYTES: u64 = record::HEADER_BYTES + COUNT_BYTES;
+/// The position in the header of a filler record, which belongs to no shard.
 const NO_POSITION: Position = Position {
     shard: ShardId(u32::MAX),
     index: 0,

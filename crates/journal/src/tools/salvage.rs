@@ -1,11 +1,13 @@
 //! The last step of a repair: makes a directory usable without the files that are lost.
 //!
+//! The *inventory* lists the files that the data directory must have. A *cold file* holds the
+//! records that compaction has copied out of other files. A *gap* is a range of a shard's record
+//! indexes that the log lacks. The repair writes a *placeholder* record for it, which tells
+//! recovery that the loss has been accepted.
+//!
 //! Invariant: a shard's state is replaced only after the `Salvage` callback was given every record
 //! that can still be read. The inventory is written last, so an interrupted repair can be run
 //! again.
-//!
-//! The *inventory* lists the files that the data directory must have. A *cold file* holds the
-//! records that compaction has copied out of other files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -52,53 +54,54 @@ pub struct LostShard<'a> {
 /// shard's replacement checkpoint. That state must not refer to any record.
 pub type Salvage<'a> = dyn FnMut(&LostShard<'_>) -> io::Result<Vec<u8>> + 'a;
 
-/// Accepts the loss of the `absent` files and everything that depends on them. Without `salvage`, a
-/// directory with a lost shard is left unchanged.
+/// Accepts the loss of the `missing_files` files and everything that depends on them. Without
+/// `salvage`, a directory with a lost shard is left unchanged.
 pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     disk: &D,
-    absent: &[FileName],
+    missing_files: &[FileName],
     salvage: Option<&mut Salvage<'_>>,
     report: &mut Report,
 ) -> Result<(), OpenError> {
-    let found = list_files(disk)?;
-    let mut walk = FullLogScan::lenient(&found);
+    let listing = list_files(disk)?;
+    let mut scan = FullLogScan::lenient(&listing);
     let mut visitor: &mut dyn Replay = &mut NoReplay;
-    walk.run(&found, &mut visitor)?;
-    let cold = cold_scan::load_compacted_files(&found, &mut visitor, &mut Report::default())?;
+    scan.run(&listing, &mut visitor)?;
+    let cold = cold_scan::load_compacted_files(&listing, &mut visitor, &mut Report::default())?;
     let cold: Vec<&FileIndex> = cold.iter().map(|file| &file.contents).collect();
-    let lost = find_unrecoverable_shards(&found, &walk, &cold);
+    let lost_shards = find_unrecoverable_shards(&listing, &scan, &cold);
+
     let actions = &mut report.actions;
     if let Some(salvage) = salvage {
-        for (shard, index) in &lost {
-            let replaced = replace_lost_shard_state(disk, &found, *shard, *index, salvage);
+        for (shard, index) in &lost_shards {
+            let replaced = replace_lost_shard_state(disk, &listing, *shard, *index, salvage);
             actions.extend(replaced.map_err(OpenError::io(format!("salvaging shard {shard}")))?);
         }
-    } else if !lost.is_empty() {
-        let line = |shard| format!("shard {shard} has no intact checkpoint");
-        report.unmended.extend(lost.keys().map(line));
+    } else if !lost_shards.is_empty() {
+        let describe = |shard| format!("shard {shard} has no intact checkpoint");
+        report.unmended.extend(lost_shards.keys().map(describe));
         return Ok(());
     }
-    actions.extend(absent.iter().map(|name| match name.checkpoint_position() {
-        Some((shard, _)) if !lost.contains_key(&shard) => {
-            format!("{name} is no longer required: the journal still has all of its records")
-        }
-        Some(_) | None => format!(
-            "accepted as lost: {}",
-            missing::describe_missing_file(&found, *name)
-        ),
-    }));
+
+    actions.extend(
+        missing_files
+            .iter()
+            .map(|name| describe_accepted_loss(&listing, *name, &lost_shards)),
+    );
     actions.extend(segment_checks::quarantine_unreadable_segments(
-        disk, &found,
+        disk, &listing,
     )?);
-    let gaps = walk
+
+    let gaps = scan
         .gaps
         .iter()
-        .filter(|gap| !lost.contains_key(&gap.shard));
-    let filled = write_lost_record_placeholders(disk, &found, &walk, gaps);
+        .filter(|gap| !lost_shards.contains_key(&gap.shard));
+    let filled = write_lost_record_placeholders(disk, &listing, &scan, gaps);
     actions.extend(filled.map_err(OpenError::io("replacing a missing segment"))?);
     actions.extend(segment_checks::accept_loss_of_last_segments(disk)?);
-    // A directory with a manifest is a backup, which needs no inventory or second copies.
-    if !found.names.contains(MANIFEST) {
+
+    // A directory with a manifest is a backup, which needs neither an inventory nor second copies
+    // of its checkpoints.
+    if !listing.names.contains(MANIFEST) {
         let restored = restore_checkpoints(disk, &list_files(disk)?);
         actions.extend(restored.map_err(OpenError::io("restoring checkpoints"))?);
         actions.extend(write_inventory(disk)?);
@@ -106,20 +109,35 @@ pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     Ok(())
 }
 
+fn describe_accepted_loss<F>(
+    listing: &DirectoryListing<F>,
+    name: FileName,
+    lost_shards: &BTreeMap<ShardId, u64>,
+) -> String {
+    match name.checkpoint_position() {
+        Some((shard, _)) if !lost_shards.contains_key(&shard) => {
+            format!("{name} is no longer required: the journal still has all of its records")
+        }
+        Some(_) | None => format!(
+            "accepted as lost: {}",
+            missing::describe_missing_file(listing, name)
+        ),
+    }
+}
+
 /// Rewrites the inventory from the existing files, unless it is intact and already lists exactly
 /// those.
 ///
 /// Returns a message for the operator if the inventory was missing or damaged.
 pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
-    let mut found = list_files(disk)?;
-    // The predicate selects which empty segments to list; here all of them are kept.
-    let names = found.required_files(|_| true);
-    let is_damaged = found.inventory.required_files().is_none()
-        || !found.inventory.problem_descriptions().is_empty();
-    if !is_damaged && found.inventory.required_files() == Some(&names) {
+    let mut listing = list_files(disk)?;
+    let names = listing.required_files(|_empty_segment| true);
+    let is_damaged = listing.inventory.required_files().is_none()
+        || !listing.inventory.problem_descriptions().is_empty();
+    if !is_damaged && listing.inventory.required_files() == Some(&names) {
         return Ok(None);
     }
-    found
+    listing
         .inventory
         .write_initial_list(disk, names)
         .map_err(OpenError::io("writing the inventory"))?;
@@ -129,51 +147,52 @@ pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenE
 /// Returns the shards whose state cannot be recovered, each with its last known record index.
 fn find_unrecoverable_shards<F>(
     listing: &DirectoryListing<F>,
-    walk: &FullLogScan,
+    scan: &FullLogScan,
     cold: &[&FileIndex],
 ) -> BTreeMap<ShardId, u64> {
-    let known = walk.last_record_indexes();
-    let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
+    let last_indexes = scan.last_record_indexes();
+    let last_index = |shard: ShardId| last_indexes.get(&shard).copied().unwrap_or(0);
     let checkpoints = listing.checkpoints.newest_index_by_shard();
-    let absent = missing::missing_required_files(listing);
-    let lost_checkpoints = absent
+    let missing_files = missing::missing_required_files(listing);
+    let lost_checkpoints = missing_files
         .iter()
         .filter_map(|name| name.checkpoint_position())
         .chain(listing.checkpoints.damaged.iter().copied());
 
     // The log replaces a lost checkpoint only if it has every record up to that checkpoint,
     // starting from the shard's first record or from another checkpoint.
-    let mut found = Vec::new();
+    let mut losses = Vec::new();
     for (shard, index) in lost_checkpoints {
-        let has_start = checkpoints.contains_key(&shard) || has_first_record(walk, shard);
-        let has_gap = walk.gaps.iter().any(|gap| gap.shard == shard);
-        if last(shard) < index || has_gap || !has_start {
-            found.push((shard, index));
+        let has_start = checkpoints.contains_key(&shard) || has_first_record(scan, shard);
+        let has_gap = scan.gaps.iter().any(|gap| gap.shard == shard);
+        if last_index(shard) < index || has_gap || !has_start {
+            losses.push((shard, index));
         }
     }
 
-    let without_start = walk.gaps.iter().filter(|gap| gap.first == 1);
-    found.extend(without_start.map(|gap| (gap.shard, gap.last)));
-    found.extend(missing::shards_without_checkpoint(walk, cold));
-    if found.is_empty() && listing.inventory.required_files().is_none() {
-        // The last index of a lost catalog is unknown, so its replacement gets index 1.
-        found.extend(missing::infer_missing_user_catalog(listing, walk).map(|shard| (shard, 1)));
+    let gaps_at_start = scan.gaps.iter().filter(|gap| gap.first == 1);
+    losses.extend(gaps_at_start.map(|gap| (gap.shard, gap.last)));
+    losses.extend(missing::shards_without_checkpoint(scan, cold));
+    if losses.is_empty() && listing.inventory.required_files().is_none() {
+        // The user catalog is the shard that stores the users. Its last index is unknown, so its
+        // replacement gets index 1.
+        losses.extend(missing::infer_missing_user_catalog(listing, scan).map(|shard| (shard, 1)));
     }
 
     let mut lost = BTreeMap::new();
-    for (shard, index) in found {
-        let highest = lost.entry(shard).or_insert_with(|| last(shard));
+    for (shard, index) in losses {
+        let highest = lost.entry(shard).or_insert_with(|| last_index(shard));
         *highest = index.max(*highest);
     }
     lost
 }
 
 /// Whether the log still has the shard's first record.
-fn has_first_record(walk: &FullLogScan, shard: ShardId) -> bool {
-    walk.contents
+fn has_first_record(scan: &FullLogScan, shard: ShardId) -> bool {
+    scan.contents
         .iter()
         .filter_map(|file| file.shards.get(&shard))
-        .any(|run| run.ordinal_in_file(1).is_some())
+        .any(|records| records.ordinal_in_file(1).is_some())
 }
 
 /// Passes the readable records of a lost shard to `salvage`, and writes the new checkpoint.
@@ -212,29 +231,7 @@ fn replace_lost_shard_state<D: Disk>(
         Ok(payload)
     };
     let mut actions = Vec::new();
-    let mut damaged = Vec::new();
-    for name in listing.damaged_checkpoint_files() {
-        if name
-            .checkpoint_position()
-            .is_none_or(|(file_shard, _)| file_shard != shard)
-        {
-            continue;
-        }
-        let name = name.to_string();
-        let bytes = disk
-            .open(&name)
-            .and_then(|file| read_all(&file))
-            .unwrap_or_default();
-        // Copy the damaged checkpoint instead of renaming it: until it is replaced, it must keep a
-        // server from starting.
-        let target = quarantine_name(disk, &name)?;
-        write_atomic(disk, &target, &[&bytes])?;
-        actions.push(format!("{name} is damaged and was copied to {target}"));
-        // Of the damaged copies, pass the longest to the callback.
-        if bytes.len() > damaged.len() {
-            damaged = bytes;
-        }
-    }
+    let damaged = copy_damaged_checkpoints(disk, listing, shard, &mut actions)?;
 
     let payload = salvage(&LostShard {
         shard,
@@ -252,47 +249,77 @@ fn replace_lost_shard_state<D: Disk>(
     Ok(actions)
 }
 
+/// Copies a shard's damaged checkpoints to quarantine files, and returns the bytes of the longest.
+/// The originals stay, because they must keep a server from starting until they are replaced.
+fn copy_damaged_checkpoints<D: Disk>(
+    disk: &D,
+    listing: &DirectoryListing<D::File>,
+    shard: ShardId,
+    actions: &mut Vec<String>,
+) -> io::Result<Vec<u8>> {
+    let mut longest = Vec::new();
+    for name in listing.damaged_checkpoint_files() {
+        let file_shard = name.checkpoint_position().map(|(shard, _)| shard);
+        if file_shard != Some(shard) {
+            continue;
+        }
+
+        let name = name.to_string();
+        let bytes = disk
+            .open(&name)
+            .and_then(|file| read_all(&file))
+            .unwrap_or_default();
+        let target = quarantine_name(disk, &name)?;
+        write_atomic(disk, &target, &[&bytes])?;
+        actions.push(format!("{name} is damaged and was copied to {target}"));
+        if bytes.len() > longest.len() {
+            longest = bytes;
+        }
+    }
+    Ok(longest)
+}
+
 /// Writes placeholders for the records of each gap, in a new segment that takes the position of the
 /// missing ones in the log.
 fn write_lost_record_placeholders<'a, D: Disk>(
     disk: &D,
     listing: &DirectoryListing<D::File>,
-    walk: &FullLogScan,
+    scan: &FullLogScan,
     gaps: impl Iterator<Item = &'a RecordGap>,
 ) -> io::Result<Vec<String>> {
     // Segments are ordered by their batch numbers, so a placeholder segment needs a number that no
     // batch has. Find the last such number before each segment.
-    let mut unused = BTreeMap::new();
+    let mut unused_number_by_segment = BTreeMap::new();
     let mut unused_number = None;
     let mut previous_number = 0;
-    for (segment_file, contents) in listing.used_segments.iter().zip(&walk.contents) {
+    for (segment_file, contents) in listing.used_segments.iter().zip(&scan.contents) {
         if previous_number + 1 < segment_file.first_batch {
             unused_number = Some(segment_file.first_batch - 1);
         }
         previous_number = contents.last_batch;
         if let Some(number) = unused_number {
-            unused.insert(segment_file.segment.id, number);
+            unused_number_by_segment.insert(segment_file.segment.id, number);
         }
     }
 
-    let mut gap_segments: BTreeMap<u64, Vec<&RecordGap>> = BTreeMap::new();
+    let mut gaps_by_batch_number: BTreeMap<u64, Vec<&RecordGap>> = BTreeMap::new();
     for gap in gaps {
         // The placeholder for lost records must come after the earlier records of its shard.
         let has_earlier = |file: &&FileIndex| {
-            let run = file.shards.get(&gap.shard);
-            run.is_some_and(|run| run.first < gap.first)
+            let records = file.shards.get(&gap.shard);
+            records.is_some_and(|records| records.first < gap.first)
         };
-        let earlier = walk.contents.iter().rev().find(has_earlier);
-        if let Some(number) = unused.get(&gap.segment)
+        let earlier = scan.contents.iter().rev().find(has_earlier);
+        if let Some(number) = unused_number_by_segment.get(&gap.segment)
             && earlier.is_none_or(|file| file.last_batch < *number)
         {
-            gap_segments.entry(*number).or_default().push(gap);
+            gaps_by_batch_number.entry(*number).or_default().push(gap);
         }
     }
 
     let mut actions = Vec::new();
     let first_id = listing.next_id;
-    for ((number, gaps), id) in gap_segments.into_iter().zip(first_id..) {
+    for ((number, gaps), id) in gaps_by_batch_number.into_iter().zip(first_id..) {
         let bytes = encode_placeholder_segment(id, disk.entropy(), number, &gaps);
         write_atomic(disk, &FileName::Segment(id).to_string(), &[&bytes])?;
         actions.extend(gaps.iter().map(|gap| {
@@ -310,7 +337,7 @@ fn encode_placeholder_segment(id: u64, salt: u64, number: u64, gaps: &[&RecordGa
     let start = segment::HEADER_BYTES + batch::HEADER_BYTES;
     let mut records = Vec::new();
     for gap in gaps {
-        let run = LostRecordRange {
+        let range = LostRecordRange {
             first: Position {
                 shard: gap.shard,
                 index: gap.first,
@@ -320,8 +347,8 @@ fn encode_placeholder_segment(id: u64, salt: u64, number: u64, gaps: &[&RecordGa
         };
         let offset = start + records.len() as u64;
         records.extend(encode_placeholder(
-            Some(run),
-            run.placeholder_bytes(),
+            Some(range),
+            range.placeholder_bytes(),
             offset,
             salt,
         ));

@@ -1,7 +1,7 @@
 //! Reads a whole data directory and reports its problems, without changing it.
 //!
 //! Invariant: the report includes everything that `open` would refuse or quarantine. It also covers
-//! the segments below the checkpoints, which `open` skips.
+//! the segments that `open` skips because checkpoints cover all of their records.
 //!
 //! A *cold file* holds the records that compaction has copied out of other files.
 
@@ -26,23 +26,24 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     let _lock = lock_existing_journal(disk)?;
     let listing = list_files(disk)?;
     // A lenient pass adds problems to the report, so the `fail_on` calls below do not stop it.
-    let mut walk = FullLogScan::lenient(&listing);
-    walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
-    walk.replay_checkpoints(&listing, replay)?;
+    let mut scan = FullLogScan::lenient(&listing);
+    scan.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
+    scan.replay_checkpoints(&listing, replay)?;
     let mut visitor = replay;
-    walk.run(&listing, &mut visitor)?;
-    walk.check_last_segment(&listing)?;
+    scan.run(&listing, &mut visitor)?;
+    scan.check_last_segment(&listing)?;
+
     // Scan every cold file for damage, even if it has a valid index file.
-    let mut cold = Vec::new();
+    let mut rebuilt_indexes = Vec::new();
     for segment_file in listing
         .cold_files
         .iter()
         .filter(|file| !cold_scan::is_unreadable(file))
     {
-        cold.push(cold_scan::rebuild_file_index(
+        rebuilt_indexes.push(cold_scan::rebuild_file_index(
             segment_file,
             &mut visitor,
-            &mut walk.report,
+            &mut scan.report,
         )?);
     }
 
@@ -51,11 +52,11 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     let mut no_replay: &mut dyn Replay = &mut NoReplay;
     let loaded = cold_scan::load_compacted_files(&listing, &mut no_replay, &mut Report::default())?;
     let indexes: Vec<_> = loaded.iter().map(|file| &file.contents).collect();
-    walk.fail_on_file_problems(missing::infer_missing_files(
-        &listing, &walk, &indexes, visitor,
+    scan.fail_on_file_problems(missing::infer_missing_files(
+        &listing, &scan, &indexes, visitor,
     ))?;
-    let mut report = walk.into_report();
-    for contents in &cold {
+    let mut report = scan.into_report();
+    for contents in &rebuilt_indexes {
         report.add_compacted_file(contents);
     }
     report.harmless.extend(damaged_unused_segments(&listing));
