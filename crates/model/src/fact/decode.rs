@@ -1,10 +1,11 @@
 //! Decoding of facts. Any input yields a fact or an error: decoding never panics, and never
 //! allocates based on an unchecked length.
 //!
-//! A *fact* is the content of a journal record, and a *group* holds several facts, its *parts*. A
-//! message's *envelope* is its exchange, routing key and properties, and its *notes* are
-//! protocol-specific metadata. Its *extent* gives its size and, for a large body, the *chunk*
-//! records that hold the body.
+//! A *fact* is the content of a journal record, and a *group* holds several facts, its *parts*.
+//!
+//! A message's *envelope* is its exchange, routing key and properties, and its *notes* are
+//! protocol-specific metadata, which error messages call annotations. Its *extent* gives its size
+//! and, for a large body, the *chunk* records that hold the body.
 
 use std::sync::Arc;
 
@@ -200,7 +201,7 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
         },
         tag::SEEN => Fact::Seen {
             queue: QueueId(reader.varint()?),
-            keys: decode_seen(&mut reader)?,
+            keys: decode_deduplication_window(&mut reader)?,
         },
         tag::IDENTITY => Fact::Identity(reader.u64()?),
         tag::FORWARDED => Fact::Forwarded {
@@ -369,15 +370,15 @@ fn decode_key(reader: &mut Reader<'_>) -> Result<MessageKey, FactError> {
     Ok(MessageKey(u128::from_be_bytes(bytes)))
 }
 
-fn decode_seen(reader: &mut Reader<'_>) -> Result<Vec<SeenKey>, FactError> {
+fn decode_deduplication_window(reader: &mut Reader<'_>) -> Result<Vec<SeenKey>, FactError> {
     let count = reader.varint()?;
     let mut keys = Vec::new();
-    let mut last = 0_u64;
+    let mut time = 0_u64;
     for _ in 0..count {
         let key = decode_key(reader)?;
         // Each time is stored as the difference from the previous one.
-        last = last.wrapping_add(reader.varint()?);
-        keys.push(SeenKey { key, at: last });
+        time = time.wrapping_add(reader.varint()?);
+        keys.push(SeenKey { key, at: time });
     }
     Ok(keys)
 }
@@ -476,7 +477,14 @@ pub fn read_message(
     let exchange = name(message.exchange())?;
     let routing_key = name(message.routing_key())?;
     let properties = message.properties();
-    let whole = Message::new(&exchange, &routing_key, properties, chunks, 0);
+    let inline_bytes_max = 0;
+    let whole = Message::new(
+        &exchange,
+        &routing_key,
+        properties,
+        chunks,
+        inline_bytes_max,
+    );
     Ok(Arc::new(whole.with_notes(message.notes())))
 }
 

@@ -162,7 +162,7 @@ impl Fact {
             Self::Seen { queue, keys } => {
                 out.put_u8(tag::SEEN);
                 out.put_varint(queue.0);
-                encode_seen(keys, out);
+                encode_deduplication_window(keys, out);
             }
             Self::Identity(identity) => {
                 out.put_u8(tag::IDENTITY);
@@ -341,17 +341,17 @@ fn encode_entries(entries: &Entries, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes a sequence as a varint. The sequences of a quorum queue take nine bytes, so that length
-/// has a fast path without a loop.
+/// Writes an entry's sequence number as a varint. The sequence numbers of a quorum queue take nine
+/// bytes, so that length has a fast path without a loop.
 #[inline]
 fn encode_sequence(sequence: u64, out: &mut Vec<u8>) {
     // A varint has nine bytes if its highest set bit is one of bits 56 to 62.
-    let [last @ 1..0x80, ..] = sequence.to_be_bytes() else {
+    let [ninth_byte @ 1..0x80, ..] = sequence.to_be_bytes() else {
         return out.put_varint(sequence);
     };
     // The first eight bytes each have the continuation bit.
     out.put(&(spread_over_bytes(sequence) | 0x8080_8080_8080_8080).to_le_bytes());
-    out.put_u8(last);
+    out.put_u8(ninth_byte);
 }
 
 /// Spreads the low 56 bits over eight bytes, seven in each.
@@ -388,22 +388,22 @@ pub(super) fn encode_time(at: Option<u64>, out: &mut Vec<u8>) {
 /// Encodes each range as its distance from the end of the previous one, and its length minus one.
 fn encode_ranges(ranges: &Ranges, out: &mut Vec<u8>) {
     out.put_varint(ranges.len() as u64);
-    let mut last = 0;
+    let mut previous_end = 0;
     for range in ranges {
-        out.put_varint(range.first.0.wrapping_sub(last));
+        out.put_varint(range.first.0.wrapping_sub(previous_end));
         out.put_varint(range.last.0.wrapping_sub(range.first.0));
-        last = range.last.0;
+        previous_end = range.last.0;
     }
 }
 
 /// Encodes each key with its time, as a difference from the previous time.
-fn encode_seen(keys: &[SeenKey], out: &mut Vec<u8>) {
+fn encode_deduplication_window(keys: &[SeenKey], out: &mut Vec<u8>) {
     out.put_varint(keys.len() as u64);
-    let mut last = 0;
+    let mut previous_time = 0;
     for seen in keys {
         out.put(&seen.key.0.to_be_bytes());
-        out.put_varint(seen.at.wrapping_sub(last));
-        last = seen.at;
+        out.put_varint(seen.at.wrapping_sub(previous_time));
+        previous_time = seen.at;
     }
 }
 

@@ -1,5 +1,9 @@
 //! Facts: changes to durable state, as the journal records them.
 //!
+//! A *shard* is the state of one virtual host, and a *checkpoint* stores that state as a list of
+//! facts. An *entry* is a message's place in one queue, and its *sequence* is its number in that
+//! queue's order. The *catalog* holds the node's users, permissions and parameters.
+//!
 //! A fact states an outcome in full, including ids, sequences and expiry times. Applying it
 //! involves no decisions, so rule changes in later versions cannot alter recovered state (ADR
 //! 0002). A fact may refer to an object that is deleted or not yet declared. It never contains a
@@ -9,10 +13,6 @@
 //! fact := version:u8 tag:u8 fields        numbers are varints unless noted
 //! name := short string   table := long string   option := 0 | 1 value
 //! ```
-//!
-//! A *shard* is the state of one virtual host, and a *checkpoint* stores that state as a list of
-//! facts. An *entry* is a message's place in one queue, and its *sequence* is its number in that
-//! queue's order. The *catalog* holds the node's users, permissions and parameters.
 
 mod decode;
 mod encode;
@@ -267,8 +267,8 @@ pub struct Extent {
     pub chunks: Chunks,
 }
 
-/// The permanent identifier of a published message: its fact's index and, for a group, its position
-/// in the group.
+/// The permanent identifier of a published message: its fact's index and, within a [`Fact::Group`],
+/// its position in the group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
     /// The index of the fact, or 0 for none. In a cluster it differs from the journal record's
@@ -385,14 +385,15 @@ pub enum Fact {
     },
     /// The virtual host was deleted with all its contents. The shard may be reused for another.
     VirtualHostDeleted,
-    /// An entry of the node's catalog was set or removed. Appears in [`crate::ShardId::CATALOG`]
-    /// and its checkpoints. A virtual host uses it for metadata that earlier releases may ignore.
+    /// An item of the node's catalog was set or removed. The fact normally belongs to the shard
+    /// [`crate::ShardId::CATALOG`]. A virtual host also uses it, for metadata that earlier releases
+    /// may ignore.
     Catalogued {
         /// The catalog section, such as `user`.
         section: Name,
-        /// The entry's key within the section.
+        /// The item's key within the section.
         key: Vec<Name>,
-        /// The value as JSON, or `None` if the entry was removed.
+        /// The value as JSON, or `None` if the item was removed.
         value: Option<Bytes>,
     },
     /// An exchange was declared.

@@ -1,9 +1,14 @@
 //! A compact encoding of many entries of one queue. It holds the middle of a long queue, in memory
 //! and in checkpoints.
 //!
-//! Each field is a separate column of differences. Regular data (consecutive records, equal sizes,
-//! one TTL) therefore takes a few bytes regardless of the count, and the referenced records can be
-//! listed without reading the sizes.
+//! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
+//! order. Its *part* is the message's position in a journal record that holds several messages.
+//!
+//! Each field of the entries is stored in a separate column. A *symbol* is one number in a column,
+//! and a *run* is a repeated symbol, which is stored once with its count. Sequences, record indexes
+//! and expiry times are stored as *steps*: differences from the previous entry. Regular data
+//! (consecutive records, equal sizes, one TTL) therefore takes a few bytes for any number of
+//! entries, and the referenced records can be listed without reading the sizes.
 //!
 //! ```text
 //! packed := count flags:u8 column*       column := length bytes, see `runs`
@@ -13,11 +18,8 @@
 //!
 //! Invariant: sequences ascend, and there is at least one entry. [`Packed::read`] checks it.
 //!
-//! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
-//! order. Its *part* is the message's position in a journal record that holds several. A *symbol*
-//! is one number in a column, and a *run* is a symbol that repeats. Signed differences are zigzag
-//! encoded; `unzigzag(base, symbol)` adds the difference to `base`, so a base of 0 gives the
-//! difference itself.
+//! Signed differences are zigzag encoded. `unzigzag(base, symbol)` adds the difference to `base`,
+//! so a base of 0 gives the difference itself.
 
 #[cfg(test)]
 mod tests;
@@ -75,7 +77,7 @@ struct Columns<'a> {
     count: u64,
     sequences: ColumnReader<'a>,
     records: ColumnReader<'a>,
-    bodies: ColumnReader<'a>,
+    body_sizes: ColumnReader<'a>,
     /// The total size of each message minus the size of its body.
     overheads: ColumnReader<'a>,
     parts: Option<ColumnReader<'a>>,
@@ -97,7 +99,7 @@ impl<'a> Columns<'a> {
             count,
             sequences: column()?,
             records: column()?,
-            bodies: column()?,
+            body_sizes: column()?,
             overheads: column()?,
             parts: None,
             chunks: None,
@@ -160,7 +162,7 @@ impl Packed {
         let (first, last) = check_sequences(columns.sequences, count).ok_or(invalid)?;
 
         let mut body_bytes = 0_u64;
-        for_each_run(columns.bodies, count, |bytes, times| {
+        for_each_run(columns.body_sizes, count, |bytes, times| {
             body_bytes = body_bytes.saturating_add(bytes.saturating_mul(times));
         })?;
         let mut total_bytes = body_bytes;
@@ -172,9 +174,9 @@ impl Packed {
         if let Some(parts) = columns.parts {
             check_length(parts, count)?;
         }
-        if let Some((counts, firsts)) = columns.chunks {
+        if let Some((counts, first_chunks)) = columns.chunks {
             check_length(counts, count)?;
-            check_length(firsts, count)?;
+            check_length(first_chunks, count)?;
         }
 
         let expires_first = match columns.expiries {
@@ -191,13 +193,13 @@ impl Packed {
         })
     }
 
-    /// Returns the same entries with `by` added to every sequence.
+    /// Returns the same entries with `offset` added to every sequence.
     #[must_use]
-    pub fn shifted(&self, by: u64) -> Self {
-        self.try_shifted(by).unwrap_or_else(|| self.clone())
+    pub fn shifted(&self, offset: u64) -> Self {
+        self.try_shifted(offset).unwrap_or_else(|| self.clone())
     }
 
-    fn try_shifted(&self, by: u64) -> Option<Self> {
+    fn try_shifted(&self, offset: u64) -> Option<Self> {
         let mut reader = Reader::new(&self.0);
         let count = reader.varint().ok()?;
         let flags = reader.u8().ok()?;
@@ -209,7 +211,7 @@ impl Packed {
             // Only the first step is absolute. The others are differences and do not change.
             if is_first {
                 is_first = false;
-                sequences.push(step.checked_add(by)?);
+                sequences.push(step.checked_add(offset)?);
                 times -= 1;
             }
             if times > 0 {
@@ -220,6 +222,7 @@ impl Packed {
 
         let mut shifted = Vec::with_capacity(length);
         sequences.write(&mut shifted);
+        // The extra capacity allows for a longer first step.
         let mut out = Vec::with_capacity(self.0.len() + 16);
         out.put_varint(count);
         out.put_u8(flags);
@@ -244,10 +247,10 @@ impl Packed {
         }
     }
 
-    /// Calls `each` with the first index and the length of every range of consecutive journal
+    /// Calls `visit` with the first index and the length of every range of consecutive journal
     /// records that the entries refer to, including body chunks. A record is reported once for each
     /// entry that refers to it.
-    pub fn for_each_reference(&self, each: &mut dyn FnMut(u64, u64)) {
+    pub fn for_each_reference(&self, visit: &mut dyn FnMut(u64, u64)) {
         let Ok(columns) = Columns::read(&self.0) else {
             return;
         };
@@ -270,7 +273,7 @@ impl Packed {
                     range_length += 1;
                 } else {
                     if range_length > 0 {
-                        each(range_first, range_length);
+                        visit(range_first, range_length);
                     }
                     range_first = record;
                     range_length = 1;
@@ -278,12 +281,12 @@ impl Packed {
             }
         }
         if range_length > 0 {
-            each(range_first, range_length);
+            visit(range_first, range_length);
         }
         if columns.chunks.is_some() {
             let chunks = self.entries().map(|entry| entry.extent.chunks);
             for chunks in chunks.filter(|chunks| chunks.count > 0) {
-                each(chunks.first, chunks.count.into());
+                visit(chunks.first, chunks.count.into());
             }
         }
     }
@@ -305,17 +308,17 @@ impl std::fmt::Debug for Packed {
 fn check_sequences(mut column: ColumnReader<'_>, count: u64) -> Option<(Sequence, Sequence)> {
     let mut first = None;
     let mut last = 0_u64;
-    let mut seen = 0_u64;
+    let mut symbol_count = 0_u64;
     while let Some((step, times)) = column.next_run() {
-        seen = seen.checked_add(times)?;
+        symbol_count = symbol_count.checked_add(times)?;
         first.get_or_insert(step);
         last = last.checked_add(step.checked_mul(times)?)?;
         // The first step is the first sequence itself. Any later step of 0 would repeat a sequence.
-        if seen > 1 && step == 0 {
+        if symbol_count > 1 && step == 0 {
             return None;
         }
     }
-    if seen != count || !column.is_at_end() {
+    if symbol_count != count || !column.is_at_end() {
         return None;
     }
     Some((Sequence(first?), Sequence(last)))
@@ -339,21 +342,21 @@ fn check_length(column: ColumnReader<'_>, count: u64) -> Result<(), FactError> {
     for_each_run(column, count, |_, _| {})
 }
 
-/// Calls `each` with the runs of a column that must have exactly `count` symbols.
+/// Calls `visit` with the runs of a column that must have exactly `count` symbols.
 fn for_each_run(
     mut column: ColumnReader<'_>,
     count: u64,
-    mut each: impl FnMut(u64, u64),
+    mut visit: impl FnMut(u64, u64),
 ) -> Result<(), FactError> {
-    let mut seen = 0_u64;
+    let mut symbol_count = 0_u64;
     while let Some((symbol, times)) = column.next_run() {
-        seen = seen.saturating_add(times);
-        if seen > count {
+        symbol_count = symbol_count.saturating_add(times);
+        if symbol_count > count {
             break;
         }
-        each(symbol, times);
+        visit(symbol, times);
     }
-    if seen == count && column.is_at_end() {
+    if symbol_count == count && column.is_at_end() {
         Ok(())
     } else {
         Err(FactError::Invalid("column of packed entries"))
@@ -413,23 +416,23 @@ impl Iterator for PackedEntries<'_> {
 
     #[expect(
         clippy::inline_always,
-        reason = "copying the returned entry stalls on its stores"
+        reason = "without inlining, the processor stalls when the caller copies the returned entry"
     )]
     #[inline(always)]
     fn next(&mut self) -> Option<StoredEntry> {
         let columns = self.columns.as_mut()?;
         self.sequence = self.sequence.wrapping_add(columns.sequences.next_symbol()?);
         self.record = unzigzag(self.record, columns.records.next_symbol()?);
-        let body_bytes = columns.bodies.next_symbol()?;
+        let body_bytes = columns.body_sizes.next_symbol()?;
         let total_bytes = unzigzag(body_bytes, columns.overheads.next_symbol()?);
         let part = match &mut columns.parts {
             Some(column) => u32::try_from(column.next_symbol()?).ok()?,
             None => 0,
         };
         let chunks = match &mut columns.chunks {
-            Some((counts, firsts)) => {
+            Some((counts, first_chunks)) => {
                 let count = u32::try_from(counts.next_symbol()?).ok()?;
-                let symbol = firsts.next_symbol()?;
+                let symbol = first_chunks.next_symbol()?;
                 Chunks {
                     first: if count == 0 {
                         0
@@ -466,11 +469,11 @@ impl Iterator for PackedEntries<'_> {
 pub(super) struct PackWriter {
     sequences: ColumnWriter,
     records: ColumnWriter,
-    bodies: ColumnWriter,
+    body_sizes: ColumnWriter,
     overheads: ColumnWriter,
     parts: ColumnWriter,
     chunk_counts: ColumnWriter,
-    chunk_firsts: ColumnWriter,
+    first_chunks: ColumnWriter,
     expiries: ColumnWriter,
     count: u64,
     flags: u8,
@@ -495,13 +498,13 @@ impl PackWriter {
         self.sequence = sequence.0;
         self.records.push(zigzag(self.record, origin.index));
         self.record = origin.index;
-        self.bodies.push(extent.body_bytes);
+        self.body_sizes.push(extent.body_bytes);
         self.overheads
             .push(zigzag(extent.body_bytes, extent.total_bytes));
         self.parts.push(origin.part.into());
         let chunks = extent.chunks;
         self.chunk_counts.push(chunks.count.into());
-        self.chunk_firsts.push(match chunks.count {
+        self.first_chunks.push(match chunks.count {
             0 => 0,
             _ => zigzag(origin.index, chunks.first),
         });
@@ -527,11 +530,11 @@ impl PackWriter {
         self.record = self.record.wrapping_add(step.wrapping_mul(times));
         self.expiry.decode_run(self.expiries.repeat(times), times);
         for column in [
-            &mut self.bodies,
+            &mut self.body_sizes,
             &mut self.overheads,
             &mut self.parts,
             &mut self.chunk_counts,
-            &mut self.chunk_firsts,
+            &mut self.first_chunks,
         ] {
             column.repeat(times);
         }
@@ -556,7 +559,7 @@ impl PackWriter {
         for column in [
             &self.sequences,
             &self.records,
-            &self.bodies,
+            &self.body_sizes,
             &self.overheads,
         ] {
             put(column, &mut out);
@@ -566,7 +569,7 @@ impl PackWriter {
         }
         if self.flags & HAS_CHUNKS != 0 {
             put(&self.chunk_counts, &mut out);
-            put(&self.chunk_firsts, &mut out);
+            put(&self.first_chunks, &mut out);
         }
         if self.flags & HAS_EXPIRY != 0 {
             put(&self.expiries, &mut out);

@@ -2,9 +2,11 @@
 //! tail of a growing queue, or entries inserted into an existing page. An *entry* is a message's
 //! place in a queue: its sequence number, and the index of its journal record.
 //!
-//! Each row stores only how an entry differs from the previous one. A fully predictable entry (next
-//! sequence, same record step, same size) is only counted. An entry therefore takes a few bytes or
-//! none, and adding one touches very little memory.
+//! The buffer is a list of *rows*, each of which stores only how an entry differs from the previous
+//! one. An entry is *fully predictable* if it has the next sequence and the same size, and its
+//! record index and expiry time advance by the same amounts as before. Such an entry is only
+//! counted. An entry therefore takes a few bytes or none, and adding one touches very little
+//! memory.
 //!
 //! ```text
 //! rows := row*
@@ -32,7 +34,7 @@ const RECORD: u8 = 2;
 const BODY: u8 = 4;
 /// The difference between total size and body size changed.
 const OVERHEAD: u8 = 8;
-/// The message is not the first fact of its group. The row has its position.
+/// The message is not the first item of its journal record. The row has its position there.
 const PART: u8 = 16;
 /// The body is chunked. The row has the chunk count and the first chunk's index.
 const CHUNKS: u8 = 32;
@@ -123,19 +125,19 @@ impl Packing {
         let extent = &entry.extent;
         let rows = &mut self.rows;
         rows.put_u8(flags);
-        let mut put = |flag: u8, value: u64| {
+        let mut put_if_flagged = |flag: u8, value: u64| {
             if flags & flag != 0 {
                 rows.put_varint(value);
             }
         };
-        put(SEQUENCE, zigzag(last.sequence, entry.sequence.0));
-        put(RECORD, zigzag(last.record, entry.origin.index));
-        put(BODY, extent.body_bytes);
-        put(OVERHEAD, zigzag(extent.body_bytes, extent.total_bytes));
-        put(PART, entry.origin.part.into());
-        put(CHUNKS, extent.chunks.count.into());
-        put(CHUNKS, zigzag(entry.origin.index, extent.chunks.first));
-        put(EXPIRY, last.expiry.peek(entry.expires_at));
+        put_if_flagged(SEQUENCE, zigzag(last.sequence, entry.sequence.0));
+        put_if_flagged(RECORD, zigzag(last.record, entry.origin.index));
+        put_if_flagged(BODY, extent.body_bytes);
+        put_if_flagged(OVERHEAD, zigzag(extent.body_bytes, extent.total_bytes));
+        put_if_flagged(PART, entry.origin.part.into());
+        put_if_flagged(CHUNKS, extent.chunks.count.into());
+        put_if_flagged(CHUNKS, zigzag(entry.origin.index, extent.chunks.first));
+        put_if_flagged(EXPIRY, last.expiry.peek(entry.expires_at));
     }
 
     fn flush_repeated(&mut self) {
@@ -181,26 +183,26 @@ impl Packing {
 
     /// The entries, in the order in which they were added.
     pub fn entries(&self) -> impl Iterator<Item = StoredEntry> + '_ {
-        let mut rows = Rows::of(self);
-        let mut left = 0;
+        let mut rows = RowReader::new(self);
+        let mut remaining_in_row = 0;
         let mut row = Row::default();
         std::iter::from_fn(move || {
-            if left == 0 {
-                (row, left) = rows.next()?;
+            if remaining_in_row == 0 {
+                (row, remaining_in_row) = rows.next_row()?;
             }
-            left -= 1;
-            Some(rows.entry(row))
+            remaining_in_row -= 1;
+            Some(rows.decode_entry(row))
         })
     }
 
     /// Packs the entries, whose sequences must ascend. Returns `None` if there are none.
     pub fn pack(&self) -> Option<Packed> {
         let mut writer = PackWriter::default();
-        let mut rows = Rows::of(self);
-        while let Some((row, times)) = rows.next() {
+        let mut rows = RowReader::new(self);
+        while let Some((row, times)) = rows.next_row() {
             // Add the row's first entry, then its repetitions all at once, and move the cursor past
             // them.
-            writer.add(&rows.entry(row));
+            writer.add(&rows.decode_entry(row));
             writer.repeat(times - 1);
             rows.skip(times - 1);
         }
@@ -212,7 +214,7 @@ impl Packing {
 #[derive(Clone, Copy, Debug)]
 struct Row {
     /// The sequence difference, encoded by [`zigzag`].
-    sequence_step: u64,
+    sequence_symbol: u64,
     part: u32,
     chunk_count: u32,
     /// The first chunk's index relative to the message's record, encoded by [`zigzag`].
@@ -222,7 +224,7 @@ struct Row {
 impl Default for Row {
     fn default() -> Self {
         Self {
-            sequence_step: NEXT_SEQUENCE,
+            sequence_symbol: NEXT_SEQUENCE,
             part: 0,
             chunk_count: 0,
             first_chunk_symbol: 0,
@@ -234,14 +236,14 @@ impl Default for Row {
 const NEXT_SEQUENCE: u64 = 2;
 
 /// A cursor that decodes the rows of a [`Packing`].
-struct Rows<'a> {
+struct RowReader<'a> {
     reader: Reader<'a>,
     repeated: u32,
     last: PreviousEntry,
 }
 
-impl<'a> Rows<'a> {
-    fn of(packing: &'a Packing) -> Self {
+impl<'a> RowReader<'a> {
+    fn new(packing: &'a Packing) -> Self {
         Self {
             reader: Reader::new(&packing.rows),
             repeated: packing.repeated,
@@ -250,7 +252,7 @@ impl<'a> Rows<'a> {
     }
 
     /// Returns the next row and its repeat count.
-    fn next(&mut self) -> Option<(Row, u64)> {
+    fn next_row(&mut self) -> Option<(Row, u64)> {
         let mut row = Row::default();
         if self.reader.is_empty() {
             // The predictable entries after the last row are only counted, and have no row.
@@ -263,7 +265,7 @@ impl<'a> Rows<'a> {
             return Some((row, self.reader.varint().ok()?));
         }
         let reader = &mut self.reader;
-        let mut read = |flag: u8, value: &mut u64| {
+        let mut read_if_flagged = |flag: u8, value: &mut u64| {
             if flags & flag != 0 {
                 *value = reader.varint().ok()?;
             }
@@ -271,23 +273,23 @@ impl<'a> Rows<'a> {
         };
         let mut part = 0;
         let mut chunk_count = 0;
-        read(SEQUENCE, &mut row.sequence_step)?;
-        read(RECORD, &mut self.last.record_symbol)?;
-        read(BODY, &mut self.last.body_bytes)?;
-        read(OVERHEAD, &mut self.last.overhead_symbol)?;
-        read(PART, &mut part)?;
-        read(CHUNKS, &mut chunk_count)?;
-        read(CHUNKS, &mut row.first_chunk_symbol)?;
-        read(EXPIRY, &mut self.last.expiry_symbol)?;
+        read_if_flagged(SEQUENCE, &mut row.sequence_symbol)?;
+        read_if_flagged(RECORD, &mut self.last.record_symbol)?;
+        read_if_flagged(BODY, &mut self.last.body_bytes)?;
+        read_if_flagged(OVERHEAD, &mut self.last.overhead_symbol)?;
+        read_if_flagged(PART, &mut part)?;
+        read_if_flagged(CHUNKS, &mut chunk_count)?;
+        read_if_flagged(CHUNKS, &mut row.first_chunk_symbol)?;
+        read_if_flagged(EXPIRY, &mut self.last.expiry_symbol)?;
         row.part = u32::try_from(part).ok()?;
         row.chunk_count = u32::try_from(chunk_count).ok()?;
         Some((row, 1))
     }
 
     /// Reconstructs the next entry from a row and the previous values.
-    fn entry(&mut self, row: Row) -> StoredEntry {
+    fn decode_entry(&mut self, row: Row) -> StoredEntry {
         let last = &mut self.last;
-        last.sequence = unzigzag(last.sequence, row.sequence_step);
+        last.sequence = unzigzag(last.sequence, row.sequence_symbol);
         last.record = unzigzag(last.record, last.record_symbol);
         StoredEntry {
             sequence: Sequence(last.sequence),
