@@ -88,12 +88,18 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     if let Some(path) = &arguments.mosquitto.mosquitto_db {
         return mosquitto::run(arguments, path);
     }
-    let (from, url) = source_client(arguments)?;
+    let (source_api, url) = source_client(arguments)?;
     if arguments.messages {
         let target = target_client(&arguments.target, "--messages")?;
-        let source = Source::read(&from).map_err(Failure::new)?;
+        let source = Source::read(&source_api).map_err(Failure::new)?;
         let address = address::Address::resolve(&url, arguments, &source)?;
-        return messages::move_all(&from, source, &address, &target, arguments.allow_discard);
+        return messages::move_all(
+            &source_api,
+            source,
+            &address,
+            &target,
+            arguments.allow_discard,
+        );
     }
 
     let target = if arguments.apply {
@@ -101,7 +107,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     } else {
         None
     };
-    let mut source = Source::read(&from).map_err(Failure::new)?;
+    let mut source = Source::read(&source_api).map_err(Failure::new)?;
     // Screening checks the definitions against Menzil's rules, and removes those it would refuse.
     let screened = screen(&mut source.definitions).map_err(Failure::new)?;
     let mut report = Report::new(&source);
@@ -124,7 +130,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     // A failed import is returned only after the report has been printed.
     imported?;
     if is_blocked {
-        return Err(blocked(arguments.apply));
+        return Err(blockers_failure(arguments));
     }
     Ok(())
 }
@@ -141,7 +147,8 @@ fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
              mosquitto's file with --mosquitto-db"
             ))
         })?;
-    // An address copied from the management UI ends with a fragment.
+    // An address copied from the management UI ends with a fragment. If an `@` follows, the `/#/`
+    // is part of the password instead.
     let url = match url.rsplit_once("/#/") {
         Some((start, fragment)) if !fragment.contains('@') => start,
         Some(_) | None => &url,
@@ -180,8 +187,8 @@ fn import(target: &Client, source: Source) -> Result<Value, Failure> {
     })
 }
 
-fn blocked(is_apply: bool) -> Failure {
-    let text = if is_apply {
+fn blockers_failure(arguments: &Arguments) -> Failure {
+    let text = if arguments.apply {
         "nothing was imported; fix the blockers, or add --skip-blockers to import the rest"
     } else {
         "the migration has blockers"

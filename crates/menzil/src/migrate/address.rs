@@ -7,7 +7,7 @@ use super::Arguments;
 use super::source::{Source, items, number_field, text_field};
 use crate::Failure;
 
-/// The default heartbeat timeout of a link.
+/// The default heartbeat timeout of a shovel's connection.
 const HEARTBEAT_SECONDS: u16 = 15;
 
 /// The source's AMQP listener with its login, as the parts before and after a virtual host.
@@ -87,7 +87,7 @@ impl Address {
 
     /// Returns how long a shovel waits for other consumers to leave the source queue. Such a
     /// consumer may be the shovel's own dead connection, which RabbitMQ can take three heartbeat
-    /// timeouts to close.
+    /// timeouts to close. The wait is one timeout longer than that.
     pub(super) fn consumer_wait_seconds(&self) -> u64 {
         let heartbeat = self
             .query

@@ -11,11 +11,11 @@ use super::report::{Check, Object, Report};
 use super::source::{Source, items, number_field, text_field};
 
 pub(super) fn check(source: &Source, report: &mut Report) {
-    nodes(source, report);
-    protocols(source, report);
-    listeners(source, report);
-    users(source, report);
-    statistics(source, report);
+    check_nodes_and_plugins(source, report);
+    check_protocols(source, report);
+    check_listeners(source, report);
+    check_users(source, report);
+    check_statistics(source, report);
 }
 
 const CLUSTER: Check = Check {
@@ -37,7 +37,7 @@ const INACTIVE_PLUGINS: Check = Check {
     fix: "Check that nothing depends on them.",
 };
 
-fn nodes(source: &Source, report: &mut Report) {
+fn check_nodes_and_plugins(source: &Source, report: &mut Report) {
     if source.nodes.len() > 1 {
         report.add_difference(
             CLUSTER,
@@ -73,7 +73,7 @@ const AMQP1_ADDRESSES: Check = Check {
     fix: "Set amqp1_address_v1 = true, or use /queues/NAME and /exchanges/NAME/KEY.",
 };
 
-fn protocols(source: &Source, report: &mut Report) {
+fn check_protocols(source: &Source, report: &mut Report) {
     let unsupported = source.connections.iter().filter_map(|connection| {
         let protocol = text_field(connection, "protocol");
         let is_missing = protocol.to_lowercase().contains("web amqp");
@@ -117,7 +117,7 @@ const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 16] = [
     ("https/prometheus", "metrics_tls", None),
 ];
 
-fn listeners(source: &Source, report: &mut Report) {
+fn check_listeners(source: &Source, report: &mut Report) {
     let listeners = items(&source.overview, "listeners").iter();
     let settings = listeners.filter_map(|listener| {
         let (name, setting, default_port) = LISTENER_SETTINGS
@@ -163,7 +163,7 @@ const NO_GUEST: Check = Check {
     fix: "Set guest = false, or run menzil ctl delete_user guest.",
 };
 
-fn users(source: &Source, report: &mut Report) {
+fn check_users(source: &Source, report: &mut Report) {
     let users = source.section("users").iter();
     let names: BTreeSet<&str> = users.clone().map(|user| text_field(user, "name")).collect();
     // Shovels and federation links connect inside the broker, and need no login.
@@ -175,7 +175,7 @@ fn users(source: &Source, report: &mut Report) {
         .clone()
         .map(|connection| text_field(connection, "user"))
         .collect();
-    let external = logins
+    let external_users = logins
         .difference(&names)
         .filter(|name| !name.is_empty())
         .map(|name| {
@@ -186,7 +186,7 @@ fn users(source: &Source, report: &mut Report) {
         .into_iter()
         .filter(|name| name.starts_with("rabbitmq_auth_backend_"))
         .map(|name| Object::named("plugin", name));
-    report.add_difference(AUTH_BACKENDS, backends.chain(external));
+    report.add_difference(AUTH_BACKENDS, backends.chain(external_users));
 
     let passwordless = users.filter(|user| text_field(user, "password_hash").is_empty());
     report.add_difference(
@@ -199,8 +199,8 @@ fn users(source: &Source, report: &mut Report) {
         REMOTE_GUEST,
         guests.map(|connection| Object::from_json("connection", connection)),
     );
-    let added = (!names.contains("guest")).then(|| Object::named("user", "guest"));
-    report.add_difference(NO_GUEST, added);
+    let default_guest = (!names.contains("guest")).then(|| Object::named("user", "guest"));
+    report.add_difference(NO_GUEST, default_guest);
 }
 
 fn is_remote(connection: &Value) -> bool {
@@ -216,7 +216,7 @@ const NOT_CHECKED: Check = Check {
 };
 
 /// Reports the objects that could not be checked because the source has no statistics for them.
-fn statistics(source: &Source, report: &mut Report) {
+fn check_statistics(source: &Source, report: &mut Report) {
     let nodes = source
         .nodes
         .iter()

@@ -1,4 +1,5 @@
-//! The queue limits under which an unfinished move could lose messages.
+//! The queue limits that matter while `menzil migrate` moves messages with a shovel from another
+//! broker (the source) to Menzil (the target).
 //!
 //! When a shovel stops, its unacknowledged messages are requeued, and a RabbitMQ quorum queue
 //! counts that towards its delivery limit. The remaining attempts of a message are unknown, because
@@ -42,11 +43,14 @@ impl DeliveryLimit {
         const POLICY: &str = "effective_policy_definition";
         let policy = listed.get(POLICY).or_else(|| imported.get(POLICY));
         let queue = json!({"arguments": definition.get("arguments"), POLICY: policy});
-        let count = if values_of(&queue, "delivery-limit").next().is_some() {
-            limit(&queue, "delivery-limit")?
-        } else if source.is_menzil
-            || !text_field(&source.overview, "rabbitmq_version").starts_with("3.")
-        {
+        let has_default_limit =
+            source.is_menzil || !text_field(&source.overview, "rabbitmq_version").starts_with("3.");
+        let has_explicit_limit = argument_and_policy_values(&queue, "delivery-limit")
+            .next()
+            .is_some();
+        let count = if has_explicit_limit {
+            effective_limit(&queue, "delivery-limit")?
+        } else if has_default_limit {
             DEFAULT_DELIVERY_LIMIT
         } else {
             return None;
@@ -81,15 +85,20 @@ pub(super) fn free_capacity(queue: &Value) -> Option<u64> {
         return None;
     }
     let ready = number_field(queue, "messages_ready").unwrap_or(0);
-    Some(limit(queue, "max-length")?.saturating_sub(ready))
+    Some(effective_limit(queue, "max-length")?.saturating_sub(ready))
 }
 
 /// Returns the lower of the queue argument and the policy value. Negative values mean no limit.
-fn limit(queue: &Value, key: &str) -> Option<u64> {
-    values_of(queue, key).filter_map(Value::as_u64).min()
+fn effective_limit(queue: &Value, key: &str) -> Option<u64> {
+    argument_and_policy_values(queue, key)
+        .filter_map(Value::as_u64)
+        .min()
 }
 
-fn values_of<'a>(queue: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+fn argument_and_policy_values<'a>(
+    queue: &'a Value,
+    key: &str,
+) -> impl Iterator<Item = &'a Value> + use<'a> {
     let argument = queue.pointer(&format!("/arguments/x-{key}"));
     let policy = queue.pointer(&format!("/effective_policy_definition/{key}"));
     argument.into_iter().chain(policy)

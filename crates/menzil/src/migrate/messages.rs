@@ -18,30 +18,30 @@ use super::source::{Source, describe, describe_queue, number_field};
 use crate::lines::Signals;
 use crate::{Failure, print};
 
-const QUEUES_AT_ONCE: usize = 16;
+const CONCURRENT_MOVES_MAX: usize = 16;
 /// The maximum number of passes. Without a limit, active publishers would keep the command running.
 const PASSES_MAX: usize = 3;
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How outdated RabbitMQ's message counts can be. By default, its queues emit them every 5 seconds,
 /// and its API collects them as often. Menzil's counts are always current.
 const COUNTS_AGE_MAX: Duration = Duration::from_secs(11);
 
-/// Moves the messages of all queues, and reports what remains. `from` is a client of the source.
+/// Moves the messages of all queues, and reports what remains.
 pub(super) fn move_all(
-    from: &Client,
+    source_api: &Client,
     source: Source,
     address: &Address,
     target: &Client,
     allows_discard: bool,
 ) -> Result<(), Failure> {
     let is_interrupted = watch_signals()?;
-    check_target(from, &source, target)?;
+    check_target(source_api, &source, target)?;
 
     let mut total = 0;
     for queue in movable_queues(&source) {
         total += number_field(queue.list_entry, "messages").unwrap_or(0);
         if number_field(queue.list_entry, "consumers") > Some(0)
-            && has_other_consumers(queue.list_entry, from, target)
+            && has_other_consumers(queue.list_entry, source_api, target)
         {
             let name = describe_queue(queue.list_entry);
             print(&format!(
@@ -49,12 +49,7 @@ pub(super) fn move_all(
             ));
         }
     }
-    let bar = ProgressBar::new(total);
-    if let Ok(style) =
-        ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len} messages, {eta} left")
-    {
-        bar.set_style(style);
-    }
+    let bar = message_progress_bar(total);
 
     let mut migration = Migration {
         address,
@@ -65,7 +60,7 @@ pub(super) fn move_all(
         attempts: Attempts::default(),
         is_lower_bound: false,
     };
-    let last = migration.run(from, source);
+    let final_source = migration.run(source_api, source);
     // A restart of the target would have lost the messages in its non-durable queues.
     migration.attempts.check_transient_queues(target);
 
@@ -74,7 +69,7 @@ pub(super) fn move_all(
         moved.insert_str(0, "at least ");
     }
     migration.bar.finish_and_clear();
-    match last {
+    match final_source {
         Ok(source) => {
             print_leftover_shovels(&source, target);
             migration.attempts.reconcile(&source).report(&moved)
@@ -86,14 +81,23 @@ pub(super) fn move_all(
     }
 }
 
-/// Refuses a target that is the source itself, or that needs an upgrade.
-fn check_target(from: &Client, source: &Source, target: &Client) -> Result<(), Failure> {
-    let overview = target.get(&["overview"]).map_err(Failure::new)?;
-    if ["node", "listeners"]
-        .iter()
-        .all(|key| overview.get(key) == source.overview.get(key))
-        || (source.is_menzil && is_same_cluster(from, target))
+fn message_progress_bar(total: u64) -> ProgressBar {
+    let bar = ProgressBar::new(total);
+    if let Ok(style) =
+        ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len} messages, {eta} left")
     {
+        bar.set_style(style);
+    }
+    bar
+}
+
+/// Refuses a target that is the source itself, or that needs an upgrade.
+fn check_target(source_api: &Client, source: &Source, target: &Client) -> Result<(), Failure> {
+    let overview = target.get(&["overview"]).map_err(Failure::new)?;
+    let is_same_node = ["node", "listeners"]
+        .iter()
+        .all(|key| overview.get(key) == source.overview.get(key));
+    if is_same_node || (source.is_menzil && is_same_cluster(source_api, target)) {
         return Err(Failure::usage(
             "the source is also the target: select the target with --url or --data-dir",
         ));
@@ -108,12 +112,12 @@ fn check_target(from: &Client, source: &Source, target: &Client) -> Result<(), F
 }
 
 /// Whether both servers report the same cluster ID. A single node has none.
-fn is_same_cluster(from: &Client, target: &Client) -> bool {
+fn is_same_cluster(source_api: &Client, target: &Client) -> bool {
     let id_of = |client: &Client| {
         let status = client.get(&["cluster"]).ok()?;
         status.get("cluster_id")?.as_str().map(str::to_owned)
     };
-    id_of(from).is_some_and(|id| id_of(target) == Some(id))
+    id_of(source_api).is_some_and(|id| id_of(target) == Some(id))
 }
 
 struct Migration<'a> {
@@ -121,7 +125,9 @@ struct Migration<'a> {
     target: &'a Client,
     allows_discard: bool,
     is_interrupted: Arc<AtomicBool>,
+    /// The progress bar. Its position is the number of messages moved so far.
     bar: ProgressBar,
+    /// The result of each queue's move, for the final report.
     attempts: Attempts,
     /// Whether the count of moved messages may be too low, because a shovel restarted or was still
     /// running after its last poll.
@@ -130,16 +136,16 @@ struct Migration<'a> {
 
 impl Migration<'_> {
     /// Repeats passes until one finds nothing. Returns the state of the source after the last.
-    fn run(&mut self, from: &Client, mut source: Source) -> Result<Source, Failure> {
+    fn run(&mut self, source_api: &Client, mut source: Source) -> Result<Source, Failure> {
         for pass in 1..=PASSES_MAX {
-            let before = self.bar.position();
-            self.pass(from, &source)?;
-            let may_be_last = self.bar.position() == before || pass == PASSES_MAX;
+            let moved_before = self.bar.position();
+            self.run_pass(source_api, &source)?;
+            let may_be_last = self.bar.position() == moved_before || pass == PASSES_MAX;
             // The final report needs current counts, so wait for RabbitMQ to refresh them.
             if may_be_last && !source.is_menzil {
                 self.wait_for_counts()?;
             }
-            source = Source::read(from).map_err(Failure::new)?;
+            source = Source::read(source_api).map_err(Failure::new)?;
             self.attempts.record_limits(&source);
             if may_be_last && !self.attempts.has_more_to_move(&source) {
                 break;
@@ -151,23 +157,23 @@ impl Migration<'_> {
 
     /// Runs a shovel for each movable queue. That includes queues that are listed as empty, because
     /// only a shovel sees the current length.
-    fn pass(&mut self, from: &Client, source: &Source) -> Result<(), Failure> {
+    fn run_pass(&mut self, source_api: &Client, source: &Source) -> Result<(), Failure> {
         let mut waiting = movable_queues(source).into_iter();
-        let mut moving = Vec::new();
+        let mut active_moves = Vec::new();
         loop {
             if let Err(failure) = self.check_interruption() {
-                self.is_lower_bound |= !moving.is_empty();
-                for shovel in &moving {
-                    self.finish(shovel, Outcome::Failed("it is unfinished".to_owned()));
+                self.is_lower_bound |= !active_moves.is_empty();
+                for queue_move in &active_moves {
+                    self.finish(queue_move, Outcome::Failed("it is unfinished".to_owned()));
                 }
                 return Err(failure);
             }
 
-            if moving.len() < QUEUES_AT_ONCE
+            if active_moves.len() < CONCURRENT_MOVES_MAX
                 && let Some(queue) =
                     waiting.find(|queue| self.attempts.should_attempt(queue.list_entry))
             {
-                let is_unused = !has_other_consumers(queue.list_entry, from, self.target);
+                let is_unused = !has_other_consumers(queue.list_entry, source_api, self.target);
                 match QueueMove::start(
                     queue,
                     self.address,
@@ -175,21 +181,21 @@ impl Migration<'_> {
                     self.allows_discard,
                     is_unused,
                 ) {
-                    Ok(shovel) => moving.push(shovel),
+                    Ok(queue_move) => active_moves.push(queue_move),
                     Err(outcome) => self.attempts.record_refusal(queue.list_entry, outcome),
                 }
                 continue;
             }
 
-            if moving.is_empty() {
+            if active_moves.is_empty() {
                 return Ok(());
             }
-            std::thread::sleep(POLL);
-            moving.retain_mut(|shovel| {
-                let Some(outcome) = shovel.poll(self.target, &self.bar) else {
+            std::thread::sleep(POLL_INTERVAL);
+            active_moves.retain_mut(|queue_move| {
+                let Some(outcome) = queue_move.poll(self.target, &self.bar) else {
                     return true;
                 };
-                self.finish(shovel, outcome);
+                self.finish(queue_move, outcome);
                 false
             });
         }
@@ -197,41 +203,43 @@ impl Migration<'_> {
 
     /// Records the outcome and deletes the shovel. Possible losses are printed first, because the
     /// shovel is their only evidence, and the command may be killed before its report.
-    fn finish(&mut self, moving: &QueueMove<'_>, outcome: Outcome) {
+    fn finish(&mut self, queue_move: &QueueMove<'_>, outcome: Outcome) {
         // The shovel of a quorum queue is kept if deleting it could requeue messages.
-        let must_stay = moving.must_keep_shovel(&outcome, self.target);
-        let stayed_connected = moving.has_stayed_connected(must_stay, self.target);
+        let must_keep_shovel = queue_move.must_keep_shovel(&outcome, self.target);
+        let stayed_connected = queue_move.has_stayed_connected(must_keep_shovel, self.target);
         self.is_lower_bound |=
-            moving.progress.has_restarted || !stayed_connected || outcome == Outcome::Busy;
+            queue_move.progress.has_restarted || !stayed_connected || outcome == Outcome::Busy;
 
-        if moving.is_quorum && !stayed_connected {
-            self.attempts.record_possible_loss(moving);
-            let condition = if moving.had_delivery_limit {
+        // A lost connection requeues the unacknowledged messages on the source, where a quorum
+        // queue discards those that exceed its delivery limit.
+        if queue_move.is_quorum && !stayed_connected {
+            self.attempts.record_possible_loss(queue_move);
+            let condition = if queue_move.had_delivery_limit {
                 ""
             } else {
                 " if it has a delivery limit by now"
             };
             let notice = format!(
                 "Messages of {} may be missing{condition}.\n",
-                describe(moving.vhost, moving.queue)
+                describe(queue_move.vhost, queue_move.queue)
             );
             self.bar.suspend(|| print(&notice));
         }
 
         let was_empty =
-            outcome == Outcome::Drained && stayed_connected && moving.progress.moved == 0;
-        if moving.is_transient && !was_empty {
-            self.attempts.record_transient_queue(moving);
+            outcome == Outcome::Drained && stayed_connected && queue_move.progress.moved == 0;
+        if queue_move.is_transient && !was_empty {
+            self.attempts.record_transient_queue(queue_move);
             let notice = format!(
                 "The {} was not durable when its move began. While the target's queue is not \
                  durable, a restart or failover loses the moved messages.\n",
-                describe(moving.vhost, moving.queue)
+                describe(queue_move.vhost, queue_move.queue)
             );
             self.bar.suspend(|| print(&notice));
         }
 
-        let shovel_notice = moving.finish(must_stay, self.target);
-        self.attempts.record(moving, outcome, shovel_notice);
+        let shovel_notice = queue_move.finish(must_keep_shovel, self.target);
+        self.attempts.record(queue_move, outcome, shovel_notice);
     }
 
     fn wait_for_counts(&self) -> Result<(), Failure> {
@@ -240,7 +248,7 @@ impl Migration<'_> {
         let started = Instant::now();
         while started.elapsed() < COUNTS_AGE_MAX {
             self.check_interruption()?;
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }

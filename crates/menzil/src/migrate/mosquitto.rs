@@ -98,7 +98,7 @@ pub(super) fn run(arguments: &super::Arguments, path: &Path) -> Result<(), Failu
     let database = Database::parse(&file).map_err(|error| read_failure(&error))?;
     let mut report = Report {
         format: database.format,
-        file: Counts::of(&database),
+        file: Counts::from_database(&database),
         import: None,
         imported_before: false,
         messages_left_out: 0,
@@ -118,8 +118,13 @@ pub(super) fn run(arguments: &super::Arguments, path: &Path) -> Result<(), Failu
     if arguments.json {
         print(&output::format_json(&report));
     } else {
-        print(&report.text());
+        print(&report.format_text());
     }
+    require_complete_import(&report)
+}
+
+/// Fails if the import has left out messages or has blockers.
+fn require_complete_import(report: &Report) -> Result<(), Failure> {
     let messages = format_count(report.messages_left_out, "message");
     let text = match (report.messages_left_out, report.blockers.is_empty()) {
         (0, true) => return Ok(()),
@@ -177,7 +182,7 @@ fn import(
 }
 
 impl Report {
-    fn text(&self) -> String {
+    fn format_text(&self) -> String {
         let mut out = format!("The file (format {}) has {}.\n", self.format, self.file);
         output::section(&mut out, "Blockers", &self.blockers);
         output::section(&mut out, "Differences", &self.differences);
@@ -197,7 +202,7 @@ impl Report {
 }
 
 impl Counts {
-    fn of(database: &Database<'_>) -> Self {
+    fn from_database(database: &Database<'_>) -> Self {
         let sessions = || database.sessions.values();
         Self {
             retained: database.retained.len() as u64,

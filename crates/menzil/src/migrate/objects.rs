@@ -13,13 +13,13 @@ use super::source::{
 };
 
 pub(super) fn check(source: &Source, screened: &Screened, report: &mut Report) {
-    import_rules(screened, report);
-    contents(source, report);
+    check_import_rules(screened, report);
+    check_runtime_state(source, report);
     // These checks compare RabbitMQ's behaviour with Menzil's, so a Menzil source needs none.
     if report.source.product != "Menzil" {
-        exchanges(source, report);
-        queues(source, screened, report);
-        shovels(source, report);
+        check_exchanges(source, report);
+        check_queues(source, screened, report);
+        check_shovels(source, report);
     }
 }
 
@@ -52,7 +52,7 @@ const IGNORED: Check = Check {
     fix: "Check that no application depends on them.",
 };
 
-fn import_rules(screened: &Screened, report: &mut Report) {
+fn check_import_rules(screened: &Screened, report: &mut Report) {
     let refused = screened.refused.iter().map(Object::from_objection);
     let (bindings, others): (Vec<_>, Vec<_>) = refused.partition(|object| object.kind == "binding");
     report.add_blocker(REFUSED, others);
@@ -85,19 +85,14 @@ const AUTO_DELETE: Check = Check {
 };
 
 /// Reports the state that an import does not carry over, such as messages and running shovels.
-fn contents(source: &Source, report: &mut Report) {
-    let holding = |kind, field, noun| {
-        move |object: &Value| {
-            let count = number_field(object, field).filter(|count| *count > 0)?;
-            Some(Object::from_json(kind, object).with_detail(format_count(count, noun)))
-        }
-    };
-    let queues = source.queues.iter();
-    let exchanges = source.exchanges.iter();
-    let queued = queues
-        .clone()
-        .filter_map(holding("queue", "messages", "message"));
-    let delayed = exchanges.filter_map(holding("exchange", "messages_delayed", "delayed message"));
+fn check_runtime_state(source: &Source, report: &mut Report) {
+    let queued = source
+        .queues
+        .iter()
+        .filter_map(|queue| object_with_count("queue", queue, "messages", "message"));
+    let delayed = source.exchanges.iter().filter_map(|exchange| {
+        object_with_count("exchange", exchange, "messages_delayed", "delayed message")
+    });
     report.add_difference(MESSAGES, queued.chain(delayed));
 
     let links = source
@@ -109,7 +104,11 @@ fn contents(source: &Source, report: &mut Report) {
         links.map(|parameter| Object::from_json("parameter", parameter)),
     );
 
-    let sessions = queues.filter(|session| is_mqtt_session(text_field(session, "name")));
+    // RabbitMQ lists an MQTT session as a queue, while Menzil lists sessions separately.
+    let sessions = source
+        .queues
+        .iter()
+        .filter(|queue| is_mqtt_session(text_field(queue, "name")));
     let menzil_sessions = source.sessions.iter().map(|session| {
         let named =
             serde_json::json!({"vhost": text_field(session, "vhost"), "name": text_field(session, "client_id")});
@@ -131,6 +130,17 @@ fn contents(source: &Source, report: &mut Report) {
     );
 }
 
+/// Describes an object with the count in its `field`. Returns `None` if that count is 0 or absent.
+fn object_with_count(
+    kind: &'static str,
+    object: &Value,
+    field: &str,
+    noun: &str,
+) -> Option<Object> {
+    let count = number_field(object, field).filter(|count| *count > 0)?;
+    Some(Object::from_json(kind, object).with_detail(format_count(count, noun)))
+}
+
 const HASH: Check = Check {
     id: "hash_exchanges",
     title: "These hash exchanges assign keys to different queues on Menzil.",
@@ -142,7 +152,7 @@ const EXCHANGE_ARGUMENTS: Check = Check {
     fix: "Remove them from the declarations, unless you want their effect.",
 };
 
-fn exchanges(source: &Source, report: &mut Report) {
+fn check_exchanges(source: &Source, report: &mut Report) {
     let exchanges = source.section("exchanges").iter();
     let hashing = exchanges
         .clone()
@@ -165,7 +175,7 @@ fn exchanges(source: &Source, report: &mut Report) {
                     "atomic-routing" | "x-delayed" | "x-max-weight" | "x-empty-matches-any"
                 )
         });
-        listed(
+        with_names_as_detail(
             Object::from_json("exchange", exchange),
             extensions.map(str::to_owned),
         )
@@ -185,7 +195,7 @@ const SHOVEL_KEYS: Check = Check {
     fix: "If consumers need these values, have the publishers set them.",
 };
 
-fn shovels(source: &Source, report: &mut Report) {
+fn check_shovels(source: &Source, report: &mut Report) {
     let shovels = source
         .section("parameters")
         .iter()
@@ -209,8 +219,8 @@ fn shovels(source: &Source, report: &mut Report) {
             "dest-application-properties",
             "dest-message-annotations",
         ];
-        let given = keys.into_iter().filter(|key| value.get(key).is_some());
-        listed(object, given.map(str::to_owned))
+        let present_keys = keys.into_iter().filter(|key| value.get(key).is_some());
+        with_names_as_detail(object, present_keys.map(str::to_owned))
     });
     report.add_difference(SHOVEL_KEYS, with_keys);
 }
@@ -218,7 +228,7 @@ fn shovels(source: &Source, report: &mut Report) {
 /// A queue of the source, with the settings that it would have on Menzil.
 struct Queue<'a> {
     /// The queue's entry in the source's list of queues.
-    listed: &'a Value,
+    list_entry: &'a Value,
     settings: Vec<Setting>,
 }
 
@@ -253,33 +263,37 @@ const CONSUMER_TIMEOUT: Check = Check {
           handle basic.cancel.",
 };
 
-fn queues(source: &Source, screened: &Screened, report: &mut Report) {
+fn check_queues(source: &Source, screened: &Screened, report: &mut Report) {
     let accepted: Vec<Queue<'_>> = source
         .queues
         .iter()
-        .filter_map(|listed| {
-            let (vhost, name) = object_key(listed);
+        .filter_map(|list_entry| {
+            let (vhost, name) = object_key(list_entry);
             let settings = screened.settings_of_queue(vhost, name)?.settings;
-            Some(Queue { listed, settings })
+            Some(Queue {
+                list_entry,
+                settings,
+            })
         })
         .collect();
-    let found = |check: fn(&Queue<'_>) -> Option<Object>| accepted.iter().filter_map(check);
-    report.add_blocker(DEDUPLICATION, found(uses_deduplication_plugin));
-    report.add_difference(QUEUE_SETTINGS, found(ignored_settings));
-    report.add_difference(OTHER_POLICY, found(other_policy));
+    let matching_queues =
+        |check: fn(&Queue<'_>) -> Option<Object>| accepted.iter().filter_map(check);
+    report.add_blocker(DEDUPLICATION, matching_queues(uses_deduplication_plugin));
+    report.add_difference(QUEUE_SETTINGS, matching_queues(ignored_settings));
+    report.add_difference(OTHER_POLICY, matching_queues(other_policy));
     if report.source.version.starts_with("3.") {
-        report.add_difference(DELIVERY_LIMIT, found(gains_delivery_limit));
+        report.add_difference(DELIVERY_LIMIT, matching_queues(gains_delivery_limit));
     }
-    report.add_difference(CONSUMER_TIMEOUT, found(consumer_timeout));
+    report.add_difference(CONSUMER_TIMEOUT, matching_queues(consumer_timeout));
 }
 
 impl Queue<'_> {
     fn object(&self) -> Object {
-        Object::from_json("queue", self.listed)
+        Object::from_json("queue", self.list_entry)
     }
 
     fn is_quorum(&self) -> bool {
-        text_field(self.listed, "type") == "quorum"
+        text_field(self.list_entry, "type") == "quorum"
     }
 
     fn setting(&self, key: &str) -> Option<&SettingValue> {
@@ -317,23 +331,23 @@ fn ignored_settings(queue: &Queue<'_>) -> Option<Object> {
             format!("{} of policy '{name}'", setting.key)
         }
     });
-    listed(queue.object(), names)
+    with_names_as_detail(queue.object(), names)
 }
 
 fn other_policy(queue: &Queue<'_>) -> Option<Object> {
-    let before = text_field(queue.listed, "policy");
-    let after = queue
+    let source_policy = text_field(queue.list_entry, "policy");
+    let menzil_policy = queue
         .settings
         .iter()
         .find_map(|setting| match &setting.origin {
             SettingOrigin::Policy(name) => Some(name),
             SettingOrigin::Argument | SettingOrigin::OperatorPolicy(_) => None,
         })?;
-    let differs = !before.is_empty() && before.as_bytes() != after.as_bytes();
+    let differs = !source_policy.is_empty() && source_policy.as_bytes() != menzil_policy.as_bytes();
     differs.then(|| {
         queue
             .object()
-            .with_detail(format!("'{after}' instead of '{before}'"))
+            .with_detail(format!("'{menzil_policy}' instead of '{source_policy}'"))
     })
 }
 
@@ -345,12 +359,12 @@ fn consumer_timeout(queue: &Queue<'_>) -> Option<Object> {
     if queue.setting("consumer-timeout").is_some() {
         return Some(queue.object().with_detail("has its own timeout"));
     }
-    let count = number_field(queue.listed, "consumers").filter(|count| *count > 0)?;
+    let count = number_field(queue.list_entry, "consumers").filter(|count| *count > 0)?;
     Some(queue.object().with_detail(format_count(count, "consumer")))
 }
 
 /// Returns the object with `names` as its detail, or `None` if there are no names.
-fn listed(object: Object, names: impl Iterator<Item = String>) -> Option<Object> {
+fn with_names_as_detail(object: Object, names: impl Iterator<Item = String>) -> Option<Object> {
     let names: Vec<String> = names.collect();
     (!names.is_empty()).then(|| object.with_detail(names.join(", ")))
 }

@@ -12,12 +12,12 @@ const COLUMNS: usize = 80;
 
 pub(super) fn format_json(report: &impl serde::Serialize) -> String {
     // JSON itself escapes only the characters below U+0020.
-    escaped(&serde_json::to_string(report).unwrap_or_default()) + "\n"
+    escape_controls(&serde_json::to_string(report).unwrap_or_default()) + "\n"
 }
 
 pub(super) fn format_text(report: &Report) -> String {
     let source = &report.source;
-    let mut out = escaped(&format!(
+    let mut out = escape_controls(&format!(
         "{} {} ({}): {}, {}, {}",
         source.product,
         source.version,
@@ -33,7 +33,7 @@ pub(super) fn format_text(report: &Report) -> String {
     let differences = format_count(report.differences.len(), "difference");
     let _ = writeln!(out, "\n{blockers}, {differences}.");
     if let Some(imported) = &report.import {
-        import(&mut out, imported);
+        write_import_summary(&mut out, imported);
     }
     out
 }
@@ -46,42 +46,42 @@ pub(super) fn section(out: &mut String, heading: &str, findings: &[Finding]) {
         if number > 1 {
             out.push('\n');
         }
-        wrap(out, &format!("{number:2}. "), check.title);
+        write_wrapped(out, &format!("{number:2}. "), check.title);
         for object in objects.iter().take(OBJECTS_SHOWN_MAX) {
             let detail = object.detail.as_ref().map(|detail| format!(": {detail}"));
-            let line = name(object) + &escaped(&detail.unwrap_or_default());
+            let line = format_object(object) + &escape_controls(&detail.unwrap_or_default());
             let _ = writeln!(out, "    - {line}");
         }
         let more = objects.len().saturating_sub(OBJECTS_SHOWN_MAX);
         if more > 0 {
             let _ = writeln!(out, "    - and {more} more; --json lists all");
         }
-        wrap(out, "    Fix: ", check.fix);
+        write_wrapped(out, "    Fix: ", check.fix);
     }
 }
 
-fn import(out: &mut String, Imported { new, kept, skipped }: &Imported) {
+fn write_import_summary(out: &mut String, Imported { new, kept, skipped }: &Imported) {
     let count = skipped.len();
     let _ = writeln!(
         out,
         "Imported the definitions: {new} new, {kept} kept, {count} skipped."
     );
     for object in skipped {
-        let _ = writeln!(out, "  skipped {}", name(object));
+        let _ = writeln!(out, "  skipped {}", format_object(object));
     }
 }
 
-fn name(object: &Object) -> String {
+fn format_object(object: &Object) -> String {
     let vhost = object
         .vhost
         .as_ref()
         .map(|vhost| format!(" in '{vhost}'"))
         .unwrap_or_default();
-    escaped(&format!("{} '{}'{vhost}", object.kind, object.name))
+    escape_controls(&format!("{} '{}'{vhost}", object.kind, object.name))
 }
 
 /// Writes `label` and a wrapped paragraph. Continuation lines are indented by the label's width.
-fn wrap(out: &mut String, label: &str, paragraph: &str) {
+fn write_wrapped(out: &mut String, label: &str, paragraph: &str) {
     let mut line = label.to_owned();
     for word in paragraph.split(' ') {
         if line.len() > label.len() && line.len() + word.len() > COLUMNS {
@@ -94,16 +94,16 @@ fn wrap(out: &mut String, label: &str, paragraph: &str) {
 }
 
 /// Writes control characters, line separators and bidirectional controls as JSON's escapes.
-fn escaped(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+fn escape_controls(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control()
             || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
         {
-            let _ = write!(shown, "\\u{:04x}", u32::from(character));
+            let _ = write!(escaped, "\\u{:04x}", u32::from(character));
         } else {
-            shown.push(character);
+            escaped.push(character);
         }
     }
-    shown
+    escaped
 }

@@ -1,10 +1,11 @@
 //! Compares what `menzil migrate --messages` did with what the source holds afterwards.
 //!
-//! The *source* is the broker that is migrated, and a *listing* is one reading of its list of
-//! queues. In each *pass*, a shovel on the target moves the messages of each queue.
+//! The *source* is the broker that is migrated, and the *target* is the Menzil server. A *listing*
+//! is one reading of the source's list of queues. In each *pass*, a shovel on the target moves the
+//! messages of each queue.
 //!
 //! Invariant: the command succeeds only if the source's last listing shows that every queue, MQTT
-//! session and delayed exchange is empty. A missing count does not show that.
+//! session and delayed exchange is empty. An object without a message count is not taken as empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,10 +45,11 @@ struct Attempt {
     /// could then have exceeded a delivery limit.
     may_have_lost_messages: bool,
     /// Whether any listing has shown a delivery limit.
-    had_limit: bool,
+    had_delivery_limit: bool,
     /// The target's leadership token when messages first entered a non-durable queue. The token
     /// changes with each restart or failover.
-    transient_since: Option<String>,
+    initial_leadership: Option<String>,
+    /// Whether the token has changed since or cannot be read, so that those messages may be lost.
     may_have_lost_transient: bool,
     /// A notice for the user, if the queue's shovel was not deleted.
     shovel_notice: Option<String>,
@@ -56,20 +58,20 @@ struct Attempt {
 impl Attempts {
     pub(super) fn record(
         &mut self,
-        moving: &QueueMove<'_>,
+        queue_move: &QueueMove<'_>,
         outcome: Outcome,
         shovel_notice: Option<String>,
     ) {
-        let attempt = self.entry(moving.vhost, moving.queue);
+        let attempt = self.entry(queue_move.vhost, queue_move.queue);
         attempt.outcome = outcome;
-        attempt.expected.get_or_insert(moving.expected_messages);
-        attempt.moved += moving.progress.moved;
-        attempt.had_limit |= moving.had_delivery_limit;
+        attempt.expected.get_or_insert(queue_move.expected_messages);
+        attempt.moved += queue_move.progress.moved;
+        attempt.had_delivery_limit |= queue_move.had_delivery_limit;
         attempt.shovel_notice = shovel_notice;
     }
 
-    pub(super) fn record_possible_loss(&mut self, moving: &QueueMove<'_>) {
-        self.entry(moving.vhost, moving.queue)
+    pub(super) fn record_possible_loss(&mut self, queue_move: &QueueMove<'_>) {
+        self.entry(queue_move.vhost, queue_move.queue)
             .may_have_lost_messages = true;
     }
 
@@ -79,11 +81,13 @@ impl Attempts {
             if text_field(queue.list_entry, "type") == "quorum"
                 && let Some(attempt) = self.get_mut(queue.list_entry)
             {
-                attempt.had_limit |= DeliveryLimit::from_queue(
+                // Only the source's own policy matters here.
+                let no_target_queue = Value::Null;
+                attempt.had_delivery_limit |= DeliveryLimit::from_queue(
                     source,
                     queue.definition,
                     queue.list_entry,
-                    &Value::Null,
+                    &no_target_queue,
                 )
                 .is_some();
             }
@@ -91,11 +95,11 @@ impl Attempts {
     }
 
     /// Clears the possible loss of each queue for which no listing has shown a delivery limit. This
-    /// must wait for the `last` listing, which alone is newer than every lost connection.
-    pub(super) fn rule_out_losses(&mut self, last: &Source) {
-        for queue in movable_queues(last) {
+    /// needs the last listing, because a limit may have been set at any time during the move.
+    pub(super) fn rule_out_losses(&mut self, last_listing: &Source) {
+        for queue in movable_queues(last_listing) {
             if let Some(attempt) = self.get_mut(queue.list_entry)
-                && !attempt.had_limit
+                && !attempt.had_delivery_limit
                 && attempt.may_have_lost_messages
             {
                 attempt.may_have_lost_messages = false;
@@ -108,16 +112,16 @@ impl Attempts {
         }
     }
 
-    pub(super) fn record_transient_queue(&mut self, moving: &QueueMove<'_>) {
-        self.entry(moving.vhost, moving.queue)
-            .transient_since
-            .get_or_insert_with(|| moving.leadership.clone());
+    pub(super) fn record_transient_queue(&mut self, queue_move: &QueueMove<'_>) {
+        self.entry(queue_move.vhost, queue_move.queue)
+            .initial_leadership
+            .get_or_insert_with(|| queue_move.leadership.clone());
     }
 
     /// Marks the non-durable queues whose target may have restarted or failed over since the move.
     pub(super) fn check_transient_queues(&mut self, target: &Client) {
         for ((vhost, queue), attempt) in &mut self.0 {
-            if let Some(first) = &attempt.transient_since {
+            if let Some(first) = &attempt.initial_leadership {
                 attempt.may_have_lost_transient = !target
                     .leadership_token(vhost, queue)
                     .is_ok_and(|current| current == *first);
@@ -150,21 +154,21 @@ impl Attempts {
     }
 
     pub(super) fn reconcile(&self, source: &Source) -> Reconciliation {
-        let empty = source
+        let empty_queues = source
             .queues
             .iter()
             .filter(|queue| messages_in(queue) == Some(0))
             .map(object_key)
             .collect();
         let mut result = Reconciliation {
-            failures: self.failures(&empty),
+            failures: self.failures(&empty_queues),
             shovel_notices: self.shovel_notices(),
             ..Reconciliation::default()
         };
         let exported = exported_queues(source);
         for queue in &source.queues {
-            let obstacle = obstacle(queue, exported.contains_key(&object_key(queue)));
-            result.add_queue(queue, self.get(queue), obstacle);
+            let unmovable_reason = why_unmovable(queue, exported.contains_key(&object_key(queue)));
+            result.add_queue(queue, self.get(queue), unmovable_reason);
         }
         // A paged listing skips a queue if an earlier one is deleted meanwhile, so look for queues
         // that only the definitions have.
@@ -193,8 +197,8 @@ impl Attempts {
     }
 
     /// Returns one line for each failure and possible loss. A failed move is omitted if the queue
-    /// is in `empty` and never had messages to move.
-    fn failures(&self, empty: &BTreeSet<(&str, &str)>) -> Vec<String> {
+    /// is in `empty_queues` and never had messages to move.
+    fn failures(&self, empty_queues: &BTreeSet<(&str, &str)>) -> Vec<String> {
         let mut lines = Vec::new();
         for ((vhost, queue), attempt) in &self.0 {
             // Counts cannot rule this out, because new messages and duplicates hide missing ones.
@@ -204,12 +208,15 @@ impl Attempts {
             if attempt.may_have_lost_transient {
                 lines.push(format!("{}: {TARGET_RESTARTED}", describe(vhost, queue)));
             }
-            // Without an expected count, no shovel was started. That is harmless only if the target
-            // lacks the queue; otherwise the shovel of an earlier invocation is still unchecked.
-            let is_absent = attempt.outcome == Outcome::NotImported;
-            let had_nothing = attempt.expected.map_or(is_absent, |count| count == 0)
+            let expected_nothing = match attempt.expected {
+                Some(count) => count == 0,
+                // No shovel was started. If the target has the queue, an earlier invocation may
+                // have left a shovel that was never checked, so the failure must be reported.
+                None => attempt.outcome == Outcome::NotImported,
+            };
+            let had_nothing = expected_nothing
                 && attempt.moved == 0
-                && empty.contains(&(vhost.as_str(), queue.as_str()));
+                && empty_queues.contains(&(vhost.as_str(), queue.as_str()));
             if !had_nothing && let Some(reason) = attempt.outcome.failure() {
                 lines.push(format!("{}: {reason}", describe(vhost, queue)));
             }
@@ -253,11 +260,16 @@ pub(super) struct Reconciliation {
 }
 
 impl Reconciliation {
-    fn add_queue(&mut self, queue: &Value, attempt: Option<&Attempt>, obstacle: Option<&str>) {
+    fn add_queue(
+        &mut self,
+        queue: &Value,
+        attempt: Option<&Attempt>,
+        unmovable_reason: Option<&str>,
+    ) {
         let name = describe_queue(queue);
         let count = messages_in(queue);
-        if let (Some(attempt), Some(left)) = (attempt, count) {
-            self.check_total(&name, attempt, left);
+        if let (Some(attempt), Some(remaining)) = (attempt, count) {
+            self.check_total(&name, attempt, remaining);
         }
         let reason = match (attempt.map(|attempt| &attempt.outcome), count) {
             (Some(Outcome::Busy), _) => "it still receives messages; its backlog was moved",
@@ -276,7 +288,7 @@ impl Reconciliation {
             _ if number_field(queue, "messages_ready") > Some(0) => "new messages have arrived",
             _ => "its messages are unacknowledged, or wait for a retry or to be dead-lettered",
         };
-        self.add_remainder(&name, count, obstacle.unwrap_or(reason));
+        self.add_remainder(&name, count, unmovable_reason.unwrap_or(reason));
     }
 
     fn add_session(&mut self, session: &Value) {
@@ -314,8 +326,8 @@ impl Reconciliation {
     }
 
     /// Adds a failure if the moved and remaining messages add up to fewer than were expected.
-    fn check_total(&mut self, name: &str, attempt: &Attempt, left: u64) {
-        let found = attempt.moved + left;
+    fn check_total(&mut self, name: &str, attempt: &Attempt, remaining: u64) {
+        let found = attempt.moved + remaining;
         // A restart resets the count of a shovel, and is reported as a possible loss.
         if let Some(expected) = attempt.expected
             && !attempt.may_have_lost_messages
@@ -375,7 +387,9 @@ pub(super) fn movable_queues(source: &Source) -> Vec<SourceQueue<'_>> {
     source
         .queues
         .iter()
-        .filter(|listed| obstacle(listed, exported.contains_key(&object_key(listed))).is_none())
+        .filter(|listed| {
+            why_unmovable(listed, exported.contains_key(&object_key(listed))).is_none()
+        })
         .filter_map(|listed| {
             Some(SourceQueue {
                 broker: source,
@@ -398,7 +412,7 @@ fn exported_queues(source: &Source) -> BTreeMap<(&str, &str), &Value> {
 }
 
 /// Returns the reason why a shovel cannot empty the queue, or `None` if it can.
-fn obstacle(queue: &Value, is_exported: bool) -> Option<&'static str> {
+fn why_unmovable(queue: &Value, is_exported: bool) -> Option<&'static str> {
     let name = text_field(queue, "name");
     if text_field(queue, "type") == "stream" {
         Some("reading does not empty a stream")

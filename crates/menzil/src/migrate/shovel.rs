@@ -1,8 +1,9 @@
 //! The shovel that moves one queue from the migrated broker (the source) to Menzil (the target).
 //!
 //! The shovel runs on the target, so it can outlast one invocation of the command (a *run*), and a
-//! later run takes it over. When a shovel stops, it *returns* its unacknowledged messages to the
-//! source queue. A quorum queue counts that towards its delivery limit, and may discard them.
+//! later run takes it over. When a shovel stops, it *returns* (requeues) its unacknowledged
+//! messages to the source queue. A quorum queue counts each return towards its delivery limit, and
+//! discards the messages that exceed the limit.
 
 mod checks;
 mod progress;
@@ -22,14 +23,16 @@ use crate::print;
 
 const NOT_IMPORTED: &str =
     "the target does not have it: import the definitions first, with --apply";
-/// The key that makes a shovel wait for other consumers. During the wait, the `reason` in the
-/// shovel's status starts with this key.
+/// The key of a shovel's definition that makes it wait until other consumers have left the source
+/// queue. During the wait, the `reason` in the shovel's status starts with this key.
 const CONSUMER_WAIT_KEY: &str = "src-consumer-wait";
 /// The key without which a shovel refuses to fill a queue that is not durable.
 const TRANSIENT_KEY: &str = "dest-allow-transient";
 const STOP_POLL: Duration = Duration::from_millis(10);
 /// A queue is given up when its shovel has moved nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How much of a queue's name is included in the name of its shovel.
+const NAME_PREFIX_CHARS: usize = 50;
 
 /// A queue of the source that is to be emptied.
 #[derive(Clone, Copy)]
@@ -78,7 +81,7 @@ enum StallCause {
 
 impl StallCause {
     /// Classifies the reason in a shovel's status, which released servers report only as text.
-    fn of_reason(reason: &str) -> Self {
+    fn from_reason(reason: &str) -> Self {
         if reason.starts_with(CONSUMER_WAIT_KEY) {
             Self::OtherConsumer
         } else if reason.starts_with("destination") && reason.contains(": 404 NOT_FOUND") {
@@ -126,17 +129,22 @@ impl QueueMove<'_> {
 
     /// Whether the shovel is known never to have been disconnected or restarted.
     ///
-    /// The leadership cannot be read if the target queue is missing. That is accepted if the shovel
-    /// is kept (`must_stay`), because a later run then checks it.
-    pub(super) fn has_stayed_connected(&self, must_stay: bool, target: &Client) -> bool {
-        // The leadership is read last, so that it also covers the time of the status.
-        target
+    /// The leadership token cannot be read if the target queue is missing. That is accepted with
+    /// `must_keep_shovel`, because a later run then checks the token.
+    pub(super) fn has_stayed_connected(&self, must_keep_shovel: bool, target: &Client) -> bool {
+        let has_no_disconnects = target
             .get(&["shovels", "vhost", self.vhost, &self.shovel])
-            .is_ok_and(|status| number_field(&status, "src_disconnects") == Some(0))
-            && match target.leadership_token(self.vhost, self.queue) {
-                Ok(current) => current == self.leadership,
-                Err(error) => must_stay && error.status == Some(404),
-            }
+            .is_ok_and(|status| number_field(&status, "src_disconnects") == Some(0));
+        if !has_no_disconnects {
+            return false;
+        }
+
+        // A restart resets the count of disconnects. Reading the token after the status detects
+        // every restart that could have affected that count.
+        match target.leadership_token(self.vhost, self.queue) {
+            Ok(current) => current == self.leadership,
+            Err(error) => must_keep_shovel && error.status == Some(404),
+        }
     }
 
     /// Whether the shovel must be kept, because deleting it would return messages that the source
@@ -152,8 +160,8 @@ impl QueueMove<'_> {
 
     /// Deletes the shovel, unless it must stay.
     /// Returns what the user must know about a shovel that remains.
-    pub(super) fn finish(&self, must_stay: bool, target: &Client) -> Option<String> {
-        if must_stay {
+    pub(super) fn finish(&self, must_keep_shovel: bool, target: &Client) -> Option<String> {
+        if must_keep_shovel {
             return Some(format!(
                 "shovel {:?} is not deleted and keeps running if it can, because a quorum queue's \
                  delivery limit could discard returned messages; do not pause or delete it, \
@@ -166,9 +174,9 @@ impl QueueMove<'_> {
         Some(format!("cannot delete shovel {:?}: {error}", self.shovel))
     }
 
-    /// Whether the shovel may have unacknowledged messages. A shovel that has returned messages
-    /// counts too, because a new one would return them again. So does one that waits for a
-    /// consumer, which may be its own previous connection.
+    /// Whether the shovel may have unacknowledged messages. This is also assumed if it has lost a
+    /// connection, because a new shovel could return the same messages again, and if it waits for
+    /// another consumer, because that consumer may be the shovel's own previous connection.
     fn may_hold_messages(&self, target: &Client) -> bool {
         let Ok(status) = target.get(&["shovels", "vhost", self.vhost, &self.shovel]) else {
             return true;
@@ -176,7 +184,7 @@ impl QueueMove<'_> {
         text_field(&status, "state") == "starting"
             || number_field(&status, "lag") > Some(0)
             || number_field(&status, "src_disconnects") > Some(0)
-            || StallCause::of_reason(text_field(&status, "reason")) == StallCause::OtherConsumer
+            || StallCause::from_reason(text_field(&status, "reason")) == StallCause::OtherConsumer
     }
 
     /// Deletes the shovel and waits until it is gone, so that the next pass does not read its
@@ -192,8 +200,8 @@ impl QueueMove<'_> {
     }
 }
 
-/// Names the shovels of earlier runs whose queues are gone or cannot be moved. They stay,
-/// because they may belong to the migration of another broker.
+/// Prints the shovels of earlier runs whose queues are gone or cannot be moved. The shovels are not
+/// deleted, because they may belong to the migration of another broker.
 pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
     let parameters = target.get(&["parameters", "shovel"]).unwrap_or_default();
     let movable = movable_queues(source);
@@ -221,8 +229,8 @@ pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
 /// Returns the name of a queue's shovel. Short queue names use the hash of earlier releases, so
 /// that their shovels are found and taken over. Truncated names use SHA-256 to avoid collisions.
 fn shovel_name(queue: &str) -> String {
-    let start: String = queue.chars().take(50).collect();
-    let hash = if start == queue {
+    let prefix: String = queue.chars().take(NAME_PREFIX_CHARS).collect();
+    let hash = if prefix == queue {
         let add = |hash: u32, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
         u64::from(queue.bytes().fold(0, add))
     } else {
@@ -231,7 +239,7 @@ fn shovel_name(queue: &str) -> String {
             .copied()
             .map_or(0, u64::from_be_bytes)
     };
-    format!("migrate-{hash:08x}: {start}")
+    format!("migrate-{hash:08x}: {prefix}")
 }
 
 fn is_connected(status: &Value) -> bool {
@@ -240,15 +248,21 @@ fn is_connected(status: &Value) -> bool {
 
 /// Whether a queue of the source has a consumer other than the shovel of an earlier run or pass.
 /// The listed count decides if the consumers cannot be read.
-pub(super) fn has_other_consumers(listed: &Value, from: &Client, target: &Client) -> bool {
-    let (vhost, queue) = object_key(listed);
-    let details = from.get(&["queues", vhost, queue]).unwrap_or_default();
+pub(super) fn has_other_consumers(
+    list_entry: &Value,
+    source_api: &Client,
+    target: &Client,
+) -> bool {
+    let (vhost, queue) = object_key(list_entry);
+    let details = source_api
+        .get(&["queues", vhost, queue])
+        .unwrap_or_default();
     if let Some(Value::Array(consumers)) = details.get("consumer_details") {
         return consumers
             .iter()
             .any(|consumer| !text_field(consumer, "consumer_tag").starts_with("shovel-migrate-"));
     }
-    match number_field(listed, "consumers") {
+    match number_field(list_entry, "consumers") {
         None | Some(0) => false,
         Some(1) => !target
             .get(&["shovels", "vhost", vhost, &shovel_name(queue)])

@@ -47,7 +47,7 @@ impl Source {
         let is_menzil = definitions.get("product_name").and_then(Value::as_str) == Some("Menzil");
         // Read exchanges before queues, so that a delayed message that moves to a queue between the
         // two requests is still counted.
-        let mut exchanges = list(client, EXCHANGES)?;
+        let mut exchanges = get_all_pages(client, EXCHANGES)?;
         if is_menzil {
             add_delayed_counts(client, &mut exchanges)?;
         }
@@ -56,11 +56,11 @@ impl Source {
             is_menzil,
             definitions,
             nodes: get(client, "nodes")?,
-            queues: list(client, QUEUES)?,
+            queues: get_all_pages(client, QUEUES)?,
             exchanges,
-            connections: list(client, CONNECTIONS)?,
+            connections: get_all_pages(client, CONNECTIONS)?,
             sessions: if is_menzil {
-                list(client, SESSIONS)?
+                get_all_pages(client, SESSIONS)?
             } else {
                 Vec::new()
             },
@@ -130,7 +130,7 @@ fn add_delayed_counts(client: &Client, exchanges: &mut [Value]) -> Result<(), St
     let delayed: Vec<Value> = match client.stream(PATH) {
         // Menzil 0.1.0 does not have this route.
         Err(error) if error.status == Some(404) => return Ok(()),
-        other => parse(other.map_err(|error| explained(&error))?, PATH)?,
+        other => parse(other.map_err(|error| describe_api_error(&error))?, PATH)?,
     };
     for entry in &delayed {
         if let Some(Value::Object(exchange)) = exchanges
@@ -194,14 +194,14 @@ enum Page {
     },
 }
 
-fn list(client: &Client, path: &str) -> Result<Vec<Value>, String> {
+fn get_all_pages(client: &Client, path: &str) -> Result<Vec<Value>, String> {
     let mut entries = Vec::new();
     for page in 1..=PAGES_MAX {
         let path = format!("{path}&page={page}&page_size={PAGE_SIZE}");
         let response = match client.stream(&path) {
             // The list has become shorter since the previous page.
             Err(error) if page > 1 && error.status == Some(400) => return Ok(entries),
-            other => other.map_err(|error| explained(&error))?,
+            other => other.map_err(|error| describe_api_error(&error))?,
         };
         match parse(response, &path)? {
             Page::Whole(items) => return Ok(items),
@@ -216,20 +216,22 @@ fn list(client: &Client, path: &str) -> Result<Vec<Value>, String> {
     let limit = PAGES_MAX * PAGE_SIZE;
     Err(format!(
         "--from: the source has more than {limit} {}",
-        route(path)
+        without_query(path)
     ))
 }
 
 fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
     parse(
-        client.stream(path).map_err(|error| explained(&error))?,
+        client
+            .stream(path)
+            .map_err(|error| describe_api_error(&error))?,
         path,
     )
 }
 
 fn parse<T: DeserializeOwned>(response: impl std::io::Read, path: &str) -> Result<T, String> {
     let failure =
-        |reason: &dyn std::fmt::Display| format!("--from: /api/{}: {reason}", route(path));
+        |reason: &dyn std::fmt::Display| format!("--from: /api/{}: {reason}", without_query(path));
     let mut response = response.take(RESPONSE_BYTES_MAX + 1);
     let mut bytes = Vec::new();
     response
@@ -242,7 +244,7 @@ fn parse<T: DeserializeOwned>(response: impl std::io::Read, path: &str) -> Resul
     serde_json::from_slice(&bytes).map_err(|_| NOT_AN_API.to_owned())
 }
 
-fn route(path: &str) -> &str {
+fn without_query(path: &str) -> &str {
     path.split('?').next().unwrap_or_default()
 }
 
@@ -250,7 +252,7 @@ const NOT_AN_API: &str = "--from: the response is not from RabbitMQ's management
                           port (usually 15672) and the path prefix";
 
 /// Rewrites an error of the API client so that its advice refers to the `--from` flags.
-fn explained(error: &menzil_ctl::Error) -> String {
+fn describe_api_error(error: &menzil_ctl::Error) -> String {
     let message = error.to_string().replace("--ca-file", "--from-ca-file");
     let (reason, fix) = match error.status {
         Some(401 | 403) => (

@@ -12,6 +12,9 @@ use serde::Serialize;
 
 use super::Arguments;
 
+/// The first version of the file format that stores the users of sessions.
+const FORMAT_WITH_USERS: u32 = 6;
+
 /// A client, in the form that the server's import route expects.
 #[derive(Serialize)]
 pub(super) struct Owner {
@@ -45,7 +48,7 @@ impl<'a> Owners<'a> {
             .messages
             .iter()
             .map(|message| message.publisher)
-            .filter(|client| database.format < 6 && !client.user.is_empty());
+            .filter(|client| database.format < FORMAT_WITH_USERS && !client.user.is_empty());
         let sessions = database.sessions.values();
         Self {
             database,
@@ -58,43 +61,48 @@ impl<'a> Owners<'a> {
         }
     }
 
-    /// Returns the owner of a session, or the ID of the reason to leave the session out.
+    /// Returns the owner of a session. An error is the ID of an entry in `findings::REASONS`, which
+    /// says why the session is left out.
     pub(super) fn session_owner(&self, session: &Session<'_>) -> Result<Owner, &'static str> {
         let client = session.client;
         let id = str::from_utf8(client.id).map_err(|_| "invalid")?;
-        let given = || self.arguments.session_user.iter();
-        let mut named = given().filter_map(|argument| argument.rsplit_once('='));
-        let named = named.find_map(|(client_id, user)| (client_id == id).then_some(user));
-        let general = given()
+        let user_flags = &self.arguments.session_user;
+        let user_for_id = user_flags
+            .iter()
+            .filter_map(|argument| argument.rsplit_once('='))
+            .find_map(|(client_id, user)| (client_id == id).then_some(user));
+        let default_user = user_flags
+            .iter()
             .find(|argument| !argument.contains('='))
             .map(String::as_str);
         // The user comes from the first of: the session itself, `--session-user ID=USER`, the
         // client's stored messages, and `--session-user USER`.
-        let owner = match (named, self.publishers.get(client.id), general) {
-            _ if !client.user.is_empty() => self.publisher_owner(&client),
-            (None, Some(publisher), _) => self.publisher_owner(publisher),
-            (Some(user), ..) | (None, None, Some(user)) => self.publisher_owner(&Client {
+        let owner = match (user_for_id, self.publishers.get(client.id), default_user) {
+            _ if !client.user.is_empty() => self.client_owner(&client),
+            (None, Some(publisher), _) => self.client_owner(publisher),
+            (Some(user), ..) | (None, None, Some(user)) => self.client_owner(&Client {
                 user: user.replace("%c", id).as_bytes(),
                 ..client
             }),
-            (None, None, None) => self.publisher_owner(&client),
+            (None, None, None) => self.client_owner(&client),
         };
         let owner = owner.ok_or("invalid")?;
-        let is_named = self.is_named_bridge(id);
-        let is_found = is_bridge(self.database, session);
-        if is_found && !is_named && self.has_other_hosts(session) {
+
+        let is_named_bridge = self.is_named_bridge(id);
+        let looks_like_bridge = is_bridge(self.database, session);
+        if looks_like_bridge && !is_named_bridge && self.has_ambiguous_host_name(session) {
             return Err("hosts");
         }
         Ok(Owner {
-            port: self.given_port(Some(id)).unwrap_or(owner.port),
-            default_port: self.given_port(None).unwrap_or(0),
-            bridge: is_named || is_found,
+            port: self.port_from_flags(Some(id)).unwrap_or(owner.port),
+            default_port: self.port_from_flags(None).unwrap_or(0),
+            bridge: is_named_bridge || looks_like_bridge,
             ..owner
         })
     }
 
     /// Describes a client. Returns `None` unless its identifier and user are UTF-8.
-    pub(super) fn publisher_owner(&self, client: &Client<'_>) -> Option<Owner> {
+    pub(super) fn client_owner(&self, client: &Client<'_>) -> Option<Owner> {
         let id = str::from_utf8(client.id).ok()?;
         Some(Owner {
             client_id: id.to_owned(),
@@ -110,43 +118,53 @@ impl<'a> Owners<'a> {
     }
 
     /// Returns the `--session-port` for a client ID or, if `id` is `None`, the one for all clients.
-    fn given_port(&self, id: Option<&str>) -> Option<u16> {
+    fn port_from_flags(&self, id: Option<&str>) -> Option<u16> {
         let mut given = self.arguments.session_port.iter();
         let found = given.find(|argument| argument.client_id.as_deref() == id)?;
         Some(found.port)
     }
 
-    /// Whether the bridge has a backlog, and seems to have sessions from several host names. The
-    /// file does not tell which is current, and the others have copies of forwarded messages.
-    fn has_other_hosts(&self, session: &Session<'_>) -> bool {
-        // A bridge's default client ID is `local.HOST.NAME`, so compare the last part.
-        let name = session.client.id.rsplit(|byte| *byte == b'.').next();
-        let backlogs: Vec<_> = self
+    /// Whether the bridge seems to have sessions from several host names, of which at least one has
+    /// queued messages. The file does not tell which session is current, and an outdated session
+    /// holds messages that were already forwarded.
+    fn has_ambiguous_host_name(&self, session: &Session<'_>) -> bool {
+        let queue_lengths: Vec<_> = self
             .bridges
             .iter()
-            .filter(|other| {
-                other.client.id.rsplit(|byte| *byte == b'.').next() == name
-                    && other
-                        .subscriptions
-                        .iter()
-                        .any(|subscription| session.subscriptions.contains(subscription))
-            })
+            .filter(|other| is_same_bridge(session, other))
             .map(|bridge| bridge.queue.len())
             .collect();
-        backlogs.len() > 1 && backlogs.iter().any(|count| *count > 0)
+        queue_lengths.len() > 1 && queue_lengths.iter().any(|count| *count > 0)
     }
+}
+
+/// Whether two sessions have the same bridge name and a subscription in common.
+fn is_same_bridge(session: &Session<'_>, other: &Session<'_>) -> bool {
+    bridge_name(session.client.id) == bridge_name(other.client.id)
+        && other
+            .subscriptions
+            .iter()
+            .any(|subscription| session.subscriptions.contains(subscription))
+}
+
+/// Returns the last part of a bridge's default client ID, which is `local.HOST.NAME`.
+fn bridge_name(client_id: &[u8]) -> Option<&[u8]> {
+    client_id.rsplit(|byte| *byte == b'.').next()
 }
 
 /// Whether a session is the local session of a bridge. Mosquitto 2.0.11 stores such sessions with
 /// an expiry interval of 0, which no offline client can have.
 fn is_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
-    let is_kept = session.expiry == 0 && session.client.port == 0 && !session.queue.is_empty();
-    is_default_bridge(database, session) || is_kept && has_bridge_options(session)
+    let is_stored_despite_zero_expiry =
+        session.expiry == 0 && session.client.port == 0 && !session.queue.is_empty();
+    is_default_bridge(database, session)
+        || is_stored_despite_zero_expiry && has_bridge_options(session)
 }
 
 /// Whether a session belongs to a bridge that uses the default `local_clientid`.
 pub(super) fn is_default_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
-    has_bridge_id(&session.client) && (has_bridge_options(session) || database.format < 6)
+    has_bridge_id(&session.client)
+        && (has_bridge_options(session) || database.format < FORMAT_WITH_USERS)
 }
 
 fn has_bridge_options(session: &Session<'_>) -> bool {

@@ -6,6 +6,9 @@
 //!
 //! Items are identified by their position in the file: first the sessions, then the retained
 //! messages.
+//!
+//! The reasons for leaving an item out, such as `exists` and `occupied`, are the IDs of the entries
+//! in `findings::REASONS`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::super::source::{number_field, text_field};
-use super::findings::{SkippedItems, is_blocker};
+use super::findings::{SkippedItem, SkippedItems, is_blocker};
 
 /// The maximum size of `Record::partial`, which keeps the record within the size limit of a
 /// request. Further sessions count as wholly missing.
@@ -27,14 +30,15 @@ pub(super) struct Progress<'a> {
     target: &'a Api,
     vhost: &'a str,
     database: &'a Database<'a>,
+    /// The name of the global parameter, which includes the file's digest.
     parameter: String,
     /// The records of the other virtual hosts.
-    others: BTreeMap<String, Record>,
+    other_vhost_records: BTreeMap<String, Record>,
     record: Record,
     /// Whether the previous run began but did not finish.
     was_interrupted: bool,
     /// The number of messages in each session that Menzil had before this run.
-    held: BTreeMap<String, u64>,
+    server_message_counts: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -66,19 +70,19 @@ impl<'a> Progress<'a> {
             Err(error) if error.status == Some(404) => None,
             Err(error) => return Err(error),
         };
-        let mut others: BTreeMap<String, Record> = stored
+        let mut other_vhost_records: BTreeMap<String, Record> = stored
             .and_then(|value| serde_json::from_value(value).ok())
             .unwrap_or_default();
-        let record = others.remove(vhost).unwrap_or_default();
+        let record = other_vhost_records.remove(vhost).unwrap_or_default();
         Ok(Self {
             target,
             vhost,
             database,
             parameter,
-            others,
+            other_vhost_records,
             was_interrupted: record.existing.is_some(),
             record,
-            held: BTreeMap::new(),
+            server_message_counts: BTreeMap::new(),
         })
     }
 
@@ -107,7 +111,8 @@ impl<'a> Progress<'a> {
             let counts =
                 ["queued", "in_flight"].map(|field| number_field(session, field).unwrap_or(0));
             let client_id = text_field(session, "client_id").to_owned();
-            self.held.insert(client_id, counts.iter().sum());
+            self.server_message_counts
+                .insert(client_id, counts.iter().sum());
         }
         if self.was_interrupted {
             // Keep the interrupted run's list, which excludes the sessions that it imported.
@@ -115,7 +120,10 @@ impl<'a> Progress<'a> {
         }
         let mut existing = Positions::default();
         for (position, id) in self.database.sessions.keys().enumerate() {
-            if self.held.contains_key(&*String::from_utf8_lossy(id)) {
+            if self
+                .server_message_counts
+                .contains_key(&*String::from_utf8_lossy(id))
+            {
                 existing.insert(position);
             }
         }
@@ -127,35 +135,24 @@ impl<'a> Progress<'a> {
     /// Returns those items with the number of messages that each lacks. Messages that an earlier
     /// run imported are not counted.
     pub(super) fn finish(&mut self, reported: &SkippedItems) -> Result<SkippedItems, Error> {
-        let sessions: BTreeMap<Cow<'_, str>, (usize, u64)> = self
-            .database
-            .sessions
-            .iter()
-            .enumerate()
-            .map(|(position, (id, session))| {
-                (
-                    String::from_utf8_lossy(id),
-                    (position, session.queue.len() as u64),
-                )
-            })
-            .collect();
-        let topics: BTreeMap<_, _> = self
-            .database
-            .retained
-            .keys()
-            .map(|topic| String::from_utf8_lossy(topic))
-            .zip(self.database.sessions.len()..)
-            .collect();
+        let sessions = self.index_sessions();
+        let topics = self.index_retained_topics();
         let omitted_sessions: BTreeSet<_> = reported
             .keys()
-            .filter(|[_, kind, ..]| kind == "session")
-            .map(|[_, _, name, _]| name)
+            .filter(|item| item.kind == "session")
+            .map(|item| &item.name)
             .collect();
 
         let mut left_out = SkippedItems::new();
         let mut missing = Positions::default();
         let mut partial = BTreeMap::new();
-        for ([reason, kind, name, filter], count) in reported {
+        for (item, count) in reported {
+            let SkippedItem {
+                reason,
+                kind,
+                name,
+                filter,
+            } = item;
             let session = sessions.get(name.as_str());
             let topic = topics.get(name.as_str());
             let (position, (reason, messages)) = match (kind.as_str(), session, topic) {
@@ -166,6 +163,7 @@ impl<'a> Progress<'a> {
                     position,
                     self.explain_session(reason, name, position, queued),
                 ),
+                // The content of an omitted session is already counted with that session.
                 _ if omitted_sessions.contains(name) => continue,
                 ("message", Some((position, _)), _) => (*position, (reason.as_str(), *count)),
                 ("subscription", Some((position, _)), _) => (*position, (reason.as_str(), 0)),
@@ -179,8 +177,13 @@ impl<'a> Progress<'a> {
                     *partial.entry(position).or_default() += messages;
                 }
             }
-            let key = [reason, kind.as_str(), name.as_str(), filter.as_str()];
-            left_out.insert(key.map(str::to_owned), messages);
+            let key = SkippedItem {
+                reason: reason.to_owned(),
+                kind: kind.clone(),
+                name: name.clone(),
+                filter: filter.clone(),
+            };
+            left_out.insert(key, messages);
         }
         self.record = Record {
             missing: Some(missing),
@@ -188,6 +191,27 @@ impl<'a> Progress<'a> {
             existing: None,
         };
         self.save().map(|()| left_out)
+    }
+
+    /// Maps the client ID of each session to its position and its number of queued messages.
+    fn index_sessions(&self) -> BTreeMap<Cow<'a, str>, (usize, u64)> {
+        let mut sessions = BTreeMap::new();
+        for (position, (id, session)) in self.database.sessions.iter().enumerate() {
+            let queued = session.queue.len() as u64;
+            sessions.insert(String::from_utf8_lossy(id), (position, queued));
+        }
+        sessions
+    }
+
+    /// Maps the topic of each retained message to its position.
+    fn index_retained_topics(&self) -> BTreeMap<Cow<'a, str>, usize> {
+        let first_position = self.database.sessions.len();
+        self.database
+            .retained
+            .keys()
+            .map(|topic| String::from_utf8_lossy(topic))
+            .zip(first_position..)
+            .collect()
     }
 
     /// Returns the reason to report for a retained message, and the number of messages left out.
@@ -211,15 +235,17 @@ impl<'a> Progress<'a> {
         position: usize,
         queued: u64,
     ) -> (&'r str, u64) {
-        let is_new = self
+        let appeared_during_run = self
             .record
             .existing
             .as_ref()
             .is_some_and(|existing| !existing.contains(position));
-        let is_imported = self
-            .held
-            .get(name)
-            .is_some_and(|held| !self.is_missing(position) || is_new && *held >= queued);
+        let is_imported = match self.server_message_counts.get(name) {
+            Some(&on_server) => {
+                !self.is_missing(position) || (appeared_during_run && on_server >= queued)
+            }
+            None => false,
+        };
         match (reason, self.record.partial.get(&position)) {
             _ if is_imported => ("exists", 0),
             ("exists", Some(messages)) => ("partial", *messages),
@@ -229,7 +255,7 @@ impl<'a> Progress<'a> {
     }
 
     fn save(&self) -> Result<(), Error> {
-        let mut records = self.others.clone();
+        let mut records = self.other_vhost_records.clone();
         records.insert(self.vhost.to_owned(), self.record.clone());
         let path = ["global-parameters", self.parameter.as_str()];
         self.target.put(&path, &json!({ "value": records }))

@@ -7,7 +7,7 @@ use menzil_mqtt::mosquitto_db::{Database, Entry, Message, Session};
 use serde_json::{Value, json};
 
 use super::super::source::{items, number_field, text_field};
-use super::findings::SkippedItems;
+use super::findings::{SkippedItem, SkippedItems};
 use super::owners::Owners;
 use super::{Arguments, Counts};
 
@@ -81,14 +81,14 @@ impl<'a> Upload<'a> {
 
     fn add_retained(&mut self, message: &Message<'_>) {
         // Format 3 does not have the publisher's user.
-        let is_known = self.database.format > 3 && !message.publisher.id.is_empty();
-        let publisher = if is_known {
-            self.owners.publisher_owner(&message.publisher)
+        let has_publisher = self.database.format > 3 && !message.publisher.id.is_empty();
+        let publisher = if has_publisher {
+            self.owners.client_owner(&message.publisher)
         } else {
             None
         };
-        let rest = json!({ "qos": message.qos, "publisher": publisher });
-        match self.message(message, rest) {
+        let extra_fields = json!({ "qos": message.qos, "publisher": publisher });
+        match self.encode_message(message, extra_fields) {
             Ok(item) => self.retained.push(item),
             Err(reason) => self.leave_out(reason, "retained", message.topic, b""),
         }
@@ -106,6 +106,7 @@ impl<'a> Upload<'a> {
                 return Ok(());
             }
         };
+
         let mut subscriptions = Vec::new();
         for subscription in &session.subscriptions {
             self.bytes += ITEM_BYTES + subscription.filter.len();
@@ -118,6 +119,7 @@ impl<'a> Upload<'a> {
                 Err(_) => self.leave_out("invalid", "subscription", id, subscription.filter),
             }
         }
+
         let mut queue = session.queue.iter();
         let mut continues = None;
         loop {
@@ -127,7 +129,7 @@ impl<'a> Upload<'a> {
             self.sessions.push(json!({
                 "client": client,
                 "expiry_seconds": session.expiry,
-                "expires_at": session.expires_at.map(milliseconds),
+                "expires_at": session.expires_at.map(seconds_to_ms),
                 "subscriptions": subscriptions,
                 "received": session.awaiting_pubrel,
                 "messages": messages,
@@ -153,13 +155,13 @@ impl<'a> Upload<'a> {
             && let Some(entry) = queue.next()
             && let Some(message) = database.messages.get(entry.message)
         {
-            let rest = json!({
+            let extra_fields = json!({
                 "qos": entry.qos,
                 "retain": entry.retain,
                 "packet_id": if entry.stage == DeliveryStage::Queued { 0 } else { entry.packet_id },
                 "released": entry.stage == DeliveryStage::Released,
             });
-            match self.message(message, rest) {
+            match self.encode_message(message, extra_fields) {
                 Ok(item) => messages.push(item),
                 Err(reason) => self.leave_out(reason, "message", id, b""),
             }
@@ -169,7 +171,11 @@ impl<'a> Upload<'a> {
 
     /// Adds the content of a message to the object `item`. An error is the ID of the reason to
     /// leave the message out.
-    fn message(&mut self, message: &Message<'_>, mut item: Value) -> Result<Value, &'static str> {
+    fn encode_message(
+        &mut self,
+        message: &Message<'_>,
+        mut item: Value,
+    ) -> Result<Value, &'static str> {
         let topic = str::from_utf8(message.topic).map_err(|_| "invalid")?;
         let bytes = topic.len() + message.payload.len() + message.properties.len();
         if bytes > MESSAGE_BYTES_MAX {
@@ -183,7 +189,7 @@ impl<'a> Upload<'a> {
                 "properties",
                 Base64::encode_string(message.properties).into(),
             ),
-            ("expires_at", message.expires_at.map(milliseconds).into()),
+            ("expires_at", message.expires_at.map(seconds_to_ms).into()),
         ];
         if let Some(fields) = item.as_object_mut() {
             fields.extend(content.map(|(key, value)| (key.to_owned(), value)));
@@ -193,8 +199,12 @@ impl<'a> Upload<'a> {
 
     /// Counts an item that is not imported. `filter` is empty unless the item is a subscription.
     fn leave_out(&mut self, reason: &str, kind: &str, name: &[u8], filter: &[u8]) {
-        let key = [reason.as_bytes(), kind.as_bytes(), name, filter];
-        let key = key.map(|part| String::from_utf8_lossy(part).into_owned());
+        let key = SkippedItem {
+            reason: reason.to_owned(),
+            kind: kind.to_owned(),
+            name: String::from_utf8_lossy(name).into_owned(),
+            filter: String::from_utf8_lossy(filter).into_owned(),
+        };
         *self.left_out.entry(key).or_default() += 1;
     }
 
@@ -220,14 +230,18 @@ impl<'a> Upload<'a> {
         self.counts.subscriptions += count("subscriptions");
         self.counts.messages += count("messages");
         for item in items(&outcome, "left_out") {
-            let key = ["reason", "kind", "name", "filter"]
-                .map(|field| text_field(item, field).to_owned());
+            let key = SkippedItem {
+                reason: text_field(item, "reason").to_owned(),
+                kind: text_field(item, "kind").to_owned(),
+                name: text_field(item, "name").to_owned(),
+                filter: text_field(item, "filter").to_owned(),
+            };
             *self.left_out.entry(key).or_default() += number_field(item, "count").unwrap_or(1);
         }
         Ok(number_field(&outcome, "unfinished"))
     }
 }
 
-fn milliseconds(seconds: u64) -> u64 {
+fn seconds_to_ms(seconds: u64) -> u64 {
     seconds.saturating_mul(1000)
 }

@@ -36,29 +36,29 @@ pub(super) fn check_not_legacy_shovel(stored: &Value, shovel: &str) -> Result<()
     )))
 }
 
-/// Refuses to start a shovel for a quorum queue if the target queue (`imported`) is too small, or
-/// the source's delivery limit is too low. An existing shovel is never refused. Returns the
-/// delivery limit, if there is one.
+/// Refuses to start a shovel for a quorum queue if the target queue is too small, or the source's
+/// delivery limit is too low. An existing shovel is never refused. Returns the delivery limit, if
+/// there is one.
 pub(super) fn check_quorum_queue(
     source: SourceQueue<'_>,
     has_shovel: bool,
-    imported: &Value,
+    target_queue: &Value,
     allows_discard: bool,
 ) -> Result<Option<DeliveryLimit>, Outcome> {
     let limit = DeliveryLimit::from_queue(
         source.broker,
         source.definition,
         source.list_entry,
-        imported,
+        target_queue,
     );
     if has_shovel {
         return Ok(limit);
     }
-    if let Some(room) = free_capacity(imported)
-        && number_field(source.list_entry, "messages") > Some(room)
+    if let Some(capacity) = free_capacity(target_queue)
+        && number_field(source.list_entry, "messages") > Some(capacity)
     {
         return Err(Outcome::NotStarted(format!(
-            "the target has room for only {room} of its messages; start its consumers on the \
+            "the target has room for only {capacity} of its messages; start its consumers on the \
              target, or raise its length limit"
         )));
     }
@@ -77,11 +77,11 @@ pub(super) fn check_quorum_queue(
 /// definition of an earlier run counts, because its queues may have been declared again since.
 pub(super) fn allows_transient(
     source: SourceQueue<'_>,
-    target: &Value,
+    target_queue: &Value,
     stored: Option<&Value>,
 ) -> Result<bool, Outcome> {
     let is_source_durable = bool_field(source.definition, "durable");
-    let is_target_durable = bool_field(target, "durable");
+    let is_target_durable = bool_field(target_queue, "durable");
     match stored {
         Some(stored) if bool_field(stored, TRANSIENT_KEY) => {
             if is_source_durable && !is_target_durable {

@@ -34,15 +34,14 @@ pub(crate) struct Progress {
     moved_at: Instant,
     /// When the shovel was last idle in a way that may mean a dead connection. The stall timeout
     /// starts only after this time, so that the shovel can reconnect.
-    silent_at: Instant,
+    possibly_disconnected_at: Instant,
     /// The longest time that the shovel waits for other consumers.
     consumer_wait: Duration,
     /// When the shovel began to wait for other consumers, unless it has moved messages since.
     waiting_since: Option<Instant>,
     /// The last poll found nothing left.
     was_empty: bool,
-    /// The reason for a wait has been printed.
-    is_explained: bool,
+    has_printed_wait_reason: bool,
 }
 
 impl Progress {
@@ -54,21 +53,24 @@ impl Progress {
             forwarded,
             has_restarted: false,
             moved_at: Instant::now(),
-            silent_at: Instant::now(),
+            possibly_disconnected_at: Instant::now(),
             consumer_wait,
             waiting_since: None,
             was_empty: false,
-            is_explained: false,
+            has_printed_wait_reason: false,
         }
     }
 
     /// Counts the messages that were moved since the last status. Returns an outcome if the queue
     /// is drained or busy.
     pub(super) fn count_moved(&mut self, status: &Value, bar: &ProgressBar) -> Option<Outcome> {
-        let moved = number_field(status, "forwarded").unwrap_or(self.forwarded);
-        let before = std::mem::replace(&mut self.forwarded, moved);
-        let increase = moved.checked_sub(before).unwrap_or(moved);
-        self.has_restarted |= moved < before;
+        let forwarded = number_field(status, "forwarded").unwrap_or(self.forwarded);
+        let previously_forwarded = std::mem::replace(&mut self.forwarded, forwarded);
+        // A lower count means that the shovel has restarted and counts from zero again.
+        let increase = forwarded
+            .checked_sub(previously_forwarded)
+            .unwrap_or(forwarded);
+        self.has_restarted |= forwarded < previously_forwarded;
         self.moved += increase;
         bar.inc(increase);
         bar.set_length(bar.position().max(bar.length().unwrap_or(0)));
@@ -78,17 +80,17 @@ impl Progress {
         let was_empty = self.was_empty;
         self.was_empty = is_empty;
         // The lag is sampled, so require two consecutive polls that find the queue empty.
-        if was_empty && is_empty && moved == before {
+        if was_empty && is_empty && forwarded == previously_forwarded {
             return Some(Outcome::Drained);
         }
 
         if let Some(lag) = number_field(status, "lag") {
-            self.backlog = self.backlog.min(moved + lag);
+            self.backlog = self.backlog.min(forwarded + lag);
         }
-        if moved != before {
+        if forwarded != previously_forwarded {
             self.moved_at = Instant::now();
             self.waiting_since = None;
-            if moved > self.backlog
+            if forwarded > self.backlog
                 && self.backlog_moved_at.get_or_insert(self.moved_at).elapsed() > BUSY_DELAY
             {
                 return Some(Outcome::Busy);
@@ -109,7 +111,7 @@ impl Progress {
         let reason = ["blocked", "reason"]
             .into_iter()
             .find_map(|key| status.get(key).and_then(Value::as_str));
-        let cause = reason.map_or(StallCause::Other, StallCause::of_reason);
+        let cause = reason.map_or(StallCause::Other, StallCause::from_reason);
         // The reason is that of the last attempt, and the queue may have been imported since.
         if cause == StallCause::MissingDestination && target.get(&["queues", vhost, queue]).is_err()
         {
@@ -118,24 +120,23 @@ impl Progress {
 
         // After a connection is lost without a TCP reset, the shovel appears to be running and idle
         // until its heartbeats time out.
-        if reason.is_none()
-            && self.moved > 0
+        let is_idle = reason.is_none()
             && text_field(status, "state") == "running"
-            && number_field(status, "pending") == Some(0)
-            && self.moved_at.elapsed() < self.consumer_wait
-        {
-            self.silent_at = Instant::now();
+            && number_field(status, "pending") == Some(0);
+        let has_moved_recently = self.moved > 0 && self.moved_at.elapsed() < self.consumer_wait;
+        if is_idle && has_moved_recently {
+            self.possibly_disconnected_at = Instant::now();
         }
         if self.waiting_since.is_none() && cause == StallCause::OtherConsumer {
             self.waiting_since = Some(Instant::now());
-            self.is_explained = false;
+            self.has_printed_wait_reason = false;
         }
 
         if let Some(reason) = reason
             && self.moved_at.elapsed() > NOTICE_DELAY
-            && !self.is_explained
+            && !self.has_printed_wait_reason
         {
-            self.is_explained = true;
+            self.has_printed_wait_reason = true;
             let queue = describe(vhost, queue);
             bar.suspend(|| print(&format!("Waiting for {queue}: {reason}.\n")));
         }
@@ -157,7 +158,7 @@ impl Progress {
     fn is_stalled(&self) -> bool {
         match self.waiting_since {
             Some(since) => since.elapsed() > self.consumer_wait + STALL_TIMEOUT,
-            None => self.moved_at.max(self.silent_at).elapsed() > STALL_TIMEOUT,
+            None => self.moved_at.max(self.possibly_disconnected_at).elapsed() > STALL_TIMEOUT,
         }
     }
 }
