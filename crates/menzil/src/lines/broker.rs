@@ -8,6 +8,9 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::Failure;
 
+/// The limit on received message bodies, for channels that receive no messages.
+const BODY_BYTES_MAX: usize = 0;
+
 /// A temporary connection that verifies an AMQP address. If the management API lists the
 /// connection, the address belongs to the same broker as the API.
 pub(crate) struct Probe {
@@ -58,7 +61,7 @@ pub(super) async fn require_queue(urls: &[String], queue: &str) -> Result<(), St
         arguments: &[],
     });
     for options in urls.iter().filter_map(|url| ConnectOptions::new(url).ok()) {
-        let Ok(mut channel) = Channel::open(&options, 0).await else {
+        let Ok(mut channel) = Channel::open(&options, BODY_BYTES_MAX).await else {
             continue;
         };
         let error = channel.call(&declare).await.err();
@@ -77,7 +80,7 @@ impl Probe {
             .enable_all()
             .build()
             .map_err(|error| error.to_string())?;
-        let channel = runtime.block_on(Channel::open(&options, 0));
+        let channel = runtime.block_on(Channel::open(&options, BODY_BYTES_MAX));
         let channel = Some(channel.map_err(|error| error.text)?);
         Ok(Self { channel, runtime })
     }

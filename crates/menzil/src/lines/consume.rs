@@ -23,7 +23,7 @@ use crate::Failure;
 /// The prefetch count. It also limits how many messages are written and synced in one batch.
 const PREFETCH: u16 = 1024;
 /// How long the command waits after a signal for a write that has already begun.
-const GRACE: Duration = Duration::from_secs(2);
+const WRITE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -37,7 +37,7 @@ pub(crate) struct Arguments {
     /// Where to start in a stream: first, last, next, an
     /// offset, an age such as 90s, 12h or 7D, or a time
     /// such as 2026-12-31T09:59:00Z [default: next]
-    #[arg(long, value_name = "START", value_parser = start_offset, verbatim_doc_comment)]
+    #[arg(long, value_name = "START", value_parser = parse_start_offset, verbatim_doc_comment)]
     offset: Option<FieldValue>,
     #[arg(long, default_value = "text")]
     #[arg(help = "text (default): a line is a body. json: a line is\n\
@@ -134,14 +134,15 @@ impl Printer {
                 next = self.subscription.try_recv();
             }
         }
-        let give_up = async {
+
+        let grace_period_after_signal = async {
             self.signals.next().await;
             self.is_interrupted = true;
-            tokio::time::sleep(GRACE).await;
+            tokio::time::sleep(WRITE_GRACE_PERIOD).await;
         };
         let result = tokio::select! {
             result = self.output.write() => result,
-            () = give_up => Ok(()),
+            () = grace_period_after_signal => Ok(()),
         };
         // Acknowledge only the written messages. The rest are requeued when the subscription
         // closes.
@@ -156,7 +157,7 @@ impl Printer {
     fn has_lost_channel(&mut self) -> bool {
         // `unconstrained` keeps Tokio's cooperative scheduling from hiding an event that is ready.
         while let Some(Some(event)) = unconstrained(self.events.recv()).now_or_never() {
-            self.has_lost_channel |= is_loss(&event);
+            self.has_lost_channel |= indicates_channel_loss(&event);
         }
         self.has_lost_channel
     }
@@ -164,14 +165,18 @@ impl Printer {
     /// Closes the subscription. It fails if messages of a stream may have been skipped, or if
     /// printed messages may be delivered again. After a signal, the second case is only a warning.
     async fn close(&self) -> Result<(), Failure> {
-        let problem = match (self.subscription.close().await, self.may_have_duplicates) {
-            _ if self.subscription.has_stream_gap() => {
-                return Err(Failure::new(
-                    "the output may lack messages of the stream; see the warnings above",
-                ));
-            }
-            // In a stream, an acknowledgement only grants credit.
-            _ if self.subscription.is_stream() => return Ok(()),
+        let close_result = self.subscription.close().await;
+        if self.subscription.has_stream_gap() {
+            return Err(Failure::new(
+                "the output may lack messages of the stream; see the warnings above",
+            ));
+        }
+        // In a stream, an acknowledgement only grants credit, so its loss causes no duplicates.
+        if self.subscription.is_stream() {
+            return Ok(());
+        }
+
+        let problem = match (close_result, self.may_have_duplicates) {
             (Ok(()), false) => return Ok(()),
             (Err(error), false) => error.text,
             (_, true) => {
@@ -186,11 +191,11 @@ impl Printer {
     }
 }
 
-fn is_loss(event: &Event) -> bool {
+fn indicates_channel_loss(event: &Event) -> bool {
     !matches!(event, Event::Connected { .. } | Event::ConnectFailed { .. })
 }
 
-fn start_offset(text: &str) -> Result<FieldValue, &'static str> {
+fn parse_start_offset(text: &str) -> Result<FieldValue, &'static str> {
     const EXPECTED: &str = "expected first, last, next, an offset, an age such as 12h \
                             (units s m h D M Y), or a UTC time such as 2026-12-31T09:59:00Z";
 

@@ -1,7 +1,8 @@
 //! Turns a line or a JSON object of the input of `publish` into a message.
 //!
-//! A line that Menzil has exported is *marked*: it has an additional field with the metadata that
-//! is needed to restore the message.
+//! An *exported* line comes from `menzil messages export`. It has an additional field with
+//! metadata, from which the broker can *restore* the message as it was, instead of publishing it as
+//! a new one.
 
 use menzil_admin::message_lines::{self, EXPORT_LINE_PREFIX, ParsedLine};
 use menzil_client::{Bytes, Message, ShortString};
@@ -11,9 +12,9 @@ use super::restore::{Content, Restore};
 
 /// The maximum length of a line, unless `--line-bytes-max` is given.
 const LINE_BYTES_MAX: u64 = 32 << 20;
-/// The default maximum for a marked line. It is higher, because an export can contain messages of
-/// any size that the broker accepts.
-const MARKED_LINE_BYTES_MAX: u64 = 1 << 30;
+/// The default maximum for an exported line. It is higher, because an export can contain messages
+/// of any size that the broker accepts.
+const EXPORTED_LINE_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) struct Decoder {
     pub(super) format: Format,
@@ -21,7 +22,7 @@ pub(super) struct Decoder {
     pub(super) key: Option<ShortString>,
     pub(super) skips_empty: bool,
     pub(super) line_bytes_max: Option<u64>,
-    /// Restores marked lines into the queue of `--queue`. It is `None` without that flag.
+    /// Restores exported lines into the queue of `--queue`. It is `None` without that flag.
     pub(super) restore: Option<Restore>,
 }
 
@@ -31,7 +32,7 @@ impl Decoder {
         match self.line_bytes_max {
             Some(given) => given,
             None if self.format == Format::Json && start.starts_with(EXPORT_LINE_PREFIX) => {
-                MARKED_LINE_BYTES_MAX
+                EXPORTED_LINE_BYTES_MAX
             }
             None => LINE_BYTES_MAX,
         }
@@ -54,8 +55,8 @@ impl Decoder {
         })
     }
 
-    /// Prepares a parsed line for sending. A marked line is restored if the broker supports that.
-    /// Otherwise the exchange and routing key from the flags replace those of the line.
+    /// Prepares a parsed line for sending. An exported line is restored if the broker supports
+    /// that. Otherwise the exchange and routing key from the flags replace those of the line.
     pub(super) fn prepare_content(
         &self,
         number: u64,
@@ -71,7 +72,7 @@ impl Decoder {
                 .map_err(|error| error.to_string());
         }
         let mut message = parsed.message;
-        if parsed.metadata.is_some_and(|mark| mark.durable) {
+        if parsed.metadata.is_some_and(|metadata| metadata.durable) {
             // Delivery mode 2 is persistent.
             message.properties.delivery_mode = Some(2);
         }

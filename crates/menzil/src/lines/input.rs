@@ -1,6 +1,7 @@
 //! Reads the input of `publish` on a thread, and splits it into lines or JSON objects.
 //!
-//! Invariant: every complete message is handed over before the thread waits for more input.
+//! Invariant: the thread sends every complete message to the publisher before it waits for more
+//! input.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Cursor, IsTerminal as _, Read};
@@ -22,7 +23,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 const BATCH_LINES_MAX: usize = 2048;
 /// How far to look for the first LF, unless `--line-bytes-max` is higher.
 const LOOKAHEAD_BYTES: u64 = 32 << 20;
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+const CRLF_BYTES: u64 = 2;
 
 /// The lines of a file or of standard input.
 pub(super) struct Input {
@@ -57,16 +59,17 @@ pub(super) struct InputStats {
 
 /// A reader of the input that sends the pending batch to the publisher before each read. A read can
 /// block, and must not hold back lines that are already complete.
-struct Source {
-    bytes: Box<dyn Read>,
+struct FlushingReader {
+    inner: Box<dyn Read>,
     batch: Vec<Line>,
     sender: mpsc::Sender<io::Result<Vec<Line>>>,
 }
 
+/// Splits the input into lines or JSON objects, and adds their messages to the pending batch.
 struct Splitter {
-    reader: BufReader<Source>,
+    reader: BufReader<FlushingReader>,
     decoder: Decoder,
-    tally: Arc<InputStats>,
+    stats: Arc<InputStats>,
 }
 
 impl Input {
@@ -82,22 +85,22 @@ impl Input {
         let metadata = file.metadata().map_err(failure)?;
         let is_terminal = file.is_terminal();
         let (sender, batches) = mpsc::channel(1);
-        let tally = Arc::<InputStats>::default();
-        let shared = Arc::clone(&tally);
+        let stats = Arc::<InputStats>::default();
+        let thread_stats = Arc::clone(&stats);
         let read = move || {
-            let source = Source {
-                bytes: Box::new(file),
+            let source = FlushingReader {
+                inner: Box::new(file),
                 batch: Vec::new(),
                 sender,
             };
             let mut splitter = Splitter {
                 reader: BufReader::with_capacity(BUFFER_BYTES, source),
                 decoder,
-                tally: shared,
+                stats: thread_stats,
             };
             let result = splitter.split();
             let source = splitter.reader.get_mut();
-            if let Err(error) = source.hand_over().and(result) {
+            if let Err(error) = source.send_batch().and(result) {
                 let _ = source.sender.blocking_send(Err(error));
             }
         };
@@ -106,7 +109,7 @@ impl Input {
             batches,
             name,
             is_terminal,
-            stats: tally,
+            stats,
             bytes: metadata.is_file().then_some(metadata.len()),
         })
     }
@@ -143,9 +146,9 @@ impl InputStats {
     }
 }
 
-impl Source {
+impl FlushingReader {
     /// Sends the pending batch to the publisher. It fails if the publisher has stopped.
-    fn hand_over(&mut self) -> io::Result<()> {
+    fn send_batch(&mut self) -> io::Result<()> {
         if self.batch.is_empty() {
             return Ok(());
         }
@@ -155,10 +158,10 @@ impl Source {
     }
 }
 
-impl Read for Source {
+impl Read for FlushingReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.hand_over()?;
-        self.bytes.read(buffer)
+        self.send_batch()?;
+        self.inner.read(buffer)
     }
 }
 
@@ -166,16 +169,16 @@ impl Splitter {
     fn split(&mut self) -> io::Result<()> {
         let head = self.read_head()?;
         let has_objects = self.decoder.format == Format::Json && starts_objects(&head);
-        let is_cr = !head.contains(&b'\n') && head.contains(&b'\r');
+        let has_cr_line_endings = !head.contains(&b'\n') && head.contains(&b'\r');
         // Put the inspected bytes back in front of the remaining input.
         let source = self.reader.get_mut();
-        let rest = std::mem::replace(&mut source.bytes, Box::new(io::empty()));
-        source.bytes = Box::new(Cursor::new(head).chain(rest));
-        self.tally.has_objects.store(has_objects, Relaxed);
+        let rest = std::mem::replace(&mut source.inner, Box::new(io::empty()));
+        source.inner = Box::new(Cursor::new(head).chain(rest));
+        self.stats.has_objects.store(has_objects, Relaxed);
         if has_objects {
             self.split_objects()
         } else {
-            self.split_lines(if is_cr { b'\r' } else { b'\n' })
+            self.split_lines(if has_cr_line_endings { b'\r' } else { b'\n' })
         }
     }
 
@@ -184,60 +187,61 @@ impl Splitter {
     fn read_head(&mut self) -> io::Result<Vec<u8>> {
         let mut head = Vec::new();
         let mut chunk = vec![0; BUFFER_BYTES];
-        // The five extra bytes allow for a byte order mark and a CRLF.
-        let limit = LOOKAHEAD_BYTES.max(self.decoder.bytes_max(&[]).saturating_add(5));
+        let overhead_bytes = UTF8_BYTE_ORDER_MARK.len() as u64 + CRLF_BYTES;
+        let limit = LOOKAHEAD_BYTES.max(self.decoder.bytes_max(&[]).saturating_add(overhead_bytes));
         while (head.len() as u64) < limit {
             let source = self.reader.get_mut();
             let count = source.read(&mut chunk)?;
             let Some(new @ [_, ..]) = chunk.get(..count) else {
                 // The input has ended. Do not read it again, because a terminal would wait for a
                 // second Ctrl-D.
-                source.bytes = Box::new(io::empty());
+                source.inner = Box::new(io::empty());
                 break;
             };
             head.extend_from_slice(new);
-            let text = head.strip_prefix(UTF8_MARK).unwrap_or(&head);
-            if new.contains(&b'\n')
-                && (self.decoder.format == Format::Text || text.trim_ascii_start().contains(&b'\n'))
-            {
+            let text = head.strip_prefix(UTF8_BYTE_ORDER_MARK).unwrap_or(&head);
+            let has_first_line = new.contains(&b'\n')
+                && (self.decoder.format == Format::Text
+                    || text.trim_ascii_start().contains(&b'\n'));
+            if has_first_line {
                 break;
             }
         }
-        without_mark(head)
+        strip_byte_order_mark(head)
     }
 
-    fn split_lines(&mut self, end: u8) -> io::Result<()> {
+    fn split_lines(&mut self, terminator: u8) -> io::Result<()> {
         let mut buffer = Vec::new();
         for number in 1.. {
-            let bytes = self.read_line(end, &mut buffer)?;
+            let bytes = self.read_line(terminator, &mut buffer)?;
             if bytes == 0 {
                 break;
             }
-            let ended = buffer
+            let text = buffer
                 .strip_suffix(b"\r\n")
-                .or_else(|| buffer.strip_suffix(&[end]));
-            self.push(number, bytes, ended.unwrap_or(&buffer))?;
+                .or_else(|| buffer.strip_suffix(&[terminator]));
+            self.push(number, bytes, text.unwrap_or(&buffer))?;
         }
         Ok(())
     }
 
-    /// Reads a line that ends with the byte `end`, and returns its size in the input. If the line
-    /// is too long, `buffer` keeps only its start.
-    fn read_line(&mut self, end: u8, buffer: &mut Vec<u8>) -> io::Result<u64> {
+    /// Reads a line up to `terminator`, and returns its size in the input. If the line is too long,
+    /// `buffer` keeps only its start.
+    fn read_line(&mut self, terminator: u8, buffer: &mut Vec<u8>) -> io::Result<u64> {
         buffer.clear();
         loop {
             // CRLF does not count towards the limit, which depends on how the line begins.
             let bytes_allowed =
-                self.decoder.bytes_max(buffer).saturating_add(2) - buffer.len() as u64;
+                self.decoder.bytes_max(buffer).saturating_add(CRLF_BYTES) - buffer.len() as u64;
             if bytes_allowed == 0 {
-                return Ok((buffer.len() + self.reader.skip_until(end)?) as u64);
+                return Ok((buffer.len() + self.reader.skip_until(terminator)?) as u64);
             }
             let bytes = self
                 .reader
                 .by_ref()
                 .take(bytes_allowed)
-                .read_until(end, buffer)? as u64;
-            if bytes < bytes_allowed || buffer.ends_with(&[end]) {
+                .read_until(terminator, buffer)? as u64;
+            if bytes < bytes_allowed || buffer.ends_with(&[terminator]) {
                 return Ok(buffer.len() as u64);
             }
         }
@@ -247,16 +251,16 @@ impl Splitter {
     /// next object cannot be found.
     fn split_objects(&mut self) -> io::Result<()> {
         let mut number = 1;
-        let mut bytes = 0;
+        let mut separator_bytes = 0;
         let mut is_in_array = false;
         while let Some(&next) = self.reader.fill_buf()?.first() {
             match (next, is_in_array) {
                 (b'{', _) => {
                     let object = self.read_object(number)?;
                     let text = object.get().as_bytes();
-                    self.push(number, bytes + text.len() as u64, text)?;
+                    self.push(number, separator_bytes + text.len() as u64, text)?;
                     number += 1;
-                    bytes = 0;
+                    separator_bytes = 0;
                     continue;
                 }
                 (b'[', false) | (b']', true) => is_in_array = !is_in_array,
@@ -270,7 +274,7 @@ impl Splitter {
                 }
             }
             self.reader.consume(1);
-            bytes += 1;
+            separator_bytes += 1;
         }
         if is_in_array {
             return Err(io::Error::other(
@@ -307,11 +311,11 @@ impl Splitter {
             .is_ok_and(|parsed| parsed.message.body.is_empty())
         {
             if self.decoder.skips_empty {
-                self.tally.skipped.fetch_add(1, Relaxed);
+                self.stats.skipped.fetch_add(1, Relaxed);
                 return Ok(());
             }
             if self.decoder.format == Format::Text {
-                self.tally.empty.fetch_add(1, Relaxed);
+                self.stats.empty.fetch_add(1, Relaxed);
             }
         }
         let source = self.reader.get_mut();
@@ -321,7 +325,7 @@ impl Splitter {
             content: parsed.and_then(|parsed| self.decoder.prepare_content(number, text, parsed)),
         });
         if source.batch.len() >= BATCH_LINES_MAX {
-            source.hand_over()?;
+            source.send_batch()?;
         }
         Ok(())
     }
@@ -340,14 +344,14 @@ fn starts_objects(head: &[u8]) -> bool {
 }
 
 /// Removes a byte order mark. UTF-16 is refused, because its lines do not end at a newline byte.
-fn without_mark(mut head: Vec<u8>) -> io::Result<Vec<u8>> {
+fn strip_byte_order_mark(mut head: Vec<u8>) -> io::Result<Vec<u8>> {
     let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
     if matches!(first, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && first.contains(&0) {
         let reason = "it is UTF-16; convert it with iconv -f UTF-16 -t UTF-8";
         return Err(io::Error::other(reason));
     }
-    if head.starts_with(UTF8_MARK) {
-        head.drain(..UTF8_MARK.len());
+    if head.starts_with(UTF8_BYTE_ORDER_MARK) {
+        head.drain(..UTF8_BYTE_ORDER_MARK.len());
     }
     Ok(head)
 }

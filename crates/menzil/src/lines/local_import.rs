@@ -1,5 +1,7 @@
-//! `menzil publish` without an AMQP login: only the lines of an export can be sent, through the
-//! control socket.
+//! The fallback of `menzil publish` when its AMQP login fails.
+//!
+//! Lines from `menzil messages export` can still be imported through the local server's control
+//! socket, which needs no AMQP login. Any other message ends the command with the login error.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -44,7 +46,7 @@ pub(super) async fn run(
     report.bar.finish_and_clear();
     report.print_failures();
     let noun = report.input_stats.item_noun();
-    print_notice(&format!("{} confirmed", counted(report.delivered, noun)));
+    print_notice(&format!("{} confirmed", counted(report.confirmed, noun)));
     result.map_err(|failure| {
         if is_interrupted.load(Relaxed) {
             Failure::interrupted(failure.text)
@@ -52,7 +54,7 @@ pub(super) async fn run(
             failure
         }
     })?;
-    match (report.delivered, report.failed) {
+    match (report.confirmed, report.failed) {
         (0, 0) => Err(Failure::new(import.login_error)),
         (_, 0) => Ok(()),
         (_, failed) => Err(Failure::new(format!("{} failed", counted(failed, noun)))),
@@ -95,7 +97,7 @@ impl LocalImport {
 
     fn send_batch(&mut self) -> Result<(), Failure> {
         let outcome = self.importer.send(std::mem::take(&mut self.batch));
-        self.report.delivered += outcome.stored;
+        self.report.confirmed += outcome.stored;
         for (number, reason) in outcome.failures {
             self.report.record_failure(number, &reason);
         }

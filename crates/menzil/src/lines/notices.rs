@@ -10,7 +10,7 @@ use menzil_client::{ErrorKind, Event, Events};
 const NOTICES_MAX: u32 = 10;
 const PERIOD: Duration = Duration::from_mins(1);
 /// The AMQP reply code with which the broker refuses an imported message while the queue is full.
-const NO_ROOM: u16 = 405;
+const QUEUE_FULL_CODE: u16 = 405;
 
 /// Reports events above `bar` until they end.
 pub(super) async fn report(mut events: Events, bar: ProgressBar) {
@@ -29,7 +29,7 @@ pub(super) async fn report(mut events: Events, bar: ProgressBar) {
             bar.suspend(|| print_notice(&text));
         } else if count == NOTICES_MAX {
             bar.suspend(|| {
-                print_notice("further connection changes are not shown for up to a minute")
+                print_notice("further connection changes are not shown for up to a minute");
             });
         }
         count = count.saturating_add(1);
@@ -69,7 +69,7 @@ impl Outage {
             Event::ChannelLost { error, .. } if error.kind == ErrorKind::Cancelled => {
                 return Some(format!("{error}; subscribing again"));
             }
-            Event::ChannelLost { error, .. } if error.reply_code == Some(NO_ROOM) => {
+            Event::ChannelLost { error, .. } if error.reply_code == Some(QUEUE_FULL_CODE) => {
                 format!("{error}; retrying")
             }
             Event::ConnectionLost { error, .. } => {

@@ -4,14 +4,14 @@
 //! rows, and removes them once they are confirmed. A *run* is one invocation of the command, and
 //! sends the rows that earlier runs have left before its own.
 //!
-//! Invariant: every line before the report's `next_line` is in the outbox, was confirmed, or is
-//! named as invalid. This also holds after a signal.
+//! Invariant: every line before `Report::next_line` is in the outbox, was confirmed, or is reported
+//! as invalid. This also holds after a signal.
 
 use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use menzil_client::outbox::{NewRow, Relay, RelayOptions, SqliteOutbox};
+use menzil_client::outbox::{NewRow, Relay, RelayEvent, RelayOptions, SqliteOutbox};
 use menzil_client::{Error, Event, Events};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -32,20 +32,22 @@ struct Writer<'a> {
     outbox: &'a SqliteOutbox,
     totals: &'a Totals,
     /// The insertion in progress. It runs as a task, so it completes even after an interrupt.
-    adding: Option<PendingInsert>,
+    pending_insert: Option<PendingInsert>,
 }
 
 /// A batch of lines that is being inserted into the outbox.
 struct PendingInsert {
     /// The insertion, which returns the IDs of the new rows.
     task: JoinHandle<Result<std::ops::Range<i64>, Error>>,
+    /// The number of the first line after the batch.
     next_line: u64,
+    /// The size of the batch in the input.
     bytes: u64,
     /// The numbers of the lines that could not become rows, each with the reason.
     invalid: Vec<(u64, String)>,
 }
 
-/// What has been in the outbox during this run.
+/// Counts the rows that have been in the outbox during this run, for the progress bar.
 #[derive(Default)]
 pub(super) struct Totals {
     rows: Cell<u64>,
@@ -65,11 +67,50 @@ pub(super) async fn publish(
     let is_new = !path.exists();
     let outbox = SqliteOutbox::open(path).await.map_err(Failure::new)?;
     let totals = Totals::default();
-    let earlier = resume(&outbox, discards_failed)
+    let earlier_rows = resume(&outbox, discards_failed)
         .await
         .map_err(Failure::new)?;
-    totals.rows.set(earlier);
+    totals.rows.set(earlier_rows);
 
+    let (relay, receiver) = start_relay(run, &outbox)?;
+    let mut row_reporter = RowReporter::new(run, &totals, receiver);
+    let mut writer = Writer {
+        run,
+        outbox: &outbox,
+        totals: &totals,
+        pending_insert: None,
+    };
+
+    let result = tokio::select! {
+        biased;
+        stop = run.wait_for_stop(&mut signals) => Err(stop),
+        result = writer.send_all(input, events, &relay) => result.map_err(StopReason::Failed),
+        never = row_reporter.report_events() => match never {},
+        never = totals.update_progress(run, &relay) => match never {},
+    };
+
+    let insert_result = writer.finish_insert().await;
+    run.close(&result).await;
+    // The error is ignored: after an early end, it only says that the publisher has stopped.
+    let _ = relay.stop(Duration::MAX).await;
+    run.report.borrow_mut().confirmed = relay.counts().confirmed;
+    let listing_result = row_reporter.report_remaining(&outbox, path).await;
+    if is_new && result.is_ok() && totals.rows.get() == 0 {
+        let path = path.display();
+        print_notice(&format!(
+            "warning: {path} did not exist, so there was nothing to resume"
+        ));
+    }
+    let cleanup_result = insert_result
+        .and(listing_result)
+        .map_err(StopReason::Failed);
+    run.finish(result.and(cleanup_result))
+}
+
+fn start_relay(
+    run: &PublishRun,
+    outbox: &SqliteOutbox,
+) -> Result<(Relay, mpsc::UnboundedReceiver<RelayEvent>), Failure> {
     let (sender, receiver) = mpsc::unbounded_channel();
     // The channel is unbounded, but the relay runs on this thread, so only the events of about one
     // batch can accumulate.
@@ -82,36 +123,7 @@ pub(super) async fn publish(
             },
         )
         .map_err(Failure::new)?;
-    let mut rows = RowReporter::new(run, &totals, receiver);
-    let mut writer = Writer {
-        run,
-        outbox: &outbox,
-        totals: &totals,
-        adding: None,
-    };
-
-    let result = tokio::select! {
-        biased;
-        stop = run.wait_for_stop(&mut signals) => Err(stop),
-        result = writer.send_all(input, events, &relay) => result.map_err(StopReason::Failed),
-        never = rows.report_events() => match never {},
-        never = totals.show(run, &relay) => match never {},
-    };
-
-    let added = writer.finish_adding().await;
-    run.close(&result).await;
-    // The error is ignored: after an early end, it only says that the publisher has stopped.
-    let _ = relay.stop(Duration::MAX).await;
-    run.report.borrow_mut().delivered = relay.counts().confirmed;
-    let listed = rows.report_remaining(&outbox, path).await;
-    if is_new && result.is_ok() && totals.rows.get() == 0 {
-        let path = path.display();
-        print_notice(&format!(
-            "warning: {path} did not exist, so there was nothing to resume"
-        ));
-    }
-    let recorded = added.and(listed).map_err(StopReason::Failed);
-    run.finish(result.and(recorded))
+    Ok((relay, receiver))
 }
 
 /// Retries or discards the rows that failed in earlier runs. Returns the number of rows to send.
@@ -160,8 +172,8 @@ impl Writer<'_> {
         relay: &Relay,
     ) -> Result<(), String> {
         self.await_login(events).await?;
-        let end = self.add_all(input).await;
-        if let Err(reason) = &end {
+        let input_result = self.insert_all(input).await;
+        if let Err(reason) = &input_result {
             self.run
                 .report
                 .borrow()
@@ -170,7 +182,7 @@ impl Writer<'_> {
         }
         self.run.has_input_ended.set(true);
         relay.run_until_empty().await.map_err(|error| error.text)?;
-        end?;
+        input_result?;
         self.run.check_destination().await
     }
 
@@ -186,15 +198,16 @@ impl Writer<'_> {
         }
     }
 
-    async fn add_all(&mut self, mut input: Input) -> Result<(), String> {
+    async fn insert_all(&mut self, mut input: Input) -> Result<(), String> {
         while let Some(lines) = input.next().await? {
-            self.start_adding(lines);
-            self.finish_adding().await?;
+            self.start_insert(lines);
+            self.finish_insert().await?;
         }
         // The whole input is stored, so remove the line number at which to resume. An empty input
         // leaves the number of an earlier run in place.
         let first_unread = self.run.report.borrow_mut().next_line.take();
-        if first_unread > Some(1) {
+        let has_read_lines = first_unread > Some(1);
+        if has_read_lines {
             self.outbox
                 .clear_last_number()
                 .await
@@ -203,7 +216,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn start_adding(&mut self, lines: Vec<Line>) {
+    fn start_insert(&mut self, lines: Vec<Line>) {
         let mut rows = Vec::with_capacity(lines.len());
         let mut invalid = Vec::new();
         let mut next_line = 1;
@@ -211,13 +224,13 @@ impl Writer<'_> {
         for line in lines {
             next_line = line.number + 1;
             bytes += line.bytes;
-            match line.content.and_then(row_of) {
+            match line.content.and_then(into_row) {
                 Ok(row) => rows.push(row.with_number(line.number)),
                 Err(reason) => invalid.push((line.number, reason + "; not in the outbox")),
             }
         }
         let outbox = self.outbox.clone();
-        self.adding = Some(PendingInsert {
+        self.pending_insert = Some(PendingInsert {
             task: tokio::spawn(async move { outbox.add_batch(rows).await }),
             next_line,
             bytes,
@@ -225,13 +238,13 @@ impl Writer<'_> {
         });
     }
 
-    async fn finish_adding(&mut self) -> Result<(), String> {
-        // The transaction stays in `self.adding` during the wait, which may be cancelled.
-        let Some(adding) = &mut self.adding else {
+    async fn finish_insert(&mut self) -> Result<(), String> {
+        // The insertion stays in `self` during the wait, so that a cancelled wait can be repeated.
+        let Some(pending_insert) = &mut self.pending_insert else {
             return Ok(());
         };
-        let result = (&mut adding.task).await;
-        let Some(added) = self.adding.take() else {
+        let result = (&mut pending_insert.task).await;
+        let Some(inserted) = self.pending_insert.take() else {
             return Ok(());
         };
         let row_ids = result
@@ -247,18 +260,18 @@ impl Writer<'_> {
         totals
             .rows
             .update(|rows| rows + row_ids.end.abs_diff(row_ids.start));
-        totals.input_bytes.update(|bytes| bytes + added.bytes);
+        totals.input_bytes.update(|bytes| bytes + inserted.bytes);
 
         let mut report = self.run.report.borrow_mut();
-        for (line, reason) in added.invalid {
+        for (line, reason) in inserted.invalid {
             report.record_failure(line, &reason);
         }
-        report.next_line = Some(added.next_line);
+        report.next_line = Some(inserted.next_line);
         Ok(())
     }
 }
 
-fn row_of(content: Content) -> Result<NewRow, String> {
+fn into_row(content: Content) -> Result<NewRow, String> {
     match content {
         Content::Message(message) => NewRow::new(message).map_err(|error| error.text),
         Content::Export(_) => Err("an outbox cannot use the control socket".to_owned()),
@@ -267,16 +280,16 @@ fn row_of(content: Content) -> Result<NewRow, String> {
 
 impl Totals {
     /// Updates the progress bar forever. It estimates the finished bytes from the finished rows.
-    async fn show(&self, run: &PublishRun, relay: &Relay) -> std::convert::Infallible {
+    async fn update_progress(&self, run: &PublishRun, relay: &Relay) -> std::convert::Infallible {
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
             let counts = relay.counts();
-            let done = u128::from(counts.confirmed + counts.failed);
-            let share =
-                done * u128::from(self.input_bytes.get()) / u128::from(self.rows.get().max(1));
+            let finished_rows = u128::from(counts.confirmed + counts.failed);
+            let finished_bytes = finished_rows * u128::from(self.input_bytes.get())
+                / u128::from(self.rows.get().max(1));
             let mut report = run.report.borrow_mut();
-            report.delivered = counts.confirmed;
-            report.bytes = u64::try_from(share).unwrap_or(u64::MAX);
+            report.confirmed = counts.confirmed;
+            report.bytes = u64::try_from(finished_bytes).unwrap_or(u64::MAX);
             report.in_outbox = self.rows.get().saturating_sub(counts.confirmed);
         }
     }

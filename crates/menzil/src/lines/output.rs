@@ -21,11 +21,11 @@ pub(super) struct Output {
     format: Format,
     buffer: Vec<u8>,
     /// Where each line of the batch ends.
-    ends: Vec<usize>,
+    line_ends: Vec<usize>,
     /// The bytes of the batch that are written and, in a regular file, synced.
     written: Arc<AtomicUsize>,
     /// Whether the output is a regular file, which is synced after each batch.
-    is_regular: bool,
+    is_regular_file: bool,
     /// Whether the warning about a newline in a message body has been printed.
     has_warned: bool,
 }
@@ -35,11 +35,11 @@ impl Output {
         // `Stdout` would buffer, and would hide a descriptor that is not writable.
         let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         Ok(Self {
-            is_regular: file.metadata()?.is_file(),
+            is_regular_file: file.metadata()?.is_file(),
             file: Arc::new(file),
             format,
             buffer: Vec::new(),
-            ends: Vec::new(),
+            line_ends: Vec::new(),
             written: Arc::default(),
             has_warned: false,
         })
@@ -63,7 +63,7 @@ impl Output {
             }
         }
         self.buffer.push(b'\n');
-        self.ends.push(self.buffer.len());
+        self.line_ends.push(self.buffer.len());
         Ok(())
     }
 
@@ -72,10 +72,10 @@ impl Output {
         let file = Arc::clone(&self.file);
         let written = Arc::clone(&self.written);
         let buffer = std::mem::take(&mut self.buffer);
-        let is_regular = self.is_regular;
-        let ends = self.ends.clone();
+        let is_regular_file = self.is_regular_file;
+        let line_ends = self.line_ends.clone();
         let write = move || {
-            if !is_regular {
+            if !is_regular_file {
                 return write_counted(&file, &buffer, &written);
             }
             // In a regular file, lines count as written only after the sync. A partial line from a
@@ -83,16 +83,19 @@ impl Output {
             let unsynced = AtomicUsize::new(0);
             let result = write_counted(&file, &buffer, &unsynced);
             let bytes = unsynced.into_inner();
-            let whole = ends.into_iter().rfind(|end| *end <= bytes).unwrap_or(0);
-            if whole < bytes
-                && let Err(error) = remove_end(&file, (bytes - whole) as u64)
+            let complete_bytes = line_ends
+                .into_iter()
+                .rfind(|end| *end <= bytes)
+                .unwrap_or(0);
+            if complete_bytes < bytes
+                && let Err(error) = truncate_by(&file, (bytes - complete_bytes) as u64)
             {
                 print_notice(&format!(
                     "warning: cannot remove a partial line from the output: {error}"
                 ));
             }
             file.sync_data()?;
-            written.store(whole, Ordering::Relaxed);
+            written.store(complete_bytes, Ordering::Relaxed);
             result
         };
         tokio::task::spawn_blocking(write).await?
@@ -101,12 +104,15 @@ impl Output {
     /// Ends the batch, and returns how many of its lines were written completely.
     pub(super) fn take_written(&mut self) -> usize {
         let bytes = std::mem::take(&mut self.written).load(Ordering::Relaxed);
-        self.ends.drain(..).take_while(|end| *end <= bytes).count()
+        self.line_ends
+            .drain(..)
+            .take_while(|end| *end <= bytes)
+            .count()
     }
 }
 
 /// Truncates the last `bytes` bytes of the file, so that later output starts on a new line.
-fn remove_end(mut file: &File, bytes: u64) -> io::Result<()> {
+fn truncate_by(mut file: &File, bytes: u64) -> io::Result<()> {
     let end = file.stream_position()?;
     if end != file.metadata()?.len() {
         return Err(io::Error::other("it is not at the end of the file"));

@@ -31,14 +31,14 @@ use crate::Failure;
 /// How often the progress bar is drawn and the timeout is checked.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Collected failures are printed after this long without an outcome.
-const QUIET: Duration = Duration::from_secs(1);
+const FAILURE_PRINT_DELAY: Duration = Duration::from_secs(1);
 /// How long a run waits for the broker's answers after an interrupt, or for its last retry.
-const GRACE: Duration = Duration::from_secs(2);
+const CLOSE_GRACE: Duration = Duration::from_secs(2);
 /// How long an ending run waits for the response to an import. The server may delay that response
 /// while it waits for consumers to make room.
 const IMPORT_GRACE: Duration = Duration::from_secs(10);
 /// The AMQP reply code with which the broker refuses an import into a full queue (ADR 0044).
-const NO_ROOM: u16 = 405;
+const QUEUE_FULL_CODE: u16 = 405;
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -86,13 +86,19 @@ pub(crate) struct Arguments {
     server: AmqpTarget,
 }
 
+/// The last database error of the outbox.
+pub(super) struct OutboxError {
+    /// The number of messages that had been confirmed when the error occurred.
+    pub(super) confirmed_before: u64,
+    pub(super) text: String,
+}
+
 /// The state of one run, with or without an outbox.
 pub(super) struct PublishRun {
     pub(super) publisher: Publisher,
     pub(super) report: RefCell<Report>,
     pub(super) has_input_ended: Cell<bool>,
-    /// The number of confirms at the time of the outbox's last database error, and that error.
-    pub(super) outbox_error: RefCell<Option<(u64, String)>>,
+    pub(super) outbox_error: RefCell<Option<OutboxError>>,
     urls: Vec<String>,
     queue: Option<String>,
     has_outbox: bool,
@@ -105,7 +111,7 @@ pub(super) enum StopReason {
     Failed(String),
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
+fn check_arguments(arguments: &Arguments) -> Result<(), Failure> {
     let key = arguments.queue.as_ref().or(arguments.key.as_ref());
     if arguments.format == Format::Text && key.is_none() {
         return Err(Failure::usage(
@@ -121,6 +127,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             "the input must be a file: pass a URL with --url",
         ));
     }
+    Ok(())
+}
+
+pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
+    check_arguments(arguments)?;
 
     let importer = match &arguments.queue {
         Some(queue) if arguments.format == Format::Json && arguments.outbox.is_none() => {
@@ -137,13 +148,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             let Some(importer) = importer else {
                 return Err(broker::selection_failure(error));
             };
-            let input = open_input(arguments, &[], true)?;
+            let input = open_input(arguments, &[], Some(&importer))?;
             return block_on(local_import::run(input, importer, error.to_string()));
         }
     };
 
     let broker = broker::options_from_urls(&urls, "menzil publish")?;
-    let input = open_input(arguments, &urls, importer.is_some())?;
+    let input = open_input(arguments, &urls, importer.as_ref())?;
     block_on(async {
         let signals = Signals::new()?;
         let mut options = PublisherOptions::default();
@@ -165,14 +176,19 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             Some(path) => {
                 outbox::publish(&run, input, path, arguments.discard_failed, signals).await
             }
-            None => publish(&run, input, importer, signals).await,
+            None => publish_without_outbox(&run, input, importer, signals).await,
         }
     })
 }
 
-/// Starts reading the input. If `uses_socket` is true, exported lines are prepared for the local
-/// server's control socket instead of AMQP.
-fn open_input(arguments: &Arguments, urls: &[String], uses_socket: bool) -> Result<Input, Failure> {
+/// Starts reading the input. With an `importer`, exported lines are prepared for the local server's
+/// control socket instead of AMQP.
+fn open_input(
+    arguments: &Arguments,
+    urls: &[String],
+    importer: Option<&Importer>,
+) -> Result<Input, Failure> {
+    let uses_control_socket = importer.is_some();
     let key = arguments.queue.as_ref().or(arguments.key.as_ref());
     let uses_default_exchange =
         arguments.queue.is_some() || arguments.exchange.as_deref() == Some("amq.default");
@@ -190,12 +206,12 @@ fn open_input(arguments: &Arguments, urls: &[String], uses_socket: bool) -> Resu
         restore: arguments
             .queue
             .as_ref()
-            .map(|queue| Restore::new(queue, urls, uses_socket)),
+            .map(|queue| Restore::new(queue, urls, uses_control_socket)),
     };
     Input::open(arguments.file.as_deref(), decoder)
 }
 
-async fn publish(
+async fn publish_without_outbox(
     run: &PublishRun,
     input: Input,
     importer: Option<Importer>,
@@ -230,9 +246,9 @@ impl PublishRun {
     /// Redraws the progress until lines have waited for `--timeout` without any outcome, and then
     /// returns the error message.
     async fn wait_for_timeout(&self) -> String {
-        let mut outcomes = 0;
+        let mut previous_outcome_count = 0;
         let mut was_waiting = false;
-        let mut outcome_at = Instant::now();
+        let mut last_outcome_at = Instant::now();
         let mut waiting_since = Instant::now();
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
@@ -242,19 +258,19 @@ impl PublishRun {
             report.draw_progress();
 
             // An outbox resends a rejected message, so a rejection does not count as progress.
-            let repeated = if self.has_outbox { counts.rejected } else { 0 };
-            let latest = counts.confirmed + counts.failed() - repeated;
-            if outcomes != latest {
-                outcomes = latest;
-                outcome_at = now;
+            let resent_count = if self.has_outbox { counts.rejected } else { 0 };
+            let outcome_count = counts.confirmed + counts.failed() - resent_count;
+            if previous_outcome_count != outcome_count {
+                previous_outcome_count = outcome_count;
+                last_outcome_at = now;
                 waiting_since = now;
-            } else if now - outcome_at >= QUIET {
+            } else if now - last_outcome_at >= FAILURE_PRINT_DELAY {
                 report.print_failures();
             }
 
             // After the input has ended, the run may still wait for its first connection.
-            let open = counts.waiting + counts.pending + counts.unknown;
-            let is_waiting = open > 0 || self.has_input_ended.get();
+            let unanswered_count = counts.waiting + counts.pending + counts.unknown;
+            let is_waiting = unanswered_count > 0 || self.has_input_ended.get();
             if !was_waiting || !is_waiting {
                 waiting_since = now;
             }
@@ -274,11 +290,11 @@ impl PublishRun {
         let outbox_error = self
             .outbox_error
             .take()
-            .filter(|(before, _)| *before == snapshot.counts.confirmed);
+            .filter(|error| error.confirmed_before == snapshot.counts.confirmed);
         let error = snapshot.error.map(|error| error.text);
         let cause = match (
             snapshot.blocked,
-            outbox_error.map(|(_, text)| text).or(error),
+            outbox_error.map(|error| error.text).or(error),
         ) {
             (Some(reason), _) => format!("the broker blocks publishers: {reason}"),
             (None, Some(error)) => error,
@@ -312,10 +328,15 @@ impl PublishRun {
     /// or during a retry, it first waits briefly for the broker's answers.
     pub(super) async fn close(&self, result: &Result<(), StopReason>) {
         let snapshot = self.publisher.snapshot();
-        let is_retrying = snapshot.error.and_then(|error| error.reply_code) == Some(NO_ROOM);
+        let is_retrying =
+            snapshot.error.and_then(|error| error.reply_code) == Some(QUEUE_FULL_CODE);
         let is_interrupted = matches!(result, Err(StopReason::Interrupted));
-        let waits = snapshot.is_connected && (is_interrupted || is_retrying);
-        let grace = if waits { GRACE } else { Duration::ZERO };
+        let expects_answers = snapshot.is_connected && (is_interrupted || is_retrying);
+        let grace = if expects_answers {
+            CLOSE_GRACE
+        } else {
+            Duration::ZERO
+        };
         let _ = self.publisher.close(grace).await;
     }
 
@@ -333,7 +354,7 @@ impl PublishRun {
         }
         report.advice.iter().for_each(|text| print_notice(text));
 
-        let mut summary = format!("{} confirmed", counted(report.delivered, noun));
+        let mut summary = format!("{} confirmed", counted(report.confirmed, noun));
         if report.failed > 0 {
             summary = format!("{summary}, {} failed", report.failed);
         }

@@ -11,15 +11,16 @@ use menzil_client::{Failure, PublishError};
 use super::input::{Input, InputStats};
 use super::notices::print_notice;
 
-/// The maximum number of groups of failures that are collected before they are printed.
-const REASONS_MAX: usize = 32;
+/// The maximum number of groups that are collected before they are printed. A group consists of the
+/// lines that failed for the same reason.
+const GROUPS_MAX: usize = 32;
 /// The maximum number of ranges in one printed line.
 const RANGES_MAX: usize = 32;
 
 pub(super) struct Report {
     /// The progress bar, which is drawn only if standard error is a terminal.
     pub(super) bar: ProgressBar,
-    pub(super) delivered: u64,
+    pub(super) confirmed: u64,
     pub(super) failed: u64,
     pub(super) in_outbox: u64,
     /// The number of input bytes whose lines have been confirmed or have failed.
@@ -57,7 +58,7 @@ impl Report {
             ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
         Self {
             bar: bar.with_style(style).with_finish(ProgressFinish::AndClear),
-            delivered: 0,
+            confirmed: 0,
             failed: 0,
             in_outbox: 0,
             bytes: 0,
@@ -69,7 +70,7 @@ impl Report {
     }
 
     pub(super) fn draw_progress(&self) {
-        let mut parts = vec![format!("{} confirmed", HumanCount(self.delivered))];
+        let mut parts = vec![format!("{} confirmed", HumanCount(self.confirmed))];
         for (count, state) in [(self.failed, "failed"), (self.in_outbox, "in the outbox")] {
             if count > 0 {
                 parts.push(format!("{} {state}", HumanCount(count)));
@@ -99,7 +100,7 @@ impl Report {
             }
             return;
         }
-        if self.groups.len() == REASONS_MAX {
+        if self.groups.len() == GROUPS_MAX {
             self.print_failures();
         }
         let ranges = vec![number..=number];
@@ -120,7 +121,7 @@ impl Report {
 
 impl Group {
     fn print(&mut self) {
-        let is_one = matches!(&*self.ranges, [only] if only.start() == only.end());
+        let is_single_line = matches!(&*self.ranges, [only] if only.start() == only.end());
         let ranges = self
             .ranges
             .drain(..)
@@ -130,21 +131,21 @@ impl Group {
             })
             .collect::<Vec<_>>()
             .join(", ");
-        let plural = if is_one { "" } else { "s" };
-        let (noun, after) = self.label;
-        print_notice(&format!("{noun}{plural} {ranges}{after}: {}", self.reason));
+        let plural = if is_single_line { "" } else { "s" };
+        let (noun, suffix) = self.label;
+        print_notice(&format!("{noun}{plural} {ranges}{suffix}: {}", self.reason));
     }
 }
 
-/// Describes why a message failed, and whether it may have been stored anyway. `delivered` is the
+/// Describes why a message failed, and whether it may have been stored anyway. `confirmed` is the
 /// number of lines that have been confirmed so far.
-pub(super) fn failure_reason(error: &PublishError, delivered: u64) -> String {
+pub(super) fn failure_reason(error: &PublishError, confirmed: u64) -> String {
     // A refusal closes the channel, so other messages in flight get no answer and are sent again.
     // If such a message is then refused, its first attempt was not stored either. The exception is
     // a 403 or 404 after earlier successes: a permission or exchange may have been removed between
     // the attempts.
-    let has_changed = delivered > 0 && matches!(error.reply_code, Some(403 | 404));
-    let was_always_refused = error.failure == Failure::Refused && !has_changed;
+    let may_have_lost_access = confirmed > 0 && matches!(error.reply_code, Some(403 | 404));
+    let was_always_refused = error.failure == Failure::Refused && !may_have_lost_access;
     match (error.failure, error.may_be_stored && !was_always_refused) {
         (Failure::Closed, true) => "not confirmed; may have been stored".to_owned(),
         (Failure::Closed, false) => "not delivered".to_owned(),

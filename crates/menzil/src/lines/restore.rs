@@ -1,7 +1,8 @@
 //! Decides how `menzil publish --queue` sends the lines of `menzil messages export`.
 //!
-//! Such lines have a *mark*, a field with additional metadata. They are imported instead of
-//! published, so that they keep that metadata, their exchange and their routing key.
+//! Such lines have a field with additional metadata. They are *imported* instead of published: the
+//! broker puts them directly into the queue, with that metadata, their exchange and their routing
+//! key.
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher as _, RandomState};
@@ -21,26 +22,27 @@ pub(super) enum Content {
     Export(Vec<u8>),
 }
 
+/// Prepares exported lines for an import into one queue.
 pub(super) struct Restore {
     queue: ShortString,
     urls: Vec<String>,
-    uses_socket: bool,
+    uses_control_socket: bool,
     /// The random ID of this import. With a line number, it lets the broker detect a resent line.
-    import: u64,
+    import_id: u64,
     is_supported: OnceCell<bool>,
     /// Whether the warning about transient messages has been printed.
-    has_transient: Cell<bool>,
+    has_warned_of_transient: Cell<bool>,
 }
 
 impl Restore {
-    pub(super) fn new(queue: &str, urls: &[String], uses_socket: bool) -> Self {
+    pub(super) fn new(queue: &str, urls: &[String], uses_control_socket: bool) -> Self {
         Self {
             queue: queue.into(),
             urls: urls.to_vec(),
-            uses_socket,
-            import: RandomState::new().hash_one(std::process::id()),
+            uses_control_socket,
+            import_id: RandomState::new().hash_one(std::process::id()),
             is_supported: OnceCell::new(),
-            has_transient: Cell::new(false),
+            has_warned_of_transient: Cell::new(false),
         }
     }
 
@@ -70,22 +72,25 @@ impl Restore {
         text: &[u8],
         parsed: &ParsedLine,
     ) -> Result<Content, EncodeError> {
-        if self.uses_socket {
+        if self.uses_control_socket {
             return Ok(Content::Export(text.to_vec()));
         }
         // Warn in advance. A connection can survive a change of leader, so the command would not
         // notice the loss of transient messages. Delivery mode 2 is persistent.
-        let is_durable = parsed.metadata.as_ref().is_some_and(|mark| mark.durable)
+        let is_durable = parsed
+            .metadata
+            .as_ref()
+            .is_some_and(|metadata| metadata.durable)
             || parsed.message.properties.delivery_mode == Some(2);
-        if !is_durable && !self.has_transient.get() {
-            self.has_transient.set(true);
+        if !is_durable && !self.has_warned_of_transient.get() {
+            self.has_warned_of_transient.set(true);
             print_notice(
                 "warning: the input has transient messages, and this command cannot detect a \
                  restart or failover that loses them; `menzil messages import` can",
             );
         }
         let id = LineId {
-            import: self.import,
+            import: self.import_id,
             line,
         };
         parsed

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::counted;
 use super::notices::print_notice;
 use super::outbox::Totals;
-use super::publish::PublishRun;
+use super::publish::{OutboxError, PublishRun};
 
 pub(super) const PAGE_ROWS: u32 = 10_000;
 
@@ -49,7 +49,7 @@ impl<'a> RowReporter<'a> {
     /// Reports the relay's events as they arrive. It never returns, so the caller must cancel it.
     pub(super) async fn report_events(&mut self) -> Infallible {
         while let Some(event) = self.events.recv().await {
-            self.apply(event);
+            self.handle_event(event);
         }
         std::future::pending().await
     }
@@ -61,21 +61,22 @@ impl<'a> RowReporter<'a> {
         path: &Path,
     ) -> Result<(), String> {
         while let Ok(event) = self.events.try_recv() {
-            self.apply(event);
+            self.handle_event(event);
         }
-        // If the relay could not write to the file, some confirmed rows are still listed as
-        // waiting. That many of the first rows are reported as possibly stored.
+        // If the relay could not write to the file, the publisher has counted more confirms than
+        // the relay has recorded, and the rows of those confirms are still listed as waiting. They
+        // are assumed to be the oldest rows, which are therefore reported as possibly stored.
         let confirmed = self.run.publisher.counts().confirmed;
-        let mut unrecorded = confirmed.saturating_sub(self.run.report.borrow().delivered);
-        let mut after = 0;
+        let mut unrecorded = confirmed.saturating_sub(self.run.report.borrow().confirmed);
+        let mut last_row_id = 0;
         let mut waiting = 0;
         loop {
             let page = outbox
-                .waiting(after, PAGE_ROWS)
+                .waiting(last_row_id, PAGE_ROWS)
                 .await
                 .map_err(|error| error.text)?;
             let Some(last) = page.last() else { break };
-            after = last.row_id;
+            last_row_id = last.row_id;
             waiting += page.len() as u64;
             for row in page {
                 let reason = if unrecorded > 0 || self.unanswered.contains(&row.row_id) {
@@ -84,19 +85,19 @@ impl<'a> RowReporter<'a> {
                 } else {
                     "not confirmed; kept in the outbox"
                 };
-                self.fail(row.row_id, row.number, reason);
+                self.record_row_failure(row.row_id, row.number, reason);
             }
         }
-        self.advise(path, waiting + self.failed);
+        self.add_resume_advice(path, waiting + self.failed);
         Ok(())
     }
 
-    fn apply(&mut self, event: RelayEvent) {
+    fn handle_event(&mut self, event: RelayEvent) {
         let warning = match event {
             RelayEvent::Failed(row) => {
                 self.failed += 1;
                 let reason = row.reason + "; kept in the outbox";
-                return self.fail(row.row_id, row.number, &reason);
+                return self.record_row_failure(row.row_id, row.number, &reason);
             }
             RelayEvent::Postponed { row_id, error, .. } if error.failure == Failure::Closed => {
                 if error.may_be_stored {
@@ -108,7 +109,10 @@ impl<'a> RowReporter<'a> {
             RelayEvent::Database(error) => {
                 let warning = format!("{error}; retrying");
                 let confirmed = self.run.publisher.counts().confirmed;
-                self.run.outbox_error.replace(Some((confirmed, error.text)));
+                self.run.outbox_error.replace(Some(OutboxError {
+                    confirmed_before: confirmed,
+                    text: error.text,
+                }));
                 warning
             }
             _ => return,
@@ -125,17 +129,17 @@ impl<'a> RowReporter<'a> {
 
     /// Reports a row by its line number. A row that another application added has no line number,
     /// and is reported by its ID.
-    fn fail(&self, row_id: i64, line: Option<u64>, reason: &str) {
-        let is_new = self
+    fn record_row_failure(&self, row_id: i64, line: Option<u64>, reason: &str) {
+        let is_from_this_run = self
             .totals
             .first_row
             .get()
             .is_some_and(|first| row_id >= first);
         let mut report = self.run.report.borrow_mut();
         match line {
-            Some(line) if is_new => report.record_failure(line, reason),
+            Some(line) if is_from_this_run => report.record_failure(line, reason),
             Some(line) => {
-                report.record_labeled_failure(("line", " of an earlier run"), line, reason)
+                report.record_labeled_failure(("line", " of an earlier run"), line, reason);
             }
             None => report.record_labeled_failure(
                 ("row", " of the outbox"),
@@ -145,12 +149,12 @@ impl<'a> RowReporter<'a> {
         }
     }
 
-    /// Adds advice on which input resumes the command without sending a line twice. `kept` is the
-    /// number of rows in the outbox.
-    fn advise(&self, path: &Path, kept: u64) {
+    /// Adds advice on which input resumes the command without sending a line twice.
+    fn add_resume_advice(&self, path: &Path, remaining_rows: u64) {
         let mut report = self.run.report.borrow_mut();
+        // `next_line` is 1 if no input has been read, and `None` if all of it has.
         let input = match report.next_line {
-            Some(1) | None if kept == 0 => return,
+            Some(1) | None if remaining_rows == 0 => return,
             Some(1) => "the same input".to_owned(),
             Some(number) if report.input_stats.item_noun() != "line" => {
                 format!("only message {number} and later as its input")
@@ -159,9 +163,9 @@ impl<'a> RowReporter<'a> {
             None => "/dev/null as its input; the same input would be sent twice".to_owned(),
         };
         let path = path.display();
-        let kept = counted(kept, "line");
+        let remaining_rows = counted(remaining_rows, "line");
         report.advice.push(format!(
-            "{path} keeps {kept}. To resume, run the command with {input}"
+            "{path} keeps {remaining_rows}. To resume, run the command with {input}"
         ));
         if self.failed > 0 {
             let advice = "add --discard-failed to delete the returned and refused lines instead";

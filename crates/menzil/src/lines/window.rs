@@ -1,8 +1,11 @@
 //! Publishes lines without an outbox, and records their outcomes in the order of the input.
 //!
-//! A line is *open* from when it is sent until its confirmation or failure is recorded. Lines from
-//! an export can instead be imported in batches through the control socket. Publishing and
-//! importing never overlap, so that the messages keep their order.
+//! A line is *pending* from when it is sent until its outcome, a confirmation or a failure, is
+//! recorded. The *window* is the bounded list of pending lines.
+//!
+//! Lines from `menzil messages export` can instead be imported in batches through the local
+//! server's control socket. Publishing and importing never overlap, so that the messages keep their
+//! order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,15 +20,15 @@ use super::publish::PublishRun;
 use super::report::failure_reason;
 use super::restore::Content;
 
-/// The maximum number of open lines. The publisher's own limit does not bound memory, because a
+/// The maximum number of pending lines. The publisher's own limit does not bound memory, because a
 /// failed message keeps its body until all earlier lines are recorded.
 const LINES_MAX: usize = 8192;
 const BYTES_MAX: u64 = 64 << 20;
 
 pub(super) struct Window<'a> {
     run: &'a PublishRun,
-    open: VecDeque<OpenLine>,
-    /// The total input size of the open lines.
+    pending: VecDeque<PendingLine>,
+    /// The total input size of the pending lines.
     bytes: u64,
     /// The importer, if the control socket is used. A running import takes it and gives it back.
     importer: Option<Importer>,
@@ -39,7 +42,7 @@ struct RunningImport {
     is_interrupted: Arc<AtomicBool>,
 }
 
-struct OpenLine {
+struct PendingLine {
     number: u64,
     bytes: u64,
     confirmation: Result<Confirmation, String>,
@@ -49,7 +52,7 @@ impl<'a> Window<'a> {
     pub(super) fn new(run: &'a PublishRun, importer: Option<Importer>) -> Self {
         Self {
             run,
-            open: VecDeque::new(),
+            pending: VecDeque::new(),
             bytes: 0,
             importer,
             exports: ImportBatch::default(),
@@ -58,12 +61,12 @@ impl<'a> Window<'a> {
     }
 
     /// Sends the whole input, and returns when every line has an outcome. If the future is
-    /// cancelled, each line before the report's `next_line` is either recorded or still open.
+    /// cancelled, each line before the report's `next_line` is either recorded or still pending.
     pub(super) async fn send_all(&mut self, mut input: Input) -> Result<(), String> {
-        let end = loop {
+        let input_result = loop {
             let batch = tokio::select! {
                 biased;
-                () = self.settle_first(), if !self.open.is_empty() => continue,
+                () = self.record_oldest_outcome(), if !self.pending.is_empty() => continue,
                 batch = input.next() => batch,
             };
             match batch {
@@ -78,18 +81,18 @@ impl<'a> Window<'a> {
             }
         };
         self.run.has_input_ended.set(true);
-        if end.is_ok() {
+        if input_result.is_ok() {
             self.run.report.borrow_mut().next_line = None;
         }
         self.drain().await;
-        end?;
+        input_result?;
         self.run.check_destination().await
     }
 
-    /// Waits for the outcomes of all open lines.
+    /// Waits for the outcomes of all pending lines.
     pub(super) async fn drain(&mut self) {
-        while !self.open.is_empty() {
-            self.settle_first().await;
+        while !self.pending.is_empty() {
+            self.record_oldest_outcome().await;
         }
     }
 
@@ -112,21 +115,22 @@ impl<'a> Window<'a> {
     }
 
     async fn publish(&mut self, number: u64, bytes: u64, message: Result<Message, String>) {
-        while self.open.len() >= LINES_MAX || self.bytes >= BYTES_MAX {
-            self.settle_first().await;
+        while self.pending.len() >= LINES_MAX || self.bytes >= BYTES_MAX {
+            self.record_oldest_outcome().await;
         }
         let confirmation = match message {
             Ok(message) => Ok(self.run.publisher.send(message).await),
             Err(reason) => Err(reason),
         };
-        self.add(OpenLine {
+        self.push_pending(PendingLine {
             number,
             bytes,
             confirmation,
         });
     }
 
-    /// Imports the waiting lines after the open ones are confirmed, so that they keep their order.
+    /// Imports the batch of exported lines. It first waits for the pending lines, to keep the
+    /// order.
     async fn send_exports(&mut self) -> Result<(), String> {
         if self.exports.line_numbers().is_empty() {
             return Ok(());
@@ -138,7 +142,7 @@ impl<'a> Window<'a> {
         let batch = std::mem::take(&mut self.exports);
         // Add placeholder failures, which are reported if the command ends before the response.
         for &number in batch.line_numbers() {
-            self.add(OpenLine {
+            self.push_pending(PendingLine {
                 number,
                 bytes: 0,
                 confirmation: Err("not confirmed; may have been stored".to_owned()),
@@ -148,7 +152,7 @@ impl<'a> Window<'a> {
             is_interrupted: importer.interrupt_flag(),
             task: tokio::task::spawn_blocking(move || (importer.send(batch), importer)),
         });
-        self.settle_import().await
+        self.finish_import().await
     }
 
     /// Ends the retries of an import that was cancelled, and records what it has stored.
@@ -156,11 +160,11 @@ impl<'a> Window<'a> {
         if let Some(import) = &self.import {
             import.is_interrupted.store(true, Relaxed);
         }
-        self.settle_import().await
+        self.finish_import().await
     }
 
     /// Waits for the running import, if there is one, and records its results.
-    async fn settle_import(&mut self) -> Result<(), String> {
+    async fn finish_import(&mut self) -> Result<(), String> {
         let Some(RunningImport { task, .. }) = &mut self.import else {
             return Ok(());
         };
@@ -168,10 +172,10 @@ impl<'a> Window<'a> {
         self.import = None;
         let (outcome, importer) = joined.map_err(|error| error.to_string())?;
         self.importer = Some(importer);
-        // The only open lines are the placeholders of this import.
-        self.open.clear();
+        // The only pending lines are the placeholders of this import.
+        self.pending.clear();
         let mut report = self.run.report.borrow_mut();
-        report.delivered += outcome.stored;
+        report.confirmed += outcome.stored;
         for (number, reason) in outcome.failures {
             report.record_failure(number, &reason);
         }
@@ -183,32 +187,32 @@ impl<'a> Window<'a> {
         Ok(())
     }
 
-    fn add(&mut self, line: OpenLine) {
+    fn push_pending(&mut self, line: PendingLine) {
         self.run.report.borrow_mut().next_line = Some(line.number + 1);
         self.bytes += line.bytes;
-        self.open.push_back(line);
+        self.pending.push_back(line);
     }
 
-    /// Waits for the outcome of the oldest open line, and records it.
-    async fn settle_first(&mut self) {
-        let Some(line) = self.open.front_mut() else {
+    /// Waits for the outcome of the oldest pending line, and records it.
+    async fn record_oldest_outcome(&mut self) {
+        let Some(line) = self.pending.front_mut() else {
             return;
         };
-        let delivered = self.run.report.borrow().delivered;
+        let confirmed = self.run.report.borrow().confirmed;
         let failure = match &mut line.confirmation {
             Ok(confirmation) => confirmation
                 .await
                 .err()
-                .map(|error| failure_reason(&error, delivered)),
+                .map(|error| failure_reason(&error, confirmed)),
             Err(reason) => Some(std::mem::take(reason)),
         };
         let mut report = self.run.report.borrow_mut();
         match failure {
             Some(reason) => report.record_failure(line.number, &reason),
-            None => report.delivered += 1,
+            None => report.confirmed += 1,
         }
         report.bytes += line.bytes;
         self.bytes -= line.bytes;
-        self.open.pop_front();
+        self.pending.pop_front();
     }
 }
