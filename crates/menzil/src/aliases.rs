@@ -59,7 +59,8 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
             *word = long.into();
         }
     }
-    ctl::translate_help(&mut words, 0);
+    let first_argument_index = 0;
+    ctl::translate_help(&mut words, first_argument_index);
     let Rabbitmqctl { arguments } = parse_tool(name, words);
     ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
 }
@@ -86,14 +87,16 @@ struct RabbitmqServer {
 }
 
 fn rabbitmq_server(name: &str, words: Vec<OsString>) -> Result<(), Failure> {
-    let long = |word: OsString| {
+    let normalize_flag = |word: OsString| {
         if word == "-detached" {
             "--detached".into()
         } else {
             word
         }
     };
-    let words = [name.into()].into_iter().chain(words.into_iter().map(long));
+    let words = [name.into()]
+        .into_iter()
+        .chain(words.into_iter().map(normalize_flag));
     let arguments = RabbitmqServer::parse_from(words);
     if arguments.detached && !arguments.server.print_config && !daemon::is_child() {
         let log_directory =

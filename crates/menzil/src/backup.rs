@@ -117,7 +117,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         && let Some(data_dir) = client.folder()
         && is_inside(directory, data_dir)
     {
-        return Err(failed(
+        return Err(failure_at(
             folder,
             "a backup inside the server's data directory would be lost with it; choose a directory outside",
         ));
@@ -126,16 +126,16 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
     // Errors are ignored: a single node of release 0.1.0 lacks this route, and any other problem
     // also fails the next request.
     let cluster = client.get(&["cluster"]).unwrap_or_default();
-    if let Some(names) = journal::quoted_names(&vhosts_elsewhere(&cluster)) {
-        let lack = format!("this node has no replica of the virtual hosts {names}");
+    if let Some(names) = journal::quoted_names(&vhosts_without_replica(&cluster)) {
+        let problem = format!("this node has no replica of the virtual hosts {names}");
         if !partial {
             return Err(Failure::new(format!(
-                "{lack}: use --partial, and back those up on other nodes"
+                "{problem}: use --partial, and back those up on other nodes"
             )));
         }
         // A finished backup in a plain directory is verified, which prints its own warning.
         if *follow || archive.is_some() {
-            print(&format!("warning: {lack}\n"));
+            print(&format!("warning: {problem}\n"));
         }
     }
 
@@ -155,20 +155,20 @@ fn copy_to_directory(
     mut stream: impl io::Read,
     follow: bool,
 ) -> Result<(), Failure> {
-    let disk = OsDisk::new(folder).map_err(|error| failed(folder, error))?;
-    let mut receiver = Receiver::new(&disk).map_err(|error| failed(folder, error))?;
+    let disk = OsDisk::new(folder).map_err(|error| failure_at(folder, error))?;
+    let mut receiver = Receiver::new(&disk).map_err(|error| failure_at(folder, error))?;
     let mut documents = collections::Receiver::new(folder);
-    let is_gone = || {
+    let is_server_unreachable = || {
         client
             .stream("whoami")
             .is_err_and(|error| error.is_unanswered)
     };
 
-    let bytes = round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
+    let bytes = store_round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
         stream_failure(
             folder,
             &error,
-            is_gone,
+            is_server_unreachable,
             "the backup is incomplete, so remove it",
         )
     })?;
@@ -188,11 +188,11 @@ fn copy_to_directory(
     }
     print("following new writes; it is safe to stop this command at any time\n");
     while !receiver.is_finished() {
-        round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
+        store_round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
             stream_failure(
                 folder,
                 &error,
-                is_gone,
+                is_server_unreachable,
                 "the data copied so far can be restored",
             )
         })?;
@@ -201,18 +201,17 @@ fn copy_to_directory(
     Ok(())
 }
 
-/// Returns the virtual hosts of which the server has no replica, given its cluster status. A
-/// virtual host that is not `settled` is left out, because the server may still get a replica.
-fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
-    let list = |object: &Value, name| object.get(name).and_then(Value::as_array).cloned();
+/// Returns the virtual hosts of which the server has no replica, given its cluster status.
+fn vhosts_without_replica(cluster: &Value) -> Vec<Name> {
+    let array_field = |object: &Value, name| object.get(name).and_then(Value::as_array).cloned();
+    let this_node = cluster.get("node");
     let is_elsewhere = |vhost: &&Value| {
-        let members = list(vhost, "members").unwrap_or_default();
-        vhost.get("settled") == Some(&Value::Bool(true))
-            && cluster
-                .get("node")
-                .is_some_and(|node| !members.contains(node))
+        let members = array_field(vhost, "members").unwrap_or_default();
+        // Until the set of replicas has settled, this node may still become one of them.
+        let has_settled = vhost.get("settled") == Some(&Value::Bool(true));
+        has_settled && this_node.is_some_and(|node| !members.contains(node))
     };
-    let vhosts = list(cluster, "vhosts").unwrap_or_default();
+    let vhosts = array_field(cluster, "vhosts").unwrap_or_default();
     vhosts
         .iter()
         .filter(is_elsewhere)
@@ -223,7 +222,7 @@ fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
 
 /// Stores one round, and returns the size of its journal data. The receiver of documents reads its
 /// part of the stream first, and passes the rest to the journal's receiver.
-fn round(
+fn store_round(
     stream: &mut impl io::Read,
     documents: &mut collections::Receiver,
     journal: &mut Receiver<'_, OsDisk>,
@@ -249,62 +248,73 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         return archive::restore(arguments);
     }
     arguments.access.check_plain_backup(folder)?;
-    let source = OsDisk::to_read(folder).map_err(|error| failed(folder, error))?;
+    let source = OsDisk::to_read(folder).map_err(|error| failure_at(folder, error))?;
     // `--data-dir` can be absent only with `--list` or `--verify`.
     let Some(data_dir) = &arguments.data_dir else {
-        let span = backup::span(&source).map_err(|error| failed(folder, error))?;
+        let span = backup::span(&source).map_err(|error| failure_at(folder, error))?;
         if arguments.verify {
             return journal::check(folder);
         }
         print(&format!(
             "{} can be restored to{}\n",
             folder.display(),
-            restore_points(&source, &span)
+            describe_restore_points(&source, &span)
         ));
         return Ok(());
     };
+    restore_into(data_dir, &source, arguments)
+}
 
+/// Restores the plain backup `source` into `data_dir`, and verifies the result.
+fn restore_into(
+    data_dir: &Path,
+    source: &OsDisk,
+    arguments: &RestoreArguments,
+) -> Result<(), Failure> {
+    let folder = &arguments.folder;
     let until = arguments.until();
     // `Logs` describes the Raft logs in the backup, which only a cluster member has.
-    let logs = Logs::read(&source).unwrap_or_default();
+    let logs = Logs::read(source).unwrap_or_default();
     if logs.is_replicated() && arguments.to_position.is_some() {
-        return Err(failed(
+        return Err(failure_at(
             folder,
             "a cluster's backup cannot end at every record: use --before or --to-time",
         ));
     }
 
-    let saved = Saved::open(folder).map_err(|error| failed(folder, error))?;
-    let target = OsDisk::new(data_dir).map_err(|error| failed(data_dir, error))?;
+    let saved_collections = Saved::open(folder).map_err(|error| failure_at(folder, error))?;
+    let target = OsDisk::new(data_dir).map_err(|error| failure_at(data_dir, error))?;
     let mut warnings = Vec::new();
-    let restored = backup::restore_with(&source, &target, until, &mut || {
-        warnings = collections::restore(&source, saved.as_ref(), &target)?;
+    let restored = backup::restore_with(source, &target, until, &mut || {
+        warnings = collections::restore(source, saved_collections.as_ref(), &target)?;
         if logs.is_replicated() {
             menzil_server::refounding::mark_restored(data_dir)?;
         }
         Ok(())
     });
 
-    let last = match restored {
-        Ok(last) => last.map(|seconds| format!("; the last write was at {}", time(seconds))),
+    let last_write = match restored {
+        Ok(last_write) => {
+            last_write.map(|seconds| format!("; the last write was at {}", format_time(seconds)))
+        }
         Err(BackupError::Outside(span)) => {
-            return Err(failed(
+            return Err(failure_at(
                 folder,
                 format!(
                     "this backup can only be restored to{}",
-                    restore_points(&source, &span)
+                    describe_restore_points(source, &span)
                 ),
             ));
         }
         Err(error @ (BackupError::NotEmpty(_) | BackupError::Io(_))) => {
-            return Err(failed(data_dir, error));
+            return Err(failure_at(data_dir, error));
         }
-        Err(error) => return Err(failed(folder, error)),
+        Err(error) => return Err(failure_at(folder, error)),
     };
     print(&format!(
         "{}: restored{}\n",
         data_dir.display(),
-        last.unwrap_or_default()
+        last_write.unwrap_or_default()
     ));
     for warning in warnings {
         print(&format!("warning: {warning}\n"));
@@ -324,15 +334,15 @@ fn print_cluster_step(data_dir: &Path) {
 }
 
 /// Describes the times and positions to which the backup can be restored, one range on each line.
-fn restore_points(backup: &OsDisk, span: &Span) -> String {
+fn describe_restore_points(backup: &OsDisk, span: &Span) -> String {
     let mut names = journal::ObjectNames::default();
     // An error is ignored: the backup was just read, and positions are valid without names.
     let _ =
         menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.record_dump_item(dumped)));
     let mut lines = "\n  the end of the backup".to_owned();
     if let Some(seconds) = &span.seconds {
-        let first = time(*seconds.start());
-        let last = time(*seconds.end());
+        let first = format_time(*seconds.start());
+        let last = format_time(*seconds.end());
         let _ = write!(lines, "\n  --to-time {first} to {last}");
     }
     let option = if names.is_cluster_member {
@@ -358,7 +368,7 @@ fn restore_points(backup: &OsDisk, span: &Span) -> String {
     lines
 }
 
-fn time(seconds: u32) -> impl Display {
+fn format_time(seconds: u32) -> impl Display {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.into()))
 }
 
@@ -381,25 +391,25 @@ fn parse_position(text: &str) -> Result<Position, &'static str> {
         .ok_or("expected SHARD:INDEX, such as 1:1042")
 }
 
-/// Builds the error for an interrupted backup. `is_gone` tests whether the server is unreachable,
-/// and `outcome` tells the user what state the copy is in.
+/// Builds the error for an interrupted backup. `is_server_unreachable` tests whether the server is
+/// unreachable, and `outcome` tells the user what state the copy is in.
 fn stream_failure(
     folder: &Path,
     error: &BackupError,
-    is_gone: impl Fn() -> bool,
+    is_server_unreachable: impl Fn() -> bool,
     outcome: &str,
 ) -> Failure {
     if matches!(error, BackupError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof) {
-        let reason = if is_gone() {
+        let reason = if is_server_unreachable() {
             "the server was stopped or killed, or cannot be reached"
         } else {
             "the server aborted the backup (see its log)"
         };
-        return failed(folder, format!("{reason}; {outcome}"));
+        return failure_at(folder, format!("{reason}; {outcome}"));
     }
-    failed(folder, format!("{error}; {outcome}"))
+    failure_at(folder, format!("{error}; {outcome}"))
 }
 
-fn failed(folder: &Path, reason: impl Display) -> Failure {
+fn failure_at(folder: &Path, reason: impl Display) -> Failure {
     Failure::new(format!("{}: {reason}", folder.display()))
 }

@@ -11,7 +11,7 @@ use crate::lines::broker::{Probe, selection_failure};
 struct Options(Vec<(String, Option<String>)>);
 
 pub(crate) fn run(words: Vec<String>) -> Result<(), Failure> {
-    menzil_bench::run(with_server(words)?).map_err(|error| {
+    menzil_bench::run(expand_url_option(words)?).map_err(|error| {
         if matches!(error, BenchError::Usage(_)) {
             Failure::usage(error)
         } else {
@@ -22,7 +22,7 @@ pub(crate) fn run(words: Vec<String>) -> Result<(), Failure> {
 
 /// Replaces `--url` with the flags that name the server's listener and login. The added flags come
 /// first, so that the user's own flags override them. A request for help is returned unchanged.
-fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
+fn expand_url_option(words: Vec<String>) -> Result<Vec<String>, Failure> {
     let command = menzil_bench::command();
     let has_url =
         |command: &&clap::Command| command.get_arguments().any(|arg| arg.get_id() == "url");
@@ -49,8 +49,8 @@ fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
     if !options.has("--uri") && !options.has("--connect") {
         words.extend(server_flags(name, &options)?);
     }
-    let given = options.0.into_iter().filter(|(name, _)| name != "--url");
-    words.extend(given.flat_map(|(name, value)| std::iter::once(name).chain(value)));
+    let user_options = options.0.into_iter().filter(|(name, _)| name != "--url");
+    words.extend(user_options.flat_map(|(name, value)| std::iter::once(name).chain(value)));
     Ok(words)
 }
 

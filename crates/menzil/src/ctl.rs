@@ -12,19 +12,22 @@ use crate::{Failure, hash_password};
 /// Parses the command line. An error ends the process, for `ctl` with rabbitmqctl's exit code.
 pub(crate) fn parse() -> Cli {
     let mut words: Vec<OsString> = std::env::args_os().collect();
-    if words.get(1).is_some_and(|word| word == "ctl") {
-        translate_help(&mut words, 2);
+    let is_ctl = words.get(1).is_some_and(|word| word == "ctl");
+    if is_ctl {
+        let first_argument_index = 2;
+        translate_help(&mut words, first_argument_index);
     }
     // `menzil server` has its own small parser, because building the parser of all commands would
     // delay the start and use memory. Errors and help fall through to the full parser.
     if words.get(1).is_some_and(|word| word == "server")
-        && let Ok(ServerLine { arguments }) = ServerLine::try_parse_from(words.iter().skip(1))
+        && let Ok(ServerCommandLine { arguments }) =
+            ServerCommandLine::try_parse_from(words.iter().skip(1))
     {
         let command = crate::cli::Command::Server(arguments);
         return Cli { command };
     }
     Cli::try_parse_from(&words).unwrap_or_else(|error| {
-        if error.use_stderr() && words.get(1).is_some_and(|word| word == "ctl") {
+        if error.use_stderr() && is_ctl {
             // The error cannot be reported if standard error is closed.
             let _ = error.print();
             std::process::exit(Exit::Usage as i32);
@@ -34,10 +37,13 @@ pub(crate) fn parse() -> Cli {
             .any(|word| word == "publish" || word == "consume" || word == "migrate")
         {
             // The error may quote a misplaced URL, so parse again with the passwords removed.
-            let safe = words
+            let redacted_words = words
                 .iter()
                 .map(|word| without_password(&word.to_string_lossy()));
-            Cli::try_parse_from(safe).err().unwrap_or(error).exit()
+            Cli::try_parse_from(redacted_words)
+                .err()
+                .unwrap_or(error)
+                .exit()
         }
         error.exit()
     })
@@ -59,7 +65,7 @@ pub(crate) fn translate_help(words: &mut Vec<OsString>, start: usize) {
 }
 
 #[derive(clap::Parser)]
-struct ServerLine {
+struct ServerCommandLine {
     #[command(flatten)]
     arguments: crate::cli::ServerArguments,
 }

@@ -1,6 +1,7 @@
 //! `menzil demo`: a temporary broker with example traffic.
 //!
-//! Invariant: it reads no configuration file and no `MENZIL_*` variable, so it cannot open real data.
+//! Invariant: it reads no configuration file and no `MENZIL_*` variable, so it cannot open real
+//! data.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -33,6 +34,13 @@ pub(crate) struct DemoArguments {
     free_ports: bool,
 }
 
+/// How the listeners get their ports.
+#[derive(Clone, Copy)]
+enum Ports {
+    DefaultIfFree,
+    ChosenBySystem,
+}
+
 pub(crate) fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     let forward_signal = catch_signals()
         .map_err(|error| Failure::new(format!("cannot listen for signals: {error}")))?;
@@ -41,13 +49,18 @@ pub(crate) fn run(arguments: &DemoArguments) -> Result<(), Failure> {
             "cannot create a temporary directory: {error}; set TMPDIR to a writable directory"
         ))
     })?;
+    let ports = if arguments.free_ports {
+        Ports::ChosenBySystem
+    } else {
+        Ports::DefaultIfFree
+    };
     // Another process can take a default port between the check and the start. The second attempt
     // therefore lets the system choose all ports.
-    let (server, sources) = start(directory.path(), !arguments.free_ports)
-        .or_else(|_| start(directory.path(), false))?;
+    let (server, sources) = start_server(directory.path(), ports)
+        .or_else(|_| start_server(directory.path(), Ports::ChosenBySystem))?;
     let served = server.run(&sources, |ready| {
         std::thread::spawn(forward_signal);
-        begin(ready);
+        start_traffic(ready);
     });
     served.map_err(Failure::new)?;
     directory.close().map_err(Failure::new)?;
@@ -87,7 +100,7 @@ fn catch_signals() -> io::Result<impl FnOnce() + Send> {
     })
 }
 
-fn start(directory: &Path, tries_default_ports: bool) -> Result<(Server, Sources), Failure> {
+fn start_server(directory: &Path, ports: Ports) -> Result<(Server, Sources), Failure> {
     let flag = |key: &str, text: String| Flag {
         place: "menzil demo".to_owned(),
         key: key.to_owned(),
@@ -101,8 +114,11 @@ fn start(directory: &Path, tries_default_ports: bool) -> Result<(Server, Sources
         flag("log_level", "error".to_owned()),
     ];
     flags.extend(DEFAULT_PORTS.map(|(key, port)| {
-        let is_free = tries_default_ports && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-        flag(key, format!("127.0.0.1:{}", if is_free { port } else { 0 }))
+        let port = match ports {
+            Ports::DefaultIfFree if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() => port,
+            Ports::DefaultIfFree | Ports::ChosenBySystem => 0,
+        };
+        flag(key, format!("127.0.0.1:{port}"))
     }));
     let sources = Sources {
         flags,
@@ -114,7 +130,7 @@ fn start(directory: &Path, tries_default_ports: bool) -> Result<(Server, Sources
 }
 
 /// Starts the traffic and prints the addresses.
-fn begin(ready: &Ready) {
+fn start_traffic(ready: &Ready) {
     let address = |name: &str| -> Option<SocketAddr> {
         ready.listeners.iter().find(|(key, _)| key == name)?.1
     };

@@ -11,12 +11,12 @@ use crate::{Failure, print};
 
 pub(crate) fn run(command: &ExplainCommand) -> Result<(), Failure> {
     let ExplainCommand::Route(arguments) = command;
-    let mut question = question(arguments).map_err(Failure::usage)?;
+    let mut question = build_question(arguments).map_err(Failure::usage)?;
     question.check().map_err(Failure::usage)?;
     if let Some(file) = &arguments.keys {
-        question.keys = Some(text(file)?);
+        question.keys = Some(read_routing_keys(file)?);
     }
-    let answer = ask(arguments, &question)?;
+    let answer = evaluate_routing(arguments, &question)?;
     for note in &answer.notes {
         // Notes go to standard error, because a program may read standard output.
         let _ = writeln!(std::io::stderr(), "menzil: note: {note}");
@@ -28,7 +28,7 @@ pub(crate) fn run(command: &ExplainCommand) -> Result<(), Failure> {
 }
 
 /// Evaluates the routing against a definitions file if one is given, and otherwise on a server.
-fn ask(arguments: &RouteArguments, question: &Question) -> Result<Answer, Failure> {
+fn evaluate_routing(arguments: &RouteArguments, question: &Question) -> Result<Answer, Failure> {
     if let Some(file) = &arguments.definitions {
         let answer = of_definitions(&read(file)?, question);
         return answer.map_err(|reason| Failure::new(format!("{}: {reason}", file.display())));
@@ -43,13 +43,13 @@ fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     menzil_ctl::read_file(file).map_err(Failure::new)
 }
 
-fn text(file: &Path) -> Result<String, Failure> {
+fn read_routing_keys(file: &Path) -> Result<String, Failure> {
     keys_of_file(&read(file)?)
         .map_err(|reason| Failure::new(format!("{}: {reason}", file.display())))
 }
 
 /// Builds the routing request for the message that the command line describes.
-fn question(arguments: &RouteArguments) -> Result<Question, String> {
+fn build_question(arguments: &RouteArguments) -> Result<Question, String> {
     let mut question = Question {
         vhost: arguments.vhost.clone(),
         exchange: if arguments.exchange == "amq.default" {

@@ -32,22 +32,22 @@ pub(crate) fn read_password() -> Result<Secret, Failure> {
     if !std::io::stdin().is_terminal() {
         return read_line();
     }
-    let first = ask("Password: ")?;
-    if ask("Repeat password: ")? != first {
+    let first = prompt_without_echo("Password: ")?;
+    if prompt_without_echo("Repeat password: ")? != first {
         return Err(Failure::new("the passwords do not match"));
     }
     Ok(first)
 }
 
 /// Reads a line without echo. Restores the terminal's settings even after an error or a signal.
-fn ask(prompt: &str) -> Result<Secret, Failure> {
+fn prompt_without_echo(prompt: &str) -> Result<Secret, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(Failure::new)?;
     let terminal = std::io::stdin();
-    let before = tcgetattr(&terminal).map_err(Failure::new)?;
-    let mut without_echo = before.clone();
+    let original_settings = tcgetattr(&terminal).map_err(Failure::new)?;
+    let mut without_echo = original_settings.clone();
     without_echo.local_modes.remove(LocalModes::ECHO);
     let line = runtime.block_on(async {
         // Signals are caught first, so that none can end the process while echo is off.
@@ -55,14 +55,14 @@ fn ask(prompt: &str) -> Result<Secret, Failure> {
         // The prompt goes to standard error, so that the output can be redirected to a file.
         let _ = write!(std::io::stderr(), "{prompt}");
         tcsetattr(&terminal, OptionalActions::Flush, &without_echo).map_err(Failure::new)?;
-        let (done, line) = tokio::sync::oneshot::channel();
-        std::thread::spawn(move || done.send(read_line()));
+        let (sender, line) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || sender.send(read_line()));
         tokio::select! {
             line = line => line.map_err(Failure::new)?,
             () = interruption.next() => Err(Failure::interrupted("interrupted")),
         }
     });
-    let restored = tcsetattr(&terminal, OptionalActions::Flush, &before);
+    let restored = tcsetattr(&terminal, OptionalActions::Flush, &original_settings);
     let _ = writeln!(std::io::stderr());
     restored.map_err(Failure::new)?;
     line

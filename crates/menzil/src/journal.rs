@@ -1,8 +1,9 @@
 //! `menzil journal`: inspects and repairs the data directory of a stopped server.
 //!
-//! In a verification report, `refusals` are the problems that prevent the server from starting. A
-//! *member* is a node of a cluster. Its records are never dropped by a repair, because a quorum may
-//! depend on them.
+//! In a verification report, `refusals` are the problems that prevent the server from starting.
+//!
+//! A *member* is a node of a cluster. A repair never drops a member's records, because the member
+//! has acknowledged them and a quorum may depend on its copy.
 
 mod collections;
 mod fact_line;
@@ -37,10 +38,13 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
             to_time,
         } => with_directory(dir, access, *to_time, check),
         JournalCommand::Stats { dir } => {
-            print(&stats::format_stats(&disk(dir)?).map_err(|error| failed(dir, &error))?);
+            print(
+                &stats::format_stats(&open_disk(dir)?)
+                    .map_err(|error| open_failure(dir, &error))?,
+            );
             Ok(())
         }
-        JournalCommand::Repair { dir } => repair(dir, &disk(dir)?),
+        JournalCommand::Repair { dir } => repair(dir, &open_disk(dir)?),
         JournalCommand::Dump {
             dir,
             access,
@@ -50,30 +54,32 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
 }
 
 fn dump(dir: &Path) -> Result<(), Failure> {
-    let disk = disk(dir)?;
+    let disk = open_disk(dir)?;
     let mut names = ObjectNames::default();
     // An error is ignored here, because the dump below reports the same damage.
     let logs = Logs::read(&disk).unwrap_or_default();
-    menzil_journal::dump(&disk, &mut |dumped| print(&line(dumped, &mut names, &logs)))
-        .map_err(|error| failed(dir, &error))
+    menzil_journal::dump(&disk, &mut |dumped| {
+        print(&format_dump_item(dumped, &mut names, &logs));
+    })
+    .map_err(|error| open_failure(dir, &error))
 }
 
 /// Verifies the journal and the document collections, and prints what is damaged or missing.
 pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
-    let disk = disk(dir)?;
-    let (report, needed) = verify(dir, &disk)?;
-    let missing = needed.missing_records(&report);
-    let lost = needed.names().describe_lost_records(&disk, &report);
-    if needed.is_cluster_member {
-        print(&member::describe(&report, &missing, &needed));
+    let disk = open_disk(dir)?;
+    let (report, state) = verify(dir, &disk)?;
+    let missing = state.missing_records(&report);
+    let lost = state.names().describe_lost_records(&disk, &report);
+    if state.is_cluster_member {
+        print(&member::describe(&report, &missing, &state));
     } else {
-        print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
+        print(&describe(&report, &missing, &state.virtual_hosts(), &lost));
     }
-    let documents = collections::verify(dir, &needed);
+    let documents = collections::verify(dir, &state);
     if report.is_sound() && missing.is_empty() {
         documents?;
         print("no damage was found\n");
-    } else if needed.is_cluster_member && !member::is_repairable(&report, &missing) {
+    } else if state.is_cluster_member && !member::is_repairable(&report, &missing) {
         return Err(member::unrepairable_error(dir));
     }
     require_intact(dir, &report, missing.len())
@@ -82,10 +88,10 @@ pub(crate) fn check(dir: &Path) -> Result<(), Failure> {
 /// Reads the whole journal. Returns its report, and the replayed state, which tells which records
 /// the queues still need.
 fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, RecoveredState), Failure> {
-    let verified = RecoveredState::read(|needed| menzil_journal::verify_with(disk, needed));
-    let (mut report, needed) = verified.map_err(|error| failed(dir, &error))?;
-    needed.reclassify_damaged_records(&mut report.quarantined);
-    Ok((report, needed))
+    let verified = RecoveredState::read(|state| menzil_journal::verify_with(disk, state));
+    let (mut report, state) = verified.map_err(|error| open_failure(dir, &error))?;
+    state.reclassify_damaged_records(&mut report.quarantined);
+    Ok((report, state))
 }
 
 /// Repairs, then verifies the result.
@@ -99,20 +105,20 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     if is_member && let Err(failure) = verified {
         return Err(failure);
     }
-    if let Ok((before, needed)) = verified {
-        let missing = needed.missing_records(&before);
-        if (is_member || needed.is_cluster_member) && !member::is_repairable(&before, &missing) {
-            print(&member::describe(&before, &missing, &needed));
+    if let Ok((before, state)) = verified {
+        let missing = state.missing_records(&before);
+        if (is_member || state.is_cluster_member) && !member::is_repairable(&before, &missing) {
+            print(&member::describe(&before, &missing, &state));
             return Err(member::unrepairable_error(dir));
         }
         if before.is_sound() {
-            print(&describe(&before, &missing, &needed.virtual_hosts(), &lost));
-            if !collections::repair(dir, &needed)? {
+            print(&describe(&before, &missing, &state.virtual_hosts(), &lost));
+            if !collections::repair(dir, &state)? {
                 print("nothing to repair; nothing was changed\n");
             }
             return require_intact(dir, &before, missing.len());
         }
-        lost = needed.names().describe_lost_records(disk, &before);
+        lost = state.names().describe_lost_records(disk, &before);
         refusals = before.refusals;
     }
 
@@ -126,22 +132,27 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         summaries.push(salvaged.summary);
         Ok(salvaged.checkpoint)
     });
-    let mut report = repaired.map_err(|error| failed(dir, &error))?;
+    let mut report = repaired.map_err(|error| open_failure(dir, &error))?;
     if !refusals.is_empty() {
         // Prefer the problems that the verification found, because only it decoded the records.
         report.refusals = refusals;
     }
 
-    let (after, needed) = verify(dir, disk)?;
-    let missing = needed.missing_records(&after);
-    print(&describe(&report, &missing, &needed.virtual_hosts(), &lost));
+    let (after, state) = verify(dir, disk)?;
+    let missing = state.missing_records(&after);
+    print(&describe(&report, &missing, &state.virtual_hosts(), &lost));
     for summary in &summaries {
         print(&format!("effect: {summary}\n"));
     }
     if after.refusals.is_empty() {
-        collections::repair(dir, &needed)?;
+        collections::repair(dir, &state)?;
     }
+    report_repair_outcome(dir, &report, &after)
+}
 
+/// Fails if problems remain. `report` comes from the repair, and `after` from the verification
+/// that followed it.
+fn report_repair_outcome(dir: &Path, report: &Report, after: &Report) -> Result<(), Failure> {
     if !report.refusals.is_empty() && after.refusals.is_empty() {
         print(
             "The server can start now. Lost records may have included changes to users and \
@@ -167,7 +178,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
 }
 
 /// Opens a data directory. A missing directory is an error, and is not created.
-fn disk(dir: &Path) -> Result<OsDisk, Failure> {
+fn open_disk(dir: &Path) -> Result<OsDisk, Failure> {
     if !dir.is_dir() {
         return Err(Failure::usage(format!(
             "{}: no such directory",
@@ -177,7 +188,7 @@ fn disk(dir: &Path) -> Result<OsDisk, Failure> {
     OsDisk::new(dir).map_err(|error| Failure::new(format!("{}: {error}", dir.display())))
 }
 
-fn failed(dir: &Path, error: &OpenError) -> Failure {
+fn open_failure(dir: &Path, error: &OpenError) -> Failure {
     let advice = if matches!(error, OpenError::Locked) {
         "; stop the server first".to_owned()
     } else {
@@ -220,7 +231,7 @@ fn require_intact(dir: &Path, report: &Report, missing: usize) -> Result<(), Fai
 
 /// Formats one item of a dump. `names` collects the names of objects as the dump proceeds, so that
 /// a deletion can be shown with the name of what it deleted.
-fn line(dumped: &Dumped<'_>, names: &mut ObjectNames, logs: &Logs) -> String {
+fn format_dump_item(dumped: &Dumped<'_>, names: &mut ObjectNames, logs: &Logs) -> String {
     let deleted = names.record_dump_item(dumped).concat();
     match dumped {
         Dumped::Checkpoint {
@@ -254,11 +265,13 @@ fn line(dumped: &Dumped<'_>, names: &mut ObjectNames, logs: &Logs) -> String {
             ..
         } => match dropped {
             0 if logs.is_replicated() && !is_replica_record(payload) => {
-                let place = logs
+                // A Raft log numbers its facts separately from the journal's records. A record
+                // without a fact index is shown as `void`.
+                let fact_label = logs
                     .fact_index(*position)
                     .map_or_else(|| "void".to_owned(), |fact| format!("fact {fact}"));
                 format!(
-                    "{position} {}{deleted} [{place}]\n",
+                    "{position} {}{deleted} [{fact_label}]\n",
                     format_fact(None, payload)
                 )
             }

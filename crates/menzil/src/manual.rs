@@ -42,20 +42,20 @@ fn page() -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
-/// Adds a subsection for each visible command below `parent`, whose full name is `words`.
-fn describe_all(parent: &Command, words: &str, roff: &mut Roff) {
+/// Adds a subsection for each visible command below `parent`, whose full name is `full_name`.
+fn describe_all(parent: &Command, full_name: &str, roff: &mut Roff) {
     for command in parent
         .get_subcommands()
         .filter(|command| !command.is_hide_set())
     {
-        let words = format!("{words} {}", command.get_name());
-        let mut alone = command.clone().bin_name(&words).disable_help_flag(true);
+        let full_name = format!("{full_name} {}", command.get_name());
+        let mut standalone = command.clone().bin_name(&full_name).disable_help_flag(true);
         // The roff requests `nf` and `fi` turn line filling off and on, to keep the help's layout.
-        roff.control("SS", [words.as_str()]).control("nf", []);
-        for line in alone.render_long_help().to_string().lines() {
+        roff.control("SS", [full_name.as_str()]).control("nf", []);
+        for line in standalone.render_long_help().to_string().lines() {
             roff.text([roman(line)]);
         }
         roff.control("fi", []);
-        describe_all(command, &words, roff);
+        describe_all(command, &full_name, roff);
     }
 }

@@ -31,18 +31,18 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
     menzil_server::log::init(&settings).map_err(Failure::usage)?;
     // Notices about configuration keys must be visible, so they are logged as errors if the log
     // level would hide warnings.
-    let report = if settings.log_level == LogLevel::Error {
+    let log_notice = if settings.log_level == LogLevel::Error {
         menzil_server::log::error
     } else {
         menzil_server::log::warn
     };
     for notice in &notices {
         let message = format!("{} {}", notice.key, notice.what).replace(char::is_control, " ");
-        report(&message, &[("source", &notice.place)]);
+        log_notice(&message, &[("source", &notice.place)]);
     }
 
     let data_dir = settings.data_dir.clone();
-    let standing_by = |metrics: Option<SocketAddr>| {
+    let print_standby_line = |metrics: Option<SocketAddr>| {
         let metrics = metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
         let version = env!("CARGO_PKG_VERSION");
         print(&format!(
@@ -50,7 +50,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
             data_dir.display()
         ));
     };
-    let server = match Server::start_or_stand_by(settings, &standing_by) {
+    let server = match Server::start_or_stand_by(settings, &print_standby_line) {
         Err(error) if error.is_stop() => {
             menzil_server::log::warn(&error.to_string(), &[]);
             return Ok(());
@@ -68,7 +68,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
 
 /// Prints the line `menzil ready …` with the listeners' addresses, for scripts that wait for it.
 fn print_ready_line(ready: &Ready) {
-    let word = |(setting, address): &(String, Option<SocketAddr>)| {
+    let format_listener = |(setting, address): &(String, Option<SocketAddr>)| {
         // A setting with a dot belongs to a named MQTT listener.
         let name = match setting.split_once('.') {
             Some((_, name)) => format!("mqtt.{name}"),
@@ -79,7 +79,7 @@ fn print_ready_line(ready: &Ready) {
             |address| format!("{name}={address}"),
         )
     };
-    let listeners: Vec<String> = ready.listeners.iter().map(word).collect();
+    let listeners: Vec<String> = ready.listeners.iter().map(format_listener).collect();
     print(&format!(
         "menzil ready {} data={} version={}\n",
         listeners.join(" "),

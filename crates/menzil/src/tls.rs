@@ -34,7 +34,7 @@ pub(crate) struct DevArguments {
     #[arg(long = "host", value_name = "NAME")]
     hosts: Vec<String>,
     /// Client CN; can be repeated
-    #[arg(long = "client", value_name = "USER", default_value = "guest", value_parser = file_name)]
+    #[arg(long = "client", value_name = "USER", default_value = "guest", value_parser = parse_client_name)]
     clients: Vec<String>,
     /// Validity period in days
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3650))]
@@ -126,7 +126,7 @@ fn write(dir: &Path, files: &[(String, String)]) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     for (name, text) in files {
         let path = dir.join(name);
-        let is_key = path.extension().is_some_and(|end| end == "key");
+        let is_key = path.extension().is_some_and(|extension| extension == "key");
         let mode = if is_key { 0o600 } else { 0o644 };
         let mut file = OpenOptions::new()
             .write(true)
@@ -138,7 +138,7 @@ fn write(dir: &Path, files: &[(String, String)]) -> std::io::Result<()> {
     Ok(())
 }
 
-fn file_name(user: &str) -> Result<String, &'static str> {
+fn parse_client_name(user: &str) -> Result<String, &'static str> {
     if user.is_empty() || user.contains('/') {
         return Err("must not be empty or contain /, because it is used in a file name");
     }

@@ -10,10 +10,10 @@ use crate::{EXIT_FAILURE, Failure};
 
 /// The environment variable that marks the background process. That process gets the same
 /// arguments, and must not detach again.
-const MARKER: &str = "_MENZIL_DETACHED";
+const DETACHED_VARIABLE: &str = "_MENZIL_DETACHED";
 
 pub(super) fn is_child() -> bool {
-    std::env::var_os(MARKER).is_some()
+    std::env::var_os(DETACHED_VARIABLE).is_some()
 }
 
 /// Runs this command again in the background, and returns when the server is ready or has failed.
@@ -26,7 +26,7 @@ pub(super) fn start(log_directory: &Path) -> Result<(), Failure> {
         Ok(_) => format!("; see {}", path.display()),
         Err(error) => {
             let path = path.display();
-            report(&format!(
+            print_to_stderr(&format!(
                 "menzil: warning: cannot open {path}: {error}; the log is discarded after startup"
             ));
             String::new()
@@ -39,8 +39,10 @@ pub(super) fn start(log_directory: &Path) -> Result<(), Failure> {
         if line.starts_with("menzil ready ") {
             return Ok(());
         }
-        report(&line);
+        print_to_stderr(&line);
     }
+
+    // The pipe closed without the ready line, so the server has failed.
     let code = child
         .wait()
         .map_err(failed)?
@@ -56,21 +58,21 @@ pub(super) fn start(log_directory: &Path) -> Result<(), Failure> {
 /// a script that reads this command's output would otherwise wait until the server exits.
 fn spawn(pipe: io::PipeWriter, log: Option<File>) -> io::Result<Child> {
     let mut words = std::env::args_os();
-    let errors = match log {
+    let stderr = match log {
         Some(file) => Stdio::from(file),
         None => pipe.try_clone()?.into(),
     };
     Command::new(std::env::current_exe()?)
         .arg0(words.next().unwrap_or_default())
         .args(words)
-        .env(MARKER, "1")
+        .env(DETACHED_VARIABLE, "1")
         .stdin(Stdio::null())
         .stdout(pipe)
-        .stderr(errors)
+        .stderr(stderr)
         .process_group(0)
         .spawn()
 }
 
-fn report(line: &str) {
+fn print_to_stderr(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }

@@ -50,7 +50,7 @@ pub(super) fn run() -> Result<(), Failure> {
         )),
         ..Launcher::default()
     };
-    let server_arguments = arguments.for_server();
+    let server_arguments = arguments.to_server_arguments();
     if arguments.config_file.is_some() {
         return server::run(&server_arguments, &launcher);
     }
@@ -68,7 +68,7 @@ pub(super) fn run() -> Result<(), Failure> {
 }
 
 impl Arguments {
-    fn for_server(&self) -> ServerArguments {
+    fn to_server_arguments(&self) -> ServerArguments {
         let level = if self.quiet {
             Some("error")
         } else if self.verbose {
@@ -78,7 +78,7 @@ impl Arguments {
         };
         ServerArguments {
             config: self.config_file.clone(),
-            mqtt: self.listener(),
+            mqtt: self.mqtt_address(),
             log_level: level.map(str::to_owned),
             print_config: self.test_config,
             ..ServerArguments::default()
@@ -86,7 +86,7 @@ impl Arguments {
     }
 
     /// Returns the MQTT address that `--port` selects, unless the configuration file overrides it.
-    fn listener(&self) -> Option<String> {
+    fn mqtt_address(&self) -> Option<String> {
         let port = self.port?;
         if self.config_file.as_deref().is_some_and(may_have_listener) {
             let warning = "-p is ignored: the configuration file has a listener or an include_dir";

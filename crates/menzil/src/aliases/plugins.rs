@@ -115,23 +115,24 @@ struct List {
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let before = EnabledPlugins::read(arguments.enabled_plugins_file.as_deref())?;
-    let mut names = before.baseline();
+    let mut names = before.names_before_change();
     match &arguments.verb {
-        Verb::List(list) => return arguments.list(list, &before),
-        Verb::IsEnabled { plugins } => return arguments.is_enabled(plugins, &before),
+        Verb::List(list) => return arguments.print_list(list, &before),
+        Verb::IsEnabled { plugins } => return arguments.require_enabled(plugins, &before),
         Verb::Version => {
             let value = json!({"result": "ok", "value": RABBITMQ_VERSION});
-            arguments.result(&value, &format!("{RABBITMQ_VERSION}\n"));
+            arguments.print_result(&value, &format!("{RABBITMQ_VERSION}\n"));
             return Ok(());
         }
         Verb::Directories => {
             let path = before.path.display().to_string();
             let line = format!("Enabled plugins file: {path}\n");
-            arguments.result(&json!({ "enabled_plugins_file": path }), &line);
+            arguments.print_result(&json!({ "enabled_plugins_file": path }), &line);
             return Ok(());
         }
         Verb::Enable(Selection { all: true, .. }) => {
-            let built_in = known().filter(|name| plugins::support(name) == Support::BuiltIn);
+            let built_in =
+                supported_plugins().filter(|name| plugins::support(name) == Support::BuiltIn);
             names.extend(built_in.map(str::to_owned));
         }
         Verb::Enable(Selection { plugins, .. }) => names.extend(require_supported(plugins)?),
@@ -139,16 +140,20 @@ pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
         Verb::Disable(Selection { plugins, .. }) => names.retain(|name| !plugins.contains(name)),
         Verb::Set { plugins } => names = require_supported(plugins)?,
     }
-    arguments.change(&before, &names)
+    arguments.apply_change(&before, &names)
 }
 
 impl Arguments {
     /// Writes the new set of plugins, prints the difference, and warns if a restart is needed.
-    fn change(&self, before: &EnabledPlugins, names: &BTreeSet<String>) -> Result<(), Failure> {
+    fn apply_change(
+        &self,
+        before: &EnabledPlugins,
+        names: &BTreeSet<String>,
+    ) -> Result<(), Failure> {
         let after = before.write(names)?;
         let added: Vec<_> = names.difference(&before.names).collect();
-        let baseline = before.baseline();
-        let removed: Vec<_> = baseline.difference(names).collect();
+        let names_before_change = before.names_before_change();
+        let removed: Vec<_> = names_before_change.difference(names).collect();
         let mut text = String::new();
         for (change, names) in [("enabled", &added), ("disabled", &removed)] {
             if !names.is_empty() {
@@ -177,11 +182,11 @@ impl Arguments {
         }
 
         let value = json!({"mode": "offline", "enabled": added, "disabled": removed, "set": names});
-        self.result(&value, &text);
+        self.print_result(&value, &text);
         Ok(())
     }
 
-    fn list(&self, list: &List, enabled: &EnabledPlugins) -> Result<(), Failure> {
+    fn print_list(&self, list: &List, enabled: &EnabledPlugins) -> Result<(), Failure> {
         let pattern = regex_lite::Regex::new(&list.pattern)
             .map_err(|error| failure(Exit::Usage, format!("invalid pattern: {error}")))?;
         let is_wanted = |state| match state {
@@ -190,7 +195,7 @@ impl Arguments {
             State::Off => !list.implicitly_enabled && !list.enabled,
         };
         let mut names: BTreeSet<&str> = enabled.names.iter().map(String::as_str).collect();
-        for name in known() {
+        for name in supported_plugins() {
             names.insert(name);
         }
         names.retain(|name| pattern.is_match(name) && is_wanted(enabled.state(name)));
@@ -209,27 +214,28 @@ impl Arguments {
         let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
         let mut objects = Vec::new();
         for name in names {
-            let (mark, word) = match enabled.state(name) {
+            let state = enabled.state(name);
+            let (mark, state_name) = match state {
                 State::Explicit => ('E', "enabled"),
                 State::Implicit => ('e', "implicit"),
                 State::Off => (' ', "not_enabled"),
             };
-            let works = mark != ' ' && plugins::support(name) == Support::BuiltIn;
-            let star = if works { '*' } else { ' ' };
+            let is_running = state != State::Off && plugins::support(name) == Support::BuiltIn;
+            let star = if is_running { '*' } else { ' ' };
             lines.push(if list.minimal {
                 format!("{name}\n")
             } else {
                 format!("[{mark}{star}] {name:width$} {RABBITMQ_VERSION}\n")
             });
             objects.push(
-                json!({"name": name, "enabled": word, "running": works, "version": RABBITMQ_VERSION}),
+                json!({"name": name, "enabled": state_name, "running": is_running, "version": RABBITMQ_VERSION}),
             );
         }
-        self.result(&json!({ "plugins": objects }), &lines.concat());
+        self.print_result(&json!({ "plugins": objects }), &lines.concat());
         Ok(())
     }
 
-    fn is_enabled(&self, names: &[String], enabled: &EnabledPlugins) -> Result<(), Failure> {
+    fn require_enabled(&self, names: &[String], enabled: &EnabledPlugins) -> Result<(), Failure> {
         let mut lines = Vec::new();
         for name in
             require_supported(names).map_err(|error| failure(Exit::Unavailable, error.text))?
@@ -240,12 +246,12 @@ impl Arguments {
             }
             lines.push(format!("Plugin {name} is enabled\n"));
         }
-        self.result(&json!({"result": "ok"}), &lines.concat());
+        self.print_result(&json!({"result": "ok"}), &lines.concat());
         Ok(())
     }
 
     /// Prints `value` if a formatter is selected, which can only be JSON, and otherwise `text`.
-    fn result(&self, value: &Value, text: &str) {
+    fn print_result(&self, value: &Value, text: &str) {
         match self.formatter {
             Some(_) => print(&format!("{value}\n")),
             None => print(text),
@@ -254,7 +260,7 @@ impl Arguments {
 }
 
 /// The plugins that can be enabled.
-fn known() -> impl Iterator<Item = &'static str> {
+fn supported_plugins() -> impl Iterator<Item = &'static str> {
     plugins::all().filter(|name| plugins::support(name) != Support::Missing)
 }
 

@@ -11,17 +11,17 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use menzil_backup::{
-    Archive, Error, Progress, Restore, RestoreMessage, Selection, Until, UploadedBackup,
-    format_time,
+    Archive, Error, Progress, Restore, RestoreMessage, Selection, Until, format_time,
 };
 use menzil_ctl::Client;
 use serde_json::Value;
 
-use super::{RestoreArguments, failed, print_cluster_step};
+use super::{RestoreArguments, failure_at, print_cluster_step};
 use crate::{Failure, print};
 
-const REDRAW_EVERY: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
+// The options that select and decrypt a backup in an archive.
 #[derive(Debug, Args)]
 pub(crate) struct Access {
     /// File with the key of an encrypted backup
@@ -42,19 +42,21 @@ impl Access {
     /// backup inside an archive, or if `--key-file` or `--from` is given, which only archives
     /// support.
     pub(super) fn check_plain_backup(&self, directory: &Path) -> Result<(), Failure> {
-        if let Some((store, id)) = directory.parent().zip(directory.file_name())
-            && let store = Path::new(".").join(store)
+        // Each backup of an archive is a directory that is named by its ID and contains `base`.
+        if let Some((parent, id)) = directory.parent().zip(directory.file_name())
+            && let parent = Path::new(".").join(parent)
             && directory.join("base").is_dir()
-            && menzil_backup::is_archive(&store)
+            && menzil_backup::is_archive(&parent)
         {
-            let fix = format!("use `{} --from {}`", store.display(), id.display());
+            let fix = format!("use `{} --from {}`", parent.display(), id.display());
             let reason = format!("it is one of the backups in its parent directory: {fix}");
-            return Err(failed(directory, &reason));
+            return Err(failure_at(directory, &reason));
         }
-        if self.key_file.is_none() && self.from.is_none() || !directory.exists() {
+        let has_archive_options = self.key_file.is_some() || self.from.is_some();
+        if !has_archive_options || !directory.exists() {
             return Ok(());
         }
-        Err(failed(
+        Err(failure_at(
             directory,
             "it is not an encrypted or continuous backup: omit --key-file and --from",
         ))
@@ -63,7 +65,7 @@ impl Access {
     fn select(&self, restore: &Restore<'_>) -> Result<Selection, Error> {
         restore
             .select(self.from.as_deref())?
-            .ok_or_else(|| no_backup(restore.archive))
+            .ok_or_else(|| no_backup_error(restore.archive))
     }
 }
 
@@ -93,7 +95,7 @@ pub(super) fn backup(
 ) -> Result<(), Failure> {
     if let Some(directory) = archive.directory() {
         // Opening the disk creates the directory if it is missing.
-        menzil_journal::OsDisk::new(directory).map_err(|error| failed(directory, error))?;
+        menzil_journal::OsDisk::new(directory).map_err(|error| failure_at(directory, error))?;
     }
     let overview = client.get(&["overview"]).unwrap_or_default();
     let node = overview
@@ -101,26 +103,28 @@ pub(super) fn backup(
         .and_then(Value::as_str)
         .unwrap_or("a server");
     let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
-    let (
-        UploadedBackup {
-            id,
-            damaged_files: damage,
-        },
-        bytes,
-    ) = with_bar("{bytes} uploaded", |progress, _| {
+    let (uploaded, bytes) = with_progress_bar("{bytes} uploaded", |progress, _| {
         let uploaded = menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
+        // `downloaded_bytes` counts the transferred bytes of an upload too.
         Ok((uploaded, progress.downloaded_bytes.load(Ordering::Relaxed)))
     })
     .map_err(Failure::new)?;
+    let id = uploaded.id;
+    let damage = uploaded.damaged_files;
     print(&format!("{archive}: {bytes} bytes copied as backup {id}\n"));
+
     let access = Access {
         key_file: None,
         from: Some(id),
     };
-    // Verify the whole backup, accept no partial result, and print no notes.
-    run_restore(archive, Until::End, false, &|_| (), |restore| {
-        restore.verify(&access.select(restore)?)
-    })?;
+    let allows_partial = false;
+    run_restore(
+        archive,
+        Until::End,
+        allows_partial,
+        &|_message| (),
+        |restore| restore.verify(&access.select(restore)?),
+    )?;
     if !damage.is_empty() {
         return Err(Failure::new(format!(
             "{archive}: the backup may lack documents, because on the server {}. Everything else can be restored",
@@ -137,28 +141,28 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     if arguments.list {
         print(&format!(
             "{archive} has these backups and restore points, newest first:\n{}\n",
-            restore_points(&archive)?
+            describe_restore_points(&archive)?
         ));
         return Ok(());
     }
 
     let until = arguments.until();
-    let note = |line: RestoreMessage| {
+    let on_message = |line: RestoreMessage| {
         print(&format!("{line}\n"));
     };
     // Without `--data-dir` and `--list`, the command is `--verify`.
     let Some(data_dir) = &arguments.data_dir else {
-        run_restore(&archive, until, arguments.partial, &note, |restore| {
+        run_restore(&archive, until, arguments.partial, &on_message, |restore| {
             restore.verify(&access.select(restore)?)
         })?;
         print("no damage was found\n");
         return Ok(());
     };
-    let mark = |directory: &Path| {
+    let mark_restored = |directory: &Path| {
         menzil_server::refounding::mark_restored(directory).map_err(|reason| reason.to_string())
     };
-    let restored = run_restore(&archive, until, arguments.partial, &note, |restore| {
-        restore.into_directory(&access.select(restore)?, data_dir, &mark)
+    let restored = run_restore(&archive, until, arguments.partial, &on_message, |restore| {
+        restore.into_directory(&access.select(restore)?, data_dir, &mark_restored)
     })?;
     print(&format!(
         "{}: restored; the last write was at {}\n",
@@ -185,7 +189,7 @@ pub(crate) fn with_directory(
     if !access.is_archive(location) {
         access.check_plain_backup(location)?;
         if to_time.is_some() {
-            return Err(failed(
+            return Err(failure_at(
                 location,
                 "it is not a continuous backup: omit --to-time",
             ));
@@ -193,12 +197,14 @@ pub(crate) fn with_directory(
         return work(location);
     }
     let archive = open(location, access.key_file.as_deref())?;
-    let parent = tempfile::tempdir().map_err(|error| failed(&std::env::temp_dir(), error))?;
-    let note = |line: RestoreMessage| drop(writeln!(std::io::stderr(), "{line}"));
+    let parent = tempfile::tempdir().map_err(|error| failure_at(&std::env::temp_dir(), error))?;
+    let on_message = |line: RestoreMessage| drop(writeln!(std::io::stderr(), "{line}"));
     let until = to_time.map_or(Until::End, Until::Time);
-    work(&run_restore(&archive, until, false, &note, |restore| {
+    let allows_partial = false;
+    let directory = run_restore(&archive, until, allows_partial, &on_message, |restore| {
         restore.into_backup(&access.select(restore)?, parent.path())
-    })?)
+    })?;
+    work(&directory)
 }
 
 /// Opens an archive. `Archive::open` takes an empty path to mean that there is no key.
@@ -210,41 +216,41 @@ fn open(location: &Path, key_file: Option<&Path>) -> Result<Archive, Failure> {
     Ok(archive.map_err(Failure::new)?.with_retries())
 }
 
-/// Runs `work` on a restore from `archive`, with a progress bar. `is_partial` accepts the intact
-/// part of a damaged backup, and `note` receives the messages for the user.
+/// Runs `work` on a restore from `archive`, with a progress bar. With `allows_partial`, the intact
+/// part of a damaged backup is accepted. `on_message` receives the messages for the user.
 fn run_restore<T>(
     archive: &Archive,
     until: Until,
-    is_partial: bool,
-    note: &dyn Fn(RestoreMessage),
+    allows_partial: bool,
+    on_message: &dyn Fn(RestoreMessage),
     work: impl FnOnce(&Restore<'_>) -> Result<T, Error>,
 ) -> Result<T, Failure> {
-    let done = with_bar(
+    let result = with_progress_bar(
         "Downloading {wide_bar} {bytes}/{total_bytes}, {elapsed}",
         |progress, bar| {
-            let note = &|line: RestoreMessage| bar.suspend(|| note(line));
+            let on_message = &|line: RestoreMessage| bar.suspend(|| on_message(line));
             work(&Restore {
                 archive,
                 until,
-                allows_partial: is_partial,
+                allows_partial,
                 progress,
-                on_message: note,
+                on_message,
             })
         },
     );
-    match done {
+    match result {
         Err(Error::PointNotCovered) => Err(Failure::new(format!(
             "the selected backup does not cover that point: omit it to restore the end, or select another backup. {archive} has:\n{}",
-            restore_points(archive)?
+            describe_restore_points(archive)?
         ))),
-        done => done.map_err(Failure::new),
+        result => result.map_err(Failure::new),
     }
 }
 
-fn restore_points(archive: &Archive) -> Result<String, Failure> {
+fn describe_restore_points(archive: &Archive) -> Result<String, Failure> {
     let lines = menzil_backup::list(archive).map_err(Failure::new)?;
     if lines.is_empty() {
-        return Err(Failure::new(no_backup(archive)));
+        return Err(Failure::new(no_backup_error(archive)));
     }
     Ok(format!(
         "{}\nA restore takes the newest backup, unless `--from ID` selects another.\n--before takes the same positions, and excludes the record there.",
@@ -252,14 +258,14 @@ fn restore_points(archive: &Archive) -> Result<String, Failure> {
     ))
 }
 
-fn no_backup(archive: &Archive) -> Error {
+fn no_backup_error(archive: &Archive) -> Error {
     let unfinished = menzil_backup::list(archive).unwrap_or_default();
     let advice = format!("{archive} has no complete backup: check the bucket and the prefix");
     Error::Other([vec![advice], unfinished].concat().join("\n"))
 }
 
 /// Runs `work` with a progress bar, which is drawn only on a terminal.
-fn with_bar<T>(
+fn with_progress_bar<T>(
     template: &str,
     work: impl FnOnce(&Progress, &ProgressBar) -> Result<T, Error>,
 ) -> Result<T, Error> {
@@ -268,23 +274,23 @@ fn with_bar<T>(
     if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }
-    let (running, ended) = mpsc::channel::<()>();
-    let done = thread::scope(|scope| {
+    let (stop_sender, stop_receiver) = mpsc::channel::<()>();
+    let result = thread::scope(|scope| {
         scope.spawn(move || {
-            while ended.recv_timeout(REDRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
-                let done = progress.downloaded_bytes.load(Ordering::Relaxed);
-                if done > 0 {
+            while stop_receiver.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let transferred_bytes = progress.downloaded_bytes.load(Ordering::Relaxed);
+                if transferred_bytes > 0 {
                     bar.update(|state| {
                         state.set_len(progress.total_bytes.load(Ordering::Relaxed));
-                        state.set_pos(done);
+                        state.set_pos(transferred_bytes);
                     });
                 }
             }
         });
         // Dropping the sender ends the drawing thread.
-        let _running = running;
+        let _stop_sender = stop_sender;
         work(progress, bar)
     });
     bar.finish_and_clear();
-    done
+    result
 }

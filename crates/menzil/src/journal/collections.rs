@@ -10,27 +10,29 @@ use menzil_journal::backup::MANIFEST;
 use super::needed::RecoveredState;
 use crate::{Failure, print};
 
-/// Prints which collections are damaged or missing, and fails if any of that damage is certain.
-pub(super) fn verify(dir: &Path, needed: &RecoveredState) -> Result<(), Failure> {
+/// Prints which document collections are damaged or missing, and fails if any of that damage is
+/// certain. A problem is uncertain if the documents may be stored in PostgreSQL instead of in
+/// files.
+pub(super) fn verify(dir: &Path, state: &RecoveredState) -> Result<(), Failure> {
     // Only a backup has a manifest.
     if dir.join(MANIFEST).exists() {
         return verify_backup(dir);
     }
-    let problems = files(dir, needed)?
+    let problems = open_collection_files(dir, state)?
         .verify()
         .map_err(|error| failed(dir, error))?;
     for problem in &problems {
-        let doubt = if problem.is_certain {
+        let qualification = if problem.is_certain {
             ""
         } else {
             ", unless they are in PostgreSQL"
         };
-        print(&format!("{}{doubt}\n", problem.text));
+        print(&format!("{}{qualification}\n", problem.text));
     }
     if !problems.iter().any(|problem| problem.is_certain) {
         return Ok(());
     }
-    let advice = if needed.is_cluster_member {
+    let advice = if state.is_cluster_member {
         "Start the node, and it fetches them from the other nodes".to_owned()
     } else {
         format!(
@@ -47,11 +49,11 @@ pub(super) fn verify(dir: &Path, needed: &RecoveredState) -> Result<(), Failure>
 
 /// Repairs the collections, and returns whether any was damaged or missing. A backup is not
 /// changed.
-pub(super) fn repair(dir: &Path, needed: &RecoveredState) -> Result<bool, Failure> {
+pub(super) fn repair(dir: &Path, state: &RecoveredState) -> Result<bool, Failure> {
     if dir.join(MANIFEST).exists() {
         return Ok(false);
     }
-    let report = files(dir, needed)?
+    let report = open_collection_files(dir, state)?
         .repair()
         .map_err(|error| failed(dir, error))?;
     for line in &report {
@@ -74,8 +76,8 @@ fn verify_backup(dir: &Path) -> Result<(), Failure> {
     Err(failed(dir, reason))
 }
 
-fn files(dir: &Path, needed: &RecoveredState) -> Result<CollectionFiles, Failure> {
-    CollectionFiles::open(dir, needed.is_cluster_member, needed.backlogs())
+fn open_collection_files(dir: &Path, state: &RecoveredState) -> Result<CollectionFiles, Failure> {
+    CollectionFiles::open(dir, state.is_cluster_member, state.backlogs())
         .map_err(|error| failed(dir, error))
 }
 

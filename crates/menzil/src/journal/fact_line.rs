@@ -1,7 +1,10 @@
-//! Formats a *fact*, the content of a journal record, as one line for `menzil journal dump`. Names
-//! are escaped. A *backlog* is the internal queue of a document collection.
+//! Formats a *fact*, the content of a journal record, as one line for `menzil journal dump`.
 //!
-//! Message bodies are left out, because they may be large or confidential.
+//! A line shows the name of the [`Fact`] variant, whose documentation explains the fields. An
+//! *entry* is a message's place in a queue. A *backlog* is the internal queue in which messages
+//! wait to be stored in a document collection.
+//!
+//! Names are escaped. Message bodies are left out, because they may be large or confidential.
 
 use std::fmt::Write as _;
 
@@ -49,10 +52,10 @@ pub(crate) fn describe(fact: &Fact) -> String {
             exchange.id,
             quoted(exchange.name.as_bytes()),
             exchange.kind.name(),
-            flag(exchange.durable, " durable"),
-            flag(exchange.auto_delete, " auto-delete"),
-            flag(exchange.internal, " internal"),
-            arguments(&exchange.arguments)
+            text_if(exchange.durable, " durable"),
+            text_if(exchange.auto_delete, " auto-delete"),
+            text_if(exchange.internal, " internal"),
+            format_arguments(&exchange.arguments)
         ),
         Fact::ExchangeDeleted { id } => format!("ExchangeDeleted exchange={id}"),
         Fact::QueueDeclared(queue) if queue.id.is_backlog() => format!(
@@ -67,10 +70,10 @@ pub(crate) fn describe(fact: &Fact) -> String {
             "QueueDeclared queue={} name={}{}{}{}{}",
             queue.id,
             quoted(queue.name.as_bytes()),
-            flag(queue.durable, " durable"),
-            flag(queue.exclusive, " exclusive"),
-            flag(queue.auto_delete, " auto-delete"),
-            arguments(&queue.arguments)
+            text_if(queue.durable, " durable"),
+            text_if(queue.exclusive, " exclusive"),
+            text_if(queue.auto_delete, " auto-delete"),
+            format_arguments(&queue.arguments)
         ),
         Fact::QueueDeleted { id } => format!("QueueDeleted queue={id}"),
         Fact::Bound(binding) => format!("Bound {}", binding_fields(binding)),
@@ -78,16 +81,16 @@ pub(crate) fn describe(fact: &Fact) -> String {
         Fact::PolicySet(policy) => format!(
             "PolicySet name={}{} pattern={} apply-to={} priority={}{}",
             quoted(policy.name.as_bytes()),
-            flag(policy.is_operator, " operator"),
+            text_if(policy.is_operator, " operator"),
             quoted(&policy.pattern),
             policy.apply_to.name(),
             policy.priority,
-            arguments(&policy.definition)
+            format_arguments(&policy.definition)
         ),
         Fact::PolicyCleared { name, is_operator } => format!(
             "PolicyCleared name={}{}",
             quoted(name.as_bytes()),
-            flag(*is_operator, " operator")
+            text_if(*is_operator, " operator")
         ),
         Fact::VirtualHostDeleted => "VirtualHostDeleted".to_owned(),
         // The value is left out, because it may be a password hash.
@@ -100,7 +103,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
             format!(
                 "Catalogued section={section} key={}{}",
                 key.join(","),
-                flag(value.is_none(), " removed")
+                text_if(value.is_none(), " removed")
             )
         }
         Fact::Chunk(bytes) => format!("Chunk body-bytes={}", bytes.len()),
@@ -116,7 +119,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
             format!(
                 "Published{}{} entries={}{}",
                 envelope.unwrap_or_default(),
-                size(&published.extent),
+                format_body_size(&published.extent),
                 entry_list(&published.entries),
                 keys.unwrap_or_default()
             )
@@ -125,7 +128,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
             format!(
                 "Settled {} {}={}",
                 queue_field(*queue),
-                reason(*why),
+                reason_name(*why),
                 range_list(ranges)
             )
         }
@@ -136,7 +139,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
         Fact::Dying { queue, why, ranges } => {
             format!(
                 "Dying queue={queue} {}={}",
-                reason(*why),
+                reason_name(*why),
                 range_list(ranges)
             )
         }
@@ -155,7 +158,7 @@ pub(crate) fn describe(fact: &Fact) -> String {
         }
         Fact::Retained { topic, kept } => {
             let kept = match kept {
-                Some(kept) => format!(" qos={}{}", kept.qos, size(&kept.extent)),
+                Some(kept) => format!(" qos={}{}", kept.qos, format_body_size(&kept.extent)),
                 None => " none".to_owned(),
             };
             format!("Retained topic={}{kept}", quoted(topic))
@@ -181,16 +184,16 @@ pub(crate) fn describe(fact: &Fact) -> String {
             format!("Forwarded link={link:016x} keep={keep} ids={}", ids.len())
         }
         Fact::Seen { queue, keys } => {
-            let at = |seen: Option<&SeenKey>| seen.map_or(0, |seen| seen.at);
-            let first = at(keys.first());
-            let last = at(keys.last());
+            let time_of = |seen: Option<&SeenKey>| seen.map_or(0, |seen| seen.at);
+            let first = time_of(keys.first());
+            let last = time_of(keys.last());
             format!("Seen queue={queue} keys={} at={first}..{last}", keys.len())
         }
     }
 }
 
 fn stream_change(change: &StreamChange) -> String {
-    let shown =
+    let number_or_none =
         |number: Option<u64>| number.map_or_else(|| "none".to_owned(), |number| number.to_string());
     match change {
         StreamChange::Offsets { first, last_entry } => {
@@ -201,14 +204,14 @@ fn stream_change(change: &StreamChange) -> String {
             format!(
                 "publisher={} id={}",
                 quoted(name.as_bytes()),
-                shown(last.map(|last| last.id))
+                number_or_none(last.map(|last| last.id))
             )
         }
         StreamChange::Consumer { name, offset } => {
             format!(
                 "consumer={} offset={}",
                 quoted(name.as_bytes()),
-                shown(*offset)
+                number_or_none(*offset)
             )
         }
     }
@@ -225,7 +228,7 @@ fn session_change(change: &SessionChange) -> String {
             "opened client-id={} user={}{}",
             quoted(client_id),
             quoted(user.as_bytes()),
-            flag(*durable, " durable")
+            text_if(*durable, " durable")
         ),
         SessionChange::Ended => "ended".to_owned(),
         SessionChange::State(state) => {
@@ -258,9 +261,9 @@ fn session_change(change: &SessionChange) -> String {
             format!("lent group={group} entries={entries}")
         }
         SessionChange::GivenBack { entries } => {
-            let entries = entries.iter().map(|given| {
-                let sent = if given.was_sent { " sent" } else { "" };
-                format!("{}{sent}", given.sequence)
+            let entries = entries.iter().map(|entry| {
+                let sent = if entry.was_sent { " sent" } else { "" };
+                format!("{}{sent}", entry.sequence)
             });
             format!("given back={}", comma_separated(entries))
         }
@@ -315,8 +318,8 @@ fn queue_field(queue: QueueId) -> String {
     format!("queue={queue}")
 }
 
-fn flag(set: bool, word: &'static str) -> &'static str {
-    if set { word } else { "" }
+fn text_if(condition: bool, word: &'static str) -> &'static str {
+    if condition { word } else { "" }
 }
 
 fn binding_fields(binding: &Binding) -> String {
@@ -328,12 +331,12 @@ fn binding_fields(binding: &Binding) -> String {
         "exchange={} {target} key={}{}",
         binding.source,
         quoted(binding.key.as_bytes()),
-        arguments(&binding.arguments)
+        format_arguments(&binding.arguments)
     )
 }
 
 /// Formats the size of a message body and, if it is split into chunks, the records that hold them.
-fn size(extent: &Extent) -> String {
+fn format_body_size(extent: &Extent) -> String {
     let mut text = format!(" body-bytes={}", extent.body_bytes);
     let chunks = extent.chunks;
     if let (first, Some(last)) = (chunks.first, chunks.indexes().last()) {
@@ -364,9 +367,9 @@ fn entry_list(entries: &Entries) -> String {
 
 /// Lists a message's deduplication keys as `queue:key`, followed by the time they were recorded.
 fn key_list(keys: &Keys) -> String {
-    let of = keys.of.iter();
-    let of = comma_separated(of.map(|(queue, key)| format!("{queue}:{:032x}", key.0)));
-    format!(" keys={of} at={}", keys.at)
+    let pairs = keys.of.iter();
+    let pairs = comma_separated(pairs.map(|(queue, key)| format!("{queue}:{:032x}", key.0)));
+    format!(" keys={pairs} at={}", keys.at)
 }
 
 fn range_list(ranges: &Ranges) -> String {
@@ -383,7 +386,7 @@ fn comma_separated(parts: impl Iterator<Item = String>) -> String {
     parts.collect::<Vec<_>>().join(",")
 }
 
-fn reason(why: RemovalReason) -> &'static str {
+fn reason_name(why: RemovalReason) -> &'static str {
     match why {
         RemovalReason::Acknowledged => "acknowledged",
         RemovalReason::Rejected => "rejected",
@@ -395,24 +398,24 @@ fn reason(why: RemovalReason) -> &'static str {
     }
 }
 
-fn arguments(table: &Table) -> String {
+fn format_arguments(table: &Table) -> String {
     let mut text = String::new();
     for (name, value) in table.fields() {
-        let _ = write!(text, " {}", field(name, value));
+        let _ = write!(text, " {}", format_field(name, value));
     }
     text
 }
 
-fn field(name: &[u8], value: Value<'_>) -> String {
-    let bare = Escaped(name).to_string();
-    if bare.is_empty() || bare.contains([' ', '=', '"', ',']) {
-        return format!("{}={}", quoted(name), shown(value));
+fn format_field(name: &[u8], value: Value<'_>) -> String {
+    let unquoted = Escaped(name).to_string();
+    if unquoted.is_empty() || unquoted.contains([' ', '=', '"', ',']) {
+        return format!("{}={}", quoted(name), format_value(value));
     }
-    format!("{bare}={}", shown(value))
+    format!("{unquoted}={}", format_value(value))
 }
 
 /// Formats a field value. The recursion is bounded, because a checked table has a limited depth.
-fn shown(value: Value<'_>) -> String {
+fn format_value(value: Value<'_>) -> String {
     match value {
         Value::Bool(value) => value.to_string(),
         Value::I8(number) => number.to_string(),
@@ -426,7 +429,7 @@ fn shown(value: Value<'_>) -> String {
         Value::F64(number) => number.to_string(),
         Value::Decimal(places, number) => format!("{number}e-{places}"),
         Value::LongString(text) => quoted(text),
-        Value::Array(items) => format!("[{}]", comma_separated(items.map(shown))),
+        Value::Array(items) => format!("[{}]", comma_separated(items.map(format_value))),
         Value::Timestamp(seconds) => format!("timestamp({seconds})"),
         Value::Table(fields) => format!("{{{}}}", table_fields(fields)),
         Value::Void => "void".to_owned(),
@@ -435,7 +438,7 @@ fn shown(value: Value<'_>) -> String {
 }
 
 fn table_fields(fields: Fields<'_>) -> String {
-    comma_separated(fields.map(|(name, value)| field(name, value)))
+    comma_separated(fields.map(|(name, value)| format_field(name, value)))
 }
 
 fn quoted(bytes: &[u8]) -> String {

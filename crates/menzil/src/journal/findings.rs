@@ -17,26 +17,12 @@ pub(crate) fn describe(
     names: &VirtualHosts,
     lost: &LostRecordDescriptions,
 ) -> String {
-    let damaged_checkpoints = match report.checkpoints_damaged.len() {
-        0 => String::new(),
-        count => format!(
-            " and {} damaged",
-            format_count(count as u64, "checkpoint file")
-        ),
-    };
-    let mut text = format!(
-        "{}, {}, {} ({}), {} dropped by earlier repairs, {}{damaged_checkpoints}\n",
-        format_count(report.segments, "segment"),
-        format_count(report.batches, "batch"),
-        format_count(report.records, "record"),
-        format_count(report.bytes, "byte"),
-        report.dropped,
-        format_count(report.checkpoints.len() as u64, "checkpoint"),
-    );
+    let mut text = format_totals(report);
     let mut add_line = |line: String| {
         text.push_str(&line);
         text.push('\n');
     };
+
     if let Some(torn) = &report.torn {
         add_line(torn.to_string());
     }
@@ -49,8 +35,9 @@ pub(crate) fn describe(
     for damage in &report.harmless {
         add_line(format!("{damage}; no record is lost"));
     }
+
     for quarantined in &report.quarantined {
-        add_line(damaged(quarantined, names, lost));
+        add_line(describe_damaged_record(quarantined, names, lost));
     }
     for class in [Class::Topology, Class::Message, Class::Session] {
         if report
@@ -58,43 +45,68 @@ pub(crate) fn describe(
             .iter()
             .any(|record| record.class == class)
         {
-            add_line(format!("effect: {}", effect(class)));
+            add_line(format!("effect: {}", describe_effect(class)));
         }
     }
+
     for (first, last) in consecutive_ranges(missing) {
-        add_line(missing_range(first, last, names));
+        add_line(describe_missing_range(first, last, names));
     }
     if !missing.is_empty() {
-        add_line(format!(
-            "effect: {} that queues need {} missing, lost with a file or removed by a repair. \
-             Each held a message or a whole transaction, which is lost from every queue it was \
-             in. The server logs and drops such a message when it is due for delivery",
-            format_count(missing.len() as u64, "record"),
-            if missing.len() == 1 { "is" } else { "are" }
-        ));
+        add_line(describe_effect_of_missing(missing.len()));
     }
+
     for refusal in &report.refusals {
         add_line(format!("prevents the server from starting: {refusal}"));
     }
     for action in &report.actions {
         add_line(format!("done: {action}"));
     }
-    for what in &report.unmended {
-        add_line(format!("cannot be repaired: {what}"));
+    for problem in &report.unmended {
+        add_line(format!("cannot be repaired: {problem}"));
     }
     text
 }
 
+fn describe_effect_of_missing(count: usize) -> String {
+    format!(
+        "effect: {} that queues need {} missing, lost with a file or removed by a repair. \
+         Each held a message or a whole transaction, which is lost from every queue it was \
+         in. The server logs and drops such a message when it is due for delivery",
+        format_count(count as u64, "record"),
+        if count == 1 { "is" } else { "are" }
+    )
+}
+
+fn format_totals(report: &Report) -> String {
+    let damaged_checkpoints = match report.checkpoints_damaged.len() {
+        0 => String::new(),
+        count => format!(
+            " and {} damaged",
+            format_count(count as u64, "checkpoint file")
+        ),
+    };
+    format!(
+        "{}, {}, {} ({}), {} dropped by earlier repairs, {}{damaged_checkpoints}\n",
+        format_count(report.segments, "segment"),
+        format_count(report.batches, "batch"),
+        format_count(report.records, "record"),
+        format_count(report.bytes, "byte"),
+        report.dropped,
+        format_count(report.checkpoints.len() as u64, "checkpoint"),
+    )
+}
+
 /// Formats a count with its noun, as in `1 batch` or `2 batches`.
-pub(crate) fn format_count(count: u64, what: &str) -> String {
+pub(crate) fn format_count(count: u64, noun: &str) -> String {
     match count {
-        1 => format!("1 {what}"),
-        _ if what.ends_with('h') => format!("{count} {what}es"),
-        _ => format!("{count} {what}s"),
+        1 => format!("1 {noun}"),
+        _ if noun.ends_with('h') => format!("{count} {noun}es"),
+        _ => format!("{count} {noun}s"),
     }
 }
 
-fn damaged(
+fn describe_damaged_record(
     quarantined: &Quarantined,
     names: &VirtualHosts,
     lost: &LostRecordDescriptions,
@@ -104,38 +116,38 @@ fn damaged(
         class,
         damage,
     } = quarantined;
-    let host = host(position.shard, names);
+    let vhost = describe_vhost(position.shard, names);
     format!(
-        "{} record {position} of {host} is damaged: {damage}{}",
+        "{} record {position} of {vhost} is damaged: {damage}{}",
         class_name(*class),
         lost.get(position)
             .map_or_else(String::new, |text| format!("; {text}"))
     )
 }
 
-fn missing_range(first: Position, last: Position, names: &VirtualHosts) -> String {
-    let host = host(first.shard, names);
+fn describe_missing_range(first: Position, last: Position, names: &VirtualHosts) -> String {
+    let vhost = describe_vhost(first.shard, names);
     if first == last {
-        return format!("message record {first} of {host} is missing");
+        return format!("message record {first} of {vhost} is missing");
     }
-    format!("message records {first} to {last} of {host} are missing")
+    format!("message records {first} to {last} of {vhost} are missing")
 }
 
 /// Groups consecutive positions into ranges, and returns the first and last position of each.
 fn consecutive_ranges(positions: &[Position]) -> Vec<(Position, Position)> {
-    let mut consecutive_ranges: Vec<(Position, Position)> = Vec::new();
+    let mut ranges: Vec<(Position, Position)> = Vec::new();
     for position in positions {
-        match consecutive_ranges.last_mut() {
+        match ranges.last_mut() {
             Some((_, last)) if last.shard == position.shard && last.index + 1 == position.index => {
                 *last = *position;
             }
-            _ => consecutive_ranges.push((*position, *position)),
+            _ => ranges.push((*position, *position)),
         }
     }
-    consecutive_ranges
+    ranges
 }
 
-fn host(shard: ShardId, names: &VirtualHosts) -> String {
+fn describe_vhost(shard: ShardId, names: &VirtualHosts) -> String {
     names.get(&shard).map_or_else(
         || format!("shard {shard} (name unknown)"),
         |name| format!("virtual host \"{name}\""),
@@ -143,7 +155,7 @@ fn host(shard: ShardId, names: &VirtualHosts) -> String {
 }
 
 /// Explains what the operator loses with a damaged record of this class.
-fn effect(class: Class) -> &'static str {
+fn describe_effect(class: Class) -> &'static str {
     match class {
         Class::Topology => {
             "each damaged topology record loses an exchange, a queue with its messages, a \

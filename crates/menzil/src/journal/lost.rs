@@ -1,7 +1,8 @@
-//! Describes damaged records from their remaining bytes.
+//! Collects the names of queues, exchanges and virtual hosts, to describe journal records.
 //!
-//! At least one byte is wrong, so each description is worded as a guess. Where a damaged record
-//! has only IDs, the names come from intact records.
+//! The content of a record, a *fact*, usually refers to objects only by ID, so the names come from
+//! the intact records that declared them. IDs are unique within a *shard*, the state of one virtual
+//! host. A damaged record has at least one wrong byte, so its description is worded as a guess.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,12 +79,12 @@ impl ObjectNames {
     /// Records the names in one item of a dump. Returns descriptions of the objects that it
     /// deletes.
     pub(crate) fn record_dump_item(&mut self, dumped: &Dumped<'_>) -> Vec<String> {
-        let read = |bytes| Fact::decode(bytes, Content::Skip).ok();
+        let decode = |bytes| Fact::decode(bytes, Content::Skip).ok();
         if let Dumped::Checkpoint { shard, payload, .. } = *dumped {
             let mut reader = Reader::new(payload);
             while let Ok(item) = reader.long_string() {
                 self.is_cluster_member |= is_replica_record(item);
-                if let Some(fact) = read(item) {
+                if let Some(fact) = decode(item) {
                     self.record_fact(shard, &fact);
                 }
             }
@@ -98,21 +99,21 @@ impl ObjectNames {
             ..
         } = *dumped
             && (class == Class::Topology || self.is_cluster_member)
-            && let Some(fact) = read(payload)
+            && let Some(fact) = decode(payload)
         {
             self.record_fact(position.shard, &fact);
             let parts = fact.parts().iter();
             return parts
-                .filter_map(|part| self.deleted(position.shard, part))
+                .filter_map(|part| self.describe_deletion(position.shard, part))
                 .collect();
         }
         Vec::new()
     }
 
     /// Returns a suffix such as ` (queue 3 was "orders")` if the fact deletes a known object.
-    fn deleted(&self, shard: ShardId, fact: &Fact) -> Option<String> {
+    fn describe_deletion(&self, shard: ShardId, fact: &Fact) -> Option<String> {
         let text = if let Fact::QueueDeleted { id } = fact {
-            self.queue(shard, *id, "was")?
+            self.describe_queue(shard, *id, "was")?
         } else if let Fact::ExchangeDeleted { id } = fact {
             let name = self.exchanges.get(&(shard, *id))?;
             format!("exchange {id} was {}", quoted(name.as_bytes()))
@@ -124,7 +125,7 @@ impl ObjectNames {
 
     /// Names a queue or a collection's backlog, as in `queue 3 is "orders"`. `verb` is `is` or
     /// `was`.
-    fn queue(&self, shard: ShardId, id: QueueId, verb: &str) -> Option<String> {
+    fn describe_queue(&self, shard: ShardId, id: QueueId, verb: &str) -> Option<String> {
         let name = quoted(self.queues.get(&(shard, id))?.as_bytes());
         Some(if id.is_backlog() {
             format!("backlog {} {verb} for collection {name}", id.number())
@@ -156,7 +157,7 @@ impl ObjectNames {
             .iter()
             .filter_map(|record| {
                 let payload = damaged_payload(disk, &record.damage)?;
-                let text = self.guess(record.position.shard, record.class, &payload)?;
+                let text = self.guess_content(record.position.shard, record.class, &payload)?;
                 Some((record.position, text))
             })
             .collect()
@@ -164,47 +165,47 @@ impl ObjectNames {
 
     /// Describes a damaged payload. Returns `None` if nothing useful can be shown, or if the
     /// payload decodes to a fact of another class than its record has.
-    fn guess(&self, shard: ShardId, class: Class, payload: &[u8]) -> Option<String> {
+    fn guess_content(&self, shard: ShardId, class: Class, payload: &[u8]) -> Option<String> {
         let Ok(fact) = Fact::decode(payload, Content::Keep) else {
             // Other records may contain message bodies, which must not be shown.
             if class != Class::Topology {
                 return None;
             }
-            let texts = texts(payload);
+            let texts = printable_strings(payload);
             return (!texts.is_empty())
                 .then(|| format!("its remaining bytes contain {}", texts.join(", ")));
         };
         if fact.class() != class {
             return None;
         }
-        let mut ids = Ids::default();
+        let mut ids = ReferencedIds::default();
         ids.add(&fact);
         let queues = ids
             .queues
             .into_iter()
-            .filter_map(|id| self.queue(shard, id, "is"));
+            .filter_map(|id| self.describe_queue(shard, id, "is"));
         let exchanges = ids.exchanges.into_iter().filter_map(|id| {
             let name = self.exchanges.get(&(shard, id))?;
             Some(format!("exchange {id} is {}", quoted(name.as_bytes())))
         });
-        let known: Vec<String> = queues.chain(exchanges).take(NAMED_MAX).collect();
-        let known = if known.is_empty() {
+        let names: Vec<String> = queues.chain(exchanges).take(NAMES_MAX).collect();
+        let names = if names.is_empty() {
             String::new()
         } else {
-            format!(" ({})", known.join(", "))
+            format!(" ({})", names.join(", "))
         };
-        Some(format!("it appears to be {}{known}", describe(&fact)))
+        Some(format!("it appears to be {}{names}", describe(&fact)))
     }
 }
 
 /// The IDs of the queues and exchanges to which a fact refers.
 #[derive(Default)]
-struct Ids {
+struct ReferencedIds {
     queues: BTreeSet<QueueId>,
     exchanges: BTreeSet<ExchangeId>,
 }
 
-impl Ids {
+impl ReferencedIds {
     fn add(&mut self, fact: &Fact) {
         match fact {
             Fact::Published(published) => {
@@ -253,10 +254,10 @@ impl Ids {
 }
 
 /// Extracts and quotes the sequences of printable ASCII characters, which may be names.
-fn texts(payload: &[u8]) -> Vec<String> {
+fn printable_strings(payload: &[u8]) -> Vec<String> {
     let runs = payload.split(|byte| !byte.is_ascii_graphic());
     let long = runs.filter(|run| run.len() >= TEXT_BYTES_MIN);
-    long.take(NAMED_MAX).map(quoted).collect()
+    long.take(NAMES_MAX).map(quoted).collect()
 }
 
 fn quoted(bytes: &[u8]) -> String {
@@ -265,7 +266,7 @@ fn quoted(bytes: &[u8]) -> String {
 
 const TEXT_BYTES_MIN: usize = 3;
 /// The maximum number of names in one description.
-const NAMED_MAX: usize = 10;
+const NAMES_MAX: usize = 10;
 
 #[cfg(test)]
 mod tests {
@@ -294,9 +295,9 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_still_reads_is_told_and_numbers_get_theirs_from_sound_records() {
+    fn a_description_takes_names_from_the_payload_and_from_intact_records() {
         let mut names = ObjectNames::default();
-        let text = names.guess(SHARD, Class::Topology, &bytes(&declared("orders")));
+        let text = names.guess_content(SHARD, Class::Topology, &bytes(&declared("orders")));
         assert!(
             text.unwrap()
                 .contains("QueueDeclared queue=7 name=\"orders\"")
@@ -309,17 +310,19 @@ mod tests {
             key: Name::from("eu"),
             arguments: Table::default(),
         });
-        let text = names.guess(SHARD, Class::Topology, &bytes(&bound));
+        let text = names.guess_content(SHARD, Class::Topology, &bytes(&bound));
         assert!(text.unwrap().ends_with("(queue 7 is \"orders\")"));
     }
 
     #[test]
-    fn of_what_does_not_read_the_texts_are_told_but_of_no_body() {
+    fn printable_strings_are_shown_only_for_topology_records() {
         let names = ObjectNames::default();
         let mut damaged = bytes(&declared("orders"));
         damaged[0] = 0xff;
-        let text = names.guess(SHARD, Class::Topology, &damaged).unwrap();
+        let text = names
+            .guess_content(SHARD, Class::Topology, &damaged)
+            .unwrap();
         assert!(text.contains("\"orders\""), "{text}");
-        assert_eq!(names.guess(SHARD, Class::Message, &damaged), None);
+        assert_eq!(names.guess_content(SHARD, Class::Message, &damaged), None);
     }
 }

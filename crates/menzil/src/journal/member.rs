@@ -14,16 +14,16 @@ use super::needed::RecoveredState;
 use crate::Failure;
 
 /// Formats the findings without the lines about their effects, which apply only to a single node.
-pub(super) fn describe(report: &Report, missing: &[Position], needed: &RecoveredState) -> String {
+pub(super) fn describe(report: &Report, missing: &[Position], state: &RecoveredState) -> String {
     let text = findings::describe(
         report,
         missing,
-        &needed.virtual_hosts(),
+        &state.virtual_hosts(),
         &LostRecordDescriptions::new(),
     );
     let lines = text.split_inclusive('\n');
     let mut text: String = lines.filter(|line| !line.starts_with("effect: ")).collect();
-    if let Some(names) = quoted_names(&needed.remote_vhosts) {
+    if let Some(names) = quoted_names(&state.remote_vhosts) {
         text.push_str(
             "warning: this copy lacks the virtual hosts whose replicas are on other nodes: ",
         );

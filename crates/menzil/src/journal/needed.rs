@@ -1,8 +1,9 @@
 //! Finds the records that each virtual host still needs, by replaying a data directory. A *shard*
 //! is the state of one virtual host, and a *fact* is the content of a record.
 //!
-//! Message content is skipped, and the journal checks the bytes. Invariant: facts are applied as a
-//! starting server applies them, so both find the same records missing.
+//! Invariant: facts are applied as a starting server applies them, so this module and the server
+//! find the same records missing. Message content is not decoded; the journal verifies its
+//! checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,9 +31,10 @@ pub(crate) struct RecoveredState {
     pub(crate) is_cluster_member: bool,
     /// Replays the Raft logs of a cluster member. It is set only during the second pass of `read`.
     recovery: Option<Recovery>,
-    /// For a cluster member, each shard's mapping from fact indexes to record indexes.
+    /// For a cluster member, each shard's mapping from fact indexes to record indexes. The two
+    /// differ because the journal also stores Raft's own records.
     offsets: BTreeMap<ShardId, Offsets>,
-    /// The virtual hosts of a member's cluster that it has no replica of.
+    /// The virtual hosts of the cluster that have no replica on this member.
     pub(crate) remote_vhosts: Vec<Name>,
 }
 
@@ -42,26 +44,24 @@ impl RecoveredState {
     pub(crate) fn read<T>(
         replay: impl Fn(&mut Self) -> Result<T, OpenError>,
     ) -> Result<(T, Self), OpenError> {
-        let mut needed = Self::default();
-        let first = replay(&mut needed)?;
-        if !needed.is_cluster_member {
-            return Ok((first, needed));
+        let mut state = Self::default();
+        let first_result = replay(&mut state)?;
+        if !state.is_cluster_member {
+            return Ok((first_result, state));
         }
         // The first result may hold the directory's lock.
-        drop(first);
-        needed = Self {
+        drop(first_result);
+        state = Self {
             is_cluster_member: true,
             recovery: Some(Recovery::new(ShardSettings::default())),
             ..Self::default()
         };
-        let second = replay(&mut needed)?;
-        needed
-            .take_replicas()
-            .map_err(|message| OpenError::Replay {
-                position: None,
-                message,
-            })?;
-        Ok((second, needed))
+        let second_result = replay(&mut state)?;
+        state.take_replicas().map_err(|message| OpenError::Replay {
+            position: None,
+            message,
+        })?;
+        Ok((second_result, state))
     }
 
     /// Finishes the recovery of a cluster member, and takes over its shards.
@@ -76,14 +76,14 @@ impl RecoveredState {
             self.shards.insert(id, shard);
             self.offsets.insert(id, offsets);
         }
-        let here: BTreeSet<Name> = self.virtual_hosts().into_values().collect();
+        let local_vhosts: BTreeSet<Name> = self.virtual_hosts().into_values().collect();
         // The catalog's section `group` lists every virtual host of the cluster.
         for fact in catalog {
             if let Fact::Catalogued { section, key, .. } = fact
                 && section.as_bytes() == b"group"
             {
                 self.remote_vhosts
-                    .extend(key.into_iter().filter(|name| !here.contains(name)));
+                    .extend(key.into_iter().filter(|name| !local_vhosts.contains(name)));
             }
         }
         Ok(())
@@ -97,7 +97,7 @@ impl RecoveredState {
             .collect()
     }
 
-    /// The backlogs of the collections of each virtual host.
+    /// Returns each virtual host's backlogs: the queues that feed its document collections.
     pub(crate) fn backlogs(&self) -> impl Iterator<Item = (Name, Vec<BacklogView>)> {
         self.shards
             .values()
@@ -111,61 +111,63 @@ impl RecoveredState {
 
     /// Returns the positions of the records that queued messages need, but that are in no segment.
     pub(crate) fn missing_records(&self, report: &Report) -> Vec<Position> {
-        let of_shard = |id: &ShardId| {
+        let missing_in_shard = |id: &ShardId| {
             let shard = *id;
-            let missing = report.missing(shard, &self.needed(shard));
+            let missing = report.missing(shard, &self.needed_indexes(shard));
             missing
                 .into_iter()
                 .map(move |index| Position { shard, index })
         };
-        self.shards.keys().flat_map(of_shard).collect()
+        self.shards.keys().flat_map(missing_in_shard).collect()
     }
 
     /// Corrects the class of damaged records. A record without a readable header is reported as
     /// topology, but it must be a message if a queue needs it.
     pub(crate) fn reclassify_damaged_records(&self, damaged: &mut [Quarantined]) {
-        let mut of_shards = BTreeMap::new();
+        let mut needed_by_shard = BTreeMap::new();
         for record in damaged
             .iter_mut()
             .filter(|record| record.class == Class::Topology)
         {
             let Position { shard, index } = record.position;
-            let indexes = of_shards.entry(shard).or_insert_with(|| self.needed(shard));
+            let indexes = needed_by_shard
+                .entry(shard)
+                .or_insert_with(|| self.needed_indexes(shard));
             if indexes.binary_search(&index).is_ok() {
                 record.class = Class::Message;
             }
         }
     }
 
-    /// Calls `each` for every range of needed records, with the shard, the first record index, the
+    /// Calls `visit` for every range of needed records, with the shard, the first record index, the
     /// number of records and their reference count.
-    pub(crate) fn for_each_referenced_range(&self, each: &mut dyn FnMut(ShardId, u64, u64, u32)) {
+    pub(crate) fn for_each_referenced_range(&self, visit: &mut dyn FnMut(ShardId, u64, u64, u32)) {
         for id in self.shards.keys() {
-            self.needs_of(*id, &mut |first, count, references| {
-                each(*id, first, count, references);
+            self.for_each_range_of_shard(*id, &mut |first, count, references| {
+                visit(*id, first, count, references);
             });
         }
     }
 
-    fn needs_of(&self, shard: ShardId, each: &mut dyn FnMut(u64, u64, u32)) {
+    fn for_each_range_of_shard(&self, shard: ShardId, visit: &mut dyn FnMut(u64, u64, u32)) {
         let offsets = self.offsets.get(&shard);
-        let record_of = |fact| offsets.map_or(fact, |offsets| offsets.record_index(fact));
+        let to_record_index = |fact| offsets.map_or(fact, |offsets| offsets.record_index(fact));
         if let Some(state) = self.shards.get(&shard) {
             state.for_each_reference(&mut |first, count, references| {
-                each(record_of(first), count, references)
+                visit(to_record_index(first), count, references);
             });
         }
     }
 
     /// Returns the indexes of the records that the shard needs, in ascending order.
-    fn needed(&self, shard: ShardId) -> Vec<u64> {
-        let mut needed = Vec::new();
-        self.needs_of(shard, &mut |first: u64, count, _| {
-            needed.extend((first..).take(usize::try_from(count).unwrap_or(usize::MAX)));
+    fn needed_indexes(&self, shard: ShardId) -> Vec<u64> {
+        let mut indexes = Vec::new();
+        self.for_each_range_of_shard(shard, &mut |first: u64, count, _| {
+            indexes.extend((first..).take(usize::try_from(count).unwrap_or(usize::MAX)));
         });
-        needed.sort_unstable();
-        needed.dedup();
-        needed
+        indexes.sort_unstable();
+        indexes.dedup();
+        indexes
     }
 
     fn apply(
@@ -201,7 +203,8 @@ impl Replay for RecoveredState {
             let bytes = reader
                 .long_string()
                 .map_err(|_| "the checkpoint is truncated")?;
-            self.apply(shard, index, bytes, true)?;
+            let is_checkpoint = true;
+            self.apply(shard, index, bytes, is_checkpoint)?;
         }
         Ok(())
     }
@@ -210,11 +213,12 @@ impl Replay for RecoveredState {
         if let Some(recovery) = &mut self.recovery {
             return recovery.record(position, class, payload);
         }
-        self.apply(position.shard, position.index, payload, false)
+        let is_checkpoint = false;
+        self.apply(position.shard, position.index, payload, is_checkpoint)
     }
 
-    fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {
-        self.for_each_referenced_range(&mut |shard, first, count, _| each(shard, first, count));
+    fn needed_records(&self, visit: &mut dyn FnMut(ShardId, u64, u64)) {
+        self.for_each_referenced_range(&mut |shard, first, count, _| visit(shard, first, count));
     }
 
     fn missing_shards(&self) -> Vec<ShardId> {

@@ -10,13 +10,13 @@ use super::needed::RecoveredState;
 
 /// Formats a table of the journal's files, followed by the totals.
 pub(crate) fn format_stats(disk: &OsDisk) -> Result<String, OpenError> {
-    let (mut inspection, needed) = RecoveredState::read(|needed| Inspection::new(disk, needed))?;
-    let mut records = 0;
-    let mut found = 0;
+    let (mut inspection, state) = RecoveredState::read(|state| Inspection::new(disk, state))?;
+    let mut needed_count = 0;
+    let mut found_count = 0;
     // Attribute each needed record to its file. `need` returns how many of the records exist.
-    needed.for_each_referenced_range(&mut |shard, first, count, references| {
-        records += count;
-        found += inspection.need(shard, first, count, references);
+    state.for_each_referenced_range(&mut |shard, first, count, references| {
+        needed_count += count;
+        found_count += inspection.need(shard, first, count, references);
     });
 
     let files = inspection.files();
@@ -24,25 +24,28 @@ pub(crate) fn format_stats(disk: &OsDisk) -> Result<String, OpenError> {
         "file                    bytes        used   records    needed  needed bytes\n",
     );
     for file in &files {
-        line(&mut text, file);
+        write_file_row(&mut text, file);
     }
 
-    let sum = |of: fn(&SegmentUse) -> u64| files.iter().map(of).sum::<u64>();
+    let sum = |field: fn(&SegmentUse) -> u64| files.iter().map(field).sum::<u64>();
     let length = sum(|file| file.length);
-    let live = sum(|file| file.live_bytes);
-    let cold = files.iter().filter(|file| file.cold).count();
+    let needed_bytes = sum(|file| file.live_bytes);
+    let cold_count = files.iter().filter(|file| file.cold).count();
     // Writing to a string does not fail.
     let _ = writeln!(
         text,
         "\n{} in use, {}, {} prepared, {} spare; the directory holds {} bytes",
-        format_count((files.len() - cold) as u64, "segment"),
-        format_count(cold as u64, "cold file"),
+        format_count((files.len() - cold_count) as u64, "segment"),
+        format_count(cold_count as u64, "cold file"),
         inspection.prepared,
         inspection.spares,
         inspection.folder_bytes,
     );
-    let dead = length.saturating_sub(live);
-    let _ = writeln!(text, "about {live} bytes are needed, {dead} are not");
+    let unneeded_bytes = length.saturating_sub(needed_bytes);
+    let _ = writeln!(
+        text,
+        "about {needed_bytes} bytes are needed, {unneeded_bytes} are not"
+    );
 
     for (class, (records, bytes)) in &inspection.classes {
         let class = class_name(*class);
@@ -50,15 +53,15 @@ pub(crate) fn format_stats(disk: &OsDisk) -> Result<String, OpenError> {
         let _ = writeln!(text, "{class}: {records}, {bytes} bytes in the log");
     }
     for (shard, (index, bytes)) in &inspection.checkpoints {
-        let name = needed.virtual_hosts().remove(shard);
+        let name = state.virtual_hosts().remove(shard);
         let name = name.map_or_else(|| format!("shard {shard}"), |name| format!("{name:?}"));
         let _ = writeln!(
             text,
             "checkpoint of {name} at record {index}: {bytes} bytes"
         );
     }
-    if found < records {
-        let missing = format_count(records - found, "needed record");
+    if found_count < needed_count {
+        let missing = format_count(needed_count - found_count, "needed record");
         let _ = writeln!(
             text,
             "missing: {missing}; `menzil journal verify` lists them"
@@ -67,7 +70,7 @@ pub(crate) fn format_stats(disk: &OsDisk) -> Result<String, OpenError> {
     Ok(text)
 }
 
-fn line(text: &mut String, file: &SegmentUse) {
+fn write_file_row(text: &mut String, file: &SegmentUse) {
     let kind = if file.cold { "cold" } else { "segment" };
     let name = format!("{kind}-{:010}", file.segment);
     let _ = writeln!(

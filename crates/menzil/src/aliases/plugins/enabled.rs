@@ -10,12 +10,12 @@ use menzil_ctl::Exit;
 use menzil_server::config::plugins::{self, Support};
 use menzil_server::config::{self, Address, Settings};
 
-use super::{failure, known, warn};
+use super::{failure, supported_plugins, warn};
 use crate::Failure;
 use crate::aliases::Launcher;
 use crate::cli::ServerArguments;
 
-const VARIABLE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
+const PATH_VARIABLE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 
 /// Selects the settings of a listener without and with TLS.
 type Addresses = fn(&Settings) -> [&Address; 2];
@@ -67,7 +67,7 @@ pub(super) enum State {
 
 impl EnabledPlugins {
     pub(super) fn read(path: Option<&Path>) -> Result<Self, Failure> {
-        let variable = std::env::var_os(VARIABLE).filter(|path| !path.is_empty());
+        let variable = std::env::var_os(PATH_VARIABLE).filter(|path| !path.is_empty());
         let path = path
             .map(Path::to_owned)
             .or_else(|| variable.map(PathBuf::from))
@@ -75,30 +75,30 @@ impl EnabledPlugins {
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
         // `MENZIL_DEFAULTS` identifies the container image. The image has no such file, but
         // replaces a RabbitMQ image in which these plugins are enabled.
-        let of_image = || {
+        let image_plugins = || {
             ["rabbitmq_management", "rabbitmq_prometheus"]
                 .map(str::to_owned)
                 .to_vec()
         };
         let has_file = names.is_some();
-        let names = names.or_else(|| std::env::var_os("MENZIL_DEFAULTS").map(|_| of_image()));
+        let names = names.or_else(|| std::env::var_os("MENZIL_DEFAULTS").map(|_| image_plugins()));
         let mut enabled = Self {
             names: names.into_iter().flatten().collect(),
-            listeners: listeners(&path, has_file),
+            listeners: plugins_with_listeners(&path, has_file),
             has_file,
             path,
         };
         if !enabled.has_directory() {
-            let working = known().filter(|name| enabled.state(name) == State::Implicit);
+            let working = supported_plugins().filter(|name| enabled.state(name) == State::Implicit);
             enabled.names = working.map(str::to_owned).collect();
         }
         Ok(enabled)
     }
 
-    /// Returns the set of plugins to which a change is applied. If there is no file yet, the set
-    /// includes the plugins with open listeners, because a new file that omitted them would close
-    /// those listeners.
-    pub(super) fn baseline(&self) -> BTreeSet<String> {
+    /// Returns the plugins that count as enabled when a command starts to edit the list. If there
+    /// is no file yet, they include the plugins with open listeners, because a new file that
+    /// omitted them would close those listeners.
+    pub(super) fn names_before_change(&self) -> BTreeSet<String> {
         let mut names = self.names.clone();
         if !self.has_file {
             names.extend(self.listeners.iter().map(|name| (*name).to_owned()));
@@ -108,11 +108,10 @@ impl EnabledPlugins {
 
     pub(super) fn state(&self, name: &str) -> State {
         let needs_listener = LISTENERS.iter().any(|(plugin, _)| *plugin == name);
+        let is_reachable = !needs_listener || self.listeners.contains(name);
         if self.names.contains(name) {
             State::Explicit
-        } else if plugins::support(name) == Support::BuiltIn
-            && (!needs_listener || self.listeners.contains(name))
-        {
+        } else if plugins::support(name) == Support::BuiltIn && is_reachable {
             State::Implicit
         } else {
             State::Off
@@ -131,15 +130,17 @@ impl EnabledPlugins {
     /// is written in place, because it may be a mount point.
     pub(super) fn write(&self, names: &BTreeSet<String>) -> Result<Self, Failure> {
         let path = self.path.display();
-        let is_changed = *names != self.baseline();
-        if (is_changed || *names != self.names) && self.has_directory() {
+        let is_changed = *names != self.names_before_change();
+        // Enabling a plugin whose listener is already open changes nothing, but is still recorded.
+        let needs_write = is_changed || *names != self.names;
+        if needs_write && self.has_directory() {
             let atoms: Vec<_> = names.iter().map(String::as_str).collect();
             std::fs::write(&self.path, format!("[{}].\n", atoms.join(","))).map_err(|error| {
                 failure(Exit::SOFTWARE, format!("cannot write {path}: {error}"))
             })?;
         } else if is_changed {
             warn(&format!(
-                "the change is not recorded: create the directory of {path}, or set {VARIABLE}"
+                "the change is not recorded: create the directory of {path}, or set {PATH_VARIABLE}"
             ));
         }
         Self::read(Some(&self.path))
@@ -155,11 +156,13 @@ impl EnabledPlugins {
 ///
 /// Loading the settings can fail, for example while an image is built before its secrets exist. The
 /// result is then empty if the file exists, and otherwise has the default listeners.
-fn listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
+fn plugins_with_listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
     let sources = crate::server::setting_sources(&ServerArguments::default());
     let settings = sources.ok().and_then(|mut sources| {
-        sources.environment.retain(|(name, _)| name != VARIABLE);
-        let file = (VARIABLE.to_owned(), path.display().to_string());
+        sources
+            .environment
+            .retain(|(name, _)| name != PATH_VARIABLE);
+        let file = (PATH_VARIABLE.to_owned(), path.display().to_string());
         sources.environment.push(file);
         config::load(&Launcher::rabbitmq_server().with_defaults(sources)).ok()
     });
