@@ -1,12 +1,13 @@
-//! Series: the latest value and the rollups of each topic and numeric field (ADR 0035).
+//! Time series of the numbers in a collection's documents (ADR 0035).
 //!
-//! Documents are counted in the order of their ids. Invariant: the series have each reading of the
-//! documents up to [`State::counted_id`] exactly once, and a rollup takes a document only if its id
-//! is above all that it has. So counting a document again changes nothing.
+//! A *reading* is one number in a document, and a *series* has the readings of one topic and field.
+//! A series stores its latest reading and its *rollups*, each of which summarizes a quarter hour,
+//! hour or day. *Counting* a document adds its readings to the series. In a cluster, a node's
+//! series have a *gap* if documents were deleted before the node could count them.
 //!
-//! A reading is one number in a document, and a rollup summarizes the readings of a quarter hour,
-//! hour or day. Counting a document adds its readings to the series. A cluster member's series have
-//! a gap if documents were deleted before it could count them.
+//! Documents are counted in the order of their ids. Invariant: the series include each reading of
+//! the documents up to [`State::counted_id`] exactly once. A rollup accepts a document only if its
+//! id is higher than every id in the rollup, so counting a document again changes nothing.
 
 mod fold;
 mod query;
@@ -37,8 +38,8 @@ use crate::sink::transaction::Database;
 use crate::sink::{Cursor, Retention};
 
 /// The limits on the documents that one call of [`Series::backfill`] counts.
-const FILL_PAGES_MAX: usize = 6;
-const FILL_BYTES_MAX: usize = 4 * tables::PAGE_BYTES;
+const BACKFILL_PAGES_MAX: usize = 6;
+const BACKFILL_BYTES_MAX: usize = 4 * tables::PAGE_BYTES;
 
 /// The series of one collection.
 #[derive(Clone, Copy)]
@@ -84,21 +85,25 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Waits until the series have counted the documents that are stored now. If `is_on` is false,
-    /// nothing counts them, so the call fails instead of waiting.
-    pub fn wait_until_aggregated(self, is_on: bool, deadline: Instant) -> Result<State, Error> {
+    /// Waits until the series have counted the documents that are stored now. If `is_enabled` is
+    /// false, nothing counts them, so the call fails instead of waiting.
+    pub fn wait_until_aggregated(
+        self,
+        is_enabled: bool,
+        deadline: Instant,
+    ) -> Result<State, Error> {
         let name = self.name;
-        let mut target = None;
+        let mut target_id = None;
         loop {
             let state = self.read(Instant::now() + READ_TIMEOUT, |tables| {
                 let last_id = tables.db.cursor(name)?.last_id;
-                target.get_or_insert(last_id);
+                target_id.get_or_insert(last_id);
                 tables.state()
             })?;
             match state {
-                Some(state) if Some(state.counted_id) >= target => return Ok(state),
-                None if !is_on => return Err(tables::series_not_found(name)),
-                Some(_) if !is_on => {
+                Some(state) if Some(state.counted_id) >= target_id => return Ok(state),
+                None if !is_enabled => return Err(tables::series_not_found(name)),
+                Some(_) if !is_enabled => {
                     return Err(Error::Invalid(format!(
                         "the series of collection {name} lack its latest documents: set series = \
                          true in its ingest rule again"
@@ -109,7 +114,7 @@ impl<'a> Series<'a> {
                         "the series of collection {name} are being filled from its documents, and \
                          have reached _id {} of {}: try again later",
                         state.map_or(0, |state| state.counted_id),
-                        target.unwrap_or(0)
+                        target_id.unwrap_or(0)
                     )));
                 }
                 Some(_) | None => {}
@@ -140,15 +145,15 @@ impl<'a> Series<'a> {
         self.write(|tables| {
             tables.db.append(self.name, rows, from, to)?;
             let before = tables.existing_state()?;
-            let mut fold = Aggregator::new(before.clone());
+            let mut aggregator = Aggregator::new(before.clone());
             if before.counted_id >= from.last_id {
                 for row in rows.iter().filter(|row| row.id > before.counted_id) {
-                    fold.add(row);
-                    fold.flush_if_full(tables)?;
+                    aggregator.add(row);
+                    aggregator.flush_if_full(tables)?;
                 }
-                fold.state.counted_id = before.counted_id.max(to.last_id);
+                aggregator.state.counted_id = before.counted_id.max(to.last_id);
             }
-            let (state, skipped) = fold.finish(tables)?;
+            let (state, skipped) = aggregator.finish(tables)?;
             Ok((tables.save_if_changed(&before, state)?, skipped))
         })
     }
@@ -159,23 +164,23 @@ impl<'a> Series<'a> {
         self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
             let until = until.min(tables.db.cursor(self.name)?.last_id);
-            let mut fold = Aggregator::new(before.clone());
+            let mut aggregator = Aggregator::new(before.clone());
             let mut bytes = 0;
-            for _ in 0..FILL_PAGES_MAX {
-                if fold.state.counted_id >= until || bytes >= FILL_BYTES_MAX {
+            for _ in 0..BACKFILL_PAGES_MAX {
+                if aggregator.state.counted_id >= until || bytes >= BACKFILL_BYTES_MAX {
                     break;
                 }
                 // `None` selects the documents of all topics.
                 let (rows, last) =
-                    tables.read_documents(fold.state.counted_id, until, rows_max, None)?;
+                    tables.read_documents(aggregator.state.counted_id, until, rows_max, None)?;
                 for row in &rows {
                     bytes += row.doc.len();
-                    fold.add(row);
-                    fold.flush_if_full(tables)?;
+                    aggregator.add(row);
+                    aggregator.flush_if_full(tables)?;
                 }
-                fold.state.counted_id = last;
+                aggregator.state.counted_id = last;
             }
-            let (state, skipped) = fold.finish(tables)?;
+            let (state, skipped) = aggregator.finish(tables)?;
             Ok((tables.save_if_changed(&before, state)?, skipped))
         })
     }

@@ -1,7 +1,8 @@
 //! The databases that store collections.
 //!
-//! Each collection is a table of its name with the columns `id`, `topic`, `received_at` and `doc`.
-//! Invariant: rows and their collection's cursor change in one durable transaction.
+//! A collection is a named set of JSON documents that are made from messages. It is stored in a
+//! table of the same name, with the columns `id`, `topic`, `received_at` and `doc`. Invariant: rows
+//! and their collection's cursor change in one durable transaction.
 //!
 //! A sink is the storage of one virtual host: a SQLite file or a PostgreSQL schema. A cursor
 //! records the last message that a collection has stored.
@@ -41,7 +42,7 @@ pub struct Store {
     database: Database,
     /// The list of the SQLite files that must exist, with which a lost file is detected.
     inventory: Arc<sqlite::Inventory>,
-    /// A virtual host has one sink, and so one writer, however often it is asked for.
+    /// The sinks by virtual host. They are cached so that each virtual host has only one writer.
     sinks: Mutex<HashMap<String, Arc<dyn Removable>>>,
 }
 
@@ -64,7 +65,7 @@ pub struct Identity {
 /// The version of the tables' layout in a new database.
 const SCHEMA_VERSION: i32 = 1;
 
-/// The version once a collection has had series. A database with a higher one is refused.
+/// The version once a collection has had time series. A database with a higher version is refused.
 const SERIES_SCHEMA_VERSION: i32 = 2;
 
 /// Which database a sink is.
@@ -79,13 +80,14 @@ pub enum Dialect {
 /// How far a collection has been written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
-    /// The position in the collection's backlog of the last message that was stored.
+    /// The sequence number of the last message that was stored. It comes from the collection's
+    /// backlog, the queue in which messages wait to be stored.
     pub sequence: u64,
     /// The highest `_id` that was ever stored.
     pub last_id: u64,
 }
 
-/// A row of `_collections`.
+/// The cursor and the size of a collection, as stored in the table `_collections`.
 struct State {
     cursor: Cursor,
     count: u64,
@@ -157,7 +159,8 @@ pub trait Sink: Send + Sync {
     /// Deletes a collection with its cursor and indexes, if it exists.
     fn drop_collection(&self, name: &CollectionName) -> Result<(), Error>;
 
-    /// Creates the index of a path on an expression of `doc`. Returns false if it exists.
+    /// Creates an index on the document field at `path`. `key` is the SQL expression that extracts
+    /// the field. Returns false if the index already exists.
     fn create_index(
         &self,
         name: &CollectionName,
@@ -185,7 +188,7 @@ pub trait Sink: Send + Sync {
         may_read: &dyn Fn(&CollectionName) -> bool,
     ) -> Result<SqlResult, Error>;
 
-    /// The transactions that series need.
+    /// Returns the interface through which time series run their transactions.
     #[doc(hidden)]
     fn database(&self) -> Result<&dyn transaction::Database, Error> {
         Err(Error::Invalid("this sink has no series".to_owned()))

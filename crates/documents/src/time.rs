@@ -1,6 +1,6 @@
 //! Times as users and devices write them. A time is a number of milliseconds since 1970 in UTC.
 //!
-//! The time zone database is part of the program, so all nodes and sinks give the same results.
+//! The time zone database is part of the program, so all nodes give the same results.
 
 use jiff::tz::TimeZone;
 use menzil_parse::time;
@@ -23,10 +23,10 @@ pub fn parse_iso(text: &str, zone: &TimeZone) -> Option<i64> {
 }
 
 /// 1 January 2000. A device whose clock was never set reports this time or an earlier one.
-const PLAUSIBLE_MIN: i64 = 946_684_800_000;
+const PLAUSIBLE_TIME_MIN: i64 = 946_684_800_000;
 
 /// How far a device's clock may be ahead. It allows for local time that is sent as UTC.
-const LEAD_MAX: i64 = 86_400_000;
+const CLOCK_AHEAD_MS_MAX: i64 = 86_400_000;
 
 /// Converts a number of seconds, milliseconds, microseconds or nanoseconds since 1970 to a time.
 /// The unit is inferred from the number's magnitude.
@@ -44,7 +44,8 @@ pub fn parse(text: &str, zone: &TimeZone) -> Option<i64> {
 
 /// Whether a device can have made a reading at `time`, which arrived at `received_at`.
 pub(crate) fn is_plausible(time: i64, received_at: u64) -> bool {
-    time > PLAUSIBLE_MIN && time <= received_at.cast_signed().saturating_add(LEAD_MAX)
+    time > PLAUSIBLE_TIME_MIN
+        && time <= received_at.cast_signed().saturating_add(CLOCK_AHEAD_MS_MAX)
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ pub fn trim() {
 /// Sets `SO_RCVLOWAT`, so that the socket becomes readable only when `bytes` have arrived. Returns
 /// whether the option was set.
 ///
-/// Only Linux 4.18 and later wake a reader when the mark is lowered, so this does nothing on other
-/// systems.
+/// Only Linux 4.18 and later wake a reader when this threshold is lowered, so this does nothing on
+/// other systems.
 pub fn set_receive_low_water(socket: BorrowedFd<'_>, bytes: u16) -> bool {
     use std::os::fd::AsRawFd as _;
 

@@ -1,13 +1,15 @@
-//! Follows the index of a sort key, so that a sort with a limit, or a `$group` that wants the first
-//! document of each group, reads only the start of the order.
+//! Reads documents in the order of an index, which is called a *walk*. A sort with a limit, or a
+//! `$group` that needs one document of each group, can then stop early.
 //!
-//! An index does not have the exact order: it rounds keys, and has one key for all arrays. So the
-//! documents with arrays are read first, then *bands* of keys of growing size, and the pipeline
-//! still sorts them. Invariant: each document of a band sorts before those of all later bands, and
-//! no document is read twice.
+//! A *key* is the SQL value that stands for a field in an index. A *band* is a range of consecutive
+//! keys, and a *lookup* is a search for some keys in one index.
 //!
-//! A key is the SQL value that stands for a field in an index, and a band is a range of consecutive
-//! keys. A lookup is a search for some keys in one index.
+//! An index only approximates the sort order: it rounds values, and has one key for all arrays. A
+//! walk therefore reads the documents with arrays first, and then bands of growing size. The
+//! query's pipeline still sorts the documents that it receives.
+//!
+//! Invariant: each document of a band sorts before the documents of all later bands, and no
+//! document is read twice.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow::{Break, Continue};
@@ -38,7 +40,11 @@ const BAND_DOCUMENTS_MAX: u64 = 200_000;
 const FEW_IDS: u64 = 1000;
 /// Finding one group in its index costs about as much as reading this many documents.
 const DOCUMENTS_PER_GROUP_MIN: u64 = 100;
-const GROUPS_MAX: u64 = 10_000;
+/// The bounds of the limit on the number of groups, which grows with the collection.
+const GROUP_LIMIT_MIN: u64 = 16;
+const GROUP_LIMIT_MAX: u64 = 10_000;
+/// Another index is preferred if it finds at most this many times the documents of the next band.
+const LOOKUP_TO_BAND_RATIO_MAX: u64 = 4;
 /// The most groups that one statement lists.
 const LOOKUP_GROUPS_MAX: usize = 2000;
 
@@ -60,7 +66,7 @@ pub(super) struct Walk<'a> {
     path: &'a Path,
     descending: bool,
     /// The order of documents with equal values, if the sort orders them by `_id`.
-    ties: Option<IndexOrder>,
+    tie_order: Option<IndexOrder>,
     goal: Goal<'a>,
 }
 
@@ -85,24 +91,24 @@ impl<'a> Walk<'a> {
                 let Some((key, rest)) = sort.keys.split_first() else {
                     return Ok(None);
                 };
-                let helps = wanted <= BAND_DOCUMENTS_MAX && source.can_follow(&key.path)?;
+                let helps = wanted <= BAND_DOCUMENTS_MAX && source.can_walk(&key.path)?;
                 Ok(helps.then(|| Self {
                     source,
                     path: &key.path,
                     descending: key.descending,
-                    ties: IndexOrder::from_sort_keys(rest)
+                    tie_order: IndexOrder::from_sort_keys(rest)
                         .filter(|order| order.time_descending.is_none()),
                     goal: Goal::Documents(wanted),
                 }))
             }
-            [Stage::Group(group), ..] => Self::of_group(source, group),
+            [Stage::Group(group), ..] => Self::for_group(source, group),
             _ => Ok(None),
         }
     }
 
     /// Plans a walk for a `$group` that needs only the first or the last document of each group.
     /// The group's key must be one field or a constant.
-    fn of_group(source: Source<'a>, group: &'a Group) -> Result<Option<Self>, Error> {
+    fn for_group(source: Source<'a>, group: &'a Group) -> Result<Option<Self>, Error> {
         let (Some(sort), Some(deciding)) = (&group.order, group.deciding_document()) else {
             return Ok(None);
         };
@@ -124,13 +130,13 @@ impl<'a> Walk<'a> {
         let Some(key) = sort.keys.iter().find(|key| Some(&key.path) != group_path) else {
             return Ok(None);
         };
-        if !source.can_follow(&key.path)? {
+        if !source.can_walk(&key.path)? {
             return Ok(None);
         }
 
         let goal = match group_path {
             Some(path) => source
-                .groups(path)?
+                .list_groups(path)?
                 .map(|values| Goal::Groups(path, values)),
             None => Some(Goal::Documents(1)),
         };
@@ -141,49 +147,58 @@ impl<'a> Walk<'a> {
                 DecidingDocument::First => key.descending,
                 DecidingDocument::Last => !key.descending,
             },
-            ties: None,
+            tie_order: None,
             goal,
         }))
     }
 
     /// Offers documents to the pipeline, band by band, until the goal is met or none are left.
     pub(super) fn run(mut self, offer: &mut Offer<'_>) -> Result<(), Error> {
+        // A field that has its own table column is always a number, and never an array.
         if translate::column_for_path(self.path).is_none() {
             let arrays = IndexLookup::arrays_only(self.path);
-            let scan = self.scan(std::slice::from_ref(&arrays.keys), None);
+            let scan = self.build_scan(std::slice::from_ref(&arrays.keys), None);
             let _ = scan.run(&[arrays], &mut |document| {
                 offer(document)?;
                 Ok(Continue(()))
             })?;
         }
 
-        let mut remaining = self.types();
-        let mut size = self.goal.size();
+        self.read_bands(offer)
+    }
+
+    fn read_bands(&mut self, offer: &mut Offer<'_>) -> Result<(), Error> {
+        let mut unread_keys = self.key_sets_in_order();
+        let mut band_size = self.goal.remaining();
         // Each time the band grows, check whether another index can supply all remaining documents
         // more cheaply. For groups, skip the first check: until some groups are found, the lookup
         // of the missing groups covers all documents.
         let mut tried_size = if matches!(self.goal, Goal::Groups(..)) {
-            size
+            band_size
         } else {
             0
         };
-        while self.goal.size() > 0 && !remaining.is_empty() {
-            let has_grown = size > tried_size;
-            tried_size = size;
-            if has_grown && let Some(lookups) = self.lookups_for_rest(size)? {
-                return self.read(remaining.make_contiguous(), &lookups, None, offer);
+        while self.goal.remaining() > 0 && !unread_keys.is_empty() {
+            let has_grown = band_size > tried_size;
+            tried_size = band_size;
+            if has_grown && let Some(lookups) = self.lookups_for_rest(band_size)? {
+                return self.read(unread_keys.make_contiguous(), &lookups, None, offer);
             }
-            match remaining.pop_front() {
+            match unread_keys.pop_front() {
                 Some(KeySet::Range(low, high)) => {
-                    if let Some(rest) = self.read_range(low, high, size, offer)? {
-                        remaining.push_front(rest);
-                        size *= BAND_GROWTH_FACTOR;
+                    if let Some(rest) = self.read_range(low, high, band_size, offer)? {
+                        unread_keys.push_front(rest);
+                        band_size *= BAND_GROWTH_FACTOR;
                     }
                 }
                 Some(KeySet::Points(keys)) => {
                     // All objects share one key, although their values differ.
-                    let has_equal_values = !keys.contains(&IndexKey::Object);
-                    self.read_band(KeySet::Points(keys), has_equal_values, offer)?;
+                    let order = if keys.contains(&IndexKey::Object) {
+                        None
+                    } else {
+                        self.tie_order
+                    };
+                    self.read_band(KeySet::Points(keys), order, offer)?;
                 }
                 None => {}
             }
@@ -192,10 +207,10 @@ impl<'a> Walk<'a> {
     }
 
     /// The keys that can match, by type in the order of the sort.
-    fn types(&self) -> VecDeque<KeySet> {
+    fn key_sets_in_order(&self) -> VecDeque<KeySet> {
         let mut numbers = KeySet::all_numbers();
         let mut texts = KeySet::all_texts();
-        let lookup = self.source.lookup(self.path);
+        let lookup = self.source.filter_lookup(self.path);
         if let Some(lookup) = lookup {
             numbers.narrow(lookup.keys.clone());
             if !lookup.includes_texts {
@@ -222,19 +237,19 @@ impl<'a> Walk<'a> {
         types.into()
     }
 
-    /// Reads about `size` documents at the start of a range, and returns the rest of it.
+    /// Reads about `band_size` documents at the start of a range, and returns the rest of it.
     fn read_range(
         &mut self,
         low: KeyBound,
         high: KeyBound,
-        size: u64,
+        band_size: u64,
         offer: &mut Offer<'_>,
     ) -> Result<Option<KeySet>, Error> {
         let whole_range = KeySet::Range(low.clone(), high.clone());
         let value =
             self.source
                 .table
-                .value_at(self.path, &whole_range, self.descending, size - 1)?;
+                .value_at(self.path, &whole_range, self.descending, band_size - 1)?;
         let boundary = value
             .as_ref()
             .and_then(keys::value_to_key)
@@ -242,7 +257,7 @@ impl<'a> Walk<'a> {
                 (low.included || *key > low.key) && (high.included || *key < high.key)
             });
         let Some((key, is_exact)) = boundary else {
-            self.read_band(whole_range, false, offer)?;
+            self.read_band(whole_range, None, offer)?;
             return Ok(None);
         };
 
@@ -256,20 +271,24 @@ impl<'a> Walk<'a> {
         } else {
             (lower_range, upper_range)
         };
-        self.read_band(near, false, offer)?;
-        self.read_band(KeySet::Points(vec![key]), is_exact, offer)?;
+        self.read_band(near, None, offer)?;
+        let boundary_order = if is_exact { self.tie_order } else { None };
+        self.read_band(KeySet::Points(vec![key]), boundary_order, offer)?;
         Ok(Some(far))
     }
 
     /// The lookups with which to read all remaining documents, if that is cheaper than a band.
-    fn lookups_for_rest(&self, size: u64) -> Result<Option<Vec<IndexLookup>>, Error> {
+    fn lookups_for_rest(&self, band_size: u64) -> Result<Option<Vec<IndexLookup>>, Error> {
         let ColumnRange { first, last } = self.source.ids;
         let others = self.other_lookups();
-        if size > BAND_DOCUMENTS_MAX || last.saturating_sub(first) < size.cast_signed() {
+        if band_size > BAND_DOCUMENTS_MAX || last.saturating_sub(first) < band_size.cast_signed() {
             return Ok(Some(others));
         }
         for lookup in others {
-            if self.source.has_at_most(&lookup, 4 * size)? {
+            if self
+                .source
+                .finds_at_most(&lookup, LOOKUP_TO_BAND_RATIO_MAX * band_size)?
+            {
                 return Ok(Some(vec![lookup]));
             }
         }
@@ -295,14 +314,15 @@ impl<'a> Walk<'a> {
         lookups
     }
 
-    /// Reads the documents of one band. `has_equal_values` says that they all have equal values.
+    /// Reads the documents of one band. `order` may be given only if they all have the same sort
+    /// value.
     fn read_band(
         &mut self,
         keys: KeySet,
-        has_equal_values: bool,
+        order: Option<IndexOrder>,
         offer: &mut Offer<'_>,
     ) -> Result<(), Error> {
-        if self.goal.size() == 0 {
+        if self.goal.remaining() == 0 {
             return Ok(());
         }
         let band_lookup = IndexLookup::new(self.path.clone(), keys.clone());
@@ -310,11 +330,13 @@ impl<'a> Walk<'a> {
         // A single key may cover most of the collection. Only then are the other lookups tried
         // first.
         let is_points = matches!(keys, KeySet::Points(_));
-        if !is_points || lookups.is_empty() || self.source.has_at_most(&band_lookup, FEW_IDS)? {
+        let is_large_band = is_points
+            && !lookups.is_empty()
+            && !self.source.finds_at_most(&band_lookup, FEW_IDS)?;
+        if !is_large_band {
             lookups.clear();
         }
         lookups.push(band_lookup);
-        let order = if has_equal_values { self.ties } else { None };
         self.read(&[keys], &lookups, order, offer)
     }
 
@@ -327,29 +349,32 @@ impl<'a> Walk<'a> {
         order: Option<IndexOrder>,
         offer: &mut Offer<'_>,
     ) -> Result<(), Error> {
-        let scan = self.scan(keys, order);
+        let scan = self.build_scan(keys, order);
         let flow = scan.run(lookups, &mut |document| {
-            self.goal.count(document, offer)?;
-            let is_done = order.is_some() && self.goal.size() == 0;
+            self.goal.offer_and_count(document, offer)?;
+            let is_done = order.is_some() && self.goal.remaining() == 0;
             Ok(if is_done { Break(()) } else { Continue(()) })
         });
         flow.map(drop)
     }
 
-    fn scan(&self, keys: &[KeySet], order: Option<IndexOrder>) -> Scan<'a> {
+    fn build_scan(&self, keys: &[KeySet], order: Option<IndexOrder>) -> Scan<'a> {
         let Source { table, ids, .. } = self.source;
         let dialect = table.dialect();
-        let among = keys
+        let key_condition = keys
             .iter()
             .map(|keys| translate::key_condition(dialect, self.path, keys));
-        // `CASE` keeps the planners from choosing the index.
+        // `CASE` keeps the database's planner from choosing an index for this condition. The
+        // lookups determine which index is used.
         let template = "CASE WHEN {} THEN TRUE ELSE FALSE END";
-        let among = among
+        let key_condition = key_condition
             .reduce(ExprTrait::or)
             .map(|condition| fill_sql_template(dialect, template, [condition]));
-        let conditions = among.into_iter().chain(self.source.condition.cloned());
+        let conditions = key_condition
+            .into_iter()
+            .chain(self.source.condition.cloned());
         let wanted = if order.is_some() {
-            self.goal.size()
+            self.goal.remaining()
         } else {
             u64::MAX
         };
@@ -360,11 +385,11 @@ impl<'a> Walk<'a> {
 
 impl<'a> Source<'a> {
     /// The filter's lookup on a path.
-    fn lookup(self, path: &Path) -> Option<&'a IndexLookup> {
+    fn filter_lookup(self, path: &Path) -> Option<&'a IndexLookup> {
         self.plan.lookups.iter().find(|lookup| lookup.path == *path)
     }
 
-    fn has_at_most(self, lookup: &IndexLookup, ids_max: u64) -> Result<bool, Error> {
+    fn finds_at_most(self, lookup: &IndexLookup, ids_max: u64) -> Result<bool, Error> {
         Ok(self.table.lookup_ids(lookup, self.ids, ids_max)?.is_some())
     }
 
@@ -373,36 +398,40 @@ impl<'a> Source<'a> {
     }
 
     /// Whether a path has an index with few arrays, and the filter does not list its values.
-    fn can_follow(self, path: &Path) -> Result<bool, Error> {
+    fn can_walk(self, path: &Path) -> Result<bool, Error> {
         if self
-            .lookup(path)
+            .filter_lookup(path)
             .is_some_and(|lookup| matches!(lookup.keys, KeySet::Points(_)))
         {
             return Ok(false);
         }
         Ok(translate::column_for_path(path).is_some()
             || (self.has_index(path)
-                && self.has_at_most(&IndexLookup::arrays_only(path), FEW_IDS)?))
+                && self.finds_at_most(&IndexLookup::arrays_only(path), FEW_IDS)?))
     }
 
     /// The values at a path that may match. `None` if its index cannot tell them all apart, or if
     /// reading the documents is cheaper.
-    fn groups(self, path: &Path) -> Result<Option<BTreeSet<Value>>, Error> {
-        if !self.has_index(path) || !self.has_at_most(&IndexLookup::arrays_only(path), 0)? {
+    fn list_groups(self, path: &Path) -> Result<Option<BTreeSet<Value>>, Error> {
+        if !self.has_index(path) || !self.finds_at_most(&IndexLookup::arrays_only(path), 0)? {
             return Ok(None);
         }
         let id_count = self.ids.last.saturating_sub(self.ids.first).unsigned_abs();
         let documents = Ord::min(id_count, self.collection.count);
-        let groups_max = (documents / DOCUMENTS_PER_GROUP_MIN).clamp(16, GROUPS_MAX);
+        let groups_max =
+            (documents / DOCUMENTS_PER_GROUP_MIN).clamp(GROUP_LIMIT_MIN, GROUP_LIMIT_MAX);
         for lookup in &self.plan.lookups {
-            if self.has_at_most(lookup, groups_max)? {
+            if self.finds_at_most(lookup, groups_max)? {
                 return Ok(None);
             }
         }
 
         let mut low = KeyBound::new(IndexKey::Number(f64::NEG_INFINITY), true);
         let mut high = KeyBound::new(IndexKey::Array, false);
-        if let Some(lookup) = self.lookup(path).filter(|lookup| !lookup.includes_texts) {
+        if let Some(lookup) = self
+            .filter_lookup(path)
+            .filter(|lookup| !lookup.includes_texts)
+        {
             match &lookup.keys {
                 KeySet::Range(from, to) => {
                     low = from.clone();
@@ -412,17 +441,32 @@ impl<'a> Source<'a> {
             }
         }
 
-        // Find the distinct values by repeatedly reading the first value, in ascending order, after
-        // the previous one. Give up at a key that several values can share.
+        self.read_distinct_values(path, low, &high, groups_max)
+    }
+
+    /// Finds the distinct values in a range by repeatedly reading the next higher value. Returns
+    /// `None` if there are more than `groups_max`, or if several values can share one of the keys.
+    fn read_distinct_values(
+        self,
+        path: &Path,
+        mut low: KeyBound,
+        high: &KeyBound,
+        groups_max: u64,
+    ) -> Result<Option<BTreeSet<Value>>, Error> {
+        let descending = false;
+        let offset = 0;
         let mut values = BTreeSet::new();
         for _ in 0..=groups_max {
             let rest = KeySet::Range(low, high.clone());
-            let Some(value) = self.table.value_at(path, &rest, false, 0)? else {
+            let Some(value) = self.table.value_at(path, &rest, descending, offset)? else {
                 return Ok(Some(values));
             };
-            let Some((key, true)) = keys::value_to_key(&value) else {
+            let Some((key, is_exact)) = keys::value_to_key(&value) else {
                 break;
             };
+            if !is_exact {
+                break;
+            }
             low = KeyBound::new(key, false);
             values.insert(value);
         }
@@ -431,7 +475,7 @@ impl<'a> Source<'a> {
 }
 
 impl Goal<'_> {
-    fn size(&self) -> u64 {
+    fn remaining(&self) -> u64 {
         match self {
             Self::Documents(count) => *count,
             Self::Groups(_, values) => values.len() as u64,
@@ -439,7 +483,11 @@ impl Goal<'_> {
     }
 
     /// Offers a document to the pipeline, and reduces the goal if the document matches.
-    fn count(&mut self, document: Document<'_>, offer: &mut Offer<'_>) -> Result<(), Error> {
+    fn offer_and_count(
+        &mut self,
+        document: Document<'_>,
+        offer: &mut Offer<'_>,
+    ) -> Result<(), Error> {
         match self {
             Self::Documents(count) => {
                 if offer(document)? {

@@ -1,8 +1,9 @@
 //! Adds up the readings of many documents in memory, so that each rollup is written once.
 //!
 //! A reading is one number in a document, and a series has the readings of one topic and field. A
-//! rollup is the stored summary of a series in one period. A replay counts documents that some
-//! rollups already include, for example because the rollups were copied from another node.
+//! rollup is the stored summary of a series in one period. Counting a document adds its readings to
+//! the rollups. A replay counts documents that some rollups already include, for example because
+//! the rollups were copied from another node.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -15,14 +16,17 @@ use crate::document::Row;
 use crate::sink::Dialect;
 
 /// The number of series and summaries in memory at which they are written to the database.
-const HELD_MAX: usize = 60_000;
+const BUFFERED_MAX: usize = 60_000;
+
+/// A new series counts once more towards [`BUFFERED_MAX`] for this many fields of its topic.
+const FIELDS_PER_EXTRA_WEIGHT: usize = 32;
 
 /// Readings beyond these limits belong to no series.
 const FIELDS_MAX: usize = 1000;
 const FIELD_BYTES_MAX: usize = 255;
 const TOPIC_BYTES_MAX: usize = 1024;
 
-/// The number of topics in [`SkippedReadings`], and the length of each.
+/// The limits on the number and the length of the topics in [`SkippedReadings`].
 const EXAMPLES_MAX: usize = 3;
 const EXAMPLE_CHARS_MAX: usize = 200;
 
@@ -41,9 +45,9 @@ pub(super) struct Aggregator {
     /// For each topic, the positions of its fields in `series`, in the order in which they
     /// appeared.
     topics: HashMap<String, Vec<usize>>,
-    series: Vec<Pending>,
-    /// The number of series and summaries in memory, for [`HELD_MAX`].
-    held: usize,
+    series: Vec<PendingSeries>,
+    /// The number of series and summaries in memory, for [`BUFFERED_MAX`].
+    buffered: usize,
     /// Whether this is a replay. Readings are then not merged in memory, so that each rollup can
     /// skip those that it already has.
     is_replay: bool,
@@ -57,7 +61,7 @@ pub(super) struct Aggregator {
 }
 
 /// The unwritten readings of one series.
-struct Pending {
+struct PendingSeries {
     topic: String,
     field: String,
     /// The summaries of the series' quarter hours.
@@ -66,7 +70,7 @@ struct Pending {
     last_id: u64,
 }
 
-impl Pending {
+impl PendingSeries {
     /// Returns the series with its latest reading, or `None` if it has no readings.
     fn entry(&self) -> Option<Entry<'_>> {
         let latest = self
@@ -99,7 +103,7 @@ impl Aggregator {
             state,
             topics: HashMap::new(),
             series: Vec::new(),
-            held: 0,
+            buffered: 0,
             skipped: SkippedReadings::default(),
             first_time: None,
             path: String::new(),
@@ -110,6 +114,15 @@ impl Aggregator {
     /// Adds the readings of one document. They are first collected in `values`, because their time
     /// is known only after the whole document has been visited.
     pub(super) fn add(&mut self, row: &Row) {
+        let time = self.collect_values(row);
+        if !self.values.is_empty() && self.first_time.is_none_or(|first| time < first) {
+            self.first_time = Some(time);
+        }
+        self.summarize_values(row.id, time);
+    }
+
+    /// Fills `values` from a document and adds the missing series. Returns the readings' time.
+    fn collect_values(&mut self, row: &Row) -> i64 {
         let series = &mut self.series;
         let values = &mut self.values;
         let topic = &row.topic;
@@ -117,7 +130,7 @@ impl Aggregator {
             Some(positions) => positions,
             None => self.topics.entry(topic.clone()).or_default(),
         };
-        let before = series.len();
+        let previous_series_count = series.len();
         let mut skipped = 0;
         let time = readings::visit(row, &self.state, &mut self.path, &mut |field, value| {
             let is_field = |position: &usize| {
@@ -127,10 +140,10 @@ impl Aggregator {
             };
             // A device usually sends its fields in the same order.
             let expected = positions.get(values.len()).copied().filter(is_field);
-            if values.len() == FIELDS_MAX
+            let exceeds_limit = values.len() == FIELDS_MAX
                 || field.len() > FIELD_BYTES_MAX
-                || topic.len() > TOPIC_BYTES_MAX
-            {
+                || topic.len() > TOPIC_BYTES_MAX;
+            if exceeds_limit {
                 skipped += 1;
             } else if let Some(position) =
                 expected.or_else(|| positions.iter().copied().find(is_field))
@@ -139,7 +152,7 @@ impl Aggregator {
             } else {
                 positions.push(series.len());
                 values.push((series.len(), value));
-                series.push(Pending {
+                series.push(PendingSeries {
                     topic: topic.clone(),
                     field: field.to_owned(),
                     summaries: Vec::new(),
@@ -150,39 +163,42 @@ impl Aggregator {
 
         // The search above is linear in the topic's fields. Give new series a higher weight if the
         // topic has many, so that a flush comes before the search gets slow.
-        self.held += (series.len() - before) * (1 + positions.len() / 32);
+        let weight = 1 + positions.len() / FIELDS_PER_EXTRA_WEIGHT;
+        self.buffered += (series.len() - previous_series_count) * weight;
         self.skipped.add(topic, skipped);
-        if !values.is_empty() && self.first_time.is_none_or(|first| time < first) {
-            self.first_time = Some(time);
-        }
+        time
+    }
 
-        for (position, value) in values.drain(..) {
+    /// Moves the readings in `values` into the summaries of their series.
+    fn summarize_values(&mut self, document_id: u64, time: i64) {
+        for (position, value) in self.values.drain(..) {
             // `{"a.b": 1}` and `{"a": {"b": 2}}` have the same path. Count it once per document.
-            if let Some(pending) = series
+            if let Some(pending) = self
+                .series
                 .get_mut(position)
-                .filter(|pending| pending.last_id != row.id)
+                .filter(|pending| pending.last_id != document_id)
             {
-                pending.last_id = row.id;
+                pending.last_id = document_id;
                 let summary = Summary::from_reading(Reading {
                     value,
                     time,
-                    id: row.id.cast_signed(),
+                    id: document_id.cast_signed(),
                 });
-                let is_new = merge(
+                let is_new = merge_or_insert(
                     &mut pending.summaries,
                     &summary,
                     Resolution::QuarterHour,
                     self.is_replay,
                 );
                 if is_new {
-                    self.held += 1;
+                    self.buffered += 1;
                 }
             }
         }
     }
 
     pub(super) fn flush_if_full(&mut self, tables: &mut Tables<'_>) -> Result<(), Error> {
-        if self.held < HELD_MAX {
+        if self.buffered < BUFFERED_MAX {
             return Ok(());
         }
         self.flush(tables)
@@ -199,15 +215,15 @@ impl Aggregator {
     fn flush(&mut self, tables: &mut Tables<'_>) -> Result<(), Error> {
         let series = std::mem::take(&mut self.series);
         self.topics = HashMap::new();
-        self.held = 0;
-        let entries: Vec<_> = series.iter().filter_map(Pending::entry).collect();
+        self.buffered = 0;
+        let entries: Vec<_> = series.iter().filter_map(PendingSeries::entry).collect();
         let series_max = self.state.details.series_max;
         // Get the number of each series, which is `None` if `series_max` prevents its creation.
         let numbers = tables.upsert_series(&mut self.state, &entries, series_max)?;
 
         // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
         // not look for a conflict.
-        let newest = match (tables.db.dialect(), self.state.details.times) {
+        let stored_time_max = match (tables.db.dialect(), self.state.details.times) {
             (Dialect::Postgres, times) => times.map_or(i64::MIN, |(_, last)| last),
             (Dialect::Sqlite, _) => i64::MAX,
         };
@@ -228,23 +244,23 @@ impl Aggregator {
             }
         }
         numbered.sort_unstable_by_key(|(number, _)| *number);
-        self.write_rollups(tables, numbered, newest)
+        self.write_rollups(tables, numbered, stored_time_max)
     }
 
     /// Writes the summaries of each numbered series at every resolution. Periods that start after
-    /// `newest` are known to be new.
+    /// `stored_time_max` are known to be new.
     fn write_rollups(
         &self,
         tables: &mut Tables<'_>,
         mut numbered: Vec<(i64, Vec<Summary>)>,
-        newest: i64,
+        stored_time_max: i64,
     ) -> Result<(), Error> {
         for resolution in Resolution::ALL {
             let mut rollups = Vec::new();
             for (number, summaries) in &mut numbered {
                 // Each resolution is merged from the previous, finer one.
                 for summary in std::mem::take(summaries) {
-                    merge(summaries, &summary, resolution, self.is_replay);
+                    merge_or_insert(summaries, &summary, resolution, self.is_replay);
                 }
                 rollups.extend(
                     summaries
@@ -255,10 +271,10 @@ impl Aggregator {
             rollups.sort_by_key(|rollup| rollup.time);
 
             if self.is_replay {
-                replay(tables, resolution, &rollups)?;
+                replay_readings(tables, resolution, &rollups)?;
                 continue;
             }
-            let old_count = rollups.partition_point(|rollup| rollup.time <= newest);
+            let old_count = rollups.partition_point(|rollup| rollup.time <= stored_time_max);
             let (old, new) = rollups.split_at(old_count);
             tables.add_rollups(resolution, old)?;
             // New rollups need no ON CONFLICT clause.
@@ -270,7 +286,7 @@ impl Aggregator {
 
 /// Adds sorted single readings to their rollups. One PostgreSQL statement can change a row only
 /// once, so round n adds the nth reading of each rollup.
-fn replay(
+fn replay_readings(
     tables: &mut Tables<'_>,
     resolution: Resolution,
     rows: &[RollupKey],
@@ -288,11 +304,12 @@ fn replay(
         .try_for_each(|rows| tables.add_rollups(resolution, rows))
 }
 
-/// Merges a summary into that of its period, or inserts it. Returns whether it was inserted.
+/// Merges `new` into the summary of the same period, or inserts it. Returns whether it was
+/// inserted.
 ///
 /// A replay always appends. Otherwise `summaries` is ordered by time, and most new ones belong to
 /// the last period or follow it.
-fn merge(
+fn merge_or_insert(
     summaries: &mut Vec<Summary>,
     new: &Summary,
     resolution: Resolution,

@@ -1,12 +1,14 @@
 //! Reads the latest values of series, and their readings by period.
 //!
-//! A query reads the coarsest rollups that make up its buckets. If none do, the rollups tell it
-//! which documents to read.
+//! A *series* has the numbers, or *readings*, of one topic and field. A *rollup* is the stored
+//! summary of one series for a quarter hour, hour or day; that length is its *resolution*.
 //!
-//! A rollup is the stored summary of one series for a quarter hour, hour or day. A query divides
-//! time into buckets, whose length is its step, and combines series into groups. A cell is the
-//! result for one bucket and one group. `bounds` lists the start of each bucket and the end of the
-//! last.
+//! A query divides time into *buckets*, whose length is its *step*, and combines series into
+//! *groups*. A *cell* is the result for one bucket and one group. `bounds` lists the start of each
+//! bucket and the end of the last bucket.
+//!
+//! A query reads rollups if their periods align with its buckets. Otherwise it reads documents, and
+//! uses the rollups only to find the range of their ids.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -23,6 +25,7 @@ use super::tables::{self, LATEST_SELECT_LIST, SUMMARY_COLUMNS, SUMMARY_SELECT_LI
 use super::{Series, readings};
 use crate::Error;
 use crate::control::{MemoryReservation, QueryControl};
+use crate::document::Row;
 
 /// The most buckets along the time axis of one query.
 const BUCKETS_MAX: i64 = 50_000;
@@ -30,7 +33,10 @@ const BUCKETS_MAX: i64 = 50_000;
 const CELLS_MAX: i64 = 1_000_000;
 
 /// The most cells in memory at once, unless a single bucket has more groups.
-const HELD_MAX: usize = 32_768;
+const BUFFERED_CELLS_MAX: usize = 32_768;
+
+/// The most rollups that one statement looks up, unless a single period has more.
+const STATEMENT_ROLLUPS_MAX: usize = 4 * BUFFERED_CELLS_MAX;
 
 /// The periods that one statement names.
 const PERIODS_MAX: usize = 2000;
@@ -68,11 +74,12 @@ pub struct Range {
     pub from: Option<i64>,
     /// The end of the range, which is not included. By default, all later readings are included.
     pub to: Option<i64>,
-    /// The length of a bucket. The default is the shortest usual step that gives at most `buckets_max`.
+    /// The length of a bucket. The default is the shortest standard step that gives at most
+    /// `buckets_max`.
     pub step: Option<Step>,
     /// The most buckets that a default step gives.
     pub buckets_max: i64,
-    /// The clock that buckets follow.
+    /// The time zone to which buckets are aligned.
     pub zone: TimeZone,
 }
 
@@ -180,21 +187,26 @@ impl<'a> Series<'a> {
             groups,
         };
 
-        let (from, to) = range.times(state)?;
+        reader.into_plan(range)
+    }
+}
+
+impl<'a> Reader<'a> {
+    /// Chooses the step and the resolution with which to read `range`.
+    fn into_plan(self, range: &Range) -> Result<Plan<'a>, Error> {
+        let (from, to) = range.resolve(self.state)?;
         let span = (to - from).max(1);
         let buckets_max = BUCKETS_MAX
-            .min(CELLS_MAX / i64::try_from(groups).unwrap_or(i64::MAX))
+            .min(CELLS_MAX / i64::try_from(self.groups).unwrap_or(i64::MAX))
             .max(1);
-        let count = |step: Step| (span - 1) / step.milliseconds() + 1;
-        let fitting = |max: i64| Step::standard_steps().filter(move |step| count(*step) <= max);
         let candidates: Vec<_> = match range.step {
-            Some(step) if count(step) <= buckets_max => vec![step],
+            Some(step) if bucket_count(span, step) <= buckets_max => vec![step],
             Some(_) => Vec::new(),
-            None => fitting(range.buckets_max.clamp(1, buckets_max)).collect(),
+            None => fitting_steps(span, range.buckets_max.clamp(1, buckets_max)).collect(),
         };
 
         // Take the first step for which retention has deleted nothing. Beyond a day, longer steps
-        // do not help.
+        // read the same daily rollups, so they do not help.
         let mut best = None;
         for step in candidates {
             let bounds = if from < to {
@@ -203,31 +215,38 @@ impl<'a> Series<'a> {
             } else {
                 Vec::new()
             };
-            let source = reader.source(&bounds);
-            if range.step.is_none() && source.is_none() && span > DOCUMENT_SPAN_MS_MAX {
+            let source = self.choose_resolution(&bounds);
+            let is_too_slow_as_default = source.is_none() && span > DOCUMENT_SPAN_MS_MAX;
+            if range.step.is_none() && is_too_slow_as_default {
                 continue;
             }
-            let is_truncated = reader.is_truncated(source, &bounds)?;
+            let is_truncated = self.is_truncated(source, &bounds)?;
             best = Some((step, bounds, source, is_truncated));
             if !is_truncated || step.milliseconds() >= Resolution::Day.milliseconds() {
                 break;
             }
         }
         let Some((step, bounds, source, is_truncated)) = best else {
-            return Err(too_many_buckets(
-                buckets_max,
-                groups,
-                fitting(buckets_max).next(),
-            ));
+            let suggestion = fitting_steps(span, buckets_max).next();
+            return Err(too_many_buckets(buckets_max, self.groups, suggestion));
         };
         Ok(Plan {
             step,
             is_truncated,
-            reader,
+            reader: self,
             bounds,
             source,
         })
     }
+}
+
+fn bucket_count(span_ms: i64, step: Step) -> i64 {
+    (span_ms - 1) / step.milliseconds() + 1
+}
+
+/// The standard steps that divide a span into at most `buckets_max` buckets, shortest first.
+fn fitting_steps(span_ms: i64, buckets_max: i64) -> impl Iterator<Item = Step> {
+    Step::standard_steps().filter(move |step| bucket_count(span_ms, *step) <= buckets_max)
 }
 
 fn too_many_buckets(buckets_max: i64, groups: usize, suggestion: Option<Step>) -> Error {
@@ -276,7 +295,7 @@ impl Bucket {
 
 impl Range {
     /// Returns the start and the end of the range, with the defaults filled in.
-    fn times(&self, state: &State) -> Result<(i64, i64), Error> {
+    fn resolve(&self, state: &State) -> Result<(i64, i64), Error> {
         if let (Some(from), Some(to)) = (self.from, self.to)
             && from > to
         {
@@ -294,21 +313,21 @@ impl Range {
 }
 
 impl Plan<'_> {
-    /// Passes on the buckets that have readings, by time and then by group. `each` may block: it
-    /// holds no connection meanwhile.
+    /// Passes on the buckets that have readings, by time and then by group. `each` may block,
+    /// because no database connection is held while it runs.
     pub fn run(&self, each: &mut dyn FnMut(Bucket) -> ControlFlow<()>) -> Result<(), Error> {
         let Reader { groups, .. } = self.reader;
         let mut rest = self.bounds.as_slice();
-        let at_once = (HELD_MAX / groups).max(1);
+        let batch_size = (BUFFERED_CELLS_MAX / groups).max(1);
         let mut memory = MemoryReservation::new();
-        memory.grow(at_once * groups * size_of::<Option<Summary>>())?;
+        memory.grow(batch_size * groups * size_of::<Option<Summary>>())?;
         while rest.len() > 1 {
-            let bounds = rest.get(..=at_once).unwrap_or(rest);
+            let bounds = rest.get(..=batch_size).unwrap_or(rest);
             let cells = self.read_cells(bounds)?;
             for (time, cells) in bounds.iter().zip(cells.chunks(groups)) {
                 for (group, cell) in cells.iter().enumerate() {
                     let Some(summary) = cell else { continue };
-                    if each(bucket(*time, group, summary)).is_break() {
+                    if each(summary_to_bucket(*time, group, summary)).is_break() {
                         return Ok(());
                     }
                 }
@@ -334,8 +353,8 @@ impl Plan<'_> {
             }
         };
         match self.source {
-            Some(resolution) => self.reader.rollups(resolution, bounds, &mut add)?,
-            None => self.reader.documents(bounds, &mut add)?,
+            Some(resolution) => self.reader.read_rollups(resolution, bounds, &mut add)?,
+            None => self.reader.read_documents(bounds, &mut add)?,
         }
         Ok(cells)
     }
@@ -345,7 +364,7 @@ impl Reader<'_> {
     /// Chooses the rollups to read. Among the resolutions whose periods align with the buckets, it
     /// takes the one that reaches back furthest, and the coarsest in a tie. Returns `None` if none
     /// aligns.
-    fn source(&self, bounds: &[i64]) -> Option<Resolution> {
+    fn choose_resolution(&self, bounds: &[i64]) -> Option<Resolution> {
         let fits = |resolution: &Resolution| {
             bounds
                 .iter()
@@ -354,11 +373,11 @@ impl Reader<'_> {
         Resolution::ALL
             .into_iter()
             .filter(fits)
-            .max_by_key(|resolution| -self.start_of(*resolution, bounds))
+            .max_by_key(|resolution| -self.complete_since(*resolution, bounds))
     }
 
     /// The time from which a resolution has all readings of the buckets.
-    fn start_of(&self, resolution: Resolution, bounds: &[i64]) -> i64 {
+    fn complete_since(&self, resolution: Resolution, bounds: &[i64]) -> i64 {
         let first = self.state.details.times.map_or(0, |(first, _)| first);
         let wanted = first.max(bounds.first().copied().unwrap_or(0));
         wanted.max(resolution.select(self.state.details.deleted_before))
@@ -379,7 +398,7 @@ impl Reader<'_> {
         if source.is_some() {
             return Ok(false);
         }
-        let Some((min_id, _)) = self.ids(bounds)? else {
+        let Some((min_id, _)) = self.document_id_range(bounds)? else {
             return Ok(false);
         };
         Ok(min_id < self.series.read(self.deadline, tables::first_id)?)
@@ -389,14 +408,14 @@ impl Reader<'_> {
     fn resolution_for_ids(&self, bounds: &[i64]) -> Resolution {
         let finest = Resolution::ALL
             .into_iter()
-            .min_by_key(|resolution| self.start_of(*resolution, bounds));
+            .min_by_key(|resolution| self.complete_since(*resolution, bounds));
         finest.unwrap_or(Resolution::Day)
     }
 
     /// The lowest and highest id of the documents that can have readings in the buckets.
-    fn ids(&self, bounds: &[i64]) -> Result<Option<(i64, i64)>, Error> {
+    fn document_id_range(&self, bounds: &[i64]) -> Result<Option<(i64, i64)>, Error> {
         let mut ids: Option<(i64, i64)> = None;
-        self.rollups(
+        self.read_rollups(
             self.resolution_for_ids(bounds),
             bounds,
             &mut |_, summary| {
@@ -408,7 +427,7 @@ impl Reader<'_> {
     }
 
     /// Reads the rollups that overlap the buckets.
-    fn rollups(
+    fn read_rollups(
         &self,
         resolution: Resolution,
         bounds: &[i64],
@@ -429,7 +448,7 @@ impl Reader<'_> {
             .iter()
             .map(|(series, group)| (series.number, *group))
             .collect();
-        let numbers = list(groups.keys().copied());
+        let numbers = join_with_commas(groups.keys().copied());
         let length = resolution.milliseconds();
         let first_period = resolution.period_start(first.max(*from)) / length;
         let last_period = last.min(to - 1) / length;
@@ -437,11 +456,10 @@ impl Reader<'_> {
             .map(|period| period * length)
             .peekable();
 
-        // Each statement looks up a bounded number of rows.
-        let at_once = (HELD_MAX * 4 / groups.len()).clamp(1, PERIODS_MAX);
+        let batch_size = (STATEMENT_ROLLUPS_MAX / groups.len()).clamp(1, PERIODS_MAX);
         while periods.peek().is_some() {
-            self.check()?;
-            let times = list(periods.by_ref().take(at_once));
+            self.check_deadline_and_cancellation()?;
+            let times = join_with_commas(periods.by_ref().take(batch_size));
             self.series.read(self.deadline, |tables| {
                 let table = tables.rollups(resolution);
                 let select = format!(
@@ -460,12 +478,12 @@ impl Reader<'_> {
     }
 
     /// Reads the buckets' readings from the documents, and passes each to `each` with its group.
-    fn documents(
+    fn read_documents(
         &self,
         bounds: &[i64],
         each: &mut dyn FnMut(usize, &Summary),
     ) -> Result<(), Error> {
-        let Some((min_id, max_id)) = self.ids(bounds)? else {
+        let Some((min_id, max_id)) = self.document_id_range(bounds)? else {
             return Ok(());
         };
         let Some((first, _)) = self.members.first() else {
@@ -483,7 +501,7 @@ impl Reader<'_> {
         let last = max_id.cast_unsigned();
         let mut path = String::new();
         while after < last {
-            self.check()?;
+            self.check_deadline_and_cancellation()?;
             let (rows, reached_id) = self.series.read(self.deadline, |tables| {
                 tables.read_documents(after, last, PAGE_ROWS, topics.as_deref())
             })?;
@@ -492,28 +510,30 @@ impl Reader<'_> {
                 let Some(group) = groups.get(row.topic.as_str()) else {
                     continue;
                 };
-                let mut found = None;
-                let time = readings::visit(row, self.state, &mut path, &mut |field, value| {
-                    if found.is_none() && field == first.field {
-                        found = Some(value);
-                    }
-                });
-                if let Some(value) = found {
-                    each(
-                        *group,
-                        &Summary::from_reading(Reading {
-                            value,
-                            time,
-                            id: row.id.cast_signed(),
-                        }),
-                    );
+                if let Some(reading) = self.find_reading(row, &first.field, &mut path) {
+                    each(*group, &Summary::from_reading(reading));
                 }
             }
         }
         Ok(())
     }
 
-    fn check(&self) -> Result<(), Error> {
+    /// Returns a document's first reading of a field.
+    fn find_reading(&self, row: &Row, field: &str, path_buffer: &mut String) -> Option<Reading> {
+        let mut first_value = None;
+        let time = readings::visit(row, self.state, path_buffer, &mut |path, value| {
+            if first_value.is_none() && path == field {
+                first_value = Some(value);
+            }
+        });
+        Some(Reading {
+            value: first_value?,
+            time,
+            id: row.id.cast_signed(),
+        })
+    }
+
+    fn check_deadline_and_cancellation(&self) -> Result<(), Error> {
         if Instant::now() >= self.deadline {
             return Err(Error::Invalid(
                 "the query exceeded its time limit: narrow from and to, or use a step of 15m, 1h or 1d".to_owned(),
@@ -523,7 +543,7 @@ impl Reader<'_> {
     }
 }
 
-fn bucket(time: i64, group: usize, summary: &Summary) -> Bucket {
+fn summary_to_bucket(time: i64, group: usize, summary: &Summary) -> Bucket {
     #[expect(clippy::cast_precision_loss, reason = "a count is far below 2^53")]
     let mean = summary.sum / summary.count as f64;
     Bucket {
@@ -538,7 +558,7 @@ fn bucket(time: i64, group: usize, summary: &Summary) -> Bucket {
     }
 }
 
-fn list(numbers: impl Iterator<Item = i64>) -> String {
+fn join_with_commas(numbers: impl Iterator<Item = i64>) -> String {
     numbers
         .map(|number| number.to_string())
         .collect::<Vec<_>>()

@@ -9,7 +9,7 @@ use crate::time;
 /// in PostgreSQL.
 const MAGNITUDE_MAX: f64 = 1e100;
 
-/// The fields of the broker that can have numbers.
+/// Fields that the broker adds to a document. The numbers in them are not readings.
 const BROKER_FIELDS: [&str; 6] = [
     "_id",
     "_received_at",
@@ -24,27 +24,26 @@ const BROKER_FIELDS: [&str; 6] = [
 pub(super) fn visit(
     row: &Row,
     state: &State,
-    buffer: &mut String,
+    path_buffer: &mut String,
     each: &mut dyn FnMut(&str, f64),
 ) -> i64 {
     let time_fields = state.time_fields(row.id);
     let mut document_time = None;
     // The time in the first of `time_fields` that has one, with that field's position.
     let mut field_time = None;
-    let plausible = |leaf: Leaf<'_>| {
+    let plausible_time = |leaf: Leaf<'_>| {
         leaf.to_time_ms()
             .filter(|time| time::is_plausible(*time, row.received_at))
     };
-    leaves::for_each_leaf(&row.doc, buffer, &mut |path, leaf| {
+    leaves::for_each_leaf(&row.doc, path_buffer, &mut |path, leaf| {
         if path == "_time" {
-            document_time = plausible(leaf);
+            document_time = plausible_time(leaf);
         } else if let Some(rank) = time_fields.iter().position(|field| field == path) {
             // SQLite and PostgreSQL return keys in different orders, so the order of `time_fields`
             // decides between several times.
-            if document_time.is_none()
-                && field_time.is_none_or(|(best_rank, _)| rank < best_rank)
-                && let Some(time) = plausible(leaf)
-            {
+            let takes_precedence =
+                document_time.is_none() && field_time.is_none_or(|(best_rank, _)| rank < best_rank);
+            if takes_precedence && let Some(time) = plausible_time(leaf) {
                 field_time = Some((rank, time));
             }
         } else if let Leaf::Number(value) = leaf

@@ -1,7 +1,8 @@
 //! The progress and the settings of a collection's series, which are stored with them.
 //!
-//! A rollup summarizes one series for one period, and a resolution is a length of that period. A
-//! document is counted once its readings are in the rollups.
+//! A series has the numbers, or readings, of one topic and field. A rollup summarizes one series
+//! for one period, and a resolution is a length of that period. A document is counted once its
+//! readings are in the rollups.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// their result from old documents instead of rollups.
 const HISTORY_MAX: usize = 16;
 
-/// What the rules of a collection say about its series.
+/// The settings of a collection's series, which come from its ingest rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The paths of the device's time, for documents without `_time`. These fields get no series.
@@ -18,12 +19,13 @@ pub struct Settings {
     pub series_max: u64,
 }
 
-/// A row of `_rollups`.
+/// The state of one collection's series. It is a row of the table `_rollups`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The documents up to this id are counted.
     pub counted_id: u64,
-    /// Some rollups may already have the documents up to this id, because they were copied.
+    /// Some rollups may already have the documents up to this id, because the rollups were copied
+    /// from elsewhere or remained when another table was lost.
     pub(super) replay_id: u64,
     /// Whether this node may lack documents that it has not counted. It must then get the rollups
     /// from another node.
@@ -38,9 +40,9 @@ pub(super) struct Details {
     pub(super) time_fields: Vec<(u64, Vec<String>)>,
     pub(super) series_max: u64,
     pub(super) series_count: u64,
-    /// The highest number that a series has had.
+    /// The highest identifier that has been assigned to a series.
     pub(super) last_series: i64,
-    /// The earliest and the latest device time.
+    /// The earliest and the latest time of a reading.
     pub(super) times: Option<(i64, i64)>,
     /// For each resolution, the time before which retention deletes rollups.
     pub(super) starts: [i64; 3],
@@ -79,7 +81,7 @@ impl State {
         self.has_gap = false;
     }
 
-    /// Takes the settings of another copy.
+    /// Copies the settings and the retention times from the state on another node or in a backup.
     pub(super) fn copy_settings_from(&mut self, source: &Self) {
         self.details
             .time_fields

@@ -1,4 +1,5 @@
-//! Divides time into the buckets of a query.
+//! Divides time into buckets, the consecutive periods for which a series query returns results.
+//! Times are in milliseconds since 1970.
 
 use std::fmt;
 
@@ -9,26 +10,26 @@ use menzil_parse::duration::{self, Calendar};
 
 use crate::Error;
 
-const DAY: i64 = 86_400_000;
+const DAY_MS: i64 = 86_400_000;
 
 /// The units with their lengths in milliseconds, from the longest. A month has its average length.
 const UNITS: [(&str, i64); 8] = [
-    ("y", 12 * MONTH),
-    ("mo", MONTH),
-    ("w", 7 * DAY),
-    ("d", DAY),
+    ("y", 12 * MONTH_MS),
+    ("mo", MONTH_MS),
+    ("w", 7 * DAY_MS),
+    ("d", DAY_MS),
     ("h", 3_600_000),
     ("m", 60_000),
     ("s", 1000),
     ("ms", 1),
 ];
-const MONTH: i64 = 2_629_746_000;
+const MONTH_MS: i64 = 2_629_746_000;
 
 /// The longest step, which is 100 years.
-const LENGTH_MAX: i64 = 1200 * MONTH;
+const LENGTH_MS_MAX: i64 = 1200 * MONTH_MS;
 
 /// The steps from which a query's default, or the suggestion in an error, is chosen.
-const USUAL: &str = "1s 5s 10s 30s 1m 2m 5m 15m 30m 1h 3h 6h 12h 1d 1w 1mo 1y 10y";
+const STANDARD_STEPS: &str = "1s 5s 10s 30s 1m 2m 5m 15m 30m 1h 3h 6h 12h 1d 1w 1mo 1y 10y";
 
 /// The length of a bucket on the local clock. Buckets are counted from 1970, and weeks begin on
 /// Monday.
@@ -39,41 +40,45 @@ pub struct Step {
     unit_ms: i64,
 }
 
-/// Parses a length such as `90s` or `2d` into milliseconds. `name` is for the error.
-pub fn parse_duration(name: &str, text: &str) -> Result<i64, Error> {
+/// Parses a length such as `90s` or `2d` into milliseconds. `parameter_name` appears in the error
+/// message.
+pub fn parse_duration(parameter_name: &str, text: &str) -> Result<i64, Error> {
     let options = duration::Options::unit_required(Calendar::GREGORIAN);
-    let length = duration::parse(text, options).map_err(|_| invalid_length(name, text))?;
+    let length =
+        duration::parse(text, options).map_err(|_| invalid_length(parameter_name, text))?;
     match i64::try_from(length.as_millis()) {
-        Ok(milliseconds @ 1..=LENGTH_MAX) => Ok(milliseconds),
-        _ => Err(invalid_length(name, text)),
+        Ok(milliseconds @ 1..=LENGTH_MS_MAX) => Ok(milliseconds),
+        _ => Err(invalid_length(parameter_name, text)),
     }
 }
 
-fn invalid_length(name: &str, text: &str) -> Error {
+fn invalid_length(parameter_name: &str, text: &str) -> Error {
     Error::Invalid(format!(
-        "{name}: {text:?} is not a length of time up to 100 years; write a whole number and one \
+        "{parameter_name}: {text:?} is not a length of time up to 100 years; write a whole number and one \
          of ms, s, m, h, d, w, mo and y, such as 15m"
     ))
 }
 
 impl Step {
-    /// Parses a length such as `15m`. `name` is for the error.
-    pub fn parse(name: &str, text: &str) -> Result<Self, Error> {
+    /// Parses a length such as `15m`. `parameter_name` appears in the error message.
+    pub fn parse(parameter_name: &str, text: &str) -> Result<Self, Error> {
         let digits = text.bytes().take_while(u8::is_ascii_digit).count();
         let step = text.split_at_checked(digits).and_then(|(count, unit)| {
             let (unit, unit_ms) = UNITS.into_iter().find(|(known, _)| *known == unit)?;
             let count = count.parse().ok()?;
-            (1..=LENGTH_MAX / unit_ms).contains(&count).then_some(Self {
-                count,
-                unit,
-                unit_ms,
-            })
+            (1..=LENGTH_MS_MAX / unit_ms)
+                .contains(&count)
+                .then_some(Self {
+                    count,
+                    unit,
+                    unit_ms,
+                })
         });
-        step.ok_or_else(|| invalid_length(name, text))
+        step.ok_or_else(|| invalid_length(parameter_name, text))
     }
 
     pub(super) fn standard_steps() -> impl Iterator<Item = Self> {
-        USUAL
+        STANDARD_STEPS
             .split(' ')
             .filter_map(|text| Self::parse("", text).ok())
     }
@@ -88,7 +93,7 @@ impl Step {
     pub(super) fn bucket_bounds(self, zone: &TimeZone, from: i64, to: i64) -> Option<Vec<i64>> {
         let mut bounds = vec![self.earlier_start(zone, from)?];
         while let Some(&last) = bounds.last().filter(|last| **last < to) {
-            let next = self.next(zone, last).filter(|next| *next > last)?;
+            let next = self.next_start(zone, last).filter(|next| *next > last)?;
             // The search can begin several buckets early. Discard those that end by `from`.
             if next <= from {
                 bounds.clear();
@@ -100,10 +105,10 @@ impl Step {
 
     /// Returns the start of some bucket that is not later than `time`.
     fn earlier_start(self, zone: &TimeZone, time: i64) -> Option<i64> {
-        // A bucket is longer than its step if the clock is set back during it, so the distance
-        // doubles until it is enough.
+        // A bucket is longer than its step if the clock is set back during it, so search twice as
+        // far back on each attempt.
         for power in 1..32 {
-            let start = self.next(zone, time - (self.milliseconds() << power))?;
+            let start = self.next_start(zone, time - (self.milliseconds() << power))?;
             if start <= time {
                 return Some(start);
             }
@@ -112,8 +117,8 @@ impl Step {
     }
 
     /// The first start of a bucket after a time.
-    fn next(self, zone: &TimeZone, time: i64) -> Option<i64> {
-        if self.unit_ms >= MONTH {
+    fn next_start(self, zone: &TimeZone, time: i64) -> Option<i64> {
+        if self.unit_ms >= MONTH_MS {
             self.next_by_months(zone, time)
         } else {
             self.next_by_length(zone, time)
@@ -122,7 +127,7 @@ impl Step {
 
     fn next_by_months(self, zone: &TimeZone, time: i64) -> Option<i64> {
         let local = zone.to_datetime(Timestamp::from_millisecond(time).ok()?);
-        let months = self.milliseconds() / MONTH;
+        let months = self.milliseconds() / MONTH_MS;
         let current = i64::from(local.year() - 1970) * 12 + i64::from(local.month() - 1);
         let next = (current.div_euclid(months) + 1) * months;
         let year = next.div_euclid(12) + 1970;
@@ -134,7 +139,7 @@ impl Step {
     fn next_by_length(self, zone: &TimeZone, time: i64) -> Option<i64> {
         let length = self.milliseconds();
         // 1 January 1970 was a Thursday, so the first Monday was four days later.
-        let origin = if self.unit == "w" { 4 * DAY } else { 0 };
+        let origin = if self.unit == "w" { 4 * DAY_MS } else { 0 };
         let time_in_bucket = |time: i64, offset: i64| (time + offset - origin).rem_euclid(length);
         let offset_before = offset_ms(zone, time)?;
         let end = time - time_in_bucket(time, offset_before) + length;

@@ -1,4 +1,7 @@
-//! The resolutions of rollups, and the summary that a rollup keeps of its period's readings.
+//! Summaries of readings, which are the numbers that devices report in documents.
+//!
+//! A series has the readings of one topic and field. A rollup is the stored summary of one series
+//! for one period, and its resolution is the length of that period.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +49,7 @@ pub(super) struct Reading {
 }
 
 /// How long after its arrival a reading with a future time can remain a series' latest value.
-const LEAD_MS_MAX: i64 = 300_000;
+const CLOCK_AHEAD_MS_MAX: i64 = 300_000;
 
 impl Reading {
     /// Whether this reading replaces `other` as the latest value.
@@ -59,7 +62,7 @@ impl Reading {
     fn capped_time(self) -> i64 {
         // An id is the arrival time in microseconds.
         let arrival_ms = self.id / 1000;
-        self.time.min(arrival_ms + LEAD_MS_MAX)
+        self.time.min(arrival_ms + CLOCK_AHEAD_MS_MAX)
     }
 
     /// Compares by device time, and then by arrival.
@@ -77,7 +80,7 @@ pub(super) struct Summary {
     pub(super) max: f64,
     pub(super) sum: f64,
     pub(super) last: Reading,
-    /// The lowest and highest id of their documents.
+    /// The lowest and highest id of the documents that contain the readings.
     pub(super) min_id: i64,
     pub(super) max_id: i64,
 }

@@ -1,9 +1,9 @@
 //! The tables of a collection's series, within one transaction. They are part of the stored format.
 //!
-//! The key of a rollup begins with its time, so a batch of documents changes neighbouring rows.
-//!
-//! A series has the readings of one topic and field, and is identified by a number. A rollup
-//! summarizes one series for one period. Counting a document adds its readings to the rollups.
+//! A reading is one number in a document. A series has the readings of one topic and field, and is
+//! identified by a number. A rollup summarizes one series for one period. Counting a document adds
+//! its readings to the rollups. The primary key of a rollup begins with its time, so a batch of
+//! documents changes neighbouring rows.
 //!
 //! A query that ends with `WHERE column` is completed by `Transaction::select`, which compares the
 //! column with the given keys. In an `ON CONFLICT` clause, `own` is the existing row.
@@ -26,7 +26,7 @@ pub(super) const PAGE_BYTES: usize = 2 << 20;
 /// The rollups that one statement inserts.
 const INSERT_ROWS_MAX: usize = 16_384;
 
-/// The columns that [`summary`] reads.
+/// The columns that [`summary_from_row`] reads.
 pub(super) const SUMMARY_SELECT_LIST: &str =
     "count, min, max, sum, last, last_time, last_id, min_id, max_id";
 pub(super) const SUMMARY_COLUMNS: usize = 9;
@@ -151,12 +151,13 @@ impl<'a> Tables<'a> {
     fn create_tables(&mut self) -> Result<(), Error> {
         let integer = "bigint NOT NULL";
         let float = "double precision NOT NULL";
-        // The free space lets PostgreSQL update a row without changing its index.
+        // The free space that `fillfactor` leaves in each page lets PostgreSQL update a row without
+        // changing its index.
         let options = match self.db.dialect() {
             Dialect::Sqlite => "WITHOUT ROWID",
             Dialect::Postgres => "WITH (fillfactor = 80)",
         };
-        let key = |kind: &str| {
+        let primary_key = |kind: &str| {
             format!(
                 "CONSTRAINT {} PRIMARY KEY",
                 names::column_index(self.name, kind)
@@ -172,7 +173,7 @@ impl<'a> Tables<'a> {
             format!(
                 "CREATE TABLE IF NOT EXISTS {series} (series {integer}, topic text NOT NULL, field text NOT NULL, \
                  latest_value {float}, latest_time {integer}, latest_id {integer}, {} (series)) {options}",
-                key("key_series")
+                primary_key("key_series")
             ),
             format!(
                 "CREATE INDEX IF NOT EXISTS {} ON {series} (topic)",
@@ -184,7 +185,7 @@ impl<'a> Tables<'a> {
                 "CREATE TABLE IF NOT EXISTS {table} (time {integer}, series {integer}, count {integer}, min {float}, \
                  max {float}, sum {float}, last {float}, last_time {integer}, last_id {integer}, \
                  min_id {integer}, max_id {integer}, {} (time, series)) {options}",
-                key(kind)
+                primary_key(kind)
             ));
         }
         for statement in &statements {
@@ -272,8 +273,8 @@ impl<'a> Tables<'a> {
         let mut changed = HashMap::new();
         let details = &mut state.details;
         for entry in entries {
-            let slot = stored.entry((entry.topic, entry.field)).or_default();
-            let newer = match *slot {
+            let stored_series = stored.entry((entry.topic, entry.field)).or_default();
+            let number_to_update = match *stored_series {
                 Some((number, latest)) => entry.latest.supersedes(latest).then_some(number),
                 None if details.series_count < series_max => {
                     details.series_count += 1;
@@ -282,11 +283,11 @@ impl<'a> Tables<'a> {
                 }
                 None => None,
             };
-            if let Some(number) = newer {
-                *slot = Some((number, entry.latest));
+            if let Some(number) = number_to_update {
+                *stored_series = Some((number, entry.latest));
                 changed.insert(number, entry);
             }
-            numbers.push(slot.map(|(number, _)| number));
+            numbers.push(stored_series.map(|(number, _)| number));
         }
         self.save_latest(changed)?;
         Ok(numbers)
@@ -317,27 +318,28 @@ impl<'a> Tables<'a> {
         resolution: Resolution,
         rows: &[RollupKey],
     ) -> Result<(), Error> {
-        let pick = |column: &str, condition: &str| {
+        let assign_if = |column: &str, condition: &str| {
             format!("{column} = CASE WHEN {condition} THEN excluded.{column} ELSE own.{column} END")
         };
         let is_later = "excluded.last_time >= own.last_time";
-        let picks = [
-            pick("min", "excluded.min < own.min"),
-            pick("max", "excluded.max > own.max"),
-            pick("last", is_later),
-            pick("last_time", is_later),
-            pick("last_id", is_later),
+        let assignments = [
+            assign_if("min", "excluded.min < own.min"),
+            assign_if("max", "excluded.max > own.max"),
+            assign_if("last", is_later),
+            assign_if("last_time", is_later),
+            assign_if("last_id", is_later),
         ];
         let conflict = format!(
             "ON CONFLICT (time, series) DO UPDATE SET count = own.count + excluded.count, \
              sum = own.sum + excluded.sum, max_id = excluded.max_id, {} \
              WHERE excluded.min_id > own.max_id",
-            picks.join(", ")
+            assignments.join(", ")
         );
         self.insert_rollups(resolution, rows, &conflict)
     }
 
-    /// Stores the rollups of another copy, except where the stored rollup has later documents.
+    /// Stores the rollups from another node or a backup, except where the stored rollup has later
+    /// documents.
     pub(super) fn replace_rollups(
         &mut self,
         resolution: Resolution,
@@ -387,6 +389,7 @@ impl<'a> Tables<'a> {
         let mut deleted = 0;
         for resolution in Resolution::ALL {
             let start = resolution.select(starts);
+            // No reading is older than 1970, so such a cutoff deletes nothing.
             if start <= 0 {
                 continue;
             }
@@ -406,7 +409,8 @@ impl<'a> Tables<'a> {
 
         let start = starts.into_iter().min().unwrap_or(0);
         // Fewer deletions than the limit mean that no expired rollup remains.
-        if start > 0 && (1..rows_max).contains(&deleted) {
+        let has_finished_expiry = (1..rows_max).contains(&deleted);
+        if start > 0 && has_finished_expiry {
             let delete = format!("DELETE FROM {} WHERE latest_time < {start}", self.series);
             let count = &mut state.details.series_count;
             *count = count.saturating_sub(self.db.execute(&delete)?);
@@ -432,34 +436,18 @@ impl<'a> Tables<'a> {
                 "pg_column_size(doc)::bigint * CASE WHEN pg_column_size(doc) > 1000 THEN 20 ELSE 1 END",
             ),
         };
-        // Quotes are doubled, and a topic contains no NUL.
-        let quoted = |topic: &&str| format!("'{}'", topic.replace('\'', "''"));
-        let wanted = topics.map_or_else(String::new, |topics| {
+        let topic_condition = topics.map_or_else(String::new, topic_condition_sql);
+        let range = |last| {
             format!(
-                "AND topic IN ({})",
-                topics.iter().map(quoted).collect::<Vec<_>>().join(", ")
+                "FROM {table} WHERE id > {after} AND id <= {last} {topic_condition} ORDER BY id"
             )
-        });
-        let range =
-            |last| format!("FROM {table} WHERE id > {after} AND id <= {last} {wanted} ORDER BY id");
+        };
 
-        // The sizes are read first, to find the end of the page.
-        let mut end = last;
-        let mut count = 0;
-        let mut bytes = 0;
-        let sizes = format!("SELECT id, {size} {} LIMIT {rows_max}", range(last));
-        self.db.select(&sizes, None, &mut |row| {
-            let was_full = bytes >= PAGE_BYTES as u64;
-            count += 1;
-            bytes += row.integer(1)?.cast_unsigned();
-            if !was_full && (count == rows_max || bytes >= PAGE_BYTES as u64) {
-                end = row.integer(0)?.cast_unsigned();
-            }
-            Ok(())
-        })?;
+        let select_sizes = format!("SELECT id, {size} {} LIMIT {rows_max}", range(last));
+        let page_end = self.find_page_end(&select_sizes, last, rows_max)?;
 
         let mut rows = Vec::new();
-        if count > 0 {
+        if let Some(end) = page_end {
             let select = format!("SELECT id, topic, received_at, {text} {}", range(end));
             self.db.select(&select, None, &mut |row| {
                 rows.push(Row {
@@ -471,11 +459,44 @@ impl<'a> Tables<'a> {
                 Ok(())
             })?;
         }
-        Ok((rows, end))
+        Ok((rows, page_end.unwrap_or(last)))
+    }
+
+    /// Runs `select_sizes`, which lists the ids and sizes of documents. Returns the id at which the
+    /// page is full, `last` if it never fills, or `None` if there are no documents.
+    fn find_page_end(
+        &mut self,
+        select_sizes: &str,
+        last: u64,
+        rows_max: u64,
+    ) -> Result<Option<u64>, Error> {
+        let mut end = last;
+        let mut count = 0;
+        let mut bytes = 0;
+        self.db.select(select_sizes, None, &mut |row| {
+            let was_full = bytes >= PAGE_BYTES as u64;
+            count += 1;
+            bytes += row.integer(1)?.cast_unsigned();
+            if !was_full && (count == rows_max || bytes >= PAGE_BYTES as u64) {
+                end = row.integer(0)?.cast_unsigned();
+            }
+            Ok(())
+        })?;
+
+        Ok((count > 0).then_some(end))
     }
 }
 
-/// The lowest id of a document; the highest possible one if there is none.
+fn topic_condition_sql(topics: &[&str]) -> String {
+    // Doubling the quotes is sufficient escaping, because a topic contains no NUL.
+    let literals: Vec<_> = topics
+        .iter()
+        .map(|topic| format!("'{}'", topic.replace('\'', "''")))
+        .collect();
+    format!("AND topic IN ({})", literals.join(", "))
+}
+
+/// Returns the lowest id of a document, or `i64::MAX` if the collection is empty.
 pub(super) fn first_id(tables: &mut Tables<'_>) -> Result<i64, Error> {
     let table = tables.db.table(tables.name.as_str());
     let mut first = i64::MAX;

@@ -1,11 +1,12 @@
 //! Copies series to another node or to a backup, page by page while they change.
 //!
+//! A series has the numbers, or readings, of one topic and field. A rollup summarizes one series
+//! for one period. Counting a document adds its readings to the rollups. A copy has a gap if
+//! documents were deleted before it counted them.
+//!
 //! The pages of one transfer cover every document that the source had counted at its first page,
 //! and some rollups also cover later ones. The receiver counts the later documents again, and each
 //! rollup skips those that it already has.
-//!
-//! A rollup summarizes one series for one period. Counting a document adds its readings to the
-//! rollups. A copy has a gap if documents were deleted before it counted them.
 
 use std::time::Instant;
 
@@ -21,7 +22,7 @@ use super::tables::{
 use crate::Error;
 use crate::sink::pool::READ_TIMEOUT;
 
-/// The rows that one page examines. With the longest names, it has under 8 MiB.
+/// The rows that one page examines. With the longest names, a page is smaller than 8 MiB.
 const PAGE_ROWS: usize = 4000;
 
 /// Where a transfer continues.
@@ -61,7 +62,8 @@ pub struct Rewind {
 }
 
 impl Position {
-    /// Returns the start of a transfer to a receiver in that state.
+    /// Returns the start of a transfer to a receiver with the given state. `None` means that the
+    /// receiver has no series yet.
     pub fn start(receiver: Option<&State>) -> Self {
         let since = receiver.map_or(0, |state| state.counted_id);
         Self {
@@ -90,6 +92,7 @@ impl Position {
     /// followed by the time, the series, the topic and the field.
     fn statement(self, tables: &Tables<'_>) -> String {
         let series = &tables.series;
+        // The default sorts before every row.
         let (time, number) = self.after.unwrap_or((i64::MIN + 1, 0));
         match self.resolution() {
             Some(resolution) => format!(
@@ -234,7 +237,9 @@ impl Series<'_> {
             }
             // The last page completes the transfer, unless the receiver has lost the progress with
             // which it began. That happens if its file was replaced meanwhile.
-            if page.next.is_none() && before.counted_id >= page.position.since {
+            let is_last_page = page.next.is_none();
+            let has_lost_progress = before.counted_id < page.position.since;
+            if is_last_page && !has_lost_progress {
                 state.copy_settings_from(&page.source);
                 let counted_id = page.position.counted_id.unwrap_or(0);
                 state.counted_id = state.counted_id.max(counted_id);
@@ -247,8 +252,10 @@ impl Series<'_> {
         })
     }
 
-    /// Brings a copy a bounded step closer to the state of its leader, from its own documents.
-    /// Returns its state, which has a gap if it needs a transfer, and whether more is to be done.
+    /// Counts a bounded number of a follower's documents, to approach the leader's state `source`.
+    ///
+    /// Returns the follower's new state, and whether to call this again. If that state has a gap,
+    /// the follower needs a transfer.
     pub fn catch_up_step(self, source: &State) -> Result<(State, bool), Error> {
         let (state, deleted) = self.write_even_if_full(|tables, rows_max| {
             let before = tables.state_or_create()?;

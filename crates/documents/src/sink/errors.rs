@@ -1,7 +1,8 @@
-//! The errors of the SQLite and PostgreSQL sinks.
+//! The errors of the SQLite and PostgreSQL databases that store collections.
 //!
 //! Several failures that need their own handling share the public variant [`Error::Unavailable`].
-//! For each of them, the constructor and the check use the same constant.
+//! They are distinguished by their text, so the function that creates such an error and the
+//! function that recognizes it share a constant.
 
 use menzil_model::CollectionName;
 
@@ -9,14 +10,14 @@ use super::SERIES_SCHEMA_VERSION;
 use crate::Error;
 
 /// The phrase by which [`is_schema_not_owned`] recognizes its error.
-const FOREIGN: &str = "belongs to another broker";
+const NOT_OWNED_PHRASE: &str = "belongs to another broker";
 /// The prefix by which [`as_damage`] recognizes its error.
 const DAMAGE_PREFIX: &str = "the SQLite file ";
 /// The prefix by which [`as_sqlite_failure`] recognizes its error.
 const SQLITE_FAILURE_PREFIX: &str = "SQLite failed: ";
-const LOCKED: &str = "another PostgreSQL session has locked the collection's table: find it in \
+const LOCKED_MESSAGE: &str = "another PostgreSQL session has locked the collection's table: find it in \
                       pg_locks, and end its transaction";
-const FULL: &str =
+const DISK_FULL_MESSAGE: &str =
     "the disk is full: free some space, lower a rule's retention or delete a collection";
 
 pub(super) fn collection_not_found(name: &CollectionName) -> Error {
@@ -31,39 +32,39 @@ pub(super) fn index_not_found(name: &CollectionName, path: &str) -> Error {
     Error::NotFound(format!("collection {name} has no index on {path:?}"))
 }
 
-pub(super) fn table_not_owned(name: &CollectionName, place: &str) -> Error {
+pub(super) fn table_not_owned(name: &CollectionName, location: &str) -> Error {
     Error::Invalid(format!(
-        "{place} already has a table or index named {name} that Menzil did not create: rename it \
+        "{location} already has a table or index named {name} that Menzil did not create: rename it \
          or use another collection name"
     ))
 }
 
 pub(super) fn schema_not_owned(schema: &str) -> Error {
     Error::Unavailable(format!(
-        "PostgreSQL schema {schema} {FOREIGN}: give this one its own database in ingest_url or, if \
+        "PostgreSQL schema {schema} {NOT_OWNED_PHRASE}: give this one its own database in ingest_url or, if \
          it replaces that broker, run `menzil documents take-over`"
     ))
 }
 
 /// Whether the error says that another broker owns the PostgreSQL schema.
 pub fn is_schema_not_owned(error: &str) -> bool {
-    error.contains(FOREIGN)
+    error.contains(NOT_OWNED_PHRASE)
 }
 
 pub(super) fn locked() -> Error {
-    Error::Unavailable(LOCKED.to_owned())
+    Error::Unavailable(LOCKED_MESSAGE.to_owned())
 }
 
 pub(super) fn is_locked(error: &Error) -> bool {
-    matches!(error, Error::Unavailable(text) if text == LOCKED)
+    matches!(error, Error::Unavailable(text) if text == LOCKED_MESSAGE)
 }
 
 pub(super) fn disk_full() -> Error {
-    Error::Unavailable(FULL.to_owned())
+    Error::Unavailable(DISK_FULL_MESSAGE.to_owned())
 }
 
 pub(super) fn is_disk_full(error: &Error) -> bool {
-    matches!(error, Error::Unavailable(text) if text == FULL)
+    matches!(error, Error::Unavailable(text) if text == DISK_FULL_MESSAGE)
 }
 
 /// The error for a failure that SQLite reports neither as corruption nor as a full disk.
@@ -123,12 +124,12 @@ pub(super) fn unsupported_value(value: &sea_query::Value) -> Error {
     Error::Invalid(format!("a query cannot have the parameter {value:?}"))
 }
 
-pub(super) fn check_version(version: i32, place: &str) -> Result<(), Error> {
+pub(super) fn check_version(version: i32, location: &str) -> Result<(), Error> {
     if version <= SERIES_SCHEMA_VERSION {
         return Ok(());
     }
     Err(Error::Unavailable(format!(
-        "{place} has schema version {version}, but this version of Menzil supports only \
+        "{location} has schema version {version}, but this version of Menzil supports only \
          {SERIES_SCHEMA_VERSION}: upgrade Menzil"
     )))
 }

@@ -24,7 +24,9 @@ pub(super) fn vhost_storage_name(vhost: &str) -> String {
         return "menzil".to_owned();
     }
     let name = format!("menzil_{vhost}");
-    if vhost.len() <= PLAIN_BYTES_MAX && vhost.chars().all(is_plain) && !name.contains("__") {
+    let is_usable_unchanged =
+        vhost.len() <= PLAIN_BYTES_MAX && vhost.chars().all(is_plain) && !name.contains("__");
+    if is_usable_unchanged {
         return name;
     }
     let prefix: String = vhost
@@ -44,23 +46,24 @@ pub(super) fn table(name: &CollectionName) -> String {
 /// The table with one row for each collection that has series.
 pub(crate) const SERIES_STATE: &str = "_rollups";
 
-/// The tables of a collection's series, and of their rollups from the finest to the coarsest.
+/// The tables of a collection's time series: the list of the series, and their summaries (rollups)
+/// by quarter hour, hour and day.
 pub(crate) fn series_tables(name: &CollectionName) -> [String; 4] {
-    let short = match name.as_str().split_at_checked(SERIES_PREFIX_BYTES) {
+    let suffix = match name.as_str().split_at_checked(SERIES_PREFIX_BYTES) {
         Some((start, _)) if name.as_str().len() > SERIES_NAME_BYTES_MAX => {
             format!("{start}~{:032x}", hash(name.as_str()))
         }
         Some(_) | None => name.to_string(),
     };
-    ["series", "rollup_15m", "rollup_1h", "rollup_1d"].map(|kind| format!("_{kind}_{short}"))
+    ["series", "rollup_15m", "rollup_1h", "rollup_1d"].map(|kind| format!("_{kind}_{suffix}"))
 }
 
-/// The index of one of a table's columns.
+/// The name of the index on one of a table's columns.
 pub(crate) fn column_index(name: &CollectionName, column: &str) -> String {
     format!("_{column}_{:032x}", hash(name.as_str()))
 }
 
-/// The index of a path in a collection's documents.
+/// The name of the index on a path in a collection's documents.
 pub(super) fn path_index(name: &CollectionName, path: &str) -> String {
     format!("_path_{:032x}", hash(&format!("{name}/{path}")))
 }

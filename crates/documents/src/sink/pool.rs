@@ -1,7 +1,7 @@
-//! A bounded pool of the connections that read.
+//! A bounded pool of database connections for reading.
 //!
-//! Users take turns: no user holds all slots, and a free slot goes to the waiting user who holds
-//! the fewest.
+//! Each running query occupies one slot of the pool. Slots are shared fairly: no user holds all
+//! slots, and a free slot goes to the waiting user who holds the fewest.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use parking_lot::{Condvar, Mutex};
 use crate::Error;
 use crate::control::{CHECK_INTERVAL, QueryControl};
 
-/// The reads of one virtual host that run at once.
+/// The most reads of one virtual host that run at once.
 const READERS_MAX: usize = 4;
-const READERS_OF_USER_MAX: usize = READERS_MAX - 1;
+const READERS_PER_USER_MAX: usize = READERS_MAX - 1;
 
 /// The time limit of a read that has no deadline of its own.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -83,7 +83,7 @@ impl<T> Pool<T> {
         let connection = slot.ok_or_else(|| {
             Error::Unavailable(format!(
                 "a virtual host runs {READERS_MAX} queries at once, and at most \
-                 {READERS_OF_USER_MAX} of one user: try again later"
+                 {READERS_PER_USER_MAX} of one user: try again later"
             ))
         })?;
         slots.holders.push(user.clone());
@@ -103,15 +103,17 @@ impl<T> Pool<T> {
 impl<T> Slots<T> {
     /// The ticket that may take a slot now.
     fn next_ticket(&self) -> Option<u64> {
-        let (_, ticket) = self
-            .waiting
-            .iter()
-            .filter_map(|(ticket, user)| {
-                let held = self.holders.iter().filter(|other| *other == user).count();
-                (user.is_none() || held < READERS_OF_USER_MAX).then_some((held, *ticket))
-            })
-            .min()?;
-        (!self.free.is_empty()).then_some(ticket)
+        if self.free.is_empty() {
+            return None;
+        }
+        let eligible = self.waiting.iter().filter_map(|(ticket, user)| {
+            let slots_held = self.holders.iter().filter(|other| *other == user).count();
+            let is_broker = user.is_none();
+            let may_take_slot = is_broker || slots_held < READERS_PER_USER_MAX;
+            may_take_slot.then_some((slots_held, *ticket))
+        });
+        let (_, ticket) = eligible.min()?;
+        Some(ticket)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Stores the collections of one virtual host in a PostgreSQL schema, with one connection that
 //! writes and a pool of connections that read.
 //!
-//! The schema records its current writer in a claim, which every write transaction checks (see the
-//! module `owner`).
+//! Only one broker may write to a schema. The schema therefore stores a *claim*, which identifies
+//! its current writer, and every write transaction checks that claim (see the module `owner`).
 
 mod cancel;
 mod connection;
@@ -26,6 +26,7 @@ use tokio_postgres::error::SqlState;
 
 use self::connection::Connection;
 use self::owner::{ClaimMode, ClaimStatus, SchemaOwner};
+use self::schema::DropProgress;
 pub(super) use self::server::Server;
 use self::session::Session;
 use super::pool::{Pool, READ_TIMEOUT};
@@ -76,39 +77,40 @@ impl Postgres {
         }
     }
 
-    /// Runs one transaction of the writer.
+    /// Runs `write` in one transaction on the connection that writes.
     fn write<T>(
         &self,
-        intent: ClaimMode,
+        claim_mode: ClaimMode,
         timeout: Duration,
         write: impl AsyncFnOnce(&Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.transaction(intent, |connection| {
+        self.transaction(claim_mode, |connection| {
             connection.run(timeout, async |db| write(db).await)
         })
     }
 
-    /// Runs one transaction of the writer, in which `work` can make several blocking calls.
+    /// Runs one transaction on the connection that writes, after checking the claim. Unlike with
+    /// [`Postgres::write`], `work` can make several blocking calls.
     fn transaction<T>(
         &self,
-        intent: ClaimMode,
+        claim_mode: ClaimMode,
         work: impl FnOnce(&mut Connection) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let owner = &self.owner;
         let slot = &mut *self.writer.lock();
-        let role = Role::Writer(intent);
+        let role = Role::Writer(claim_mode);
         Self::with_connection(
             slot,
             || self.connect(role),
             |connection| {
                 let status =
-                    connection.run(WRITE_TIMEOUT, async |db| owner.begin(db, intent).await)?;
+                    connection.run(WRITE_TIMEOUT, async |db| owner.begin(db, claim_mode).await)?;
                 // Only the current leader may replace another writer's claim.
                 if !matches!(status, ClaimStatus::Claimed) {
                     owner.check_leadership()?;
                 }
                 connection.run(WRITE_TIMEOUT, async |db| {
-                    owner.claim(db, status, intent).await
+                    owner.claim(db, status, claim_mode).await
                 })?;
                 let result = work(connection)?;
                 connection.run(WRITE_TIMEOUT, async |db| {
@@ -120,7 +122,7 @@ impl Postgres {
     }
 
     /// Changes an index on a connection of its own, so that appends continue.
-    fn index<T>(
+    fn change_index<T>(
         &self,
         change: impl AsyncFnOnce(&mut Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -157,6 +159,7 @@ impl Postgres {
         let result = work(&mut connection);
         let is_usable = match &result {
             Ok(_) => true,
+            // A locked table is also reported as unavailable, but the connection still works.
             Err(error @ Error::Unavailable(_)) if !errors::is_locked(error) => false,
             Err(_) => connection.roll_back(CANCEL_TIMEOUT),
         };
@@ -177,10 +180,10 @@ impl Postgres {
         match role {
             Role::Reader => return Ok(connection),
             Role::Indexer => {
-                connection.run(WRITE_TIMEOUT, async |db| index::disable_timeouts(db).await)?
+                connection.run(WRITE_TIMEOUT, async |db| index::disable_timeouts(db).await)?;
             }
             Role::Writer(_) => {
-                // A former leader must not evict its successor's session.
+                // A former leader must not terminate its successor's session.
                 owner.check_leadership()?;
                 connection.run(WRITE_TIMEOUT, async |db| {
                     owner.terminate_lock_holders(db).await?;
@@ -249,11 +252,11 @@ impl Sink for Postgres {
         path: &str,
         key: &SimpleExpr,
     ) -> Result<bool, Error> {
-        self.index(async |client| index::create(client, name, path, key).await)
+        self.change_index(async |client| index::create(client, name, path, key).await)
     }
 
     fn drop_index(&self, name: &CollectionName, path: &str) -> Result<(), Error> {
-        self.index(async |client| index::remove(client, name, path).await)
+        self.change_index(async |client| index::remove(client, name, path).await)
     }
 
     fn select(
@@ -309,13 +312,11 @@ impl Removable for Postgres {
     /// Deletes the schema step by step. A schema of another broker is left alone, without an error.
     fn remove(&self) -> Result<(), Error> {
         loop {
-            // Each step returns whether it was the last.
             match self.write(ClaimMode::Use, WRITE_TIMEOUT, schema::drop_step) {
-                Ok(false) => {}
-                Err(error) if !errors::is_schema_not_owned(&error.to_string()) => {
-                    return Err(error);
-                }
-                Ok(true) | Err(_) => break,
+                Ok(DropProgress::Unfinished) => {}
+                Ok(DropProgress::Finished) => break,
+                Err(error) if errors::is_schema_not_owned(&error.to_string()) => break,
+                Err(error) => return Err(error),
             }
         }
         *self.writer.lock() = None;

@@ -1,5 +1,8 @@
 //! The operations of a store that a cluster needs, besides [`super::Copies`]: fencing for
 //! PostgreSQL, and listing and deleting SQLite files.
+//!
+//! A sink is the storage of one virtual host's collections. All nodes share one PostgreSQL
+//! database, so former leaders must be kept from writing. With SQLite, each node has its own files.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -29,18 +32,18 @@ impl Store {
         }
     }
 
-    /// The sink of a virtual host for one leadership. Dropping it releases PostgreSQL's lock.
+    /// The sink of a virtual host for one term as leader. Dropping it releases PostgreSQL's lock.
     pub fn fenced_sink(&self, vhost: &str, fence: Fence) -> Arc<dyn Sink> {
-        self.fenced(vhost, fence)
+        self.removable_with_fence(vhost, fence)
     }
 
     /// Deletes all collections of a virtual host, like [`Store::drop_vhost`]. With PostgreSQL, it
     /// fails unless `fence` confirms the leadership.
     pub fn drop_vhost_fenced(&self, vhost: &str, fence: Fence) -> Result<(), Error> {
-        self.fenced(vhost, fence).remove()
+        self.removable_with_fence(vhost, fence).remove()
     }
 
-    fn fenced(&self, vhost: &str, fence: Fence) -> Arc<dyn Removable> {
+    fn removable_with_fence(&self, vhost: &str, fence: Fence) -> Arc<dyn Removable> {
         let Database::Postgres(server) = &self.database else {
             return self.removable(vhost);
         };

@@ -74,25 +74,27 @@ impl Sqlite {
         }
     }
 
-    /// Deletes the files if the condition holds once nothing uses them.
-    pub(super) fn remove_if(&self, condition: &dyn Fn() -> bool) -> Result<(), Error> {
-        self.while_closed(condition, || {
+    /// Waits until the database and its log are unused, and deletes them if `should_proceed`
+    /// returns true.
+    pub(super) fn remove_if(&self, should_proceed: &dyn Fn() -> bool) -> Result<(), Error> {
+        self.while_closed(should_proceed, || {
             self.inventory.reset(&self.name, Entry::default())?;
             file::remove(&self.path)?;
             file::remove_quarantined(&self.path)
         })
     }
 
-    /// Closes the files and changes them, if the condition holds once nothing uses them.
+    /// Waits until the files are unused. If `should_proceed` then returns true, closes them and
+    /// calls `change`.
     fn while_closed(
         &self,
-        condition: &dyn Fn() -> bool,
+        should_proceed: &dyn Fn() -> bool,
         change: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
         self.interrupt_integrity_check();
         let _files = self.files.write();
         let mut writer = self.writer.lock();
-        if !condition() {
+        if !should_proceed() {
             return Ok(());
         }
         self.readers.close_idle();
@@ -100,8 +102,10 @@ impl Sqlite {
         change()
     }
 
-    /// Whether the file exists. Fails if it is known to be damaged, or is listed but missing.
+    /// Whether the file exists. Fails if it is known to be damaged, or is in the inventory but
+    /// missing.
     fn exists(&self) -> Result<bool, Error> {
+        // The lock keeps the file from being removed during the check.
         let _writer = self.writer.lock();
         self.check_writable()?;
         file::exists(&self.path)
@@ -124,10 +128,10 @@ impl Sqlite {
                 .inventory
                 .update(&self.name, |entry| entry.commits = writer.commits)
             {
-                // A file's first entry in the inventory needs space. On a full disk only a deletion
-                // can free it, so the write must not fail.
+                // Adding a file to the inventory can fail on a full disk. Ignore that failure,
+                // because this transaction may be the deletion that frees space.
                 Err(error) if errors::is_disk_full(&error) => Ok(result),
-                listed => listed.map(|()| result),
+                update_result => update_result.map(|()| result),
             }
         })
     }
@@ -288,6 +292,7 @@ impl Removable for Sqlite {
 
 impl From<rusqlite::Error> for Error {
     fn from(error: rusqlite::Error) -> Self {
+        // `SQLITE_IOERR_SHMSIZE` means that the index of the write-ahead log could not grow.
         let is_full = |failure: &rusqlite::ffi::Error| {
             failure.code == ErrorCode::DiskFull
                 || failure.extended_code.get() == rusqlite::ffi::SQLITE_IOERR_SHMSIZE

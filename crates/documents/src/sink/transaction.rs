@@ -14,7 +14,7 @@ pub trait Database {
     /// Runs a transaction that changes nothing.
     fn run_read(&self, deadline: Instant, work: &mut TransactionBody<'_>) -> Result<(), Error>;
 
-    /// Runs a transaction that stores documents or rollups.
+    /// Runs a transaction that stores documents or time series.
     fn run_write(&self, work: &mut TransactionBody<'_>) -> Result<(), Error>;
 
     /// Runs a transaction that must also work on a full disk. It is repeated with fewer rows until
@@ -54,14 +54,14 @@ pub trait Transaction {
         each: &mut RecordCallback<'_>,
     ) -> Result<(), Error>;
 
-    /// Inserts rows in order. `conflict` is an optional `ON CONFLICT` clause, in which the table
-    /// has the alias `own`.
+    /// Inserts rows in order. `conflict` is empty or an `ON CONFLICT` clause, which refers to the
+    /// existing row as `own`.
     fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error>;
 
     /// Raises the schema version, so that a release without series refuses the database.
     fn upgrade_schema_for_series(&mut self) -> Result<(), Error>;
 
-    /// The cursor of a collection.
+    /// Returns a collection's cursor, which identifies the last message that it has stored.
     fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error>;
 
     /// See [`super::Sink::append`].

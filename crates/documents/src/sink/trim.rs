@@ -1,4 +1,5 @@
-//! Chooses the documents that one call of `Sink::trim` deletes.
+//! Chooses the documents that one call of `Sink::trim` deletes to keep a collection within its
+//! retention limits on count, size and age.
 
 use std::ops::ControlFlow;
 
@@ -9,8 +10,8 @@ use super::{Retention, State};
 pub(super) const DOCUMENTS_MAX: u64 = 5000;
 const BYTES_MAX: u64 = 16 << 20;
 
-/// A selection in progress. The caller queries the candidates, passes each to [`TrimBatch::add`], and
-/// then deletes `ids`.
+/// A selection in progress. The caller queries the candidates, passes each to [`TrimBatch::add`],
+/// and then deletes `ids`.
 pub(super) struct TrimBatch {
     /// The clauses after `FROM` that select the candidates, oldest first.
     pub(super) candidates: String,
@@ -20,7 +21,7 @@ pub(super) struct TrimBatch {
     /// The selection is complete when it has both this many documents and this many bytes.
     documents_wanted: u64,
     bytes_wanted: u64,
-    /// The highest id to delete. The series have not counted later documents yet.
+    /// The highest id to delete. Later documents are still needed to compute time series.
     id_max: i64,
 }
 
@@ -37,17 +38,20 @@ impl TrimBatch {
         let mut documents_wanted = excess(count, retention.documents_max);
         let bytes_wanted = excess(bytes, retention.bytes_max);
 
-        let average_bytes = bytes.checked_div(count)?.max(1);
-        let batch = (BYTES_MAX / average_bytes).clamp(1, documents_max);
-        let estimate = documents_wanted.max(bytes_wanted.div_ceil(average_bytes));
-        let candidates = if estimate > 0 {
-            format!("ORDER BY id LIMIT {}", estimate.min(batch))
+        if count == 0 {
+            return None;
+        }
+        let average_bytes = (bytes / count).max(1);
+        let batch_size = (BYTES_MAX / average_bytes).clamp(1, documents_max);
+        let estimated_excess = documents_wanted.max(bytes_wanted.div_ceil(average_bytes));
+        let candidates = if estimated_excess > 0 {
+            format!("ORDER BY id LIMIT {}", estimated_excess.min(batch_size))
         } else {
             // Only the age is left to check. Order by time and not by id, because after a clock
             // error a document with a future time would block the deletion of all later ones.
             let min = i64::try_from(retention.received_at_min?).unwrap_or(i64::MAX);
-            documents_wanted = batch;
-            format!("WHERE received_at < {min} ORDER BY received_at LIMIT {batch}")
+            documents_wanted = batch_size;
+            format!("WHERE received_at < {min} ORDER BY received_at LIMIT {batch_size}")
         };
         Some(Self {
             candidates,

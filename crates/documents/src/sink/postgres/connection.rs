@@ -22,7 +22,7 @@ struct Driver(Option<Runtime>);
 
 impl Connection {
     pub(super) fn open(server: &Server, schema: &str) -> Result<Self, Error> {
-        let failed = |reason: String| {
+        let connect_error = |reason: String| {
             let address = server.address();
             Error::Unavailable(format!(
                 "cannot connect to PostgreSQL at {address}: {reason}"
@@ -31,24 +31,29 @@ impl Connection {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|error| connect_error(error.to_string()))?;
         let driver = Driver(Some(runtime));
         let client = driver
             .run(server.connect_timeout(), connect(server))
-            .ok_or_else(|| failed(no_answer(server.connect_timeout())))?
-            .map_err(failed)?;
+            .ok_or_else(|| connect_error(timeout_message(server.connect_timeout())))?
+            .map_err(connect_error)?;
         let client = Session::new(client, schema);
         Ok(Self { client, driver })
     }
 
     pub(super) fn run<T>(
         &mut self,
-        limit: Duration,
+        time_limit: Duration,
         work: impl AsyncFnOnce(&mut Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.driver
-            .run(limit, work(&mut self.client))
-            .ok_or_else(|| Error::Unavailable(format!("PostgreSQL failed: {}", no_answer(limit))))?
+            .run(time_limit, work(&mut self.client))
+            .ok_or_else(|| {
+                Error::Unavailable(format!(
+                    "PostgreSQL failed: {}",
+                    timeout_message(time_limit)
+                ))
+            })?
     }
 
     pub(super) fn session(&self) -> &Session {
@@ -69,34 +74,34 @@ impl Connection {
     }
 
     /// Ends a transaction that has failed. Returns whether the connection can be used again.
-    pub(super) fn roll_back(&self, limit: Duration) -> bool {
+    pub(super) fn roll_back(&self, time_limit: Duration) -> bool {
         let answer = self
             .driver
-            .run(limit, self.client.batch_execute("ROLLBACK"));
+            .run(time_limit, self.client.batch_execute("ROLLBACK"));
         matches!(answer, Some(Ok(())))
     }
 
     /// Waits until the server has answered all earlier requests. Returns whether it did so in time.
-    pub(super) fn wait_until_idle(&self, limit: Duration) -> bool {
-        let answer = self.driver.run(limit, self.client.check_connection());
+    pub(super) fn wait_until_idle(&self, time_limit: Duration) -> bool {
+        let answer = self.driver.run(time_limit, self.client.check_connection());
         matches!(answer, Some(Ok(())))
     }
 }
 
-/// Logs in. As in libpq, `allow` and `prefer` try the other choice of encryption if `pg_hba.conf`
-/// rejects the first.
+/// Logs in. As in libpq, the `sslmode` values `allow` and `prefer` try the other choice of
+/// encryption if `pg_hba.conf` rejects the first.
 async fn connect(server: &Server) -> Result<Client, String> {
     let attempt = async |config: &Config| {
         let (client, connection) = config.connect(server.tls.clone()).await?;
         tokio::spawn(connection);
         Ok::<_, tokio_postgres::Error>(client)
     };
-    let first = match attempt(&server.config).await {
+    let first_error = match attempt(&server.config).await {
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
-    let reason = login_failure(&first);
-    if first.code() != Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) {
+    let reason = login_failure(&first_error);
+    if first_error.code() != Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) {
         return Err(reason);
     }
     let Some(fallback) = &server.fallback else {
@@ -123,10 +128,10 @@ fn login_failure(error: &tokio_postgres::Error) -> String {
 
 impl Driver {
     /// Blocks until `work` completes. Returns `None` if the time is up first.
-    fn run<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+    fn run<T>(&self, time_limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         self.0
             .as_ref()?
-            .block_on(async { timeout(limit, work).await.ok() })
+            .block_on(async { timeout(time_limit, work).await.ok() })
     }
 }
 
@@ -140,6 +145,6 @@ impl Drop for Driver {
     }
 }
 
-fn no_answer(limit: Duration) -> String {
-    format!("no answer within {} s", limit.as_secs())
+fn timeout_message(time_limit: Duration) -> String {
+    format!("no answer within {} s", time_limit.as_secs())
 }

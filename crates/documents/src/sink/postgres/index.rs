@@ -1,7 +1,11 @@
 //! Creates and deletes indexes in PostgreSQL without blocking appends.
 //!
-//! That cannot be done in a transaction. Invariant: an index that `_indexes` lists is complete.
-//! An interruption can leave an unlisted index, which the next change of its path removes.
+//! Each index covers one path, which names a field of the documents. The table `_indexes` lists the
+//! indexed paths.
+//!
+//! `CREATE INDEX CONCURRENTLY` cannot run in a transaction, so an index and its row in `_indexes`
+//! cannot change atomically. Invariant: a listed index is complete. An interruption can leave an
+//! unlisted index, which is dropped when an index on that path is next created or deleted.
 
 use std::time::Duration;
 
@@ -21,7 +25,9 @@ pub(super) const TIMEOUT: Duration = Duration::from_hours(1);
 /// index, the column gets an index too.
 const TOPIC_PATHS: [&str; 2] = ["_topic", "_routing_key"];
 
-/// Lifts the server's time limits, except behind a pooler, where that would affect other clients.
+/// Disables the lock timeout, raises the statement timeout to [`TIMEOUT`], and makes commits
+/// durable. Behind a connection pooler it does nothing, because the settings would affect other
+/// clients.
 pub(super) async fn disable_timeouts(client: &Session) -> Result<(), Error> {
     if client.is_direct {
         let settings = format!(
@@ -56,7 +62,7 @@ pub(super) async fn create(
     let index = names::path_index(name, path);
     let key = names::index_expression_sql(key, PostgresQueryBuilder);
     // With `id`, the documents of one key are in arrival order, as they are in SQLite.
-    build(client, &index, &format!("{table} (({key}), id)")).await?;
+    rebuild_index(client, &index, &format!("{table} (({key}), id)")).await?;
     let insert = format!("INSERT INTO {schema}._indexes VALUES ($1, $2)");
     execute_for_path(client, &insert, name, path).await?;
     // Give the planner statistics of the new key.
@@ -78,10 +84,10 @@ pub(super) async fn remove(
     drop_index(client, &names::path_index(name, path)).await?;
 
     let [topic, routing_key] = TOPIC_PATHS;
-    if TOPIC_PATHS.contains(&path)
+    let is_topic_index_unused = TOPIC_PATHS.contains(&path)
         && !is_listed(client, name, topic).await?
-        && !is_listed(client, name, routing_key).await?
-    {
+        && !is_listed(client, name, routing_key).await?;
+    if is_topic_index_unused {
         drop_index(client, &names::column_index(name, "topic")).await?;
     }
     if !was_listed {
@@ -90,8 +96,8 @@ pub(super) async fn remove(
     Ok(())
 }
 
-/// Creates the index of the column `topic` for users' SQL. The broker's queries do not need it, and
-/// release 0.2.0 did not create it.
+/// Creates the index of the column `topic` for users' SQL. The broker's queries do not need it. It
+/// can be missing even if the path is listed, because release 0.2.0 did not create it.
 async fn create_topic_index(client: &Session, name: &CollectionName) -> Result<(), Error> {
     let index = names::column_index(name, "topic");
     let select = "SELECT FROM pg_index WHERE indexrelid = to_regclass($1) AND indisvalid";
@@ -104,11 +110,11 @@ async fn create_topic_index(client: &Session, name: &CollectionName) -> Result<(
     }
     // A B-tree would refuse a document whose topic has more than about 2,700 bytes.
     let definition = format!("{} USING spgist (topic)", client.table(name));
-    build(client, &index, &definition).await
+    rebuild_index(client, &index, &definition).await
 }
 
 /// Replaces an index, and leaves none if it fails.
-async fn build(client: &Session, index: &str, definition: &str) -> Result<(), Error> {
+async fn rebuild_index(client: &Session, index: &str, definition: &str) -> Result<(), Error> {
     drop_index(client, index).await?;
     let create = format!("CREATE INDEX CONCURRENTLY {index} ON {definition}");
     if let Err(error) = client.execute_typed(&create, &[]).await {

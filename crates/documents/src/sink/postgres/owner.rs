@@ -1,11 +1,12 @@
-//! Decides who may use a schema.
+//! Ensures that only one broker at a time writes to a PostgreSQL schema.
 //!
-//! Invariant: every transaction that writes holds the schema's advisory lock, and has found this
-//! broker as the schema's owner and this writer's epoch. So a new writer sees every commit of the
-//! previous one, which then writes nothing more.
+//! A schema stores a *claim*, which consists of an owner and an epoch. The *owner* is the ID of a
+//! single node or of a cluster. The *epoch* is a number that increases whenever another process or
+//! cluster leader starts to write.
 //!
-//! A schema stores a claim, which consists of its owner's ID and an epoch. The epoch is a number
-//! that increases whenever another process or cluster leader starts to write.
+//! Invariant: every write transaction holds the schema's advisory lock, and has checked that the
+//! claim has this writer's ID and epoch. A new writer therefore sees every commit of the previous
+//! writer, which can write nothing more.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -17,7 +18,7 @@ use super::session::Session;
 use crate::Error;
 use crate::sink::{Fence, Identity, errors, names};
 
-/// One process or leadership that uses a schema.
+/// One writer of a schema: a process, or a cluster node during one term as leader.
 pub(super) struct SchemaOwner {
     /// The broker's identity, or `None` if another program uses this library.
     identity: Option<Identity>,
@@ -47,7 +48,7 @@ impl SchemaOwner {
         }
     }
 
-    /// Fails if the schema is another broker's. A program without an identity may use any.
+    /// Fails if the schema is another broker's. A program without an identity may use any schema.
     pub(super) async fn check_ownership(&self, db: &Session) -> Result<(), Error> {
         match schema::read_claim(db).await? {
             Some(claim) if self.identity.is_some() && !self.owns(&claim) => {
@@ -57,7 +58,7 @@ impl SchemaOwner {
         }
     }
 
-    /// Fails unless this node is a single one or still the leader.
+    /// Fails if this node is in a cluster and is no longer the leader.
     pub(super) fn check_leadership(&self) -> Result<(), Error> {
         self.fence.as_ref().map_or(Ok(()), |fence| (fence.check)())
     }
@@ -71,7 +72,7 @@ impl SchemaOwner {
         };
         let name = format!("menzil {:032x}", names::hash(&fence.cluster));
         // Poolers keep `application_name` for each client.
-        let evict = format!(
+        let terminate = format!(
             "SET application_name = '{name}';
              SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
              WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND classid::bigint = {}
@@ -81,7 +82,7 @@ impl SchemaOwner {
             db.lock_key() >> 32,
             db.lock_key() & 0xffff_ffff
         );
-        Ok(db.batch_execute(&evict).await?)
+        Ok(db.batch_execute(&terminate).await?)
     }
 
     /// Holds the schema's lock between transactions, so that a running broker cannot be displaced.
@@ -102,32 +103,30 @@ impl SchemaOwner {
     }
 
     /// Begins a transaction that may write once [`SchemaOwner::claim`] has succeeded.
-    pub(super) async fn begin(
-        &self,
-        db: &Session,
-        intent: ClaimMode,
-    ) -> Result<ClaimStatus, Error> {
+    pub(super) async fn begin(&self, db: &Session, mode: ClaimMode) -> Result<ClaimStatus, Error> {
         db.begin_write()
             .await
             .map_err(|error| lock_error(db, error))?;
-        let Some(found) = schema::read_claim(db).await? else {
+        let Some(stored_claim) = schema::read_claim(db).await? else {
             return Ok(ClaimStatus::TablesMissing);
         };
         let epoch = self.epoch.load(Ordering::Relaxed);
-        if intent != ClaimMode::TakeOver {
-            if !self.owns(&found) {
+        if mode != ClaimMode::TakeOver {
+            if !self.owns(&stored_claim) {
                 return Err(errors::schema_not_owned(&db.schema));
             }
-            if found.epoch == Some(epoch) {
+            if stored_claim.epoch == Some(epoch) {
                 return Ok(ClaimStatus::Claimed);
             }
             // A later epoch on a single node comes from a clone of its disk, which has the same
             // identity. Treat that clone as another broker.
-            if self.fence.is_none() && epoch > 0 && found.epoch > Some(epoch) {
+            let is_single_node = self.fence.is_none();
+            let is_superseded = epoch > 0 && stored_claim.epoch > Some(epoch);
+            if is_single_node && is_superseded {
                 return Err(errors::schema_not_owned(&db.schema));
             }
         }
-        Ok(ClaimStatus::Unclaimed(found))
+        Ok(ClaimStatus::Unclaimed(stored_claim))
     }
 
     /// Records this writer in the transaction. Call [`SchemaOwner::check_leadership`] first.
@@ -135,45 +134,47 @@ impl SchemaOwner {
         &self,
         db: &Session,
         status: ClaimStatus,
-        intent: ClaimMode,
+        mode: ClaimMode,
     ) -> Result<(), Error> {
-        let before = match status {
-            ClaimStatus::Unclaimed(found) => found,
-            ClaimStatus::TablesMissing if intent == ClaimMode::Create => {
+        let previous_claim = match status {
+            ClaimStatus::Unclaimed(stored_claim) => stored_claim,
+            ClaimStatus::TablesMissing if mode == ClaimMode::Create => {
                 schema::create(db).await?;
                 Claim {
                     owner: None,
+                    // `None` would mean that the table lacks the columns of a claim.
                     epoch: Some(0),
                 }
             }
             ClaimStatus::TablesMissing | ClaimStatus::Claimed => return Ok(()),
         };
-        // The epoch is at least the current time, so that one that was rolled back is not given to
-        // another writer.
+        // The epoch is at least the current time, because a plain counter would give the epoch of a
+        // transaction that was rolled back to a second writer.
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let now_micros = i64::try_from(now.as_micros()).unwrap_or(0);
-        let epoch = now_micros.max(before.epoch.unwrap_or(0).saturating_add(1));
+        let epoch = now_micros.max(previous_claim.epoch.unwrap_or(0).saturating_add(1));
         let claim = Claim {
-            owner: self.ids().next().cloned(),
+            owner: self.owner_ids().next().cloned(),
             epoch: Some(epoch),
         };
-        schema::write_claim(db, &before, &claim).await?;
+        schema::write_claim(db, &previous_claim, &claim).await?;
         self.epoch.store(epoch, Ordering::Relaxed);
         Ok(())
     }
 
     /// Returns the IDs under which this broker can own a schema. The first is the one to record. In
-    /// a cluster the node's own ID follows, because the first node used it before it was converted.
-    fn ids(&self) -> impl Iterator<Item = &String> {
+    /// a cluster the node's own ID follows, because the node may have claimed the schema before it
+    /// became a cluster member.
+    fn owner_ids(&self) -> impl Iterator<Item = &String> {
         let cluster = self.fence.iter().map(|fence| &fence.cluster);
         cluster.chain(self.identity.iter().map(|identity| &identity.id))
     }
 
     fn owns(&self, claim: &Claim) -> bool {
         match &claim.owner {
-            Some(owner) => self.ids().any(|id| id == owner),
+            Some(owner) => self.owner_ids().any(|id| id == owner),
             // A schema without an owner belongs to any broker, except one restored from a backup.
             None => !self
                 .identity

@@ -1,4 +1,5 @@
-//! The broker's queries on PostgreSQL.
+//! Reads collections of documents from PostgreSQL. The table `_collections` has one row with the
+//! size and the write position (cursor) of each collection.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -30,12 +31,12 @@ pub(super) async fn collection_state(
         .await
         .map_err(|error| collection_error(name, error))?
         .ok_or_else(|| errors::collection_not_found(name))?;
-    let sequence = unsigned(&row, 0)?;
-    let last_id = unsigned(&row, 1)?;
+    let sequence = read_unsigned(&row, 0)?;
+    let last_id = read_unsigned(&row, 1)?;
     Ok(State {
         cursor: Cursor { sequence, last_id },
-        count: unsigned(&row, 2)?,
-        bytes: unsigned(&row, 3)?,
+        count: read_unsigned(&row, 2)?,
+        bytes: read_unsigned(&row, 3)?,
     })
 }
 
@@ -56,21 +57,21 @@ pub(super) async fn list(client: &Session) -> Result<Vec<CollectionInfo>, Error>
         schema = client.schema
     );
     let rows = match client.query_typed(&select, &[]).await {
-        Err(error) if is_missing(&error) => Vec::new(),
+        Err(error) if is_missing_table(&error) => Vec::new(),
         rows => rows?,
     };
-    let info = |row: &Row| {
+    let to_info = |row: &Row| {
         Ok(CollectionInfo {
             name: row
                 .try_get::<_, &str>(0)?
                 .parse()
                 .map_err(Error::Unavailable)?,
-            count: unsigned(row, 1)?,
-            bytes: unsigned(row, 2)?,
+            count: read_unsigned(row, 1)?,
+            bytes: read_unsigned(row, 2)?,
             indexes: row.try_get(3)?,
         })
     };
-    rows.iter().map(info).collect()
+    rows.iter().map(to_info).collect()
 }
 
 /// Streams the rows of a query to `each`, and returns `Break` if `each` did. The socket is read
@@ -84,7 +85,7 @@ pub(super) async fn select(
     let (sql, values) = query.build(PostgresQueryBuilder);
     let parameters = values
         .into_iter()
-        .map(parameter)
+        .map(to_parameter)
         .collect::<Result<Vec<_>, _>>()?;
     client.begin_read(deadline).await.map_err(query_error)?;
     let stream = client
@@ -98,7 +99,7 @@ pub(super) async fn select(
     let mut rollback = pin!(client.batch_execute("ROLLBACK"));
     let early_result = (&mut rollback).now_or_never();
     while let Some(row) = rows.try_next().await.map_err(query_error)? {
-        if each(unsigned(&row, 0)?, row.try_get(1)?).is_break() {
+        if each(read_unsigned(&row, 0)?, row.try_get(1)?).is_break() {
             return Ok(ControlFlow::Break(()));
         }
     }
@@ -109,29 +110,30 @@ pub(super) async fn select(
     Ok(ControlFlow::Continue(()))
 }
 
-/// The error of a statement on `_collections`, which is missing before the first collection.
+/// Converts the error of a statement on `_collections`. That table does not exist until the first
+/// collection is created.
 pub(super) fn collection_error(name: &CollectionName, error: tokio_postgres::Error) -> Error {
-    if is_missing(&error) {
+    if is_missing_table(&error) {
         return errors::collection_not_found(name);
     }
     error.into()
 }
 
-fn is_missing(error: &tokio_postgres::Error) -> bool {
+fn is_missing_table(error: &tokio_postgres::Error) -> bool {
     let missing = [SqlState::UNDEFINED_TABLE, SqlState::INVALID_SCHEMA_NAME];
     error.code().is_some_and(|code| missing.contains(code))
 }
 
 /// Reads a `bigint` or `integer` column.
-fn unsigned(row: &Row, column: usize) -> Result<u64, Error> {
+fn read_unsigned(row: &Row, column: usize) -> Result<u64, Error> {
     let value = row
         .try_get::<_, i64>(column)
         .or_else(|_| row.try_get::<_, i32>(column).map(i64::from))?;
     Ok(value.cast_unsigned())
 }
 
-fn parameter(value: Value) -> Result<(Box<dyn ToSql + Sync>, Type), Error> {
-    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+fn to_parameter(value: Value) -> Result<(Box<dyn ToSql + Sync>, Type), Error> {
+    let to_signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "sea-query's features add variants"
@@ -141,7 +143,7 @@ fn parameter(value: Value) -> Result<(Box<dyn ToSql + Sync>, Type), Error> {
         Value::Int(value) => (Box::new(value), Type::INT4),
         Value::BigInt(value) => (Box::new(value), Type::INT8),
         Value::Unsigned(value) => (Box::new(value.map(i64::from)), Type::INT8),
-        Value::BigUnsigned(value) => (Box::new(value.map(signed)), Type::INT8),
+        Value::BigUnsigned(value) => (Box::new(value.map(to_signed)), Type::INT8),
         Value::Double(value) => (Box::new(value), Type::FLOAT8),
         Value::String(value) => (Box::new(value), Type::TEXT),
         other => return Err(errors::unsupported_value(&other)),
@@ -149,10 +151,10 @@ fn parameter(value: Value) -> Result<(Box<dyn ToSql + Sync>, Type), Error> {
 }
 
 pub(super) fn query_error(error: tokio_postgres::Error) -> Error {
-    // The classes "data exception" and "program limit exceeded".
+    // 22 and 54 are the SQLSTATE classes "data exception" and "program limit exceeded".
     let is_query_fault = |code: &SqlState| matches!(code.code().get(..2), Some("22" | "54"));
     match error.code() {
-        Some(_) if is_missing(&error) => errors::table_not_found(),
+        Some(_) if is_missing_table(&error) => errors::table_not_found(),
         Some(code) if *code == SqlState::QUERY_CANCELED => errors::timeout(),
         Some(code) if is_query_fault(code) => Error::Invalid(format!(
             "PostgreSQL cannot run the query: {}",

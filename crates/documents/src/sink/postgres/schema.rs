@@ -1,4 +1,7 @@
 //! Creates, reads and deletes the broker's own tables in a schema.
+//!
+//! `_schema` stores the version of the layout and the current writer. `_collections` and `_indexes`
+//! list the collections of documents and their indexes.
 
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
@@ -15,6 +18,12 @@ pub(super) struct Claim {
     pub(super) owner: Option<String>,
     /// Grows whenever another process or leader begins to write.
     pub(super) epoch: Option<i64>,
+}
+
+/// The result of [`drop_step`].
+pub(super) enum DropProgress {
+    Unfinished,
+    Finished,
 }
 
 /// Reads the schema's claim. Returns `None` if the broker's tables do not exist.
@@ -41,10 +50,14 @@ pub(super) async fn read_claim(db: &Session) -> Result<Option<Claim>, Error> {
     }))
 }
 
-/// Records a claim in place of `before`, and adds its columns if they are missing.
-pub(super) async fn write_claim(db: &Session, before: &Claim, claim: &Claim) -> Result<(), Error> {
+/// Records a claim in place of `previous`, and adds its columns if they are missing.
+pub(super) async fn write_claim(
+    db: &Session,
+    previous: &Claim,
+    claim: &Claim,
+) -> Result<(), Error> {
     let schema = &db.schema;
-    if before.epoch.is_none() {
+    if previous.epoch.is_none() {
         db.batch_execute(&format!(
             "ALTER TABLE {schema}._schema ADD IF NOT EXISTS owner text, \
              ADD IF NOT EXISTS epoch bigint"
@@ -103,18 +116,19 @@ pub(super) async fn create(db: &Session) -> Result<(), Error> {
     Ok(db.batch_execute(&create).await?)
 }
 
-/// Takes one step in deleting the schema, and returns whether it was the last.
+/// Takes one step in deleting the schema.
 ///
-/// Each step deletes one collection, because one transaction could not lock many tables. The last
-/// step deletes the broker's tables, and the schema unless it contains something else.
-pub(super) async fn drop_step(db: &Session) -> Result<bool, Error> {
+/// Each step deletes one collection, because PostgreSQL limits the number of locks that can be held
+/// at once. The last step deletes the broker's tables, and the schema unless it contains something
+/// else.
+pub(super) async fn drop_step(db: &Session) -> Result<DropProgress, Error> {
     let schema = &db.schema;
     if !has_table(db, "_schema").await? {
-        return Ok(true);
+        return Ok(DropProgress::Finished);
     }
     if let Some(collection) = read::list(db).await?.first() {
         write::drop_collection(db, &collection.name).await?;
-        return Ok(false);
+        return Ok(DropProgress::Unfinished);
     }
     db.batch_execute(&format!(
         "DROP TABLE {schema}._indexes, {schema}._collections, {schema}._schema CASCADE;
@@ -122,21 +136,24 @@ pub(super) async fn drop_step(db: &Session) -> Result<bool, Error> {
          SAVEPOINT emptied"
     ))
     .await?;
-    let reasons_to_keep = [
-        SqlState::DEPENDENT_OBJECTS_STILL_EXIST,
-        SqlState::INSUFFICIENT_PRIVILEGE,
-    ];
+
     match db.batch_execute(&format!("DROP SCHEMA {schema}")).await {
-        Err(error)
-            if error
-                .code()
-                .is_some_and(|code| reasons_to_keep.contains(code)) =>
-        {
+        Err(error) if must_keep_schema(&error) => {
             // Keep the schema, and recover from the error so that the dropped tables can be
             // committed.
             db.batch_execute("ROLLBACK TO emptied").await?;
         }
         dropped => dropped?,
     }
-    Ok(true)
+    Ok(DropProgress::Finished)
+}
+
+fn must_keep_schema(error: &tokio_postgres::Error) -> bool {
+    let reasons_to_keep = [
+        SqlState::DEPENDENT_OBJECTS_STILL_EXIST,
+        SqlState::INSUFFICIENT_PRIVILEGE,
+    ];
+    error
+        .code()
+        .is_some_and(|code| reasons_to_keep.contains(code))
 }

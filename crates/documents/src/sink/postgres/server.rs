@@ -40,47 +40,45 @@ impl Server {
             ));
         }
 
-        // tokio-postgres knows neither `sslrootcert` nor the modes that verify.
+        // tokio-postgres knows neither `sslrootcert` nor the `verify-*` values of `sslmode`, so
+        // both parameters are removed from the URL and interpreted here.
         let mut mode = None;
-        let mut roots = None;
-        let mut others = Vec::new();
+        let mut root_certificates = None;
+        let mut other_parameters = Vec::new();
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             match parameter.split_once('=') {
                 Some(("sslmode", value)) => mode = Some(value),
                 Some(("sslrootcert", path)) => {
-                    roots = Some(percent_decode_str(path).decode_utf8_lossy());
+                    root_certificates = Some(percent_decode_str(path).decode_utf8_lossy());
                 }
-                _ => others.push(parameter),
+                _ => other_parameters.push(parameter),
             }
         }
 
-        let (first_mode, verification) = tls_mode(mode, roots.as_deref())?;
-        let mut config = parse(&format!("{base}?{}", others.join("&")))?;
+        let (first_mode, verification) = tls_mode(mode, root_certificates.as_deref())?;
+        let mut config = parse(&format!("{base}?{}", other_parameters.join("&")))?;
         // As in libpq, a Unix socket is never encrypted.
         let is_unix = |host: &Host| matches!(host, Host::Unix(_));
-        let is_local = config.get_hosts().iter().all(is_unix) && config.get_hostaddrs().is_empty();
-        config.ssl_mode(if is_local {
+        let is_unix_socket =
+            config.get_hosts().iter().all(is_unix) && config.get_hostaddrs().is_empty();
+        config.ssl_mode(if is_unix_socket {
             SslMode::Disable
         } else {
             first_mode
         });
         check_usable(&config)?;
 
-        let fallback_mode = if is_local {
+        let fallback_mode = if is_unix_socket {
             None
-        } else if mode == Some("allow") {
-            Some(SslMode::Require)
-        } else if first_mode == SslMode::Prefer {
-            Some(SslMode::Disable)
         } else {
-            None
+            fallback_ssl_mode(mode, first_mode)
         };
         let fallback = fallback_mode.map(|fallback_mode| {
             let mut config = config.clone();
             config.ssl_mode(fallback_mode);
             config
         });
-        let tls = Tls::new(verification, roots.as_deref())?;
+        let tls = Tls::new(verification, root_certificates.as_deref())?;
         Ok(Self {
             config,
             fallback,
@@ -89,7 +87,7 @@ impl Server {
         })
     }
 
-    /// The time for a login, in which every host can be tried.
+    /// The time limit of a login. It is long enough to try every host in the URL.
     pub(super) fn connect_timeout(&self) -> Duration {
         let hosts = u32::try_from(self.config.get_hosts().len()).unwrap_or(1);
         let per_host = self
@@ -156,6 +154,8 @@ fn check_usable(config: &Config) -> Result<(), Error> {
     let hosts = config.get_hosts().len();
     let ports = config.get_ports().len();
     let addresses = config.get_hostaddrs().len();
+    let has_wrong_port_count = ports > 1 && ports != hosts;
+    let has_wrong_address_count = addresses > 0 && addresses != hosts;
     if config.get_channel_binding() == ChannelBinding::Require {
         Err(invalid(
             "channel_binding=require is not supported: remove it, and use sslmode=verify-full",
@@ -164,7 +164,7 @@ fn check_usable(config: &Config) -> Result<(), Error> {
         && config.get_ssl_mode() == SslMode::Prefer
     {
         Err(invalid("sslnegotiation=direct needs sslmode=require"))
-    } else if (ports > 1 && ports != hosts) || (addresses > 0 && addresses != hosts) {
+    } else if has_wrong_port_count || has_wrong_address_count {
         Err(invalid("port and hostaddr need one value for each host"))
     } else {
         Ok(())
@@ -173,18 +173,22 @@ fn check_usable(config: &Config) -> Result<(), Error> {
 
 /// Interprets `sslmode` and `sslrootcert` as libpq does. Returns the mode of the first attempt to
 /// connect, and the checks of the certificate.
-fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verification), Error> {
-    let verification = if roots.is_some() {
+fn tls_mode(
+    mode: Option<&str>,
+    root_certificates: Option<&str>,
+) -> Result<(SslMode, Verification), Error> {
+    let verification = if root_certificates.is_some() {
         Verification::Issuer
     } else {
         Verification::None
     };
-    match (mode, roots) {
+    match (mode, root_certificates) {
         (Some("disable"), _) => Ok((SslMode::Disable, Verification::None)),
         (Some("verify-full"), _) | (None, Some("system")) => {
             Ok((SslMode::Require, Verification::IssuerAndName))
         }
-        // Anybody can get a certificate from one of the system's authorities.
+        // Anybody can get a certificate from one of the system's authorities, so the name must be
+        // checked too.
         (Some(_), Some("system")) => Err(invalid("sslrootcert=system needs sslmode=verify-full")),
         (Some("verify-ca"), None) => Err(invalid("sslmode=verify-ca needs sslrootcert=FILE")),
         (Some("require" | "verify-ca"), _) => Ok((SslMode::Require, verification)),
@@ -193,6 +197,17 @@ fn tls_mode(mode: Option<&str>, roots: Option<&str>) -> Result<(SslMode, Verific
         (Some(_), _) => Err(invalid(
             "sslmode must be disable, allow, prefer, require, verify-ca or verify-full",
         )),
+    }
+}
+
+/// Returns the mode of the second attempt to connect. Only `allow` and `prefer` make one.
+fn fallback_ssl_mode(mode: Option<&str>, first_mode: SslMode) -> Option<SslMode> {
+    if mode == Some("allow") {
+        Some(SslMode::Require)
+    } else if first_mode == SslMode::Prefer {
+        Some(SslMode::Disable)
+    } else {
+        None
     }
 }
 

@@ -1,7 +1,8 @@
 //! A client of PostgreSQL that works in one schema, and the settings of its transactions.
 //!
-//! Invariant: no result depends on the state of the server's session, because a pooler may run each
-//! transaction in another one. Statements name their schema, and settings last for one transaction.
+//! Invariant: no result depends on the state of the server's session, because a connection pooler
+//! may run each transaction in a different session. Statements name their schema, and settings last
+//! for one transaction.
 
 use std::ops::Deref;
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ const WRITE_SETTINGS: &str = "
     SELECT set_config('synchronous_commit', 'on', true)
         WHERE current_setting('synchronous_commit') <> 'remote_apply'";
 
-/// These make the server end the session of a lost host, which releases its locks.
+/// Makes the server end the session if the broker becomes unreachable, which releases its locks.
 const KEEPALIVES: &str = "
     SET tcp_keepalives_idle = 10;
     SET tcp_keepalives_interval = 10;
@@ -55,7 +56,8 @@ impl Session {
         }
     }
 
-    /// Checks the database, and finds out whether the connection is direct.
+    /// Checks the database's encoding and sets `is_direct`. A direct connection also gets
+    /// keepalives.
     pub(super) async fn prepare(&mut self) -> Result<(), Error> {
         let select = "SELECT current_setting('server_encoding'), pg_backend_pid()";
         let row = self.query_typed_one(select, &[]).await?;
@@ -81,22 +83,24 @@ impl Session {
 
     /// Begins a read-only transaction whose statements end at the deadline.
     pub(super) async fn begin_read(&self, deadline: Instant) -> Result<(), tokio_postgres::Error> {
-        let left = deadline.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         // 0 would mean no limit.
-        let left_ms = i32::try_from(left.as_millis()).unwrap_or(i32::MAX).max(1);
+        let remaining_ms = i32::try_from(remaining.as_millis())
+            .unwrap_or(i32::MAX)
+            .max(1);
         // Disable sequential scans. With a small `LIMIT`, a wrong estimate could make the planner
         // read the whole table instead of an index.
         let settings = format!(
             "SET LOCAL enable_seqscan = off; SET LOCAL lock_timeout = {};
-             SET LOCAL statement_timeout = {left_ms}",
+             SET LOCAL statement_timeout = {remaining_ms}",
             LOCK_TIMEOUT.as_millis()
         );
         self.begin("READ ONLY", &settings).await
     }
 
-    /// Begins a transaction that holds the schema's advisory lock. Later statements wait only 50 ms
-    /// for locks, so that one locked table does not delay the other collections, which share this
-    /// connection.
+    /// Begins a transaction that holds the schema's advisory lock, which excludes other writers.
+    /// Later statements wait only 50 ms for locks, so that one locked table does not delay the
+    /// other collections, which share this connection.
     pub(super) async fn begin_write(&self) -> Result<(), tokio_postgres::Error> {
         let settings = format!(
             "{WRITE_SETTINGS}; SET LOCAL lock_timeout = '3s'; SELECT pg_advisory_xact_lock({});

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::Error;
 
-/// What is checked of the server's certificate.
+/// The checks that the server's certificate must pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verification {
     None,
@@ -46,7 +46,7 @@ impl Tls {
         let trust = if verification == Verification::None {
             Trust::Any
         } else {
-            Trust::Authorities(authorities(file)?)
+            Trust::Authorities(load_authorities(file)?)
         };
         let verifier = ServerVerifier {
             checks_name: verification == Verification::IssuerAndName,
@@ -63,7 +63,7 @@ impl Tls {
     }
 }
 
-fn authorities(file: &str) -> Result<Authorities, Error> {
+fn load_authorities(file: &str) -> Result<Authorities, Error> {
     let unreadable =
         |reason: &dyn Display| Error::Invalid(format!("cannot read sslrootcert {file}: {reason}"));
     let authorities = if file == "system" {

@@ -1,4 +1,4 @@
-//! [`Database`] and [`Transaction`] on PostgreSQL.
+//! Implements [`Database`] and [`Transaction`], through which time series run SQL, for PostgreSQL.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -121,8 +121,8 @@ impl Transaction for OpenTransaction<'_> {
 
     fn upgrade_schema_for_series(&mut self) -> Result<(), Error> {
         let table = self.table("_schema");
-        let mark = format!("UPDATE {table} SET version = {SERIES_SCHEMA_VERSION}");
-        self.execute(&mark).map(drop)
+        let set_version = format!("UPDATE {table} SET version = {SERIES_SCHEMA_VERSION}");
+        self.execute(&set_version).map(drop)
     }
 
     fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error> {
@@ -147,9 +147,11 @@ impl Transaction for OpenTransaction<'_> {
         &mut self,
         name: &CollectionName,
         retention: Retention,
-        _: u64,
+        _rows_max: u64,
         id_max: i64,
     ) -> Result<u64, Error> {
+        // `write::trim` applies `DOCUMENTS_MAX`, which is the only limit that `run_deletion`
+        // passes.
         self.connection.run(self.timeout, async |db| {
             write::trim(db, name, retention, id_max).await
         })

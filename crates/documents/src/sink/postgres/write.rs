@@ -1,4 +1,7 @@
 //! The statements that change a PostgreSQL schema. Each function runs inside one transaction.
+//!
+//! Each collection of documents has its own table, and a row in `_collections` with its size and
+//! its cursor. The cursor identifies the last message that was stored.
 
 use std::pin::pin;
 
@@ -24,7 +27,7 @@ const COPY_TRAILER: i16 = -1;
 /// Rows are sent in messages of about this size, so that the server parses while the rest is sent.
 const COPY_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Returns a collection's cursor (how far it has been written), and creates its table if necessary.
+/// Returns a collection's cursor, and creates its table if necessary.
 pub(super) async fn open_collection(
     client: &Session,
     name: &CollectionName,
@@ -40,7 +43,7 @@ pub(super) async fn open_collection(
 
     let key = names::column_index(name, "id");
     let index = names::column_index(name, "received_at");
-    // A valid name contains no quotes.
+    // A valid name contains no quotes, so it needs no escaping.
     let create = format!(
         "CREATE TABLE {table} (id bigint CONSTRAINT {key} PRIMARY KEY, topic text NOT NULL, \
          received_at bigint NOT NULL, doc jsonb NOT NULL);
@@ -89,7 +92,7 @@ pub(super) async fn append(
         return Err(errors::cursor_moved(name));
     }
     if !rows.is_empty() {
-        copy(client, name, rows).await?;
+        copy_rows(client, name, rows).await?;
     }
     Ok(())
 }
@@ -118,7 +121,7 @@ pub(super) async fn trim(
         );
         while let Some(row) = rows.try_next().await? {
             let id = row.try_get(0)?;
-            let bytes = compact_bytes(row.try_get(1)?);
+            let bytes = compact_json_bytes(row.try_get(1)?);
             if trim.add(id, bytes).is_break() {
                 break;
             }
@@ -152,29 +155,36 @@ pub(super) async fn drop_collection(client: &Session, name: &CollectionName) -> 
     let deleted = client
         .execute_typed(&delete, &[(&name.as_str(), Type::TEXT)])
         .await?;
-    if deleted > 0 {
-        // Dropping the table waits for the queries that are running.
+    if deleted == 0 {
+        return Ok(());
+    }
+
+    // Dropping the table waits for the queries that are running.
+    let drop = format!(
+        "SET LOCAL lock_timeout = {}; DROP TABLE IF EXISTS {} CASCADE",
+        LOCK_TIMEOUT.as_millis(),
+        client.table(name)
+    );
+    client.batch_execute(&drop).await?;
+    drop_series_tables(client, name).await
+}
+
+/// Deletes the time series that were computed from a collection, if it has any.
+async fn drop_series_tables(client: &Session, name: &CollectionName) -> Result<(), Error> {
+    if schema::has_table(client, SERIES_STATE).await? {
+        let schema = &client.schema;
+        let tables = names::series_tables(name).map(|table| format!("{schema}.\"{table}\""));
         let drop = format!(
-            "SET LOCAL lock_timeout = {}; DROP TABLE IF EXISTS {} CASCADE",
-            LOCK_TIMEOUT.as_millis(),
-            client.table(name)
+            "DELETE FROM {schema}.{SERIES_STATE} WHERE collection = '{name}';
+                 DROP TABLE IF EXISTS {} CASCADE",
+            tables.join(", ")
         );
         client.batch_execute(&drop).await?;
-        if schema::has_table(client, SERIES_STATE).await? {
-            let schema = &client.schema;
-            let tables = names::series_tables(name).map(|table| format!("{schema}.\"{table}\""));
-            let drop = format!(
-                "DELETE FROM {schema}.{SERIES_STATE} WHERE collection = '{name}';
-                 DROP TABLE IF EXISTS {} CASCADE",
-                tables.join(", ")
-            );
-            client.batch_execute(&drop).await?;
-        }
     }
     Ok(())
 }
 
-async fn copy(client: &Session, name: &CollectionName, rows: &[Row]) -> Result<(), Error> {
+async fn copy_rows(client: &Session, name: &CollectionName, rows: &[Row]) -> Result<(), Error> {
     let table = client.table(name);
     let copy = format!("COPY {table} (id, topic, received_at, doc) FROM STDIN (FORMAT binary)");
     let mut sink = pin!(client.copy_in::<_, Bytes>(&copy).await?);
@@ -205,7 +215,7 @@ fn put_field(buffer: &mut BytesMut, prefix: &[u8], value: &[u8]) {
 }
 
 /// The size that a document had when it was appended. PostgreSQL prints it with added spaces.
-fn compact_bytes(json: &str) -> u64 {
+fn compact_json_bytes(json: &str) -> u64 {
     let mut bytes = 0;
     let mut in_string = false;
     let mut is_escaped = false;

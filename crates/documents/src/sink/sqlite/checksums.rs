@@ -1,7 +1,8 @@
 //! A checksum for each row of a collection. SQLite itself notices only damage to its structure.
 //!
-//! They are in a table of their own, so a collection keeps its four columns. Rows that release
-//! 0.2.0 stored have none.
+//! An *entry* is the id and the checksum of one row. A *chunk* is a sequence of entries, and is
+//! stored as one record of the separate table `_checksums`. Rows that release 0.2.0 stored have no
+//! entry.
 //!
 //! ```text
 //! _checksums.entries := (id 8 │ checksum 4)*     from first_id up to the next row's first_id
@@ -27,15 +28,14 @@ pub(super) const SCHEMA: &str = "
 const ID_BYTES: usize = 8;
 const ENTRY_BYTES: usize = ID_BYTES + 4;
 
-/// The size of the entries in one row of `_checksums`. A larger row would need an overflow page.
+/// The largest chunk. A larger chunk would need an overflow page in SQLite.
 const CHUNK_BYTES: usize = 64 * ENTRY_BYTES;
 
 /// Checks the rows of one collection within one transaction.
 pub(super) struct RowVerifier<'a> {
     db: &'a Connection,
     name: &'a CollectionName,
-    /// The entries of the row of `_checksums` that was read last. They usually cover the next row
-    /// too.
+    /// The chunk that was read last. It usually has the entry of the next row too.
     chunk: Vec<u8>,
 }
 
@@ -48,10 +48,10 @@ impl<'a> RowVerifier<'a> {
         }
     }
 
-    /// Whether a row matches its checksum or has none. The row must begin with a collection's four
-    /// columns.
+    /// Whether a row matches its checksum or has none. The row must begin with the columns `id`,
+    /// `topic`, `received_at` and `doc`.
     pub(super) fn is_intact(&mut self, row: &Row<'_>) -> rusqlite::Result<bool> {
-        let entry = entry(row)?;
+        let entry = compute_entry(row)?;
         if self.entries().contains(&entry) {
             return Ok(true);
         }
@@ -78,7 +78,7 @@ impl<'a> RowVerifier<'a> {
     }
 }
 
-/// Records the checksums of the rows from an id on, which were just inserted.
+/// Records the checksums of newly inserted rows, whose ids are `first_id` or higher.
 pub(super) fn record(db: &Connection, name: &CollectionName, first_id: u64) -> Result<(), Error> {
     db.prepare_cached("DELETE FROM _checksums WHERE collection = ?1 AND first_id >= ?2")?
         .execute(params![name.as_str(), first_id])?;
@@ -88,7 +88,7 @@ pub(super) fn record(db: &Connection, name: &CollectionName, first_id: u64) -> R
         names::table(name)
     ))?;
     let entries = select
-        .query_map([first_id], entry)?
+        .query_map([first_id], compute_entry)?
         .collect::<Result<Vec<_>, _>>()?;
     for chunk in entries.as_flattened().chunks(CHUNK_BYTES) {
         let first = chunk.first_chunk().copied().map(i64::from_le_bytes);
@@ -127,7 +127,7 @@ pub(super) fn for_each_id(
 }
 
 /// Computes the entry of a row with the columns `id`, `topic`, `received_at` and `doc`.
-fn entry(row: &Row<'_>) -> rusqlite::Result<[u8; ENTRY_BYTES]> {
+fn compute_entry(row: &Row<'_>) -> rusqlite::Result<[u8; ENTRY_BYTES]> {
     let id: i64 = row.get(0)?;
     let received_at: i64 = row.get(2)?;
     let doc = row.get_ref(3)?.as_bytes()?;

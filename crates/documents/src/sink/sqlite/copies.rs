@@ -1,11 +1,14 @@
 //! Keeps the SQLite files of a cluster's nodes equal, by copying rows from one to another.
 //!
-//! Invariant: a copy has every row up to its cursor that retention has not deleted. While it
-//! catches up it also has later rows, without gaps.
+//! A *copy* is one node's table of a collection. The leader makes the rows from the messages in the
+//! collection's *backlog*, an internal queue. A copy's *cursor* identifies the last message that it
+//! has stored completely. Rows are sent between nodes in batches, called *pages*.
 //!
-//! A copy is one node's table of a collection. Its cursor names the last message that it has
-//! completely. Rows are sent in batches, called pages. The reserve is disk space that is set aside
-//! for deletions, and must be allocated before rows are added.
+//! Invariant: a copy has every row up to its cursor that retention has not deleted. While it
+//! catches up, it also has consecutive rows after its cursor.
+//!
+//! The *reserve* is disk space that is set aside for deletions. It must be allocated before rows
+//! are added.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -46,7 +49,7 @@ const SCHEMA: &str = "
 pub struct Generation {
     /// The replication group of its virtual host.
     pub group: u64,
-    /// The number of its backlog.
+    /// The queue ID of the collection's backlog.
     pub backlog: u64,
 }
 
@@ -166,7 +169,7 @@ impl Copies {
     pub fn read(&self, name: &CollectionName, after: u64) -> Result<Page, Error> {
         self.sqlite()?.change(name, |db| {
             db.execute_batch(SCHEMA)?;
-            let source = self.existing(db, name)?;
+            let source = self.require_state(db, name)?;
             let (rows, is_last) =
                 export::read_row_range(db, name, after, source.cursor.last_id, PAGE_BYTES)?;
             Ok(Page {
@@ -198,47 +201,53 @@ impl Copies {
                 }
                 delete_expired(db, source, DELETIONS_MAX)?;
             }
-            self.existing(db, name)
+            self.require_state(db, name)
         });
 
         if stored.as_ref().is_err_and(errors::is_disk_full) {
             // The disk is full. Apply the source's deletions now, so that there may be space when
             // the page is sent again.
-            let step = |db: &Transaction<'_>, rows_max| {
-                db.execute_batch(SCHEMA)?;
-                match self.state(db, name)? {
-                    Some(local) if local.generation == source.generation => {
-                        delete_expired(db, source, rows_max)
-                    }
-                    Some(_) | None => Ok(0),
-                }
-            };
-            while sqlite.write_even_if_full(step)? > 0 {}
+            self.delete_expired_on_full_disk(source)?;
         }
 
         let state = stored?;
-        let is_same =
+        let has_same_indexes =
             state.index_version == source.index_version && state.indexes == source.indexes;
         // Indexes are updated only after the last page, and never to an older version.
-        if is_same || !page.is_last || state.index_version > source.index_version {
+        if has_same_indexes || !page.is_last || state.index_version > source.index_version {
             return Ok(state);
         }
         self.set_indexes(&state, &source.indexes, source.index_version)
     }
 
+    fn delete_expired_on_full_disk(&self, source: &CopyState) -> Result<(), Error> {
+        let sqlite = self.sqlite()?;
+        let step = |db: &Transaction<'_>, rows_max| {
+            db.execute_batch(SCHEMA)?;
+            match self.state(db, &source.name)? {
+                Some(local) if local.generation == source.generation => {
+                    delete_expired(db, source, rows_max)
+                }
+                Some(_) | None => Ok(0),
+            }
+        };
+        while sqlite.write_even_if_full(step)? > 0 {}
+        Ok(())
+    }
+
     /// Deletes the rows beyond the cursor, so that they can be made again from the backlog.
     pub fn truncate(&self, state: &CopyState) -> Result<(), Error> {
-        let is_later = format!("id > {}", state.cursor.last_id);
+        let after_cursor = format!("id > {}", state.cursor.last_id);
         self.transaction(|db| {
-            if self.existing(db, &state.name)?.cursor != state.cursor {
+            if self.require_state(db, &state.name)?.cursor != state.cursor {
                 return Err(errors::cursor_moved(&state.name));
             }
-            while delete(db, &state.name, &is_later, DELETIONS_MAX)? > 0 {}
+            while delete_where(db, &state.name, &after_cursor, DELETIONS_MAX)? > 0 {}
             Ok(())
         })
     }
 
-    /// Transactions that fail unless the copy of a collection is of that generation.
+    /// Returns a database whose transactions fail unless the copy has the given generation.
     #[doc(hidden)]
     pub fn database<'a>(
         &'a self,
@@ -256,19 +265,19 @@ impl Copies {
         Ok(self.sqlite()?)
     }
 
-    /// Adds `step` to the version of a copy's indexes, and makes it at least `least`.
+    /// Adds `step` to the version of a copy's indexes, and makes it at least `minimum`.
     pub fn raise_index_version(
         &self,
         name: &CollectionName,
         step: u64,
-        least: u64,
+        minimum: u64,
     ) -> Result<CopyState, Error> {
         self.transaction(|db| {
             db.execute(
                 "UPDATE _copies SET index_version = max(index_version + ?2, ?3) WHERE name = ?1",
-                params![name.as_str(), step, least],
+                params![name.as_str(), step, minimum],
             )?;
-            self.existing(db, name)
+            self.require_state(db, name)
         })
     }
 
@@ -299,7 +308,7 @@ impl Copies {
         }
         write::open_collection(db, name)?;
         self.set_generation(db, name, generation)?;
-        self.existing(db, name)
+        self.require_state(db, name)
     }
 
     fn set_generation(
@@ -315,7 +324,7 @@ impl Copies {
         Ok(())
     }
 
-    fn existing(&self, db: &Connection, name: &CollectionName) -> Result<CopyState, Error> {
+    fn require_state(&self, db: &Connection, name: &CollectionName) -> Result<CopyState, Error> {
         self.state(db, name)?
             .ok_or_else(|| errors::collection_not_found(name))
     }
@@ -332,8 +341,11 @@ impl Copies {
              FROM (SELECT 1) LEFT JOIN _copies ON name = ?1 AND cluster = ?2"
         ))?;
         let state = select.query_one([name.as_str(), &self.cluster], |row| {
+            // The `LEFT JOIN` gives a row of nulls, and so the default generation, if `_copies`
+            // does not list the collection for this cluster.
             let number = |column: usize| row.get::<_, Option<u64>>(column);
-            let position = cursor.last_id.max(number(1)?.unwrap_or(0));
+            let max_id = number(1)?;
+            let position = cursor.last_id.max(max_id.unwrap_or(0));
             Ok(CopyState {
                 name: name.clone(),
                 generation: Generation {
@@ -360,14 +372,14 @@ struct CopyDatabase<'a> {
 }
 
 impl CopyDatabase<'_> {
-    fn check<'a>(&self, db: &'a Connection) -> Result<OpenTransaction<'a>, Error> {
+    fn check_generation<'a>(&self, db: &'a Connection) -> Result<OpenTransaction<'a>, Error> {
         let Self {
             copies,
             name,
             generation,
         } = self;
         db.execute_batch(SCHEMA)?;
-        if copies.existing(db, name)?.generation != *generation {
+        if copies.require_state(db, name)?.generation != *generation {
             return Err(errors::cursor_moved(name));
         }
         Ok(OpenTransaction(db))
@@ -378,7 +390,7 @@ impl Database for CopyDatabase<'_> {
     fn run_read(&self, _: Instant, work: &mut TransactionBody<'_>) -> Result<(), Error> {
         self.copies
             .sqlite()?
-            .change(self.name, |db| work(&mut self.check(db)?))
+            .change(self.name, |db| work(&mut self.check_generation(db)?))
     }
 
     fn run_write(&self, work: &mut TransactionBody<'_>) -> Result<(), Error> {
@@ -393,11 +405,14 @@ impl Database for CopyDatabase<'_> {
         if !sqlite.exists()? {
             return Err(errors::table_not_found());
         }
-        sqlite.write_even_if_full(|db, rows_max| work.borrow_mut()(&mut self.check(db)?, rows_max))
+        sqlite.write_even_if_full(|db, rows_max| {
+            work.borrow_mut()(&mut self.check_generation(db)?, rows_max)
+        })
     }
 }
 
-/// Gives a collection in a new file the generation that it has in a damaged one, if that is known.
+/// Gives a collection in a new file the generation that it has in the damaged file `db`, if that
+/// can be read.
 pub(super) fn copy_generation(
     db: &Connection,
     new: &Connection,
@@ -422,8 +437,9 @@ fn delete_expired(db: &Connection, source: &CopyState, rows_max: u64) -> Result<
     let time = source.first_received_at;
     let last_id = source.cursor.last_id;
     if write::has_table(db, SERIES_STATE)? {
-        // If the source has deleted documents that this copy's series have not counted, mark the
-        // series as having a gap, so that they are copied instead.
+        // This node computes time series from its own rows. If the source has deleted rows that the
+        // series do not include yet, set `has_gap`, so that the series are copied from another node
+        // instead.
         db.execute(
             &format!(
                 "UPDATE {SERIES_STATE} SET has_gap = 1 WHERE collection = ?1 AND has_gap = 0 \
@@ -435,12 +451,12 @@ fn delete_expired(db: &Connection, source: &CopyState, rows_max: u64) -> Result<
     let is_older = format!("id < {}", source.first_id);
     // The unary plus makes SQLite use the index of `received_at` instead of the primary key.
     let is_expired = format!("received_at < {time} AND +id <= {last_id}");
-    Ok(delete(db, &source.name, &is_older, rows_max)?
-        + delete(db, &source.name, &is_expired, rows_max)?)
+    Ok(delete_where(db, &source.name, &is_older, rows_max)?
+        + delete_where(db, &source.name, &is_expired, rows_max)?)
 }
 
 /// Deletes a bounded number of the rows that meet a condition, and returns that number.
-fn delete(
+fn delete_where(
     db: &Connection,
     name: &CollectionName,
     condition: &str,

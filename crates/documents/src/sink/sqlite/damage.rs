@@ -1,13 +1,14 @@
-//! Finds out whether a file is missing, outdated or damaged, and replaces it.
+//! Finds out whether a virtual host's SQLite file is missing, outdated or damaged, and replaces it.
 //!
 //! Invariant: once damage is known, the file answers no query and takes no document, so new
 //! messages stay in the journal.
 //!
 //! The inventory lists the files that must exist, each with its number of commits. A damaged file
-//! is quarantined, which means that it is renamed with a number. Number 0 is for the file of a
-//! cluster member that is fetching a replacement from other nodes.
+//! is quarantined, which means that it is renamed and kept. A cluster member then fetches the
+//! documents from other nodes into a new file.
 
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -20,7 +21,7 @@ use crate::sink::{Database, Removable, Store, errors};
 
 /// The largest file on which a running broker performs SQLite's integrity check. That check is one
 /// read transaction, during which the write-ahead log keeps growing.
-const STRUCTURE_BYTES_MAX: u64 = 1 << 30;
+const STRUCTURE_CHECK_BYTES_MAX: u64 = 1 << 30;
 
 const MISSING: &str = "is missing";
 
@@ -29,9 +30,9 @@ pub struct CollectionFile(Arc<dyn Removable>);
 
 #[doc(hidden)]
 impl Store {
-    /// Returns a store for the files in `directory`, whose parent has the inventory and the
-    /// reserve.
-    pub fn sqlite_with_inventory(directory: &std::path::Path) -> Result<Self, Error> {
+    /// Returns a store for the files in `directory`, whose parent has the inventory and the file
+    /// that reserves disk space for deletions.
+    pub fn sqlite_with_inventory(directory: &Path) -> Result<Self, Error> {
         let inventory = Inventory::read(directory.parent().unwrap_or(directory))?;
         Ok(Self {
             inventory: Arc::new(inventory),
@@ -108,10 +109,16 @@ impl CollectionFile {
                 return Ok(());
             };
             let interruptions = Arc::clone(&sqlite.interruptions);
-            let before = interruptions.load(Ordering::Relaxed);
-            let is_interrupted = move || interruptions.load(Ordering::Relaxed) != before;
+            let interruptions_at_start = interruptions.load(Ordering::Relaxed);
+            let is_interrupted =
+                move || interruptions.load(Ordering::Relaxed) != interruptions_at_start;
             db.progress_handler(INSTRUCTIONS_PER_CHECK, Some(is_interrupted))?;
-            check(&mut db, sqlite.bytes() <= STRUCTURE_BYTES_MAX)
+            let is_small = sqlite.bytes() <= STRUCTURE_CHECK_BYTES_MAX;
+            verify_documents(&mut db)?;
+            if is_small {
+                verify_structure(&db)?;
+            }
+            Ok(())
         })
     }
 
@@ -153,11 +160,11 @@ impl CollectionFile {
         Ok(())
     }
 
-    /// Sets the file of a cluster member aside, so that it gets a new copy.
+    /// Quarantines the file of a cluster member, and records that a replacement must be fetched.
     pub fn quarantine_for_refetch(&self) -> Result<(), Error> {
         let sqlite = self.sqlite()?;
         sqlite.while_closed(&|| true, || {
-            let quarantined = file::quarantine_path(&sqlite.path, 0);
+            let quarantined = file::quarantine_path(&sqlite.path, file::REFETCH_QUARANTINE_NUMBER);
             // If a fetch was already under way, keep the file that was quarantined first. It has
             // more documents than its unfinished replacement.
             if !(sqlite.is_fetching() && file::exists(&quarantined)?) {
@@ -177,21 +184,8 @@ impl CollectionFile {
     pub fn repair(&self) -> Result<Vec<String>, Error> {
         let sqlite = self.sqlite()?;
         let path = &sqlite.path;
-        let quarantined = file::quarantine_path(&sqlite.path, 0);
-        let count_documents = || {
-            let Some(mut db) = file::open_offline(path)? else {
-                return Ok(0);
-            };
-            let includes_structure = true;
-            check(&mut db, includes_structure)?;
-            Ok::<u64, Error>(
-                read::collections(&db)?
-                    .iter()
-                    .map(|collection| collection.count)
-                    .sum(),
-            )
-        };
-        let report = match count_documents() {
+        let quarantined = file::quarantine_path(&sqlite.path, file::REFETCH_QUARANTINE_NUMBER);
+        let report = match verify_and_count_documents(path) {
             // Nothing was fetched, so recover what is left in the quarantined original.
             Ok(0) if sqlite.is_fetching() && file::exists(&quarantined)? => {
                 salvage::run(&quarantined, path)?
@@ -268,17 +262,21 @@ impl Sqlite {
         if self.is_fetching() {
             self.inventory
                 .update(&self.name, |entry| entry.is_fetching = false)?;
-            file::remove(&file::quarantine_path(&self.path, 0))?;
+            file::remove(&file::quarantine_path(
+                &self.path,
+                file::REFETCH_QUARANTINE_NUMBER,
+            ))?;
         }
         Ok(())
     }
 
-    /// Ends a running [`CollectionFile::check_integrity`], which would delay a deletion or a checkpoint.
+    /// Ends a running [`CollectionFile::check_integrity`], which would delay a deletion or a
+    /// checkpoint.
     pub(super) fn interrupt_integrity_check(&self) {
         self.interruptions.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Fails if a file has fewer commits than it had.
+    /// Fails if a file has fewer commits than the inventory records.
     pub(super) fn check_commit_count(&self, commits: u64) -> Result<(), Error> {
         if commits < self.inventory.entry(&self.name).commits {
             return Err(errors::damage_detected(
@@ -301,8 +299,8 @@ impl Sqlite {
         self.check_commit_count(file::read_commit_count(&db)?)?;
         read::collections(&db)?;
         if is_thorough || entry.needs_integrity_check {
-            let includes_structure = true;
-            check(&mut db, includes_structure)?;
+            verify_documents(&mut db)?;
+            verify_structure(&db)?;
         }
         Ok(())
     }
@@ -332,9 +330,19 @@ fn offline_damage(error: &Error) -> Option<String> {
     }
 }
 
-/// Verifies every document, in one short transaction for each batch. With `includes_structure`, it
-/// then runs SQLite's integrity check.
-fn check(db: &mut Connection, includes_structure: bool) -> Result<(), Error> {
+/// Verifies a closed file, and returns the number of its documents.
+fn verify_and_count_documents(path: &Path) -> Result<u64, Error> {
+    let Some(mut db) = file::open_offline(path)? else {
+        return Ok(0);
+    };
+    verify_documents(&mut db)?;
+    verify_structure(&db)?;
+    let collections = read::collections(&db)?;
+    Ok(collections.iter().map(|collection| collection.count).sum())
+}
+
+/// Reads every document, which verifies its checksum. Each batch is one short transaction.
+fn verify_documents(db: &mut Connection) -> Result<(), Error> {
     for collection in read::collections(db)? {
         let mut after = 0;
         while let Some((_, rows)) = export::read_page(db, &collection.name, after)?
@@ -343,12 +351,15 @@ fn check(db: &mut Connection, includes_structure: bool) -> Result<(), Error> {
             after = last.id;
         }
     }
-    if includes_structure {
-        let verdict: String = db.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
-        if verdict != "ok" {
-            let problem = verdict.lines().last().unwrap_or_default();
-            return Err(errors::damage_detected(&format!("is damaged: {problem}")));
-        }
+    Ok(())
+}
+
+/// Runs SQLite's integrity check, up to the first problem.
+fn verify_structure(db: &Connection) -> Result<(), Error> {
+    let verdict: String = db.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
+    if verdict != "ok" {
+        let problem = verdict.lines().last().unwrap_or_default();
+        return Err(errors::damage_detected(&format!("is damaged: {problem}")));
     }
     Ok(())
 }

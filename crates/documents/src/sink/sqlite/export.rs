@@ -1,5 +1,6 @@
-//! Reads the rows of a SQLite collection for a backup. Each page is one short read transaction, so
-//! a slow backup never holds back the write-ahead log.
+//! Reads the rows of a SQLite collection for a backup. Rows are read in batches, called pages. Each
+//! page is one short read transaction, so a slow backup never prevents a checkpoint of the
+//! write-ahead log.
 
 use std::time::{Duration, Instant};
 
@@ -37,30 +38,30 @@ impl Store {
         Ok(list.unwrap_or_default())
     }
 
-    /// The cursor of a collection, and about 1 MiB of its rows that follow the id `after`. Returns
-    /// `None` if the collection is not in a SQLite file.
+    /// Returns a collection's cursor (how far it has been written), and about 1 MiB of its rows
+    /// that follow the id `after_id`. Returns `None` if the collection is not in a SQLite file.
     pub fn export(
         &self,
         vhost: &str,
         name: &CollectionName,
-        after: u64,
+        after_id: u64,
     ) -> Result<Option<(Cursor, Vec<Row>)>, Error> {
         let sink = self.removable(vhost);
         let Some(sqlite) = sink.as_sqlite() else {
             return Ok(None);
         };
         let deadline = Instant::now() + READ_TIMEOUT;
-        let page = sqlite.read(deadline, |connection| read_page(connection, name, after))?;
+        let page = sqlite.read(deadline, |connection| read_page(connection, name, after_id))?;
         Ok(page.flatten())
     }
 }
 
-/// Reads a collection's cursor and the next batch of rows after the id `after`, in one transaction.
-/// Returns `None` if the collection does not exist.
+/// Reads a collection's cursor and the next batch of rows after the id `after_id`, in one
+/// transaction. Returns `None` if the collection does not exist.
 pub(super) fn read_page(
     connection: &mut Connection,
     name: &CollectionName,
-    after: u64,
+    after_id: u64,
 ) -> Result<Option<(Cursor, Vec<Row>)>, Error> {
     let db = connection.transaction()?;
     let select = "SELECT sequence, last_id FROM _collections WHERE name = ?1";
@@ -68,20 +69,20 @@ pub(super) fn read_page(
     let Some((sequence, last_id)) = cursor.optional()? else {
         return Ok(None);
     };
-    let (rows, _) = read_row_range(&db, name, after, i64::MAX.cast_unsigned(), PAGE_BYTES)?;
+    let (rows, _) = read_row_range(&db, name, after_id, i64::MAX.cast_unsigned(), PAGE_BYTES)?;
     Ok(Some((Cursor { sequence, last_id }, rows)))
 }
 
-/// Reads the rows whose ids are above `after` and at most `last`, up to the one that reaches
+/// Reads the rows whose ids are above `after_id` and at most `last`, up to the one that reaches
 /// `page_bytes`. Also returns whether the end of the range was reached. Fails at a damaged row.
 pub(super) fn read_row_range(
     db: &Connection,
     name: &CollectionName,
-    after: u64,
+    after_id: u64,
     last: u64,
     page_bytes: usize,
 ) -> Result<(Vec<Row>, bool), Error> {
-    let reason = match read_rows(db, name, after, last, page_bytes) {
+    let reason = match read_rows(db, name, after_id, last, page_bytes) {
         Ok(ReadOutcome::Intact { rows, is_last }) => return Ok((rows, is_last)),
         Ok(ReadOutcome::Changed { id }) => format!("the document with _id {id} has changed"),
         Err(error) if is_unreadable(&error) => message(&error),
@@ -106,7 +107,7 @@ enum ReadOutcome {
 fn read_rows(
     db: &Connection,
     name: &CollectionName,
-    after: u64,
+    after_id: u64,
     last: u64,
     page_bytes: usize,
 ) -> rusqlite::Result<ReadOutcome> {
@@ -115,21 +116,21 @@ fn read_rows(
          ORDER BY id",
         names::table(name)
     ))?;
-    let mut found = select.query([after, last])?;
-    let mut checker = RowVerifier::new(db, name);
+    let mut results = select.query([after_id, last])?;
+    let mut verifier = RowVerifier::new(db, name);
     let mut rows = Vec::new();
     let mut bytes = 0;
-    let mut previous = after;
+    let mut previous_id = after_id;
     while bytes < page_bytes
-        && let Some(row) = found.next()?
+        && let Some(row) = results.next()?
     {
         let id: u64 = row.get(0)?;
         let topic: String = row.get(1)?;
         let doc: String = row.get(4)?;
-        if id <= previous || !checker.is_intact(row)? {
+        if id <= previous_id || !verifier.is_intact(row)? {
             return Ok(ReadOutcome::Changed { id });
         }
-        previous = id;
+        previous_id = id;
         bytes += topic.len() + doc.len();
         rows.push(Row {
             id,
@@ -144,7 +145,7 @@ fn read_rows(
     })
 }
 
-/// Whether the stored bytes are at fault: a page, a value of the wrong type, or a document.
+/// Whether the error shows damage: a corrupt file, a value of the wrong type, or invalid JSON.
 fn is_unreadable(error: &rusqlite::Error) -> bool {
     use rusqlite::Error::{
         FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, Utf8Error,

@@ -17,8 +17,15 @@ use crate::sink::{SCHEMA_VERSION, errors};
 /// How long a connection waits for another one's lock.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The size of the write-ahead log at which the writer waits for readers to leave it.
+/// The growth of the write-ahead log after which the writer waits for readers and empties it.
 const WAL_BYTES_MAX: u64 = 64 << 20;
+
+/// The schema version of a file that has no tables yet.
+const EMPTY_FILE_VERSION: i32 = 0;
+
+/// The number in the [`quarantine_path`] of a file whose documents are being fetched again from
+/// other nodes. Repairs use higher numbers.
+pub(super) const REFETCH_QUARANTINE_NUMBER: u32 = 0;
 
 /// The settings of every connection. The heap limits apply to the whole process, and page caches
 /// stop growing at the soft limit.
@@ -69,7 +76,7 @@ pub(super) struct Writer {
     path: PathBuf,
     wal: PathBuf,
     /// The size of the log after the last attempt to empty it.
-    wal_bytes_kept: u64,
+    wal_bytes_after_truncation: u64,
     /// Counts the transactions that have changed rows.
     pub(super) commits: u64,
 }
@@ -89,21 +96,25 @@ impl Writer {
             create(path).map_err(|error| io_error("create", path, &error))?;
         }
         let (connection, version) = open(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-        if version == 0 {
+        if version == EMPTY_FILE_VERSION {
             connection.execute_batch("PRAGMA auto_vacuum = INCREMENTAL")?;
         }
         connection.execute_batch(WRITER_SETTINGS)?;
 
-        // A killed process can leave a commit that is visible but not synced. The cursor must be
-        // durable before the broker relies on it.
+        // A killed process can leave a commit that is visible but not synced. Sync it now, because
+        // the broker discards the messages that the database reports as stored.
         let wal = with_suffix(path, "-wal");
         if let Ok(file) = File::open(&wal) {
             file.sync_data()
                 .map_err(|error| io_error("sync", &wal, &error))?;
         }
 
-        if !has_commits(&connection)? {
-            let base_schema = if version == 0 { SCHEMA } else { "" };
+        if !has_commits_table(&connection)? {
+            let base_schema = if version == EMPTY_FILE_VERSION {
+                SCHEMA
+            } else {
+                ""
+            };
             connection.execute_batch(&format!(
                 "BEGIN; {base_schema} {COMMITS_SCHEMA} {} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT",
                 checksums::SCHEMA
@@ -119,7 +130,7 @@ impl Writer {
             file,
             path: path.to_owned(),
             wal,
-            wal_bytes_kept: 0,
+            wal_bytes_after_truncation: 0,
             commits,
         })
     }
@@ -130,33 +141,33 @@ impl Writer {
     ) -> Result<T, Error> {
         let behavior = TransactionBehavior::Immediate;
         let db = self.connection.transaction_with_behavior(behavior)?;
-        let changes = db.total_changes();
+        let changes_before = db.total_changes();
         let pages = read_pragma(&db, "page_count")?;
         let result = change(&db)?;
 
-        let is_change = db.total_changes() != changes;
-        if is_change {
+        let has_changed_rows = db.total_changes() != changes_before;
+        if has_changed_rows {
             db.prepare_cached("UPDATE _commits SET count = ?1")?
                 .execute([self.commits + 1])?;
             // Extend the file before the commit, so that a checkpoint needs no free space.
-            let grown = read_pragma(&db, "page_count")?;
-            if grown > pages {
-                allocate(&self.file, grown * read_pragma(&db, "page_size")?)
+            let pages_after = read_pragma(&db, "page_count")?;
+            if pages_after > pages {
+                allocate(&self.file, pages_after * read_pragma(&db, "page_size")?)
                     .map_err(|error| io_error("extend", &self.path, &error))?;
             }
         }
 
         db.commit()?;
-        if is_change {
+        if has_changed_rows {
             self.commits += 1;
         }
-        self.check_linked()?;
+        self.check_not_deleted()?;
         self.limit_wal();
         Ok(result)
     }
 
     pub(super) fn usage(&self) -> Result<Usage, Error> {
-        self.check_linked()?;
+        self.check_not_deleted()?;
         Ok(Usage {
             pages: read_pragma(&self.connection, "page_count")?,
             unused_pages: read_pragma(&self.connection, "freelist_count")?,
@@ -171,7 +182,8 @@ impl Writer {
             .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
     }
 
-    /// Tries to make the next transaction begin at the start of a log of at least that size.
+    /// Tries to extend the log to `bytes` and to restart it, so that the next transaction can use
+    /// all of that space.
     pub(super) fn restart_wal(&self, bytes: u64) {
         // Errors are ignored here, because the next transaction reports them.
         let _ = File::options()
@@ -183,13 +195,13 @@ impl Writer {
             .execute_batch("PRAGMA wal_checkpoint(RESTART)");
     }
 
-    /// Rewrites the file without unused pages, if the disk has room for the others.
+    /// Rewrites the file without unused pages, if the disk has enough free space for that.
     pub(super) fn rebuild(&self, usage: &Usage) -> Result<(), Error> {
         let page_bytes = read_pragma(&self.connection, "page_size")?;
-        let used = usage.pages.saturating_sub(usage.unused_pages) * page_bytes;
+        let used_bytes = usage.pages.saturating_sub(usage.unused_pages) * page_bytes;
         let disk = rustix::fs::fstatvfs(&self.file);
         // `VACUUM` needs twice the used size: once in a temporary file, and once in the log.
-        if disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) / 2 > used) {
+        if disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) / 2 > used_bytes) {
             self.connection
                 .execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")?;
             self.truncate_wal()?;
@@ -198,7 +210,7 @@ impl Writer {
     }
 
     /// Fails if the file or its log was deleted. SQLite itself would continue to write to them.
-    fn check_linked(&self) -> Result<(), Error> {
+    fn check_not_deleted(&self) -> Result<(), Error> {
         let inode = |metadata: io::Result<fs::Metadata>| match metadata {
             Ok(metadata) => Ok(Some(metadata.ino())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -222,11 +234,11 @@ impl Writer {
     fn limit_wal(&mut self) {
         let size = || fs::metadata(&self.wal).map_or(0, |metadata| metadata.len());
         let bytes = size();
-        self.wal_bytes_kept = self.wal_bytes_kept.min(bytes);
-        if bytes > self.wal_bytes_kept + WAL_BYTES_MAX {
-            // The transaction has committed, so a failure here is not its failure.
+        self.wal_bytes_after_truncation = self.wal_bytes_after_truncation.min(bytes);
+        if bytes > self.wal_bytes_after_truncation + WAL_BYTES_MAX {
+            // Ignore an error, because the caller's transaction has already committed.
             let _ = self.truncate_wal();
-            self.wal_bytes_kept = size();
+            self.wal_bytes_after_truncation = size();
         }
     }
 }
@@ -237,7 +249,7 @@ pub(super) fn open_reader(path: &Path) -> Result<Option<Connection>, Error> {
         return Ok(None);
     }
     let (connection, version) = open(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
-    Ok((version > 0).then_some(connection))
+    Ok((version > EMPTY_FILE_VERSION).then_some(connection))
 }
 
 /// Opens a file that nothing else has open, and changes neither it nor its log. Returns `None` if
@@ -249,7 +261,7 @@ pub(super) fn open_offline(path: &Path) -> Result<Option<Connection>, Error> {
     db.execute_batch(SETTINGS)?;
     let version = db.query_one("PRAGMA user_version", [], |row| row.get(0))?;
     errors::check_version(version, &path.display().to_string())?;
-    Ok((version > 0).then_some(db))
+    Ok((version > EMPTY_FILE_VERSION).then_some(db))
 }
 
 /// Like [`open_offline`], for a file that may be truncated.
@@ -292,14 +304,14 @@ fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
 
 /// The number that [`Writer::commits`] has reached in a file.
 pub(super) fn read_commit_count(db: &Connection) -> Result<u64, Error> {
-    if !has_commits(db)? {
+    if !has_commits_table(db)? {
         // This is the count with which the table will be created.
         return Ok(1);
     }
     Ok(db.query_one("SELECT count FROM _commits", [], |row| row.get(0))?)
 }
 
-/// The name of a damaged file that is set aside.
+/// The path to which a damaged file is renamed when it is quarantined.
 pub(super) fn quarantine_path(path: &Path, number: u32) -> PathBuf {
     with_suffix(path, &format!(".damaged-{number}"))
 }
@@ -319,7 +331,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     remove(from)
 }
 
-/// Deletes the files that were set aside under a name.
+/// Deletes all quarantined files of the database at `path`.
 pub(super) fn remove_quarantined(path: &Path) -> Result<(), Error> {
     let prefix = with_suffix(path, ".damaged-");
     let Some(Ok(entries)) = path.parent().map(fs::read_dir) else {
@@ -365,7 +377,7 @@ pub(super) fn remove(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the connection and the schema version, which is 0 in a new file.
+/// Returns the connection and the schema version.
 fn open(path: &Path, flags: OpenFlags) -> Result<(Connection, i32), Error> {
     let connect = || {
         let flags = flags | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -387,7 +399,7 @@ fn open_error(path: &Path, error: rusqlite::Error) -> Error {
     error.into()
 }
 
-fn has_commits(db: &Connection) -> Result<bool, Error> {
+fn has_commits_table(db: &Connection) -> Result<bool, Error> {
     let select = "SELECT count(*) FROM sqlite_schema WHERE name = '_commits'";
     Ok(db.query_one(select, [], |row| row.get(0))?)
 }

@@ -1,4 +1,7 @@
 //! Creates and deletes indexes in SQLite. Each function runs inside one transaction.
+//!
+//! Each index covers one path, which names a field of the documents. The table `_indexes` lists the
+//! indexed paths. The fields `_topic` and `_routing_key` have the same value as the column `topic`.
 
 use menzil_model::CollectionName;
 use rusqlite::Connection;
@@ -48,7 +51,8 @@ pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Resu
 }
 
 /// Creates the index of the column `topic` if `_topic` or `_routing_key` has an index, and
-/// otherwise drops it. Only users' SQL needs that index, and release 0.2.0 did not create it.
+/// otherwise drops it. Only users' SQL needs that index. It is missing in the files of release
+/// 0.2.0.
 pub(super) fn update_topic_index(db: &Connection, name: &CollectionName) -> Result<(), Error> {
     let table = names::table(name);
     let index = names::column_index(name, "topic");

@@ -3,7 +3,8 @@
 //! Invariant: a commit is recorded here before it is reported, and a file is unlisted before it is
 //! removed. So a listed file that is absent or has fewer commits has lost documents.
 //!
-//! Slots are overwritten in place. That needs no free space, and no slot crosses a sector.
+//! The list is stored as slots of a fixed size, one for each SQLite file. A slot is overwritten in
+//! place, which needs no free space. No slot crosses a disk sector, so a crash cannot tear it.
 //!
 //! ```text
 //! slot:  CRC-32C of the rest 4 │ commits 8 │ flags 1 │ file name, padded with zeros 115
@@ -22,10 +23,11 @@ use super::reserve::DiskReserve;
 use crate::Error;
 
 const SLOT_BYTES: usize = 128;
+/// The stored list grows in whole pages of 4 KiB.
 const SLOTS_PER_PAGE: usize = 32;
 const CHECKSUM_BYTES: usize = 4;
 
-const FLAG_SUSPECT: u8 = 1;
+const FLAG_NEEDS_INTEGRITY_CHECK: u8 = 1;
 const FLAG_FETCHING: u8 = 2;
 
 #[derive(Default)]
@@ -72,12 +74,12 @@ impl Inventory {
             is_stored: !bytes.is_empty() && bytes.len() % (SLOTS_PER_PAGE * SLOT_BYTES) == 0,
             ..State::default()
         };
-        for (number, slot) in bytes.chunks(SLOT_BYTES).enumerate() {
+        for (slot_number, slot) in bytes.chunks(SLOT_BYTES).enumerate() {
             match decode(slot) {
                 // An empty name marks a free slot.
                 Some(("", _)) => {}
                 Some((name, entry)) => {
-                    state.entries.insert(name.to_owned(), (number, entry));
+                    state.entries.insert(name.to_owned(), (slot_number, entry));
                 }
                 None => state.is_stored = false,
             }
@@ -110,26 +112,29 @@ impl Inventory {
     /// Changes an entry durably. Setting it to the default unlists the file.
     pub(super) fn update(&self, name: &str, change: impl FnOnce(&mut Entry)) -> Result<(), Error> {
         let mut state = self.state.lock();
-        let found = state.entries.get(name).copied();
-        let before = found.map_or_else(Entry::default, |(_, entry)| entry);
+        let existing = state.entries.get(name).copied();
+        let before = existing.map_or_else(Entry::default, |(_, entry)| entry);
         let mut entry = before;
         change(&mut entry);
-        if entry == before && (state.is_stored || found.is_none()) {
+        let needs_rewrite = existing.is_some() && !state.is_stored;
+        if entry == before && !needs_rewrite {
             return Ok(());
         }
 
-        let number = found.map_or_else(|| state.free_slot(), |(number, _)| number);
+        let slot_number =
+            existing.map_or_else(|| state.allocate_slot(), |(slot_number, _)| slot_number);
         let slot = if entry == Entry::default() {
             state.entries.remove(name);
             encode("", entry)
         } else {
-            state.entries.insert(name.to_owned(), (number, entry));
+            state.entries.insert(name.to_owned(), (slot_number, entry));
             encode(name, entry)
         };
+        // Without any file, no deletion can need the reserved space.
         if state.entries.is_empty() {
             self.reserve.release();
         }
-        let written = self.write(&mut state, Some((number, &slot)));
+        let written = self.write(&mut state, Some((slot_number, &slot)));
         // Unlock before the sync, so that the syncs of different virtual hosts can overlap.
         drop(state);
         self.sync(written)
@@ -152,7 +157,7 @@ impl Inventory {
             .damage
             .entry(name.to_owned())
             .or_insert_with(|| reason.to_owned());
-        // If the mark cannot be stored, the damage is found again after the next start.
+        // If the flag cannot be stored, the damage is found again after the next start.
         let _ = self.update(name, |entry| entry.needs_integrity_check = true);
     }
 
@@ -177,15 +182,15 @@ impl Inventory {
         let file = options.write(true).create(true).mode(0o600).open(path)?;
         if !was_stored || file.metadata()?.len() != (state.slots * SLOT_BYTES) as u64 {
             let mut slots = vec![encode("", Entry::default()); state.slots];
-            for (name, (number, entry)) in &state.entries {
-                if let Some(slot) = slots.get_mut(*number) {
+            for (name, (slot_number, entry)) in &state.entries {
+                if let Some(slot) = slots.get_mut(*slot_number) {
                     *slot = encode(name, *entry);
                 }
             }
             file.write_all_at(&slots.concat(), 0)?;
             sync_parent(path)?;
-        } else if let Some((number, slot)) = slot {
-            file.write_all_at(slot, (number * SLOT_BYTES) as u64)?;
+        } else if let Some((slot_number, slot)) = slot {
+            file.write_all_at(slot, (slot_number * SLOT_BYTES) as u64)?;
         }
         state.is_stored = true;
         Ok(Some(file))
@@ -208,22 +213,26 @@ impl Inventory {
 
 impl State {
     /// Returns the lowest unused slot, and adds one if all are in use.
-    fn free_slot(&mut self) -> usize {
-        let mut used: Vec<_> = self.entries.values().map(|(number, _)| *number).collect();
+    fn allocate_slot(&mut self) -> usize {
+        let mut used: Vec<_> = self
+            .entries
+            .values()
+            .map(|(slot_number, _)| *slot_number)
+            .collect();
         used.sort_unstable();
-        let mut number = 0;
-        while used.get(number) == Some(&number) {
-            number += 1;
+        let mut slot_number = 0;
+        while used.get(slot_number) == Some(&slot_number) {
+            slot_number += 1;
         }
-        self.slots = self.slots.max(number + 1);
-        number
+        self.slots = self.slots.max(slot_number + 1);
+        slot_number
     }
 }
 
 fn encode(name: &str, entry: Entry) -> Vec<u8> {
     let mut flags = 0;
     if entry.needs_integrity_check {
-        flags |= FLAG_SUSPECT;
+        flags |= FLAG_NEEDS_INTEGRITY_CHECK;
     }
     if entry.is_fetching {
         flags |= FLAG_FETCHING;
@@ -249,7 +258,7 @@ fn decode(slot: &[u8]) -> Option<(&str, Entry)> {
     let (flags, name) = rest.split_first()?;
     let entry = Entry {
         commits: u64::from_le_bytes(*commits),
-        needs_integrity_check: flags & FLAG_SUSPECT != 0,
+        needs_integrity_check: flags & FLAG_NEEDS_INTEGRITY_CHECK != 0,
         is_fetching: flags & FLAG_FETCHING != 0,
     };
     let name = str::from_utf8(name).ok()?.trim_end_matches('\0');

@@ -34,7 +34,7 @@ pub(super) fn select(
     let (sql, values) = query.build(SqliteQueryBuilder);
     let parameters = values
         .into_iter()
-        .map(parameter)
+        .map(to_parameter)
         .collect::<Result<Vec<_>, _>>()?;
     let run = || {
         let mut statement = db.prepare(&sql)?;
@@ -49,7 +49,7 @@ pub(super) fn select(
     run().map_err(query_error)
 }
 
-fn parameter(value: Value) -> Result<Parameter, Error> {
+fn to_parameter(value: Value) -> Result<Parameter, Error> {
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "sea-query's features add variants"

@@ -58,17 +58,18 @@ impl DiskReserve {
     }
 }
 
-/// Extends a file to a length with zeros that take space, if the file system can do that.
+/// Extends a file to `length` and allocates its disk blocks, if the file system supports that.
 #[cfg(target_os = "linux")]
 pub(super) fn allocate(file: &File, length: u64) -> io::Result<()> {
     use rustix::fs::{FallocateFlags, fallocate};
     use rustix::io::{Errno, retry_on_intr};
 
-    let present = file.metadata()?.len();
-    if present >= length {
+    let current_length = file.metadata()?.len();
+    if current_length >= length {
         return Ok(());
     }
-    match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), present, length - present)) {
+    let added_bytes = length - current_length;
+    match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), current_length, added_bytes)) {
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -1,7 +1,12 @@
 //! Copies the intact documents of a damaged file to a new one.
 //!
-//! A damaged page ends a scan, so the ids are then taken from the other end, from the index and
-//! from the checksums. Invariant: the damaged file keeps its bytes.
+//! A scan of a table stops at the first damaged page. The ids of the remaining documents are then
+//! collected from a backward scan, from an index and from the table of checksums.
+//!
+//! A collection's time series, which consist of summaries (rollups) of its documents, are copied
+//! too. So is its cursor, which identifies the last message that it has stored.
+//!
+//! Invariant: the contents of the damaged file are never changed.
 
 use std::path::Path;
 
@@ -19,7 +24,7 @@ use crate::sink::{Cursor, SERIES_SCHEMA_VERSION, errors, names};
 const BATCH_ROWS: usize = 4096;
 
 /// The size of the documents that are in memory at once.
-const MEMORY_BYTES: usize = 4 << 20;
+const BUFFER_BYTES_MAX: usize = 4 << 20;
 
 /// Copies the intact data of `source` to a new file at `target`, and returns a report. The previous
 /// `target`, which may be `source`, is kept under a name that ends with `.damaged-N`.
@@ -40,8 +45,7 @@ pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
         report.push("no collection could be read".to_owned());
     }
 
-    // Number 0 is for a file that a cluster member is fetching again.
-    let mut number = 1;
+    let mut number = file::REFETCH_QUARANTINE_NUMBER + 1;
     while file::exists(&file::quarantine_path(target, number))? {
         number += 1;
     }
@@ -73,31 +77,13 @@ fn copy_collection(
     name: &CollectionName,
 ) -> Result<String, Error> {
     let state = write::collection_state(damaged, name).ok().flatten();
-    let start = writer.transaction(|new| write::open_collection(new, name))?;
-    let ids = ids(damaged, name);
-    let mut kept = 0;
-    // The cursor stays at `start` until all rows are copied.
+    let initial_cursor = writer.transaction(|new| write::open_collection(new, name))?;
+    let ids = find_candidate_ids(damaged, name);
+    let mut copied_count = 0;
+    // The cursor stays at `initial_cursor` until all rows are copied.
     for batch in ids.chunks(BATCH_ROWS) {
-        writer.transaction(|new| {
-            let mut rows = Vec::new();
-            let mut bytes = 0;
-            for id in batch {
-                // Read each row separately, so that damage loses only that row.
-                let (found, _) =
-                    match export::read_row_range(damaged, name, id - 1, *id, usize::MAX) {
-                        Err(error) if errors::as_damage(&error).is_some() => continue,
-                        result => result?,
-                    };
-                kept += found.len();
-                bytes += found.iter().map(|row| row.doc.len()).sum::<usize>();
-                rows.extend(found);
-                if bytes >= MEMORY_BYTES {
-                    write::append(new, name, &std::mem::take(&mut rows), start, start)?;
-                    bytes = 0;
-                }
-            }
-            write::append(new, name, &rows, start, start)
-        })?;
+        copied_count +=
+            writer.transaction(|new| copy_documents(damaged, new, name, batch, initial_cursor))?;
     }
 
     let last_id = ids.last().copied().unwrap_or(0);
@@ -108,18 +94,50 @@ fn copy_collection(
     let cursor = state.as_ref().map_or(estimate, |state| state.cursor);
     writer.transaction(|new| {
         // An append of no rows only sets the cursor.
-        write::append(new, name, &[], start, cursor)?;
+        write::append(new, name, &[], initial_cursor, cursor)?;
         copy_indexes(damaged, new, name)?;
         super::index::update_topic_index(new, name)?;
         copies::copy_generation(damaged, new, name)
     })?;
     Ok(match state {
         Some(state) => format!(
-            "collection {name}: {kept} of {} documents were kept",
+            "collection {name}: {copied_count} of {} documents were kept",
             state.count
         ),
-        None => format!("collection {name}: {kept} documents were kept, of an unknown number"),
+        None => {
+            format!("collection {name}: {copied_count} documents were kept, of an unknown number")
+        }
     })
+}
+
+/// Copies the intact documents among the ids in `batch`, and returns their number. The collection's
+/// cursor stays at `cursor`.
+fn copy_documents(
+    damaged: &Connection,
+    new: &Connection,
+    name: &CollectionName,
+    batch: &[u64],
+    cursor: Cursor,
+) -> Result<usize, Error> {
+    let mut copied_count = 0;
+    let mut rows = Vec::new();
+    let mut bytes = 0;
+    for id in batch {
+        // Read each row separately, so that damage loses only that row.
+        let (found, _) = match export::read_row_range(damaged, name, id - 1, *id, usize::MAX) {
+            Err(error) if errors::as_damage(&error).is_some() => continue,
+            result => result?,
+        };
+        copied_count += found.len();
+        bytes += found.iter().map(|row| row.doc.len()).sum::<usize>();
+        rows.extend(found);
+        if bytes >= BUFFER_BYTES_MAX {
+            write::append(new, name, &std::mem::take(&mut rows), cursor, cursor)?;
+            bytes = 0;
+        }
+    }
+    write::append(new, name, &rows, cursor, cursor)?;
+    Ok(copied_count)
 }
 
 /// Copies the series of a collection as far as they can be read. Returns a report if it has any.
@@ -155,25 +173,36 @@ fn copy_series(
     }
     new.execute_batch(&format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}"))?;
 
-    let mut is_whole = true;
-    for (table, key) in tables.iter().zip(["series", "time", "time", "time"]) {
-        if !copy_rows(damaged, new, table, "")? {
-            // Read the rows behind the damage from the other end.
-            copy_rows(damaged, new, table, &format!("ORDER BY {key} DESC"))?;
-            is_whole = false;
-        }
-    }
-    if is_whole {
+    let is_complete = copy_series_rows(damaged, new, &tables)?;
+    if is_complete {
         return Ok(Some(format!("collection {name}: its series were kept")));
     }
 
-    // Make the series count all documents again. The rollups that were saved skip those they have.
+    // Make the series process all documents again. A rollup that was copied skips the documents
+    // that it already includes.
     new.execute_batch(&format!(
         "UPDATE {SERIES_STATE} SET replay_id = max(replay_id, counted_id), counted_id = 0 {condition}"
     ))?;
     Ok(Some(format!(
         "collection {name}: some rollups are lost; those whose documents remain are made again"
     )))
+}
+
+/// Copies the list of series and the three rollup tables. Returns whether all rows could be read.
+fn copy_series_rows(
+    damaged: &Connection,
+    new: &Connection,
+    tables: &[String; 4],
+) -> Result<bool, Error> {
+    let mut is_complete = true;
+    for (table, key) in tables.iter().zip(["series", "time", "time", "time"]) {
+        if !copy_rows(damaged, new, table, "")? {
+            // Read the rows behind the damage from the other end.
+            copy_rows(damaged, new, table, &format!("ORDER BY {key} DESC"))?;
+            is_complete = false;
+        }
+    }
+    Ok(is_complete)
 }
 
 /// Copies the rows of a table up to the first damage. Returns whether all could be read.
@@ -204,7 +233,7 @@ fn copy_rows(
 }
 
 /// The ids that a collection may have, ascending.
-fn ids(damaged: &Connection, name: &CollectionName) -> Vec<u64> {
+fn find_candidate_ids(damaged: &Connection, name: &CollectionName) -> Vec<u64> {
     let table = names::table(name);
     let index = names::column_index(name, "received_at");
     let mut ids = Vec::new();

@@ -1,10 +1,12 @@
 //! Deletes documents on a full disk, and returns their space to the file system.
 //!
 //! Invariant: the database file has room for every committed page, so a checkpoint needs no free
-//! space. After one, a deletion needs only a write-ahead log that is as large as one of its steps.
+//! space. After a checkpoint, a deletion needs space only in the write-ahead log, and only for one
+//! transaction at a time.
 //!
 //! The reserve is a file that holds disk space for that log, and is released when the disk is full.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -25,6 +27,12 @@ const UNUSED_PAGES_MIN: u64 = 2048;
 /// delay the files of other virtual hosts.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Converts a transaction's limit on rows into a limit on the pages that it vacuums.
+const ROWS_PER_VACUUMED_PAGE: u64 = 4;
+
+/// The part of a released reserve that is allocated to the write-ahead log.
+const WAL_RESERVE_BYTES: u64 = RESERVE_BYTES / 4 * 3;
+
 impl Sqlite {
     /// Runs a transaction that must also work on a full disk. `change` receives the most rows that
     /// it may delete. While the disk is full, the reserve is released and the transaction is
@@ -37,7 +45,7 @@ impl Sqlite {
         loop {
             match self.write(|transaction| change(transaction, rows_max)) {
                 Err(error) if errors::is_disk_full(&error) && rows_max > 1 => {
-                    self.give_reserve_to_wal()
+                    self.give_reserve_to_wal();
                 }
                 outcome => return outcome,
             }
@@ -45,7 +53,8 @@ impl Sqlite {
         }
     }
 
-    /// Deletes a collection if the condition holds. On a full disk, its rows may have to go first.
+    /// Deletes a collection if the condition holds. On a full disk, its rows are first deleted in
+    /// batches.
     pub(super) fn drop_if(
         &self,
         name: &CollectionName,
@@ -55,20 +64,18 @@ impl Sqlite {
             documents_max: Some(0),
             ..Retention::default()
         };
-        // Each step returns whether it was the last. `rows_max` is reduced only on a full disk.
         let step = |db: &Transaction<'_>, rows_max: u64| {
             if write::collection_state(db, name)?.is_none() || !condition(db)? {
-                return Ok(true);
+                return Ok(Break(()));
             }
-            if rows_max < DOCUMENTS_MAX
-                && write::trim(db, name, keep_nothing, rows_max, i64::MAX)? > 0
-            {
-                return Ok(false);
+            let is_disk_full = rows_max < DOCUMENTS_MAX;
+            if is_disk_full && write::trim(db, name, keep_nothing, rows_max, i64::MAX)? > 0 {
+                return Ok(Continue(()));
             }
             write::drop_collection(db, name)?;
-            Ok(true)
+            Ok(Break(()))
         };
-        while !self.write_even_if_full(step)? {}
+        while self.write_even_if_full(step)?.is_continue() {}
         self.is_shrinking.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -86,23 +93,18 @@ impl Sqlite {
         // unused.
         let sparse_divisor = if usage.is_incremental { 4 } else { 2 };
         let is_sparse = usage.unused_pages > usage.pages / sparse_divisor;
-        let is_due = is_sparse && usage.unused_pages >= UNUSED_PAGES_MIN;
+        let is_worthwhile = is_sparse && usage.unused_pages >= UNUSED_PAGES_MIN;
         let was_shrinking = self.is_shrinking.swap(false, Ordering::Relaxed);
-        if !was_shrinking && !is_due && !is_urgent {
+        if !was_shrinking && !is_worthwhile && !is_urgent {
             return Ok(false);
         }
 
         if usage.is_incremental && usage.unused_pages > 0 {
             self.is_shrinking.store(true, Ordering::Relaxed);
-            self.write_even_if_full(|db, rows_max| {
-                let pages = rows_max / 4 + 1;
-                let mut vacuum = db.prepare(&format!("PRAGMA incremental_vacuum({pages})"))?;
-                let mut steps = vacuum.query([])?;
-                // The pragma frees pages only as its result is read.
-                while steps.next()?.is_some() {}
-                Ok(true)
-            })
-        } else if let Some(writer) = &mut *self.writer.lock() {
+            self.vacuum_incrementally()?;
+            return Ok(true);
+        }
+        if let Some(writer) = &mut *self.writer.lock() {
             self.run_and_record_damage(|| {
                 writer.truncate_wal()?;
                 if is_sparse {
@@ -113,10 +115,20 @@ impl Sqlite {
             })?;
             // Try to restore the reserve. If that fails, the next append reports it.
             let _ = self.inventory.reserve.ensure_allocated();
-            Ok(false)
-        } else {
-            Ok(false)
         }
+        Ok(false)
+    }
+
+    /// Removes a bounded number of unused pages from the file.
+    fn vacuum_incrementally(&self) -> Result<(), Error> {
+        self.write_even_if_full(|db, rows_max| {
+            let pages = rows_max / ROWS_PER_VACUUMED_PAGE + 1;
+            let mut vacuum = db.prepare(&format!("PRAGMA incremental_vacuum({pages})"))?;
+            let mut steps = vacuum.query([])?;
+            // The pragma frees pages only as its result is read.
+            while steps.next()?.is_some() {}
+            Ok(())
+        })
     }
 
     /// Lets the next transaction use all of the write-ahead log, and gives the reserve to that log.
@@ -126,7 +138,7 @@ impl Sqlite {
         let writer = self.writer.lock();
         self.inventory.reserve.release();
         if let Some(writer) = &*writer {
-            writer.restart_wal(RESERVE_BYTES / 4 * 3);
+            writer.restart_wal(WAL_RESERVE_BYTES);
         }
     }
 }

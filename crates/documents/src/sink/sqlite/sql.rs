@@ -30,7 +30,7 @@ const ROWS_MAX: usize = 10_000;
 const RESULT_BYTES_MAX: u64 = 32 << 20;
 
 /// By how much a string or blob may exceed the largest document that the user can read.
-const VALUE_BYTES_MAX: i32 = 1 << 20;
+const VALUE_EXTRA_BYTES_MAX: i32 = 1 << 20;
 
 /// The limit on a statement's function calls times the size of the largest value. SQLite checks the
 /// time only at the end of a loop, so the work between two checks must be bounded.
@@ -47,7 +47,7 @@ const LIMITS: [(Limit, i32); 5] = [
     (Limit::SQLITE_LIMIT_ATTACHED, 0),
 ];
 
-/// What to add to SQLite's errors that name no limit.
+/// The prefixes of SQLite's errors about limits, each with the advice that is appended to it.
 const ADVICE: [(&str, &str); 5] = [
     ("statement too long", ": shorten it to 100,000 bytes"),
     ("too many columns", ": use at most 200"),
@@ -75,7 +75,7 @@ pub(super) fn run(
     db.execute_batch("BEGIN")?;
     let access = Access::new(&db, may_read)?;
     let (readable_bytes, largest_bytes) = readable_sizes(&db, &access)?;
-    let value_bytes_max = VALUE_BYTES_MAX.saturating_add(largest_bytes);
+    let value_bytes_max = VALUE_EXTRA_BYTES_MAX.saturating_add(largest_bytes);
 
     // `costly` wraps SQLite's slow functions in size checks, and runs the originals on this
     // connection.
@@ -91,7 +91,7 @@ pub(super) fn run(
     math::register(&db)?;
     costly::register(&db, originals)?;
 
-    let interruption = supervise(&mut db, deadline, readable_bytes)?;
+    let interruption = install_progress_handler(&mut db, deadline, readable_bytes)?;
     access.install_authorizer(&mut db)?;
     let calls_max = CALL_BYTES_MAX / i64::from(value_bytes_max);
     execute(&db, query, &access, may_read, calls_max).map_err(|error| {
@@ -119,7 +119,7 @@ fn readable_sizes(db: &Connection, access: &Access) -> Result<(u64, i32), Error>
 
 /// Installs a handler that interrupts the statement at a limit, or when the query is stopped. The
 /// returned cell then holds the reason.
-fn supervise(
+fn install_progress_handler(
     db: &mut Connection,
     deadline: Instant,
     readable_bytes: u64,
@@ -131,7 +131,7 @@ fn supervise(
     }
 
     let control = QueryControl::current();
-    let mut files_due = Instant::now();
+    let mut next_files_check = Instant::now();
     let mut check = move || {
         let now = Instant::now();
         if now >= deadline {
@@ -140,10 +140,10 @@ fn supervise(
                 TIMEOUT.as_secs()
             )));
         }
-        if now >= files_due
+        if now >= next_files_check
             && let Some(files) = &mut files
         {
-            files_due = now + FILES_CHECK_INTERVAL;
+            next_files_check = now + FILES_CHECK_INTERVAL;
             if files.are_too_large() {
                 return Err(Error::Invalid(format!(
                     "the statement needs more than {} MiB of temporary files: sort, group or \
@@ -170,7 +170,7 @@ fn supervise(
 
 /// Turns "no such table" into a denial, so that a user without permission gets the same answer
 /// whether or not the collection exists. SQLite has no specific error code for a missing table.
-fn hide_absence(
+fn deny_missing_table(
     error: &rusqlite::Error,
     may_read: &dyn Fn(&CollectionName) -> bool,
 ) -> Option<Error> {
@@ -195,12 +195,15 @@ fn execute(
         return Err(access::not_a_select());
     }
     let user_error =
-        |error| hide_absence(&error, may_read).unwrap_or_else(|| statement_error(error));
+        |error| deny_missing_table(&error, may_read).unwrap_or_else(|| statement_error(error));
     let mut statement = db.prepare(query).map_err(user_error)?;
-    if !statement.readonly() || statement.is_explain() != 0 || statement.column_count() == 0 {
+    let is_select =
+        statement.readonly() && statement.is_explain() == 0 && statement.column_count() > 0;
+    if !is_select {
         return Err(access::not_a_select());
     }
-    if access.check_program(db, query)? > calls_max {
+    let function_calls = access.check_program(db, query)?;
+    if function_calls > calls_max {
         return Err(Error::Invalid(format!(
             "the statement has more than {calls_max} function calls: split it into several"
         )));
@@ -216,19 +219,20 @@ fn execute(
                 "the result has more than {ROWS_MAX} rows: add a LIMIT clause"
             )));
         }
-        let cells = (0..columns.len()).map(|column| cell(db, row.get_ref(column)?, &mut memory));
+        let cells =
+            (0..columns.len()).map(|column| value_to_json(db, row.get_ref(column)?, &mut memory));
         rows.push(cells.collect::<Result<_, _>>()?);
     }
     Ok(SqlResult { columns, rows })
 }
 
 /// Converts a value and adds its size to `memory`.
-fn cell(
+fn value_to_json(
     db: &Connection,
     value: ValueRef<'_>,
     memory: &mut MemoryReservation,
 ) -> Result<Value, Error> {
-    reserve(
+    reserve_memory(
         memory,
         size_of::<Value>() + value.as_bytes().map_or(0, <[u8]>::len),
     )?;
@@ -244,7 +248,8 @@ fn cell(
             // Estimate the parsed size: one value for each element, and 20 for each object's tree
             // node.
             let values = json.matches([',', '[']).count() + 20 * json.matches('{').count();
-            reserve(memory, values * size_of::<Value>())?;
+            reserve_memory(memory, values * size_of::<Value>())?;
+            // For a blob that is not JSONB, `json` is empty and does not parse.
             serde_json::from_str(&json).unwrap_or_else(|_| Base64::encode_string(blob).into())
         }
     })
@@ -257,7 +262,7 @@ fn from_jsonb(db: &Connection, blob: &[u8]) -> rusqlite::Result<Option<String>> 
         .query_one([blob], |row| row.get(0))
 }
 
-fn reserve(memory: &mut MemoryReservation, bytes: usize) -> Result<(), Error> {
+fn reserve_memory(memory: &mut MemoryReservation, bytes: usize) -> Result<(), Error> {
     if memory.bytes() + bytes as u64 > RESULT_BYTES_MAX {
         return Err(Error::Invalid(format!(
             "the result needs more than {} MiB: select fewer columns or add a LIMIT clause",

@@ -1,10 +1,10 @@
-//! [`Database`] and [`Transaction`] on SQLite.
+//! Implements [`Database`] and [`Transaction`], through which time series run SQL, for SQLite.
 
 use std::cell::RefCell;
 use std::time::Instant;
 
 use menzil_model::CollectionName;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::{Connection, ErrorCode, Statement};
 
 use super::{Sqlite, write};
 use crate::Error;
@@ -77,15 +77,12 @@ impl Transaction for OpenTransaction<'_> {
             .0
             .prepare(&format!("{sql}{comparison}"))
             .map_err(query_error)?;
-        // The statement runs once for each key, or once if there are no keys to compare.
-        for key in keys.unwrap_or(&[""]) {
-            if keys.is_some() {
-                select.raw_bind_parameter(1, key)?;
-            }
-            let mut rows = select.raw_query();
-            while let Some(row) = rows.next().map_err(query_error)? {
-                each(row)?;
-            }
+        let Some(keys) = keys else {
+            return for_each_row(&mut select, each);
+        };
+        for key in keys {
+            select.raw_bind_parameter(1, key)?;
+            for_each_row(&mut select, each)?;
         }
         Ok(())
     }
@@ -96,13 +93,13 @@ impl Transaction for OpenTransaction<'_> {
         // transaction anyway. The `conflict` clause refers to the existing row as `own`.
         let insert = format!("INSERT OR FAIL INTO {table} AS own VALUES ({values}) {conflict}");
         let mut insert = self.0.prepare(&insert)?;
-        let count = match columns.first() {
+        let row_count = match columns.first() {
             Some(Column::Integers(values)) => values.len(),
             Some(Column::Floats(values)) => values.len(),
             Some(Column::Texts(values)) => values.len(),
             None => 0,
         };
-        for row in 0..count {
+        for row in 0..row_count {
             for (number, column) in (1..).zip(columns) {
                 match column {
                     Column::Integers(values) => insert.raw_bind_parameter(number, values.get(row)),
@@ -116,8 +113,8 @@ impl Transaction for OpenTransaction<'_> {
     }
 
     fn upgrade_schema_for_series(&mut self) -> Result<(), Error> {
-        let mark = format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}");
-        Ok(self.0.execute_batch(&mark)?)
+        let set_version = format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}");
+        Ok(self.0.execute_batch(&set_version)?)
     }
 
     fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error> {
@@ -159,6 +156,14 @@ impl Record for rusqlite::Row<'_> {
             .as_str()
             .map_err(|error| errors::damage_detected(&format!("is damaged: {error}")))
     }
+}
+
+fn for_each_row(select: &mut Statement<'_>, each: &mut RecordCallback<'_>) -> Result<(), Error> {
+    let mut rows = select.raw_query();
+    while let Some(row) = rows.next().map_err(query_error)? {
+        each(row)?;
+    }
+    Ok(())
 }
 
 fn query_error(error: rusqlite::Error) -> Error {

@@ -1,4 +1,7 @@
 //! The statements that change a SQLite database. Each function runs inside one transaction.
+//!
+//! Each collection of documents has its own table, and a row in `_collections` with its size and
+//! its cursor. The cursor identifies the last message that was stored.
 
 use menzil_model::CollectionName;
 use rusqlite::{Connection, OptionalExtension, params};
@@ -10,12 +13,12 @@ use crate::sink::names::SERIES_STATE;
 use crate::sink::trim::TrimBatch;
 use crate::sink::{Cursor, Retention, State, errors, names};
 
-/// Returns a collection's cursor (how far it has been written), and creates its table if necessary.
+/// Returns a collection's cursor, and creates its table if necessary.
 pub(super) fn open_collection(db: &Connection, name: &CollectionName) -> Result<Cursor, Error> {
     if let Some(state) = collection_state(db, name)? {
         return Ok(state.cursor);
     }
-    check_unused(db, name)?;
+    check_name_unused(db, name)?;
     let table = names::table(name);
     let index = names::column_index(name, "received_at");
     db.execute_batch(&format!(
@@ -175,7 +178,7 @@ pub(super) fn require_collection(db: &Connection, name: &CollectionName) -> Resu
 }
 
 /// Fails if a table or index already has this name, ignoring case.
-fn check_unused(db: &Connection, name: &CollectionName) -> Result<(), Error> {
+fn check_name_unused(db: &Connection, name: &CollectionName) -> Result<(), Error> {
     let select = "SELECT name FROM sqlite_schema WHERE name = ?1 COLLATE NOCASE";
     let other = db.query_row(select, [name.as_str()], |row| row.get::<_, String>(0));
     match other.optional()? {

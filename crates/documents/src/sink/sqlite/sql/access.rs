@@ -27,8 +27,8 @@ pub(super) struct Access {
     /// All tables, views and virtual table modules.
     existing: HashSet<String>,
     /// The table that each B-tree belongs to, by root page.
-    tables: HashMap<i64, String>,
-    /// The first thing that the authorizer refused.
+    tables_by_root_page: HashMap<i64, String>,
+    /// The error for the first action that the authorizer refused.
     refusal: Arc<OnceLock<Error>>,
 }
 
@@ -39,7 +39,7 @@ impl Access {
     ) -> Result<Self, Error> {
         let mut readable = HashSet::from(TABLE_FUNCTIONS.map(str::to_owned));
         let mut existing = HashSet::new();
-        let mut tables = HashMap::new();
+        let mut tables_by_root_page = HashMap::new();
         let mut select = db.prepare(
             "SELECT coalesce(rootpage, 0), lower(tbl_name) FROM sqlite_schema \
              UNION ALL SELECT 0, lower(name) FROM pragma_module_list",
@@ -47,7 +47,7 @@ impl Access {
         for row in select.query_map([], |row| <(i64, String)>::try_from(row))? {
             let (page, table) = row?;
             existing.insert(table.clone());
-            tables.insert(page, table);
+            tables_by_root_page.insert(page, table);
         }
 
         for collection in read::collections(db)? {
@@ -64,7 +64,7 @@ impl Access {
         Ok(Self {
             readable,
             existing,
-            tables,
+            tables_by_root_page,
             refusal: Arc::default(),
         })
     }
@@ -72,7 +72,7 @@ impl Access {
     /// Installs these permissions as the connection's authorizer.
     pub(super) fn install_authorizer(&self, db: &mut Connection) -> Result<(), Error> {
         let access = self.clone();
-        let authorize = move |context: AuthContext<'_>| match access.check(&context.action) {
+        let authorize = move |context: AuthContext<'_>| match access.check_action(&context.action) {
             Ok(()) => Authorization::Allow,
             Err(error) => {
                 access.refusal.get_or_init(|| error);
@@ -100,7 +100,7 @@ impl Access {
             }
             if matches!(opcode.as_str(), "OpenRead" | "ReopenIdx") {
                 // The operand `p2` is the root page of the B-tree.
-                let table = self.tables.get(&instruction.get("p2")?);
+                let table = self.tables_by_root_page.get(&instruction.get("p2")?);
                 self.check_table(table.map_or("sqlite_schema", String::as_str))?;
             }
         }
@@ -111,7 +111,7 @@ impl Access {
         self.readable.contains(table)
     }
 
-    fn check(&self, action: &AuthAction<'_>) -> Result<(), Error> {
+    fn check_action(&self, action: &AuthAction<'_>) -> Result<(), Error> {
         if let AuthAction::Read {
             table_name,
             column_name,
@@ -119,11 +119,11 @@ impl Access {
         {
             let table = table_name.to_ascii_lowercase();
             // `count(*)` of a common table expression is reported as a read without a column.
-            let is_expression = column_name.is_empty()
+            let is_common_table_expression = column_name.is_empty()
                 && !self.existing.contains(&table)
                 && !table.starts_with("sqlite_")
                 && !table.starts_with("pragma_");
-            return if is_expression {
+            return if is_common_table_expression {
                 Ok(())
             } else {
                 self.check_table(&table)
@@ -145,9 +145,11 @@ impl Access {
 
     fn check_table(&self, table: &str) -> Result<(), Error> {
         if self.can_read(table) {
-            Ok(())
+            return Ok(());
+        }
         // `dbstat` is a valid collection name, but is SQLite's own virtual table.
-        } else if table != "dbstat" && table.parse::<CollectionName>().is_ok() {
+        let could_be_collection = table != "dbstat" && table.parse::<CollectionName>().is_ok();
+        if could_be_collection {
             Err(access_denied(table))
         } else {
             Err(Error::Invalid(format!(

@@ -1,7 +1,8 @@
 //! Limits SQLite's functions whose work is the product of two arguments' lengths.
 //!
-//! SQLite cannot interrupt a function. Each of these is replaced by one that checks the lengths,
-//! and then calls the original on a second connection, so its results do not change.
+//! SQLite cannot interrupt a function. Each costly function is therefore replaced by a wrapper that
+//! checks the lengths, and then calls the original on a second connection, so its results do not
+//! change.
 
 use std::sync::Arc;
 
@@ -45,16 +46,20 @@ enum Output {
 pub(super) fn register(db: &Connection, originals: Connection) -> rusqlite::Result<()> {
     originals.set_prepared_statement_cache_capacity(FUNCTIONS.len());
     let originals = Arc::new(Mutex::new(originals));
-    for (name, arguments, product_max) in FUNCTIONS {
+    for (name, argument_count, product_max) in FUNCTIONS {
         let originals = Arc::clone(&originals);
-        let parameters = if arguments == 2 { "?, ?" } else { "?, ?, ?" };
+        let parameters = if argument_count == 2 {
+            "?, ?"
+        } else {
+            "?, ?, ?"
+        };
         let select = format!("SELECT {name}({parameters})");
         let subtype = (name == "json_patch").then_some(JSON_SUBTYPE);
         let mut flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
         flags.set(FunctionFlags::SQLITE_RESULT_SUBTYPE, subtype.is_some());
 
-        db.create_scalar_function(name, arguments, flags, move |call| {
-            check(name, call, product_max)?;
+        db.create_scalar_function(name, argument_count, flags, move |call| {
+            check_argument_lengths(name, call, product_max)?;
             let values = (0..call.len()).map(|index| call.get_raw(index));
             let originals = originals.lock();
             let mut select = originals.prepare_cached(&select)?;
@@ -73,7 +78,11 @@ pub(super) fn register(db: &Connection, originals: Connection) -> rusqlite::Resu
     Ok(())
 }
 
-fn check(name: &str, call: &Context<'_>, product_max: u64) -> rusqlite::Result<()> {
+fn check_argument_lengths(
+    name: &str,
+    call: &Context<'_>,
+    product_max: u64,
+) -> rusqlite::Result<()> {
     let length = |index| call.get_raw(index).as_bytes().map_or(0, <[u8]>::len) as u64;
     let mut first = length(0);
     let second = length(1);

@@ -1,47 +1,50 @@
 //! Limits the temporary files of a user's statement.
 //!
-//! SQLite has no such limit and does not report the files' size. The statement is read-only, so all
-//! that its thread writes goes to them. But pages can be written many times, so a statement is
-//! stopped only if SQLite's open temporary files really are that large.
+//! SQLite has no such limit and does not report the files' size. The statement is read-only, so its
+//! thread writes only to temporary files, and the kernel's count of the thread's written bytes is
+//! an upper bound on their size. That count can be too high, because a page can be written many
+//! times. When it exceeds the limit, the open files are therefore measured.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::{env, fs};
 
 /// The limit is this much plus twice the size of the collections that the user can read.
-const BYTES_MIN: u64 = 128 << 20;
+const BASE_LIMIT_BYTES: u64 = 128 << 20;
 
 /// The bytes written between two measurements. Listing the open files of a busy process is slow.
-const LISTING_STEP_BYTES: u64 = 16 << 20;
+const MEASUREMENT_INTERVAL_BYTES: u64 = 16 << 20;
 
 pub(super) struct TemporaryFiles {
     pub(super) bytes_max: u64,
     /// The thread's count of written bytes at which the files are measured next.
-    listing_due: u64,
+    next_measurement_at: u64,
 }
 
 impl TemporaryFiles {
     /// Starts to watch this thread's temporary files. Returns `None` if the system cannot measure
     /// them.
     pub(super) fn new(readable_bytes: u64) -> Option<Self> {
-        let bytes_max = BYTES_MIN.saturating_add(readable_bytes.saturating_mul(2));
+        let bytes_max = BASE_LIMIT_BYTES.saturating_add(readable_bytes.saturating_mul(2));
         Some(Self {
             bytes_max,
-            listing_due: written_bytes()?.saturating_add(bytes_max),
+            next_measurement_at: thread_written_bytes()?.saturating_add(bytes_max),
         })
     }
 
     /// Whether the temporary files exceed the limit. They are measured only after the thread has
     /// written enough, and a failed measurement counts as too large.
     pub(super) fn are_too_large(&mut self) -> bool {
-        let Some(written) = written_bytes().filter(|written| *written > self.listing_due) else {
+        let Some(written) =
+            thread_written_bytes().filter(|written| *written > self.next_measurement_at)
+        else {
             return false;
         };
-        self.listing_due = written + LISTING_STEP_BYTES;
-        open_bytes().is_none_or(|bytes| bytes > self.bytes_max)
+        self.next_measurement_at = written + MEASUREMENT_INTERVAL_BYTES;
+        temporary_file_bytes().is_none_or(|bytes| bytes > self.bytes_max)
     }
 }
 
-fn written_bytes() -> Option<u64> {
+fn thread_written_bytes() -> Option<u64> {
     let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
     let written = counters
         .lines()
@@ -51,7 +54,7 @@ fn written_bytes() -> Option<u64> {
 
 /// Returns the size of this process's open but unlinked files in SQLite's temporary directories.
 /// SQLite unlinks a temporary file as soon as it has opened it.
-fn open_bytes() -> Option<u64> {
+fn temporary_file_bytes() -> Option<u64> {
     let configured = ["SQLITE_TMPDIR", "TMPDIR"].map(env::var_os).into_iter();
     let defaults = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(Into::into);
     let directories: Vec<_> = configured
