@@ -1,7 +1,10 @@
-//! The collections' part of a backup (ADR 0023).
+//! Backs up and restores collections, which store messages as documents in a database (ADR 0023).
 //!
-//! A backup copies each SQLite collection once, after it has pinned the journal and before it sends
-//! any of it. Every later document is in the backup's journal, and a restore takes it from there.
+//! A backup first pins the journal, so that no record is deleted. It then copies each SQLite
+//! collection once, and finally sends the journal. A restore makes the later documents again from
+//! the messages in that journal.
+//!
+//! The following files consist of frames, whose kinds the module `frame` defines.
 //!
 //! ```text
 //! BACKUP/collections/documents   (Rows* Series* Snapshot)* End   written once
@@ -9,7 +12,8 @@
 //! BACKUP/collections/rules       Rules                           only if a rule describes readings
 //! ```
 //!
-//! Invariant: all files are durable before the manifest first declares the backup complete.
+//! Invariant: all files are durable before the backup's manifest first declares the backup
+//! complete.
 
 mod backlogs;
 mod copies;

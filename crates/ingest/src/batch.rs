@@ -1,7 +1,7 @@
 //! Reads committed entries from a backlog and turns them into rows.
 //!
-//! A backlog is the queue in which a collection's messages wait. The sink is the database that
-//! stores the rows, and its cursor names the last entry that it has stored.
+//! A backlog is the queue in which a collection's messages wait, each as one entry. The sink is the
+//! database that stores the rows, and its cursor names the last entry that it has stored.
 
 use menzil_core::{EntryState, PeekedEntry, QueueSlice};
 use menzil_documents::Error;
@@ -17,21 +17,21 @@ use crate::cluster::not_leader;
 use crate::rules::{Entry, Rules};
 
 /// The most entries that one read takes from a backlog.
-const MESSAGES_MAX: usize = 8192;
+const READ_ENTRIES_MAX: usize = 8192;
 
 /// The most bytes of messages in one read, unless it has only one message.
-const BYTES_MAX: u64 = 3 << 20;
+const READ_BYTES_MAX: u64 = 3 << 20;
 
-/// A batch for series is up to this many times as large, because the cost of a transaction grows
-/// with the number of series that it touches.
-const SERIES_FACTOR: usize = 4;
+/// A batch normally consists of one read. With time series it has up to this many, because each
+/// transaction rewrites every series that it touches, so fewer transactions cost less.
+const SERIES_READS_MAX: usize = 4;
 
-/// A batch ends with the message whose rows reach this size. Split arrays can be far larger than
-/// their messages.
+/// A batch ends with the message whose rows reach this size. An array that is split into one row
+/// for each element can become far larger than its message.
 const ROW_BYTES_MAX: usize = 12 << 20;
 
 /// How many messages are held in memory at a time while they are turned into rows.
-const READ_AT_ONCE: usize = 512;
+const LOADED_MESSAGES_MAX: usize = 512;
 
 /// The unused capacity that the text of a document may keep.
 const SPARE_BYTES_MAX: usize = 128;
@@ -74,7 +74,11 @@ impl Batch {
             last: after,
             has_more: true,
         };
-        let reads = if rules.has_series() { SERIES_FACTOR } else { 1 };
+        let reads = if rules.has_series() {
+            SERIES_READS_MAX
+        } else {
+            1
+        };
         for _ in 0..reads {
             if batch.has_more && !batch.is_full() {
                 batch.extend(
@@ -117,7 +121,7 @@ impl Batch {
                 .log
                 .sync_blocking(&shard.commit_progress)
                 .map_err(|_| not_leader())?;
-            for chunk in entries.chunks(READ_AT_ONCE) {
+            for chunk in entries.chunks(LOADED_MESSAGES_MAX) {
                 let messages = peek::read_all(&ingest.node, shard, chunk.to_vec());
                 for peeked in messages.ok_or_else(|| unreadable_error(shard))? {
                     if self.is_full() {
@@ -174,12 +178,13 @@ fn unreadable_error(shard: &ShardDriver) -> Error {
 /// Returns the entries after `after` that fit into one read, without removing them.
 fn peek_entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<PeekedEntry> {
     let first = Sequence(after.0 + 1);
-    let slice = shard.inspect(|shard| shard.peek(backlog, EntryState::Ready, first, MESSAGES_MAX));
+    let slice =
+        shard.inspect(|shard| shard.peek(backlog, EntryState::Ready, first, READ_ENTRIES_MAX));
     let mut entries = slice.map(QueueSlice::open).unwrap_or_default();
     let mut bytes = 0;
     let fitting = entries.iter().take_while(|entry| {
         bytes += entry.total_bytes();
-        bytes <= BYTES_MAX
+        bytes <= READ_BYTES_MAX
     });
     entries.truncate(fitting.count().max(1));
     entries

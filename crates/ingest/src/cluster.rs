@@ -1,12 +1,12 @@
-//! Collections in a cluster (ADR 0027). The leader of a virtual host feeds its sink. With SQLite it
-//! also copies the rows to the files of the other members.
+//! Replicates collections of documents in a cluster (ADR 0027).
 //!
-//! Invariant: an entry is settled only after a majority of the voters has its row, and a leader
-//! feeds a collection only after it has the best copy of a majority.
+//! Messages wait as entries in their collection's *backlog*, an internal queue. On the leader of a
+//! virtual host, the *feeder* thread writes them as rows to the *sink*, which is the database. It
+//! then *settles* the entries, which removes them from the backlog. With SQLite, each member has
+//! its own *copy* of a collection, and one *link* thread for each other member sends it the rows.
 //!
-//! The sink is the database of the collections, and the feeder is the thread that writes to it. An
-//! entry is settled when it is removed from its collection's backlog. A link is a thread that sends
-//! rows to one other member.
+//! Invariant: an entry is settled only after a majority of the voters has its row. A new leader
+//! writes to a collection only after it has caught up with the most advanced copy in a majority.
 
 mod catch_up;
 mod connection;
@@ -127,7 +127,8 @@ impl Leader {
         is_prepared
     }
 
-    /// Waits until the shard's facts are committed, which proves that this node still leads.
+    /// Waits until the virtual host's journal records are committed, which proves that this node
+    /// still leads.
     pub(crate) fn sync(&self) -> Result<(), Error> {
         sync(&self.node, &self.shard.commit_progress)
     }
@@ -147,10 +148,14 @@ impl Leader {
         let Some(copies) = &self.copies else {
             return Ok(());
         };
-        // Raise the index version by one, with no minimum, and wait only for that version.
+        let increment = 1;
+        let minimum = 0;
         let wanted = Progress {
+            // Any number of rows is sufficient.
             sequence: 0,
-            index_version: copies.raise_index_version(name, 1, 0)?.index_version,
+            index_version: copies
+                .raise_index_version(name, increment, minimum)?
+                .index_version,
         };
         self.replicate_progress(name, wanted, INDEX_TIMEOUT)
     }
@@ -193,23 +198,30 @@ pub(crate) fn approve_voters_if_empty(node: &Node, shard: &ShardDriver) {
     });
 }
 
+/// The voters that the catalog assigns to a virtual host. Its Raft group may not have them yet.
 fn intended_voters(node: &Node, shard: &ShardDriver) -> Option<Vec<NodeId>> {
     let catalog = node.catalog.read();
     Some(catalog.groups.get([&shard.name])?.voters.clone())
 }
 
 /// Returns the check with which a sink confirms that this node still leads.
-pub(crate) fn fence(node: &Arc<Node>, cluster: &Cluster, marks: &ShardCommitProgress) -> Fence {
+pub(crate) fn fence(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    commit_progress: &ShardCommitProgress,
+) -> Fence {
     let node = Arc::clone(node);
-    let marks = marks.clone();
+    let commit_progress = commit_progress.clone();
     Fence {
         cluster: cluster_id(cluster),
-        check: Box::new(move || sync(&node, &marks)),
+        check: Box::new(move || sync(&node, &commit_progress)),
     }
 }
 
-fn sync(node: &Node, marks: &ShardCommitProgress) -> Result<(), Error> {
-    node.log.sync_blocking(marks).map_err(|_| not_leader())
+fn sync(node: &Node, commit_progress: &ShardCommitProgress) -> Result<(), Error> {
+    node.log
+        .sync_blocking(commit_progress)
+        .map_err(|_| not_leader())
 }
 
 fn cluster_id(cluster: &Cluster) -> String {

@@ -1,5 +1,6 @@
-//! The feeder is the thread that moves one virtual host's messages from the backlogs of its
-//! collections to the sink (the database).
+//! The *feeder* is the thread that stores one virtual host's messages in its collections of
+//! documents. It reads them from each collection's *backlog*, an internal queue, and writes them to
+//! the *sink*, which is the database.
 //!
 //! It works in rounds. In a round, each collection gets one turn, in which its `Writer` does a
 //! bounded amount of work. The thread polls, so a publish never has to wake it. A query that waits
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use menzil_base::config::IngestRule;
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
 use menzil_core::{BacklogView, Shard};
@@ -25,13 +27,14 @@ use crate::rules::Rules;
 use crate::writer::{Target, Writer};
 
 /// The time between two rounds while no backlog has a full batch.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Whether a collection could be written, or why not.
 type Outcome = Result<(), String>;
 
+/// The state that a feeder shares with other threads.
 #[derive(Default)]
 pub(crate) struct IngestWorker {
     /// The state of the period of leadership that this feeder serves, or `None` on a single node.
@@ -43,11 +46,11 @@ pub(crate) struct IngestWorker {
     outcomes: Mutex<Map<QueueId, (Outcome, Instant)>>,
     /// For each collection, the number of refusals that have been logged, and when that last
     /// happened.
-    reported: Mutex<Map<QueueId, (u64, Instant)>>,
+    logged_refusals: Mutex<Map<QueueId, (u64, Instant)>>,
     /// The counts of problems found in each collection's payloads.
     pub(crate) flaws: Mutex<Map<QueueId, Flaws>>,
     is_woken: Mutex<bool>,
-    woken: Condvar,
+    wakeup: Condvar,
     is_finishing: AtomicBool,
 }
 
@@ -64,8 +67,8 @@ impl IngestWorker {
         let thread_feeder = Arc::clone(&feeder);
         let ingest = Arc::clone(ingest);
         spawn("ingest", move || match &thread_feeder.leader {
-            Some(leader) => thread_feeder.lead(&ingest, leader),
-            None => thread_feeder.run(&ingest, &vhost),
+            Some(leader) => thread_feeder.run_as_leader(&ingest, leader),
+            None => thread_feeder.run_single_node(&ingest, &vhost),
         });
         feeder
     }
@@ -85,7 +88,7 @@ impl IngestWorker {
 
     pub(crate) fn wake(&self) {
         *self.is_woken.lock() = true;
-        self.woken.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Makes the thread end once it has stored what it can.
@@ -94,8 +97,9 @@ impl IngestWorker {
         self.wake();
     }
 
-    /// Feeds the collections on a single node, until the server stops or none is left.
-    fn run(&self, ingest: &Ingest, vhost: &Name) {
+    /// Feeds the collections on a single node, until the server stops or the virtual host has no
+    /// collections.
+    fn run_single_node(&self, ingest: &Ingest, vhost: &Name) {
         let mut is_deletion_failing = false;
         loop {
             let is_finishing = self.is_finishing.load(Ordering::Acquire);
@@ -103,9 +107,16 @@ impl IngestWorker {
             // a new virtual host whose predecessor still has tables.
             let shard = ingest.node.shards.get(vhost.as_bytes());
             if ingest.is_being_deleted(vhost) {
-                is_deletion_failing = self.delete_all(ingest, vhost, is_deletion_failing);
+                let result = self.delete_collections(ingest, vhost);
+                if let Err(error) = &result {
+                    if !is_deletion_failing {
+                        log_deletion_failure(vhost, error);
+                    }
+                    std::thread::sleep(RETRY_AFTER);
+                }
+                is_deletion_failing = result.is_err();
             } else if let Some(shard) = shard {
-                let has_more = self.round(ingest, &shard);
+                let has_more = self.run_round(ingest, &shard);
                 if has_more {
                     continue;
                 }
@@ -122,7 +133,7 @@ impl IngestWorker {
     }
 
     /// Feeds the collections for one leadership in a cluster. The next leader stores what is left.
-    fn lead(&self, ingest: &Ingest, leader: &Arc<Leader>) {
+    fn run_as_leader(&self, ingest: &Ingest, leader: &Arc<Leader>) {
         let shard = &leader.shard;
         let mut last_attempt = None;
         while !leader.has_ended() && ingest.has_collections(shard) {
@@ -141,7 +152,7 @@ impl IngestWorker {
             last_attempt = attempt;
 
             let may_write = !ingest.is_being_deleted(&shard.name) && leader.prepare(ingest);
-            let has_more = may_write && self.round(ingest, shard);
+            let has_more = may_write && self.run_round(ingest, shard);
             if !has_more {
                 self.pause();
             }
@@ -163,13 +174,13 @@ impl IngestWorker {
 
     fn pause(&self) {
         let mut is_woken = self.is_woken.lock();
-        self.woken
-            .wait_while_for(&mut is_woken, |woken| !*woken, POLL);
+        self.wakeup
+            .wait_while_for(&mut is_woken, |is_woken| !*is_woken, POLL_INTERVAL);
         *is_woken = false;
     }
 
     /// Gives each collection a turn. Returns whether one has more to do at once.
-    fn round(&self, ingest: &Ingest, shard: &ShardDriver) -> bool {
+    fn run_round(&self, ingest: &Ingest, shard: &ShardDriver) -> bool {
         let leader = self.leader.as_deref();
         let sink = match leader {
             Some(leader) => Arc::clone(&leader.sink),
@@ -183,7 +194,9 @@ impl IngestWorker {
         for backlog in shard.inspect(Shard::backlogs) {
             self.report_refusals(shard, &backlog);
             let last = self.outcomes.lock().get(&backlog.id).cloned();
-            if matches!(&last, Some((Err(_), time)) if time.elapsed() < RETRY_AFTER) {
+            let has_failed_recently =
+                matches!(&last, Some((Err(_), time)) if time.elapsed() < RETRY_AFTER);
+            if has_failed_recently {
                 continue;
             }
             let mut writers = self.writers.lock();
@@ -195,16 +208,13 @@ impl IngestWorker {
                 continue;
             }
 
-            let name = backlog.collection.as_str();
-            let first = rules.partition_point(|rule| *rule.collection < *name);
-            let end = rules.partition_point(|rule| *rule.collection <= *name);
             let target = Target {
                 ingest,
                 shard,
                 leader,
                 sink: sink.as_ref(),
                 backlog: &backlog,
-                rules: &Rules::new(rules.get(first..end).unwrap_or_default(), name),
+                rules: &collection_rules(&rules, backlog.collection.as_str()),
                 flaws: &self.flaws,
             };
             let result = writers
@@ -231,8 +241,8 @@ impl IngestWorker {
         let backlog = target.backlog;
         let is_change = previous != Some(&outcome);
         if is_change {
-            let had_turn = self.status(backlog.id).is_some();
-            log_outcome(target.shard, backlog, &outcome, had_turn);
+            let has_previous_outcome = self.status(backlog.id).is_some();
+            log_outcome(target.shard, backlog, &outcome, has_previous_outcome);
         }
         self.outcomes
             .lock()
@@ -242,14 +252,14 @@ impl IngestWorker {
         }
     }
 
-    /// Logs how many publishes the backlog has refused, at most once in `REPORT_EVERY`.
+    /// Logs how many publishes the backlog has refused, at most once in `REPORT_INTERVAL`.
     fn report_refusals(&self, shard: &ShardDriver, backlog: &BacklogView) {
-        let mut reported = self.reported.lock();
-        let last = reported.get(&backlog.id);
+        let mut logged_refusals = self.logged_refusals.lock();
+        let last = logged_refusals.get(&backlog.id);
         let logged_count = last.map_or(0, |(count, _)| *count);
         let count = backlog.refused.saturating_sub(logged_count);
-        if count > 0 && last.is_none_or(|(_, time)| time.elapsed() >= REPORT_EVERY) {
-            reported.insert(backlog.id, (backlog.refused, Instant::now()));
+        if count > 0 && last.is_none_or(|(_, time)| time.elapsed() >= REPORT_INTERVAL) {
+            logged_refusals.insert(backlog.id, (backlog.refused, Instant::now()));
             log::warn(
                 "publishes are refused: a collection's backlog has reached backlog_max, or the disk is full",
                 &[
@@ -261,12 +271,11 @@ impl IngestWorker {
         }
     }
 
-    /// Removes the collections of a deleted virtual host. Returns whether that failed. `has_failed`
-    /// says whether the previous attempt failed, in which case the warning is not repeated.
-    fn delete_all(&self, ingest: &Ingest, vhost: &Name, has_failed: bool) -> bool {
+    /// Removes the collections of a deleted virtual host.
+    fn delete_collections(&self, ingest: &Ingest, vhost: &Name) -> Result<(), Error> {
         self.writers.lock().clear();
         self.outcomes.lock().clear();
-        self.reported.lock().clear();
+        self.logged_refusals.lock().clear();
         self.flaws.lock().clear();
 
         let remove_catalog_entry = || {
@@ -274,24 +283,27 @@ impl IngestWorker {
                 Ok(draft.catalog.deleted_collections.remove([vhost]))
             })
         };
-        let result = ingest
-            .store
-            .drop_vhost(&text_of(vhost.as_bytes()))
-            .and_then(|()| ingest.with_journal(remove_catalog_entry))
-            .and_then(|result| result.map_err(|error| Error::Unavailable(error.to_string())));
-        let Err(error) = result else {
-            ingest.progress.notify_waiters();
-            return false;
-        };
-        if !has_failed {
-            log::warn(
-                "cannot remove the collections of a deleted virtual host; retrying",
-                &[("virtual_host", vhost), ("why", &error.to_string())],
-            );
-        }
-        std::thread::sleep(RETRY_AFTER);
-        true
+        ingest.store.drop_vhost(&text_of(vhost.as_bytes()))?;
+        ingest
+            .with_journal(remove_catalog_entry)?
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
+        ingest.progress.notify_waiters();
+        Ok(())
     }
+}
+
+fn log_deletion_failure(vhost: &Name, error: &Error) {
+    log::warn(
+        "cannot remove the collections of a deleted virtual host; retrying",
+        &[("virtual_host", vhost), ("why", &error.to_string())],
+    );
+}
+
+/// Selects the ingest rules of one collection. `rules` must be sorted by collection.
+fn collection_rules(rules: &[IngestRule], name: &str) -> Rules {
+    let first = rules.partition_point(|rule| *rule.collection < *name);
+    let end = rules.partition_point(|rule| *rule.collection <= *name);
+    Rules::new(rules.get(first..end).unwrap_or_default(), name)
 }
 
 /// Starts a thread whose failure stops the node.
@@ -306,7 +318,12 @@ pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
     }
 }
 
-fn log_outcome(shard: &ShardDriver, backlog: &BacklogView, outcome: &Outcome, had_turn: bool) {
+fn log_outcome(
+    shard: &ShardDriver,
+    backlog: &BacklogView,
+    outcome: &Outcome,
+    has_previous_outcome: bool,
+) {
     let vhost = &shard.name;
     let collection = &backlog.collection.as_str();
     match outcome {
@@ -318,7 +335,7 @@ fn log_outcome(shard: &ShardDriver, backlog: &BacklogView, outcome: &Outcome, ha
                 ("why", reason),
             ],
         ),
-        Ok(()) if had_turn => log::info(
+        Ok(()) if has_previous_outcome => log::info(
             "writing to a collection again",
             &[("virtual_host", vhost), ("collection", collection)],
         ),

@@ -1,9 +1,11 @@
 //! Checks and repairs the SQLite files of a data directory while no server writes to them.
 //!
 //! Invariant: a file that is missing or damaged is never replaced by an empty one silently. A
-//! member fetches it again, and a single node does not start until a repair has accepted the loss.
+//! cluster member fetches the documents from other nodes, and a single node does not start until a
+//! repair has accepted the loss.
 //!
 //! Each virtual host with collections has one file. The inventory lists the files that must exist.
+//! A backlog is the queue in the journal in which messages wait to be stored in a collection.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +22,7 @@ use crate::{identity, sqlite_directory};
 
 /// At startup, files are checked completely up to this total size, smallest first. The others are
 /// checked completely in the background.
-const START_BYTES_MAX: u64 = 64 << 20;
+const STARTUP_CHECK_BYTES_MAX: u64 = 64 << 20;
 
 /// The SQLite files of a data directory.
 pub struct CollectionFiles {
@@ -81,16 +83,16 @@ impl CollectionFiles {
     /// Reads every file completely, and returns the problems that it finds.
     pub fn verify(&self) -> Result<Vec<Problem>, Error> {
         let mut problems = self.missing_files()?;
-        for (name, file) in self.wanted_files()? {
-            // The argument requests a complete check.
-            let text = match file.inspect(true)? {
+        for (name, file) in self.files_to_keep()? {
+            let is_thorough = true;
+            let text = match file.inspect(is_thorough)? {
                 Some(damage) => damage,
                 None if file.is_fetching() => {
                     format!("collections/{name} has not been fetched completely")
                 }
                 None => continue,
             };
-            problems.push(self.problem(&name, file, &text));
+            problems.push(self.new_problem(&name, file, &text));
         }
         Ok(problems)
     }
@@ -112,17 +114,18 @@ impl CollectionFiles {
     }
 
     /// Adds the intact files to the inventory, and returns the problems that prevent a start.
-    fn prepare(&self) -> Result<Vec<Problem>, Error> {
+    fn check_at_startup(&self) -> Result<Vec<Problem>, Error> {
         let mut problems = self.missing_files()?;
-        let mut files = self.wanted_files()?;
+        let mut files = self.files_to_keep()?;
         let mut bytes = 0;
         files.sort_by_key(|(_, file)| file.bytes());
         let mut intact = Vec::new();
         for (name, file) in files {
             bytes += file.bytes();
-            match file.inspect(bytes <= START_BYTES_MAX) {
+            let is_thorough = bytes <= STARTUP_CHECK_BYTES_MAX;
+            match file.inspect(is_thorough) {
                 Ok(None) => intact.push(file),
-                Ok(Some(text)) => problems.push(self.problem(&name, file, &text)),
+                Ok(Some(text)) => problems.push(self.new_problem(&name, file, &text)),
                 // The node can start: the messages for this file wait in the journal.
                 Err(error) => warn(&error),
             }
@@ -133,8 +136,8 @@ impl CollectionFiles {
                 discard_for_refetch(&problem.file, &problem.text)?;
             }
         }
-        // A full disk must not prevent the start.
         if problems.is_empty() {
+            // Only warn about a failure, because a full disk must not prevent the start.
             self.update_inventory(&intact)
                 .unwrap_or_else(|error| warn(&error));
         }
@@ -150,7 +153,7 @@ impl CollectionFiles {
             self.store.store_inventory()?;
         }
         for name in self.store.files()? {
-            if !self.is_wanted(&name)
+            if !self.must_keep(&name)
                 && let Some(file) = self.store.closed_file(&name)
             {
                 file.remove_if_empty()?;
@@ -159,12 +162,12 @@ impl CollectionFiles {
         Ok(())
     }
 
-    fn wanted_files(&self) -> Result<Vec<(String, CollectionFile)>, Error> {
+    fn files_to_keep(&self) -> Result<Vec<(String, CollectionFile)>, Error> {
         let files = self
             .store
             .files()?
             .into_iter()
-            .filter(|name| self.is_wanted(name))
+            .filter(|name| self.must_keep(name))
             .filter_map(|name| {
                 let file = self.store.closed_file(&name)?;
                 Some((name, file))
@@ -174,7 +177,7 @@ impl CollectionFiles {
 
     /// Whether a file must be kept. A cluster member keeps all, because its files can be ahead of
     /// its journal.
-    fn is_wanted(&self, name: &str) -> bool {
+    fn must_keep(&self, name: &str) -> bool {
         self.is_member || self.needed.contains_key(name)
     }
 
@@ -194,7 +197,7 @@ impl CollectionFiles {
                 && let Some(file) = self.store.closed_file(name)
             {
                 let mut problem =
-                    self.problem(name, file, &format!("collections/{name} is missing"));
+                    self.new_problem(name, file, &format!("collections/{name} is missing"));
                 problem.is_certain = is_certain;
                 problems.push(problem);
             }
@@ -202,7 +205,7 @@ impl CollectionFiles {
         Ok(problems)
     }
 
-    fn problem(&self, name: &str, file: CollectionFile, text: &str) -> Problem {
+    fn new_problem(&self, name: &str, file: CollectionFile, text: &str) -> Problem {
         let text = match self.needed.get(name) {
             Some(NeededFile { vhost, .. }) => {
                 format!("{text} (documents of virtual host {vhost:?})")
@@ -227,13 +230,14 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
     }
 
     let dir = data_dir.display();
-    let failed = |error: Error| format!("data directory {dir}: {error}");
+    let describe_error = |error: Error| format!("data directory {dir}: {error}");
     let vhosts = node
         .shards
         .all()
         .map(|shard| (shard.name.clone(), shard.inspect(Shard::backlogs)));
-    let files = CollectionFiles::open(data_dir, node.cluster.is_some(), vhosts).map_err(failed)?;
-    let problems = files.prepare().map_err(failed)?;
+    let files =
+        CollectionFiles::open(data_dir, node.cluster.is_some(), vhosts).map_err(describe_error)?;
+    let problems = files.check_at_startup().map_err(describe_error)?;
     if problems.is_empty() {
         return Ok(files.store);
     }

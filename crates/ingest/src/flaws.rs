@@ -10,10 +10,11 @@ use menzil_documents::series::SkippedReadings;
 
 use crate::rules::Rules;
 
-/// A tally is recent for this long after its last addition, or until the collection's rules change.
-const RECENT: Duration = Duration::from_hours(1);
+/// A counter's recent count is reset after this long without a new flaw. It is also reset when the
+/// collection's ingest rules change.
+const RECENT_PERIOD: Duration = Duration::from_hours(1);
 
-/// The number of example topics in a tally, and the length of each.
+/// The limits on the number and the length of a counter's example topics.
 const EXAMPLES_MAX: usize = 3;
 const EXAMPLE_CHARS_MAX: usize = 200;
 
@@ -28,7 +29,7 @@ pub struct Flaws {
     pub invalid_times: FlawCounter,
     /// Arrays that were too long to be split.
     pub unsplit_arrays: FlawCounter,
-    /// Readings that belong to no series, because of a limit.
+    /// Numeric values that a limit has excluded from the collection's time series.
     pub skipped_readings: FlawCounter,
     /// The rules under which the recent flaws occurred.
     pub rules: Vec<IngestRule>,
@@ -51,37 +52,38 @@ impl Flaws {
         if !rules.iter().eq(&self.rules) {
             self.rules = rules.iter().cloned().collect();
             self.expects_json = self.rules.iter().any(IngestRule::has_sensor_options);
-            for tally in [
+            for counter in [
                 &mut self.not_json,
                 &mut self.invalid_times,
                 &mut self.unsplit_arrays,
                 &mut self.skipped_readings,
             ] {
-                tally.recent = None;
+                counter.recent = None;
             }
         }
     }
 
-    /// Adds the flaws of `count` documents, each with its topic.
+    /// Adds the flaws that were found in a batch of `count` documents. Each flaw has its message's
+    /// topic.
     pub(crate) fn add<'a>(
         &mut self,
         count: usize,
         flaws: impl Iterator<Item = (PayloadWarning, &'a str)>,
     ) {
-        let mut plain_payloads = 0;
+        let mut non_json_payloads = 0;
         for (flaw, topic) in flaws {
             if flaw == PayloadWarning::NotJson {
-                plain_payloads += 1;
+                non_json_payloads += 1;
             }
-            let tally = match flaw {
+            let counter = match flaw {
                 PayloadWarning::NotJson | PayloadWarning::InvalidJson => &mut self.not_json,
                 PayloadWarning::NoUsableTime => &mut self.invalid_times,
                 PayloadWarning::ArrayTooLong => &mut self.unsplit_arrays,
             };
-            tally.add(1, [topic]);
+            counter.add(1, [topic]);
         }
         // A single payload that is or resembles JSON suggests that JSON is intended.
-        self.expects_json |= plain_payloads < count;
+        self.expects_json |= non_json_payloads < count;
     }
 
     pub(crate) fn add_skipped(&mut self, skipped: &SkippedReadings) {
@@ -93,10 +95,10 @@ impl Flaws {
 }
 
 impl FlawCounter {
-    /// Returns the number of recent occurrences, as defined by `RECENT`.
+    /// Returns the number of recent occurrences, or 0 if there was none in the last hour.
     pub fn recent(&self) -> u64 {
         self.recent
-            .filter(|(_, updated_at)| updated_at.elapsed() < RECENT)
+            .filter(|(_, updated_at)| updated_at.elapsed() < RECENT_PERIOD)
             .map_or(0, |(count, _)| count)
     }
 

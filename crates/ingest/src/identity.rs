@@ -1,7 +1,8 @@
 //! The ID with which a data directory owns PostgreSQL schemas (ADR 0027).
 //!
-//! It is a random number in a file, followed by the time at which that file was created. So a copy
-//! of the directory has another ID.
+//! Each schema records the ID of its owner, so that two brokers cannot write to the same schema.
+//! The ID is a random number from a file, followed by that file's creation time. A copy of the
+//! directory therefore has a different ID.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -16,6 +17,13 @@ use menzil_documents::sink::Identity;
 /// The word in the ID's file that marks a directory as restored from a backup.
 const RESTORED: &str = "restored";
 
+/// How a data directory came to exist.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    New,
+    Restored,
+}
+
 /// Returns the path of the ID's file, which exists once the directory has been used with
 /// PostgreSQL.
 pub(crate) fn path(data_dir: &Path) -> PathBuf {
@@ -28,10 +36,11 @@ pub(crate) fn load(data_dir: &Path) -> Result<Identity, String> {
     let created = if path.exists() {
         Ok(())
     } else {
-        create(data_dir, false)
+        create(data_dir, Origin::New)
     };
     match created.and_then(|()| read(&path)) {
-        // The node must start, so that consumers can drain the disk.
+        // Use a temporary ID. The node must start, so that consumers can free disk space by
+        // draining queues.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
             log::warn(
                 "the disk is too full to store this broker's ID: after the next start, run \
@@ -47,9 +56,12 @@ pub(crate) fn load(data_dir: &Path) -> Result<Identity, String> {
     }
 }
 
-pub(crate) fn create(data_dir: &Path, is_restored: bool) -> io::Result<()> {
+pub(crate) fn create(data_dir: &Path, origin: Origin) -> io::Result<()> {
     let path = path(data_dir);
-    let origin = if is_restored { RESTORED } else { "new" };
+    let origin = match origin {
+        Origin::New => "new",
+        Origin::Restored => RESTORED,
+    };
     let temporary = path.with_extension("tmp");
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o600);
@@ -66,14 +78,14 @@ fn read(path: &Path) -> io::Result<Identity> {
     let text = String::from_utf8_lossy(&bytes);
     let number: String = text.chars().take_while(char::is_ascii_hexdigit).collect();
     // Not every file system records the creation time. The inode number then takes its place.
-    let stamp = metadata
+    let file_stamp = metadata
         .created()
         .ok()
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
         .filter(|time| !time.is_zero())
         .map_or_else(|| metadata.ino().into(), |time| time.as_nanos());
     Ok(Identity {
-        id: format!("{number}-{stamp}"),
+        id: format!("{number}-{file_stamp}"),
         is_restored: text.contains(RESTORED),
     })
 }

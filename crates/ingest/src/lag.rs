@@ -42,10 +42,10 @@ impl Ingest {
     pub async fn caught_up(
         &self,
         shard: &Arc<ShardDriver>,
-        wanted: impl Fn(&CollectionName) -> bool,
+        is_wanted: impl Fn(&CollectionName) -> bool,
     ) -> Result<(), Lag> {
         let mut targets = shard.inspect(Shard::backlogs);
-        targets.retain(|backlog| wanted(&backlog.collection));
+        targets.retain(|backlog| is_wanted(&backlog.collection));
         let mut is_leader = self.node.cluster.is_none();
         let wait = async {
             // Confirm the leadership with a commit, because a former leader does not know what its
@@ -84,8 +84,8 @@ impl Ingest {
         }
     }
 
-    /// Returns how far the sink is behind, or `None` once it has what the backlogs had when
-    /// `targets` was taken.
+    /// Returns how far the sink is behind, or `None` if it has caught up. `targets` is the state of
+    /// the backlogs when the wait began; later messages are not waited for.
     fn lag(&self, shard: &ShardDriver, targets: &[BacklogView]) -> Option<Lag> {
         let mut lag = Lag {
             messages: 0,
@@ -103,7 +103,9 @@ impl Ingest {
                 continue;
             };
             let status = feeder.as_ref().and_then(|feeder| feeder.status(backlog.id));
-            if status != Some(Ok(())) || backlog.head.is_some_and(|head| head <= target.last) {
+            let last_write_succeeded = status == Some(Ok(()));
+            let has_unstored_messages = backlog.head.is_some_and(|head| head <= target.last);
+            if !last_write_succeeded || has_unstored_messages {
                 is_behind = true;
                 lag.messages += backlog.messages;
                 if let Some(Err(error)) = status {

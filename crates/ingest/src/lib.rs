@@ -1,5 +1,10 @@
 //! Moves the messages that match ingest rules from the journal to their collections (ADR 0027).
 //!
+//! A *collection* is a table of documents in the *sink*, the database of a virtual host. Messages
+//! wait as entries in the collection's *backlog*, an internal queue. The *feeder* thread stores
+//! them together with a *cursor*, which identifies the last stored entry. It then *settles* the
+//! entries, which removes them from the backlog.
+//!
 //! ```text
 //! publish → backlog entry, in the publish's record → commit → rows and cursor, in one
 //! transaction of the sink → the entry is settled
@@ -8,12 +13,8 @@
 //! Invariants:
 //! - An entry leaves the backlog only after the sink has durably stored it with its cursor. It is
 //!   never stored if the sink's cursor is past it.
-//! - While series are enabled, retention deletes no document that they have not counted. In a
-//!   cluster, they must have counted it on a majority.
-//!
-//! A backlog is the queue in which a collection's messages wait, and settling an entry removes it.
-//! The sink is the database of a virtual host, and its cursor names the last stored entry. A feeder
-//! is the thread that writes to one sink.
+//! - While time series are enabled, retention deletes a document only after the series include it.
+//!   In a cluster, that must be true on a majority of the nodes.
 
 pub mod backup;
 mod batch;
@@ -158,8 +159,9 @@ impl Ingest {
     /// period of leadership.
     fn start_leader_feeder(self: &Arc<Self>, shard: Arc<ShardDriver>) {
         cluster::approve_voters_if_empty(&self.node, &shard);
-        let is_over = shard.commit_progress.has_ended() || *self.node.stopping.borrow();
-        if !is_over && self.feeder(&shard).is_none() && self.has_collections(&shard) {
+        let has_leadership_ended =
+            shard.commit_progress.has_ended() || *self.node.stopping.borrow();
+        if !has_leadership_ended && self.feeder(&shard).is_none() && self.has_collections(&shard) {
             let vhost = shard.name.clone();
             let leader = Leader::new(self, shard);
             let mut feeders = self.feeders.lock();
@@ -174,8 +176,8 @@ impl Ingest {
             || self.store.has_file(&text_of(shard.name.as_bytes()))
     }
 
-    /// Returns the leader's state, or `None` on a single node and without collections. Fails while
-    /// the sink must not be read.
+    /// Returns the leader's state, or `None` on a single node or if there are no collections. Fails
+    /// while the sink must not be read.
     fn leader(&self, shard: &ShardDriver) -> Result<Option<Arc<Leader>>, Error> {
         match self.feeder(shard).and_then(|feeder| feeder.leader.clone()) {
             Some(leader) => leader.check_prepared().map(|()| Some(leader)),
@@ -303,10 +305,10 @@ impl Ingest {
             .into_iter()
             .find(|backlog| backlog.collection == *name);
         // A backlog has a limit only while a rule names its collection.
-        if backlog
+        let has_rule = backlog
             .as_ref()
-            .is_some_and(|backlog| backlog.messages_max.is_some())
-        {
+            .is_some_and(|backlog| backlog.messages_max.is_some());
+        if has_rule {
             return Err(Error::Invalid(format!(
                 "an ingest rule writes to collection {name}: delete the rule first"
             )));
@@ -316,10 +318,11 @@ impl Ingest {
         // does not know. With SQLite in a cluster the order is reversed, because every new leader
         // deletes the copies that have no backlog.
         let sink = self.sink(shard)?;
-        let leader = self.leader(shard)?.filter(|leader| leader.has_copies());
-        if writers.is_some() && self.is_last_in_file(shard, sink.as_ref(), name) {
+        let sqlite_leader = self.leader(shard)?.filter(|leader| leader.has_copies());
+        let is_feeder_locked_out = writers.is_some();
+        if is_feeder_locked_out && self.can_delete_whole_file(shard, sink.as_ref(), name) {
             self.store.drop_vhost(&text_of(shard.name.as_bytes()))?;
-        } else if leader.is_none() {
+        } else if sqlite_leader.is_none() {
             sink.drop_collection(name)?;
         }
         if let (Some(writers), Some(backlog)) = (&mut writers, backlog) {
@@ -334,7 +337,7 @@ impl Ingest {
             self.node.log.sync_blocking(&shard.commit_progress)
         })?
         .map_err(|error| Error::Unavailable(error.to_string()))?;
-        if let Some(leader) = leader {
+        if let Some(leader) = sqlite_leader {
             leader.notify_deleted(name);
             sink.drop_collection(name)?;
         }
@@ -343,7 +346,12 @@ impl Ingest {
 
     /// Whether a single node can delete a collection by deleting its file, which needs no free
     /// space and works if the file is damaged.
-    fn is_last_in_file(&self, shard: &ShardDriver, sink: &dyn Sink, name: &CollectionName) -> bool {
+    fn can_delete_whole_file(
+        &self,
+        shard: &ShardDriver,
+        sink: &dyn Sink,
+        name: &CollectionName,
+    ) -> bool {
         let Some(file) = self.file(&shard.name) else {
             return false;
         };

@@ -1,5 +1,8 @@
-//! Looks after the SQLite files of a running node: returns unused space, reads them in the
-//! background to find damage, and replaces the damaged files of a member.
+//! Maintains the SQLite files in which a running node stores collections of documents.
+//!
+//! One task reads the files periodically to find damage. Another returns unused space to the file
+//! system, and handles damage: a single node logs it, and a cluster member discards the file and
+//! fetches its documents from other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use crate::{Ingest, files};
 
-const PAUSE: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The pause after a check of all files is this many times as long as the check, within limits.
@@ -29,34 +32,37 @@ struct Monitor {
     reported: BTreeSet<Name>,
 }
 
-/// Shrinks files and handles their damage, until the server stops. The result is always `None`, and
-/// exists only to allow `?`.
-pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
+/// Shrinks files and handles their damage, until the server stops.
+pub(crate) async fn run(ingest: Arc<Ingest>) {
     let node = &ingest.node;
     let mut monitor = Monitor::default();
-    while let Some(_round) = node.wait_for_next_run(PAUSE).await {
+    while let Some(_run_guard) = node.wait_for_next_run(MAINTENANCE_INTERVAL).await {
         let mut has_more = ingest.store.has_listed_files();
         while has_more {
             let ingest = Arc::clone(&ingest);
-            let round = spawn_blocking(move || (monitor.round(&ingest), monitor));
-            (has_more, monitor) = node.until_stopped(round).await?.ok()?;
+            let task = spawn_blocking(move || (monitor.maintain_files(&ingest), monitor));
+            let Some(Ok(result)) = node.until_stopped(task).await else {
+                return;
+            };
+            (has_more, monitor) = result;
         }
     }
-    None
 }
 
-/// Reads all files periodically to find damage. Returns `None` when the server stops.
-pub(crate) async fn run_integrity_checks(ingest: Arc<Ingest>) -> Option<()> {
+/// Reads all files periodically to find damage, until the server stops.
+pub(crate) async fn run_integrity_checks(ingest: Arc<Ingest>) {
     let node = &ingest.node;
     let mut pause = FIRST_CHECK_AFTER;
-    while let Some(_round) = node.wait_for_next_run(pause).await {
+    while let Some(_run_guard) = node.wait_for_next_run(pause).await {
         let began = Instant::now();
         for vhost in node.vhost_names() {
             if let Some(file) = ingest.file(&vhost) {
-                // The result can be ignored: the file records any damage, which `run` then handles.
-                let _ = node
-                    .until_stopped(spawn_blocking(move || file.check_integrity()))
-                    .await?;
+                // A failed check needs no action here: the file records any damage, which `run`
+                // then handles.
+                let check = spawn_blocking(move || file.check_integrity());
+                if node.until_stopped(check).await.is_none() {
+                    return;
+                }
             }
         }
         pause = began
@@ -64,13 +70,12 @@ pub(crate) async fn run_integrity_checks(ingest: Arc<Ingest>) -> Option<()> {
             .saturating_mul(CHECK_PAUSE_FACTOR)
             .clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
     }
-    None
 }
 
 impl Monitor {
     /// Shrinks each file by one step, and handles its damage. Returns whether more can be shrunk at
     /// once.
-    fn round(&mut self, ingest: &Ingest) -> bool {
+    fn maintain_files(&mut self, ingest: &Ingest) -> bool {
         let mut has_more = false;
         let is_disk_low = ingest.node.alarms.has_disk_alarm();
         self.failures
@@ -79,18 +84,18 @@ impl Monitor {
             if self.failures.contains_key(&vhost) {
                 continue;
             }
-            let shrunk = file.shrink(is_disk_low);
+            let shrink_result = file.shrink(is_disk_low);
             let outcome = match file.damage() {
                 Some(damage) if ingest.node.cluster.is_some() => {
                     files::discard_for_refetch(&file, &damage)
                 }
                 Some(damage) => {
-                    self.report(vhost, &damage);
+                    self.log_damage_once(vhost, &damage);
                     continue;
                 }
                 None => {
-                    has_more |= shrunk == Ok(true);
-                    shrunk.map(drop)
+                    has_more |= shrink_result == Ok(true);
+                    shrink_result.map(drop)
                 }
             };
             self.reported.remove(&vhost);
@@ -105,7 +110,7 @@ impl Monitor {
         has_more
     }
 
-    fn report(&mut self, vhost: Name, damage: &str) {
+    fn log_damage_once(&mut self, vhost: Name, damage: &str) {
         if !self.reported.contains(&vhost) {
             log::error(
                 "a file of collections is missing or damaged: run `menzil doctor`",

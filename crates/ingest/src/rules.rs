@@ -1,7 +1,8 @@
 //! Applies the ingest rules of one collection to its documents and series.
 //!
 //! A rule selects messages by MQTT topic filter, or by exchange and binding key. It can also shape
-//! their documents, by naming a time field or topic levels, or by keeping headers.
+//! their documents, by naming a time field or topic levels, or by keeping headers. A series is the
+//! history of one numeric field of the documents of one topic.
 
 use std::borrow::Cow;
 
@@ -24,10 +25,10 @@ pub struct Rules {
 /// An ingest rule, with the parsed form of the settings that shape documents.
 struct Rule {
     config: IngestRule,
-    description: DocumentMapping,
+    mapping: DocumentMapping,
 }
 
-/// An entry of a backlog.
+/// A message that waits to be stored in a collection.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
     /// When the message arrived, and whether a rule matched it by its MQTT topic name.
@@ -39,7 +40,7 @@ pub(crate) struct Entry<'a> {
 
 impl Rule {
     fn new(config: &IngestRule) -> Self {
-        let description = DocumentMapping {
+        let mapping = DocumentMapping {
             time_field: config.time_field.clone(),
             topic_levels: config
                 .topic_levels
@@ -48,7 +49,7 @@ impl Rule {
         };
         Self {
             config: config.clone(),
-            description,
+            mapping,
         }
     }
 
@@ -71,8 +72,8 @@ impl Rule {
         }
     }
 
-    fn levels<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
-        match &self.description.topic_levels {
+    fn extract_levels<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
+        match &self.mapping.topic_levels {
             Some(levels) => levels.extract(topic, separator),
             None => Vec::new(),
         }
@@ -114,7 +115,7 @@ impl Rules {
         let mut names = Vec::new();
         for rule in &self.rules {
             for name in rule
-                .description
+                .mapping
                 .topic_levels
                 .iter()
                 .flat_map(TopicLevels::names)
@@ -131,16 +132,16 @@ impl Rules {
     /// rule matches, the first rule that names levels is used.
     pub fn named_levels<'a>(&'a self, topic: &'a str) -> Vec<(&'a str, &'a str)> {
         if let Some(rule) = self.rule_for_topic(topic.as_bytes()) {
-            return rule.levels(topic, '/');
+            return rule.extract_levels(topic, '/');
         }
         // A series does not record its exchange.
         if let Some(rule) = self.rule_for_key(None, topic.as_bytes()) {
-            return rule.levels(topic, '.');
+            return rule.extract_levels(topic, '.');
         }
         self.rules
             .iter()
-            .find(|rule| rule.description.topic_levels.is_some())
-            .map_or_else(Vec::new, |rule| rule.levels(topic, '/'))
+            .find(|rule| rule.mapping.topic_levels.is_some())
+            .map_or_else(Vec::new, |rule| rule.extract_levels(topic, '/'))
     }
 
     /// Whether an MQTT topic filter selects a series. The dots of a routing key count as slashes.
@@ -151,7 +152,7 @@ impl Rules {
         let has_routing_keys = self.iter().any(|rule| rule.exchange.is_some());
         has_routing_keys
             && matches(
-                as_filter(filter).as_bytes(),
+                binding_key_to_filter(filter).as_bytes(),
                 topic.replace('.', "/").as_bytes(),
             )
     }
@@ -178,7 +179,8 @@ impl Rules {
         let Entry {
             receipt, message, ..
         } = entry;
-        // A message from MQTT keeps its topic name and properties in its notes.
+        // A message from MQTT keeps its topic name and properties in its notes, which are metadata
+        // that the broker stores with it.
         let notes = TopicNotes::read(message.notes());
         let exchange = message.exchange();
         let routing_key = message.routing_key();
@@ -203,12 +205,12 @@ impl Rules {
         let headers = keeps_headers.then(|| match notes {
             // A message that reaches no AMQP queue has only its MQTT properties.
             Some(notes) if exchange.is_empty() && routing_key.is_empty() => {
-                headers(&mqtt_properties_as_amqp(notes.properties))
+                headers_to_json(&mqtt_properties_as_amqp(notes.properties))
             }
-            Some(_) | None => headers(message.properties()),
+            Some(_) | None => headers_to_json(message.properties()),
         });
 
-        let arrival = IncomingMessage {
+        let incoming = IncomingMessage {
             received_at: receipt.received_at,
             source,
             payload: menzil_core::plain_body(message.properties(), &payload),
@@ -216,8 +218,8 @@ impl Rules {
             splits_arrays: entry.splits_arrays,
         };
         match rule {
-            Some(rule) => rule.description.append_rows(id, arrival, rows, flaws),
-            None => DocumentMapping::default().append_rows(id, arrival, rows, flaws),
+            Some(rule) => rule.mapping.append_rows(id, incoming, rows, flaws),
+            None => DocumentMapping::default().append_rows(id, incoming, rows, flaws),
         }
     }
 
@@ -242,7 +244,7 @@ impl Rules {
         }
         let topic = text_of(key).replace('.', "/");
         candidates.min_by_key(|rule| {
-            let filter = as_filter(rule.config.binding_key());
+            let filter = binding_key_to_filter(rule.config.binding_key());
             let exchange_differs = exchange.is_some_and(|name| name != rule.exchange_name());
             let key_differs = !matches(filter.as_bytes(), topic.as_bytes());
             (exchange_differs, key_differs)
@@ -251,12 +253,12 @@ impl Rules {
 }
 
 /// A binding key as an MQTT topic filter.
-fn as_filter(key: &str) -> String {
+fn binding_key_to_filter(key: &str) -> String {
     key.replace('.', "/").replace('*', "+")
 }
 
 /// The fields `_headers` and `_properties` as a JSON object.
-fn headers(stored: &[u8]) -> String {
+fn headers_to_json(stored: &[u8]) -> String {
     let properties = Properties::of_stored(stored);
     let texts = [
         ("content_type", properties.content_type),

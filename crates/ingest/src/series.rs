@@ -1,11 +1,12 @@
-//! Keeps the series of one collection in step with its documents and its rules.
+//! Keeps the time series of one collection consistent with its documents and its ingest rules.
+//!
+//! The series consist of *rollups*, which summarize numeric fields at three *resolutions*: by
+//! quarter hour, hour and day. *Counting* a document adds its numbers to the rollups. A *backfill*
+//! counts the documents that are already stored. A [`Target`] is the collection with its database
+//! and rules.
 //!
 //! Invariant: while series are on, retention deletes no document that they have yet to count. In a
 //! cluster, the series of a majority must have counted it.
-//!
-//! Counting a document adds its readings to the rollups, which summarize each quarter hour, hour
-//! and day. Filling counts the documents that are already stored. After each change, `Target::start_replication`
-//! has the change replicated to the other members of a cluster.
 
 use std::time::{Duration, Instant};
 
@@ -18,9 +19,9 @@ use menzil_node::metadata::ingest_rules::supports_sensor_readings;
 use crate::writer::Target;
 
 /// How long one call counts stored documents, so that other collections are not delayed.
-const FILL_TIME: Duration = Duration::from_millis(500);
+const BACKFILL_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The value of [`SeriesWriter::starts`] while no rollup expires.
+/// The value of [`SeriesWriter::cutoffs`] while no rollup expires.
 const KEEP_ALL: [i64; 3] = [0; 3];
 
 #[derive(Default)]
@@ -30,7 +31,7 @@ pub(crate) struct SeriesWriter {
     /// The settings in effect, or `None` while series are off.
     settings: Option<Settings>,
     /// For each resolution, the start of the earliest period that the last trim kept.
-    starts: [i64; 3],
+    cutoffs: [i64; 3],
 }
 
 impl SeriesWriter {
@@ -42,7 +43,7 @@ impl SeriesWriter {
             );
         }
         Ok(Self {
-            starts: state.as_ref().map_or(KEEP_ALL, State::retention_cutoffs),
+            cutoffs: state.as_ref().map_or(KEEP_ALL, State::retention_cutoffs),
             state,
             settings: None,
         })
@@ -75,10 +76,10 @@ impl SeriesWriter {
         self.settings.is_some() && self.counted_id() < cursor.last_id
     }
 
-    /// Counts stored documents for a while.
+    /// Counts stored documents for about [`BACKFILL_TIME_MAX`] at most.
     pub(crate) fn backfill(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<(), Error> {
         let began = Instant::now();
-        while self.is_backfilling(cursor) && began.elapsed() < FILL_TIME {
+        while self.is_backfilling(cursor) && began.elapsed() < BACKFILL_TIME_MAX {
             let (state, skipped) = target.series()?.backfill(cursor.last_id)?;
             self.record_progress(target, state, &skipped);
             target.start_replication();
@@ -86,7 +87,7 @@ impl SeriesWriter {
         Ok(())
     }
 
-    /// Stores rows and moves the sink's cursor. If series are on, the rows are also counted.
+    /// Stores rows and moves the collection's cursor. If series are on, the rows are also counted.
     pub(crate) fn append(
         &mut self,
         target: &Target<'_>,
@@ -112,26 +113,26 @@ impl SeriesWriter {
     ) -> Result<bool, Error> {
         let series = target.series()?;
         let mut deleted = 0;
-        let id_max = self.deletable_id(target);
+        let id_max = self.deletable_id_max(target);
         if retention != Retention::default() {
             deleted += series.trim_documents(retention, id_max)?;
         }
 
-        let starts = Self::starts(target);
-        let is_change = self.state.is_some() && starts != self.starts;
-        let can_expire = self.state.is_some() && starts != KEEP_ALL;
-        if is_change || can_expire {
-            deleted += series.trim_rollups(starts)?;
-            self.starts = starts;
+        let cutoffs = Self::current_cutoffs(target);
+        let have_cutoffs_changed = self.state.is_some() && cutoffs != self.cutoffs;
+        let can_expire = self.state.is_some() && cutoffs != KEEP_ALL;
+        if have_cutoffs_changed || can_expire {
+            deleted += series.trim_rollups(cutoffs)?;
+            self.cutoffs = cutoffs;
         }
-        if deleted > 0 || is_change {
+        if deleted > 0 || have_cutoffs_changed {
             target.start_replication();
         }
         Ok(deleted > 0)
     }
 
     /// The highest id that retention may delete.
-    fn deletable_id(&self, target: &Target<'_>) -> u64 {
+    fn deletable_id_max(&self, target: &Target<'_>) -> u64 {
         let local_id = self.counted_id();
         let majority_id = match target.leader {
             Some(leader) => leader.majority_counted_id(target.backlog, local_id),
@@ -149,7 +150,7 @@ impl SeriesWriter {
     }
 
     /// For each resolution, the start of the earliest period that is kept.
-    fn starts(target: &Target<'_>) -> [i64; 3] {
+    fn current_cutoffs(target: &Target<'_>) -> [i64; 3] {
         Resolution::ALL.map(|resolution| {
             let max_age = target.rules.iter().find_map(|rule| match resolution {
                 Resolution::QuarterHour => rule.quarter_hour_max_age_seconds,

@@ -4,6 +4,9 @@
 //! them in a collection. A snapshot is the backup's copy of a collection's rows. The restored
 //! journal ends at the restore point, but the backup's journal and the snapshot can go further. The
 //! restore uses the counts from this module to leave out those later rows.
+//!
+//! A shard is the state of one virtual host, and a fact is the content of a journal record. An
+//! entry is one message in a backlog, and its sequence is its number there.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +44,7 @@ pub(super) struct Backlogs {
 pub(super) struct Backlog {
     pub(super) key: Key,
     /// The index of the record that declares the backlog, or of the checkpoint that contains it.
-    since_index: u64,
+    first_index: u64,
     /// The sequences of the entries that the backlog held at that checkpoint, if there were any.
     checkpoint_sequences: Option<RangeInclusive<u64>>,
     /// Whether the backlog had entries before that checkpoint. The journal may no longer have their
@@ -62,7 +65,7 @@ pub(super) struct LaterRecords {
     pub(super) in_snapshot: u64,
     /// The number of entries that the sink had not stored by then.
     pub(super) not_in_snapshot: u64,
-    /// The last id that the later entries get in an empty collection.
+    /// The last document id that the later entries would get in an empty collection.
     pub(super) last_id: u64,
     /// Whether a later entry arrived before the snapshot ended.
     pub(super) overlaps_snapshot: bool,
@@ -91,17 +94,22 @@ impl Backlog {
     /// Whether an entry of the record at `index` belongs to this backlog. Obsolete records that are
     /// still on disk can name an earlier backlog with the same id.
     pub(super) fn owns(&self, index: u64, entry: &Entry) -> bool {
-        let was_held = |checkpoint_sequences: &RangeInclusive<u64>| {
+        let contains_entry = |checkpoint_sequences: &RangeInclusive<u64>| {
             checkpoint_sequences.contains(&entry.sequence.0)
         };
-        index > self.since_index || self.checkpoint_sequences.as_ref().is_some_and(was_held)
+        index > self.first_index
+            || self
+                .checkpoint_sequences
+                .as_ref()
+                .is_some_and(contains_entry)
     }
 
-    /// Returns the collection's snapshot, if this backlog existed from its start to its end.
+    /// Returns the collection's snapshot, if this backlog existed for the whole time that the
+    /// snapshot took.
     pub(super) fn snapshot<'a>(&self, saved: &'a Saved) -> Option<&'a Snapshot> {
-        let deleted = self.after_restore_point.deletion_index.unwrap_or(u64::MAX);
+        let deletion_index = self.after_restore_point.deletion_index.unwrap_or(u64::MAX);
         let snapshot = saved.snapshot(&self.key)?;
-        (self.since_index <= snapshot.began && snapshot.ended < deleted).then_some(snapshot)
+        (self.first_index <= snapshot.began && snapshot.ended < deletion_index).then_some(snapshot)
     }
 }
 
@@ -141,7 +149,7 @@ impl Backlogs {
             is_damaged |= matches!(dumped, Dumped::Damaged { .. });
             if let Some((position, fact)) = self.next_fact(dumped, &logs) {
                 for part in fact.parts() {
-                    self.note_later(position, part, saved);
+                    self.apply_after_restore_point(position, part, saved);
                 }
             }
         });
@@ -162,17 +170,19 @@ impl Backlogs {
             class,
             payload,
         } = intact_record(dumped)?;
-        // Skip the records of entries that are incomplete or were superseded.
+        // Skip the records of Raft entries that are incomplete or were superseded.
         logs.fact_index(position)?;
-        let end = self.last_indexes.entry(position.shard).or_default();
-        if position.index <= *end {
+        let last_index = self.last_indexes.entry(position.shard).or_default();
+        if position.index <= *last_index {
             return None;
         }
-        *end = position.index;
+        *last_index = position.index;
 
-        // Until a backlog exists, only topology matters. A cluster member stores every fact as a
-        // message, so its records cannot be skipped by class.
-        if self.by_id.is_empty() && class != Class::Topology && !logs.is_replicated() {
+        // Until a backlog exists, only topology matters. A cluster member gives every record the
+        // class of a message, so its records cannot be skipped by class.
+        let is_irrelevant =
+            self.by_id.is_empty() && class != Class::Topology && !logs.is_replicated();
+        if is_irrelevant {
             return None;
         }
         Some((position, Fact::decode(payload, Content::Skip).ok()?))
@@ -191,7 +201,7 @@ impl Backlogs {
         for view in state.backlogs() {
             let backlog = Backlog {
                 key: Key::new(shard, state.name(), &view.collection),
-                since_index: index,
+                first_index: index,
                 checkpoint_sequences: view.head.map(|head| head.0..=view.last.0),
                 predates_journal: view.last.0 > 0,
                 last_sequence: view.last.0,
@@ -216,7 +226,7 @@ impl Backlogs {
                 .entry(BacklogId::new(shard, queue.id))
                 .or_insert_with(|| Backlog {
                     key: Key::new(shard, vhost, &collection),
-                    since_index: index,
+                    first_index: index,
                     checkpoint_sequences: None,
                     predates_journal: false,
                     last_sequence: 0,
@@ -234,7 +244,12 @@ impl Backlogs {
     }
 
     /// Records a fact from after the restore point in [`Backlog::after_restore_point`].
-    fn note_later(&mut self, Position { shard, index }: Position, fact: &Fact, saved: &Saved) {
+    fn apply_after_restore_point(
+        &mut self,
+        Position { shard, index }: Position,
+        fact: &Fact,
+        saved: &Saved,
+    ) {
         if let Fact::Published(published) = fact {
             for entry in &published.entries {
                 if let Some(backlog) = self.by_id.get_mut(&BacklogId::new(shard, entry.queue))
@@ -272,7 +287,7 @@ impl LaterRecords {
     }
 }
 
-/// Returns `dumped` as a record, unless it is damaged or something else.
+/// Returns `dumped` as a record, or `None` if it is damaged or is not a record.
 pub(super) fn intact_record<'a>(dumped: &Dumped<'a>) -> Option<Record<'a>> {
     if let Dumped::Record {
         position,

@@ -1,5 +1,8 @@
-//! Waits for a cluster member's copies of the collections. An entry is settled once a majority has
-//! its row, so this node can have dropped an entry whose row it has yet to receive.
+//! Makes a backup wait until this cluster member's copies of the collections are current.
+//!
+//! Each message waits as an entry in its collection's *backlog*, an internal queue. The entry is
+//! *settled*, or removed, once a majority of the nodes has stored it as a row. A node outside that
+//! majority can briefly have neither the entry nor the row, so its backup could miss the message.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,12 +30,14 @@ pub(super) fn wait_until_caught_up(
     // new messages do not prolong the wait.
     let mut targets = BTreeMap::<QueueId, u64>::new();
     loop {
-        if let Some(mut backlogs) = backlogs(ingest, cluster, vhost) {
+        if let Some(mut backlogs) = local_backlogs(ingest, cluster, vhost) {
             backlogs.retain(|backlog| backlog.last.0 > 0);
             let mut is_complete = true;
             for backlog in &backlogs {
-                let next = backlog.head.unwrap_or(backlog.last);
-                let target = *targets.entry(backlog.id).or_insert(next.0);
+                let first_unsettled_or_last = backlog.head.unwrap_or(backlog.last);
+                let target = *targets
+                    .entry(backlog.id)
+                    .or_insert(first_unsettled_or_last.0);
                 is_complete &= stored_sequence(ingest, vhost, &backlog.collection)? >= target;
             }
             if is_complete {
@@ -54,14 +59,14 @@ pub(super) fn wait_until_caught_up(
 
 /// Returns the backlogs of a virtual host, or `None` while this node changes between leader and
 /// follower.
-fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<BacklogView>> {
+fn local_backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<BacklogView>> {
     if let Some(shard) = ingest.node.shards.get(vhost.as_bytes()) {
         let backlogs = shard.inspect(Shard::backlogs);
         return (!shard.commit_progress.has_ended()).then_some(backlogs);
     }
     let group = cluster.group_of(vhost.as_bytes());
     let engine = cluster.engine();
-    // `locate` serves only to test whether this node has a replica of the group.
+    // Fact 0 always counts as applied, so it is found exactly if this node has a replica.
     match group.filter(|group| engine.locate_fact(*group, 0).is_some()) {
         Some(group) => {
             let (shard, ..) = engine.follower_shard(group)?;
@@ -71,7 +76,7 @@ fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<Back
     }
 }
 
-/// The last sequence that this node's copy has.
+/// The sequence number of the last backlog entry that this node's copy has stored.
 fn stored_sequence(ingest: &Ingest, vhost: &Name, name: &CollectionName) -> io::Result<u64> {
     let vhost = text_of(vhost.as_bytes());
     // No row follows this id, so the export returns only the cursor.

@@ -1,5 +1,9 @@
 //! The format of collections in a backup, both in the stream and on disk.
 //!
+//! A *snapshot* is the backup's copy of one collection. It is written as frames of rows, then
+//! frames of the collection's time series, and finally a frame that describes it. In the layout of
+//! a frame, the numbers after names are sizes in bytes.
+//!
 //! ```text
 //! "mDc1" │ body bytes 4 │ CRC-32C of the body 4 │ body
 //! body:  0 │ (id 8 │ received_at 8 │ topic │ doc)*     or JSON for all other frames
@@ -20,7 +24,7 @@ pub(super) const HEADER_BYTES: usize = 12;
 /// The first byte of the body of [`Frame::Rows`].
 pub(super) const ROWS_TAG: u8 = 0;
 
-/// The limit on a body. It exceeds a page that ends with the largest row that SQLite can store.
+/// The limit on a body. It leaves room for the largest row that SQLite can store.
 const BODY_BYTES_MAX: u32 = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
@@ -42,12 +46,13 @@ pub(super) enum Frame {
     },
     /// All changes of indexes since the backup began, oldest first.
     Indexes(Vec<Indexes>),
-    /// All changes of the rules that shape documents, oldest first.
+    /// All changes of the ingest rules, which determine how messages become documents, oldest
+    /// first.
     Rules(Vec<RuleChange>),
 }
 
 /// Identifies a collection. A collection that is deleted and created again keeps its key, so the
-/// two are told apart by the indexes of their shard's journal records.
+/// old and the new collection are told apart by journal indexes, such as [`Snapshot::began`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Key {
     pub(super) shard: u32,
@@ -64,7 +69,7 @@ pub(super) struct Snapshot {
     /// The index of the shard's last journal record after the last row was read, or `u64::MAX` if
     /// the table was deleted meanwhile.
     pub(super) ended: u64,
-    /// The sequence of the last backlog entry that was stored when the first row was read.
+    /// The sequence of the last message that was stored when the first row was read.
     pub(super) sequence: u64,
     /// The last document id that was assigned at that time.
     pub(super) last_id: u64,
@@ -72,7 +77,8 @@ pub(super) struct Snapshot {
     /// The number of rows that come from the same message as the preceding row.
     #[serde(default)]
     pub(super) continuations: u64,
-    /// Whether new documents make retention delete old ones.
+    /// Whether the collection has a limit on its count or size, so that new documents displace old
+    /// ones.
     pub(super) is_capped: bool,
 }
 
@@ -85,7 +91,7 @@ pub(super) struct Indexes {
     pub(super) paths: Vec<String>,
 }
 
-/// The rules of a collection, for the messages that arrive from a time on.
+/// The ingest rules of a collection, for the messages that arrive at or after `since_ms`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RuleChange {
     pub(super) key: Key,

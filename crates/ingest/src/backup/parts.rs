@@ -1,5 +1,8 @@
-//! Classifies the collections' frames for a backup in an object store. Documents are stored in a
-//! base backup. Changes of indexes and rules are also stored in the log, and a restore merges them.
+//! Classifies the collections' frames for a backup in an object store.
+//!
+//! Such a backup consists of a full copy, called the base backup, and a log of later changes.
+//! Documents are stored in the base backup. Changes of indexes and ingest rules are also stored in
+//! the log, and a restore merges the changes from both places.
 
 use std::fs;
 use std::io::{self, Read};
@@ -16,7 +19,7 @@ pub const DOCUMENTS_PATH: &str = "collections/documents";
 pub enum FrameKind {
     /// A frame of rows in [`DOCUMENTS_PATH`]. Its bytes change only if the documents do.
     Rows,
-    /// A frame in [`DOCUMENTS_PATH`] that has series or describes a snapshot.
+    /// A frame in [`DOCUMENTS_PATH`] that has time series or ends the copy of one collection.
     Other,
     /// The last frame of [`DOCUMENTS_PATH`], with the server's files that are missing or damaged.
     End(Vec<String>),

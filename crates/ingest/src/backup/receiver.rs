@@ -1,4 +1,5 @@
-//! Writes the collections' frames of a backup stream. No file name comes from the stream.
+//! Writes the collections of documents in a backup stream to the backup directory. The file names
+//! are fixed, so a server cannot choose where the client writes.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
@@ -48,7 +49,7 @@ impl Receiver {
         self.is_postgres
     }
 
-    /// See [`super::Saved::damage`].
+    /// Describes the server's files that were missing or damaged.
     #[doc(hidden)]
     pub fn damage(&self) -> &[String] {
         &self.damage

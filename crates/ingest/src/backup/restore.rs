@@ -27,9 +27,9 @@ use crate::rules::{Entry, Rules};
 use crate::{identity, sqlite_directory};
 
 /// The marker file that exists from a restore until the first start.
-const RESTORED: &str = "restored";
+const RESTORED_MARKER_FILE: &str = "restored";
 /// The temporary database in which the journal's messages are sorted.
-const STAGING: &str = "staging.tmp";
+const STAGING_FILE: &str = "staging.tmp";
 
 /// A transaction ends with the row that reaches this size.
 const BATCH_BYTES: usize = 8 << 20;
@@ -39,9 +39,9 @@ const BATCH_BYTES: usize = 8 << 20;
 pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::Result<Vec<String>> {
     let mut backlogs = Backlogs::read(target)?;
     if saved.is_some_and(|saved| !saved.is_sqlite) {
-        // The collections are in PostgreSQL. Give the directory an owner ID that is marked as
-        // restored.
-        identity::create(target.path(), true)?;
+        // The collections are in PostgreSQL. Mark the directory as restored, so that it cannot use
+        // the original broker's schemas until an operator allows that.
+        identity::create(target.path(), identity::Origin::Restored)?;
     }
     if backlogs.by_id.is_empty() {
         return Ok(Vec::new());
@@ -51,15 +51,7 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
     let store = Store::sqlite_with_inventory(&directory).map_err(io::Error::other)?;
     store.store_inventory().map_err(io::Error::other)?;
     let Some(saved) = saved.filter(|saved| saved.is_sqlite) else {
-        let warning = if saved.is_some() {
-            "the collections are in PostgreSQL and are not part of this backup; restore the \
-             database, if necessary, before you start the server. Once it replaces the original \
-             one, run `menzil documents take-over` for each virtual host"
-        } else {
-            "the documents of collections are not restored: the backup has no directory \
-             collections, because it was taken with release 0.1.0 or copied incompletely"
-        };
-        return Ok(vec![warning.to_owned()]);
+        return Ok(vec![no_documents_warning(saved).to_owned()]);
     };
 
     backlogs.read_after_restore_point(backup, saved)?;
@@ -74,10 +66,22 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
         ));
     }
 
-    fs::remove_file(directory.join(STAGING))?;
-    create(&directory.join(RESTORED))?;
+    fs::remove_file(directory.join(STAGING_FILE))?;
+    create(&directory.join(RESTORED_MARKER_FILE))?;
     sync_directory(&directory)?;
     Ok(warnings)
+}
+
+/// Explains why a backup has no documents to restore.
+fn no_documents_warning(saved: Option<&Saved>) -> &'static str {
+    if saved.is_some() {
+        "the collections are in PostgreSQL and are not part of this backup; restore the \
+         database, if necessary, before you start the server. Once it replaces the original \
+         one, run `menzil documents take-over` for each virtual host"
+    } else {
+        "the documents of collections are not restored: the backup has no directory \
+         collections, because it was taken with release 0.1.0 or copied incompletely"
+    }
 }
 
 /// Replaces the collections of a virtual host in the restored directory `to` by those in `from`.
@@ -123,14 +127,14 @@ fn add_to_inventory(store: &Store, file_name: &str) -> io::Result<()> {
 /// steps would otherwise lose its collections. Restored files hold only collections that must stay.
 pub fn finish_restore(node: &Node) -> Result<(), String> {
     let directory = sqlite_directory(&node.settings.data_dir);
-    let marker = directory.join(RESTORED);
+    let marker = directory.join(RESTORED_MARKER_FILE);
     if !marker.exists() {
         return Ok(());
     }
-    let unmarked = changes::change_catalog(node, &Name::from("menzil"), |draft| {
+    let result = changes::change_catalog(node, &Name::from("menzil"), |draft| {
         Ok(draft.catalog.deleted_collections.remove_where(|_| true))
     });
-    unmarked.map_err(|error| format!("cannot finish the restore of collections: {error}"))?;
+    result.map_err(|error| format!("cannot finish the restore of collections: {error}"))?;
     fs::remove_file(&marker)
         .and_then(|()| sync_directory(&directory))
         .map_err(|error| format!("cannot delete {}: {error}", marker.display()))
@@ -143,7 +147,7 @@ fn restore_collections(
     backlogs: &Backlogs,
     saved: &Saved,
 ) -> io::Result<Vec<String>> {
-    let path = directory.join(STAGING);
+    let path = directory.join(STAGING_FILE);
     create(&path)?;
     let staging =
         StagingDatabase::load_from_journal(&path, journal, backlogs).map_err(io::Error::other)?;
@@ -174,11 +178,11 @@ fn restore_collection(
     staging: &StagingDatabase,
 ) -> Result<Option<&'static str>, Error> {
     let name = backlog.key.collection.parse().map_err(Error::Invalid)?;
-    let mut table = Table::open(sink, name)?;
+    let mut writer = CollectionWriter::open(sink, name)?;
     let snapshot = backlog.snapshot(saved);
     let later = &backlog.after_restore_point;
     if let Some(snapshot) = snapshot {
-        table
+        writer
             .copy_rows(saved, snapshot, backlog)
             .map_err(|error| Error::Unavailable(error.to_string()))?;
     }
@@ -186,27 +190,30 @@ fn restore_collection(
     let Replayed {
         last_id,
         is_damaged,
-    } = table.replay(staging, id, snapshot, &saved.rules(&backlog.key))?;
-    table.commit(Cursor {
+    } = writer.replay(staging, id, snapshot, &saved.rules(&backlog.key))?;
+    writer.commit(Cursor {
         sequence: backlog.last_sequence,
         // The ids of the documents after the restore point stay used.
         last_id: later.last_id.max(last_id + later.not_in_snapshot),
     })?;
 
     let has_later_readings = snapshot.is_some()
-        && table
+        && writer
             .copy_series(saved, backlog, last_id)
             .map_err(|error| Error::Unavailable(error.to_string()))?;
     for path in saved.indexed_paths(&backlog.key, later.deletion_index.unwrap_or(u64::MAX)) {
-        query::create_index(sink, &table.name, path)?;
+        query::create_index(sink, &writer.name, path)?;
     }
 
-    Ok(if snapshot.is_none() && backlog.predates_journal {
+    let lacks_older_documents = snapshot.is_none() && backlog.predates_journal;
+    let may_lack_trimmed_documents =
+        snapshot.is_some_and(|snapshot| snapshot.is_capped) && later.overlaps_snapshot;
+    Ok(if lacks_older_documents {
         Some(
             "older documents are not restored, because it was deleted before the backup had \
              copied it; use an earlier backup",
         )
-    } else if snapshot.is_some_and(|snapshot| snapshot.is_capped) && later.overlaps_snapshot {
+    } else if may_lack_trimmed_documents {
         Some(
             "documents that retention deleted before the backup had copied it are not restored; \
              use an earlier backup or a later restore point",
@@ -230,7 +237,7 @@ struct Replayed {
 }
 
 /// A collection that is being filled.
-struct Table<'a> {
+struct CollectionWriter<'a> {
     sink: &'a dyn Sink,
     name: CollectionName,
     cursor: Cursor,
@@ -242,7 +249,7 @@ struct Table<'a> {
     ids: Option<(u64, u64)>,
 }
 
-impl<'a> Table<'a> {
+impl<'a> CollectionWriter<'a> {
     fn open(sink: &'a dyn Sink, name: CollectionName) -> Result<Self, Error> {
         Ok(Self {
             cursor: sink.open_collection(&name)?,
@@ -267,6 +274,7 @@ impl<'a> Table<'a> {
     ) -> io::Result<()> {
         let messages = snapshot.rows.saturating_sub(snapshot.continuations);
         let mut earlier_messages = messages.saturating_sub(backlog.after_restore_point.in_snapshot);
+        // Whether the current message is kept, or `None` before the first row.
         let mut is_kept = None;
         saved.read_pages(&backlog.key, &mut |frame| {
             let Frame::Rows(rows) = frame else {
@@ -274,7 +282,7 @@ impl<'a> Table<'a> {
             };
             for row in rows {
                 // All rows of one message are kept or dropped together. If the message was a split
-                // array, `element` returns the row's position in that array.
+                // array, `element_index` returns the row's position in that array.
                 let starts_message = snapshot.continuations == 0
                     || element_index(&row).is_none_or(|number| number == 0);
                 if is_kept.is_none() || starts_message {
@@ -319,9 +327,8 @@ impl<'a> Table<'a> {
 
             let first_id = staged.sequence.max(last_id + 1);
             let mut rows = Vec::new();
-            // The last argument collects problems with the payload, which a restore does not
-            // report.
-            rules.append_rows(first_id, entry, &mut rows, &mut Vec::new());
+            let mut ignored_warnings = Vec::new();
+            rules.append_rows(first_id, entry, &mut rows, &mut ignored_warnings);
             last_id = rows.last().map_or(first_id, |row| row.id);
             rows.into_iter().try_for_each(|row| self.push(row))
         })?;
@@ -331,14 +338,19 @@ impl<'a> Table<'a> {
         })
     }
 
-    /// Adds the series of a snapshot as they were at the restore point. The server counts the later
-    /// documents when it starts. Returns whether some rollups keep readings from after that point.
+    /// Adds the time series of a snapshot as they were at the restore point. The server adds the
+    /// replayed documents to them when it starts. Returns whether some rollups (summaries of a
+    /// period) still include values from after the restore point.
     fn copy_series(&self, saved: &Saved, backlog: &Backlog, last_id: u64) -> io::Result<bool> {
         let series = Series::new(self.sink.database().map_err(io::Error::other)?, &self.name);
         // Without rows, use an empty range of ids.
-        let (first_id, kept_id) = self.ids.unwrap_or((i64::MAX.cast_unsigned(), 0));
+        let (first_id, last_row_id) = self.ids.unwrap_or((i64::MAX.cast_unsigned(), 0));
         let precedes_snapshot = backlog.after_restore_point.in_snapshot > 0;
-        let last_id = if precedes_snapshot { kept_id } else { last_id };
+        let last_id = if precedes_snapshot {
+            last_row_id
+        } else {
+            last_id
+        };
         let mut rewind = Rewind::new(first_id, last_id.max(backlog.last_sequence));
         saved.read_pages(&backlog.key, &mut |frame| {
             if let Frame::Series(mut page) = frame {

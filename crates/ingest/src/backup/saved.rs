@@ -65,7 +65,7 @@ impl Saved {
     /// result are left empty.
     fn scan(directory: &Path) -> io::Result<Self> {
         let mut documents = File::open(directory.join(DOCUMENTS))?;
-        let mut found = BTreeMap::new();
+        let mut snapshots_by_key = BTreeMap::new();
         let mut rows_offset = 0;
         let mut row_count = 0;
         loop {
@@ -73,7 +73,7 @@ impl Saved {
                 Frame::Rows(rows) => row_count += rows.len() as u64,
                 Frame::Series(_) => {}
                 Frame::Snapshot(snapshot) if snapshot.rows == row_count => {
-                    found.insert(snapshot.key.clone(), (snapshot, rows_offset));
+                    snapshots_by_key.insert(snapshot.key.clone(), (snapshot, rows_offset));
                     rows_offset = documents.stream_position()?;
                     row_count = 0;
                 }
@@ -81,12 +81,12 @@ impl Saved {
                     is_sqlite,
                     snapshots,
                     damage,
-                } if snapshots == found.len() && row_count == 0 => {
+                } if snapshots == snapshots_by_key.len() && row_count == 0 => {
                     return Ok(Self {
                         is_sqlite,
                         damage,
                         documents,
-                        snapshots: found,
+                        snapshots: snapshots_by_key,
                         indexes: Vec::new(),
                         rules: Vec::new(),
                     });
@@ -102,7 +102,7 @@ impl Saved {
         self.snapshots.get(key).map(|(snapshot, _)| snapshot)
     }
 
-    /// Reads the rows and the series of a snapshot, page by page.
+    /// Reads the rows and the time series of a snapshot, frame by frame.
     pub(super) fn read_pages(
         &self,
         key: &Key,
@@ -118,7 +118,7 @@ impl Saved {
         Ok(())
     }
 
-    /// The rules that a collection has had, each with the time from which they apply.
+    /// The ingest rules that a collection has had, each with the time from which they apply.
     pub(super) fn rules(&self, key: &Key) -> Vec<(u64, Rules)> {
         self.rules
             .iter()
@@ -127,13 +127,13 @@ impl Saved {
             .collect()
     }
 
-    /// Returns the paths that were last indexed in a collection. `deleted` is the index of the
-    /// journal record that deletes the collection; later changes belong to a successor of the same
-    /// name.
-    pub(super) fn indexed_paths(&self, key: &Key, deleted: u64) -> &[String] {
+    /// Returns the paths that were last indexed in a collection. `deletion_index` is the index of
+    /// the journal record that deletes the collection; later changes belong to a successor of the
+    /// same name.
+    pub(super) fn indexed_paths(&self, key: &Key, deletion_index: u64) -> &[String] {
         self.indexes
             .iter()
-            .rfind(|change| change.key == *key && change.seen < deleted)
+            .rfind(|change| change.key == *key && change.seen < deletion_index)
             .map_or(&[], |change| &change.paths)
     }
 }

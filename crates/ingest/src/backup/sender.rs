@@ -1,8 +1,8 @@
 //! Reads the collections of a running server for a backup. It takes no lock that ingestion needs.
 //!
-//! A backup first gets a snapshot of each collection, which consists of its rows and series. The
-//! journal then follows in increments, called rounds. Changes of indexes and ingest rules are sent
-//! before each round.
+//! A backup first gets a snapshot of each collection, which consists of its rows and its time
+//! series. The journal then follows in increments, called rounds. Changes of indexes and ingest
+//! rules are sent before each round.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,6 +12,7 @@ use menzil_base::config::IngestRule;
 use menzil_cluster::GroupId;
 use menzil_core::Shard;
 use menzil_documents::Error;
+use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
 use menzil_documents::series::{Position, Series};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
@@ -26,6 +27,9 @@ use crate::rules::Rules;
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long later listings wait. They delay a round of the journal.
 const LIST_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The value of [`Snapshot::ended`] if the table became unreadable before it was copied completely.
+const NEVER_ENDED: u64 = u64::MAX;
 
 /// Sends one frame to the client.
 type SendFrame<'a> = dyn Fn(Vec<u8>) -> io::Result<()> + 'a;
@@ -48,6 +52,26 @@ pub struct Sender<'a> {
 struct Vhost {
     id: ShardId,
     name: Name,
+}
+
+/// The rows of one snapshot that have been sent.
+#[derive(Default)]
+struct RowCounts {
+    rows: u64,
+    /// The rows that come from the same message as the preceding row. An ingest rule can split an
+    /// array into one row for each element.
+    continuations: u64,
+}
+
+impl RowCounts {
+    fn add(&mut self, rows: &[Row]) {
+        for row in rows {
+            if self.rows > 0 && element_index(row).is_some_and(|index| index > 0) {
+                self.continuations += 1;
+            }
+            self.rows += 1;
+        }
+    }
 }
 
 impl<'a> Sender<'a> {
@@ -116,12 +140,13 @@ impl<'a> Sender<'a> {
     /// Sends the indexes and rules if they have changed. Call it before each round.
     pub fn round(&mut self, send: &SendFrame<'_>) -> io::Result<()> {
         self.send_rules(send)?;
-        let before = self.index_changes.len();
+        let previous_count = self.index_changes.len();
         for vhost in self.vhosts() {
-            // A failing sink must not end the backup of the journal. The next round tries again.
+            // A failing database must not end the backup of the journal. The next round tries
+            // again.
             let _ = self.record_index_changes(&vhost, LIST_TIMEOUT);
         }
-        if self.index_changes.len() == before {
+        if self.index_changes.len() == previous_count {
             return Ok(());
         }
         send(Frame::Indexes(self.index_changes.clone()).encode()?)?;
@@ -137,7 +162,7 @@ impl<'a> Sender<'a> {
     /// journal's messages. The time of a change is known only to within one round.
     fn send_rules(&mut self, send: &SendFrame<'_>) -> io::Result<()> {
         let node = &self.ingest.node;
-        let before = self.rules.len();
+        let previous_count = self.rules.len();
         let now = node.clock.to_calendar_ms(node.clock.now_ms());
         for vhost in self.vhosts() {
             let mut by_collection = BTreeMap::<_, Vec<_>>::new();
@@ -168,7 +193,7 @@ impl<'a> Sender<'a> {
         }
 
         self.rules_read_ms = now;
-        if self.rules.len() == before {
+        if self.rules.len() == previous_count {
             return Ok(());
         }
         send(Frame::Rules(self.rules.clone()).encode()?)
@@ -189,12 +214,13 @@ impl<'a> Sender<'a> {
             rules.has_series() && ingest_rules::supports_sensor_readings(&node.catalog.read());
 
         // A cluster member may not have received the series yet, or they may have a gap (documents
-        // that were deleted before they were counted). Wait for the leader to send them.
+        // that were deleted before the series included them). Wait for the leader to send them.
         let deadline = Instant::now() + TIMEOUT;
+        let is_single_node = node.cluster.is_none();
         loop {
             match self.default_if_damaged(vhost, series.state())? {
-                Some(state) if !state.has_gap || node.cluster.is_none() => break,
-                None if !is_expected || node.cluster.is_none() => return Ok(true),
+                Some(state) if !state.has_gap || is_single_node => break,
+                None if !is_expected || is_single_node => return Ok(true),
                 Some(_) | None if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
                 Some(_) | None => {
                     return Err(io::Error::other(format!(
@@ -222,7 +248,7 @@ impl<'a> Sender<'a> {
         }
         let node = &self.ingest.node;
         let Some(cluster) = &node.cluster else {
-            let sources = node
+            let vhosts = node
                 .shards
                 .all()
                 .filter(|shard| !shard.inspect(Shard::backlogs).is_empty())
@@ -230,7 +256,7 @@ impl<'a> Sender<'a> {
                     id: shard.id,
                     name: shard.name.clone(),
                 });
-            return sources.collect();
+            return vhosts.collect();
         };
         let catalog = node.catalog.read();
         let replicas = catalog.groups.iter().filter_map(|([name], group)| {
@@ -323,36 +349,24 @@ impl<'a> Sender<'a> {
 
         let vhost_rules = ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name);
         let rules = Rules::new(&vhost_rules, name.as_str());
-        let mut count = 0;
-        let mut continuations = 0;
-        // The loop yields the journal index at which the copy ended, or `u64::MAX` if the table
-        // became unreadable before the copy was complete.
-        let ended = loop {
-            let Some((_, mut rows)) = next else {
-                break u64::MAX;
-            };
+        let mut counts = RowCounts::default();
+        let mut ended = NEVER_ENDED;
+        while let Some((_, mut rows)) = next {
             // Rows that were stored after the snapshot began are restored from the journal.
             rows.retain(|row| row.id <= cursor.last_id);
             let Some(last_id) = rows.last().map(|row| row.id) else {
                 // The series are read last, so that they cover every row that retention has
                 // deleted.
                 let is_complete = self.send_series(vhost, name, &rules, send)?;
-                break if is_complete {
-                    node.journal.appended(vhost.id)
-                } else {
-                    u64::MAX
-                };
-            };
-            for row in &rows {
-                // Later elements of a split array come from the same message as the preceding row.
-                if count > 0 && element_index(row).is_some_and(|number| number > 0) {
-                    continuations += 1;
+                if is_complete {
+                    ended = node.journal.appended(vhost.id);
                 }
-                count += 1;
-            }
+                break;
+            };
+            counts.add(&rows);
             send(Frame::Rows(rows).encode()?)?;
             next = read_page(last_id)?;
-        };
+        }
 
         let snapshot = Snapshot {
             is_capped: rules
@@ -363,8 +377,8 @@ impl<'a> Sender<'a> {
             ended,
             sequence: cursor.sequence,
             last_id: cursor.last_id,
-            rows: count,
-            continuations,
+            rows: counts.rows,
+            continuations: counts.continuations,
         };
         send(Frame::Snapshot(snapshot).encode()?)?;
         Ok(true)

@@ -2,6 +2,10 @@
 //!
 //! The journal's files can hold messages out of order or twice, and they keep large bodies in
 //! separate records, called chunks.
+//!
+//! A backlog is the internal queue in which messages wait to be stored in a collection, and an
+//! entry is one message in it. The content of a journal record is a fact, which can consist of
+//! several parts.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -44,7 +48,8 @@ pub(super) struct StagedEntry {
 }
 
 impl StagingDatabase {
-    /// Copies the messages of the backlogs from the journal, whether they are settled or not.
+    /// Copies the messages of the backlogs from the journal, including those that have already left
+    /// their backlog.
     pub(super) fn load_from_journal(
         path: &Path,
         journal: &OsDisk,
@@ -56,7 +61,7 @@ impl StagingDatabase {
         staging.connection.execute_batch(SCHEMA)?;
         let mut chunks = BTreeSet::new();
         for_each_record(journal, |position, payload| {
-            staging.add(position, payload, backlogs, &mut chunks)
+            staging.stage_record(position, payload, backlogs, &mut chunks)
         })?;
         // The first pass has found out which chunks are needed, and a second pass copies them.
         if !chunks.is_empty() {
@@ -75,7 +80,7 @@ impl StagingDatabase {
 
     /// Stores the backlog entries of one record, and adds the positions of their bodies to
     /// `chunks`.
-    fn add(
+    fn stage_record(
         &self,
         Position { shard, index }: Position,
         payload: &[u8],
@@ -101,10 +106,12 @@ impl StagingDatabase {
                     continue;
                 }
 
-                let body = published.extent.chunks;
+                let body_chunks = published.extent.chunks;
                 let mut bytes = Vec::new();
                 part.encode(&mut bytes);
-                let indexes = body.indexes().map(|fact| logs.record_index(shard, fact));
+                let indexes = body_chunks
+                    .indexes()
+                    .map(|fact| logs.record_index(shard, fact));
                 chunks.extend(indexes.map(|index| Position { shard, index }));
                 let insert = "INSERT OR IGNORE INTO messages VALUES (?, ?, ?, ?, ?, ?, ?)";
                 self.connection.prepare_cached(insert)?.execute(params![
@@ -113,8 +120,8 @@ impl StagingDatabase {
                     entry.sequence.0,
                     // A backlog entry keeps its encoded receipt in the field for the expiry time.
                     entry.expires_at.unwrap_or_default(),
-                    logs.record_index(shard, body.first),
-                    body.count,
+                    logs.record_index(shard, body_chunks.first),
+                    body_chunks.count,
                     bytes
                 ])?;
             }
@@ -156,7 +163,7 @@ impl StagingDatabase {
                 sequence,
                 receipt: Receipt::decode(receipt),
                 splits_arrays: Receipt::is_split(receipt),
-                // `add` stored each part of a fact separately, so the message is part 0.
+                // `stage_record` stored each part of a fact separately, so the message is part 0.
                 message: read_message(&fact, 0, chunks).ok(),
             })?;
         }

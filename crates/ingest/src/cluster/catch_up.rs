@@ -1,8 +1,9 @@
-//! Brings a new leader's file up to date before it is written or queried.
+//! Brings a new leader's SQLite file up to date before it is written or queried.
 //!
 //! Each member keeps a copy of every collection. A generation distinguishes a collection from
-//! earlier ones of the same name. A backlog entry is settled only once a majority has its row, so
-//! the most advanced copy in any majority has all settled rows, unless files were lost.
+//! earlier ones of the same name. Messages wait as entries in a queue, the collection's backlog. An
+//! entry is settled (removed) only once a majority has its row, so the most advanced copy in any
+//! majority has all settled rows, unless files were lost.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,8 @@ use super::{Leader, node_name, not_leader};
 const COPY_TIME_MAX: Duration = Duration::from_secs(4);
 
 impl Leader {
-    /// Deletes the copies of collections that no longer exist, and adopts those of a single node.
+    /// Deletes the copies of collections that no longer exist, and assigns generations to the
+    /// copies that were written before this node was converted to a cluster member.
     pub(super) fn remove_deleted(&self) -> Result<(), Error> {
         let Some(copies) = &self.copies else {
             return Ok(());
@@ -30,7 +32,8 @@ impl Leader {
         // Confirm the leadership, because a former leader's list of collections may be outdated.
         self.sync()?;
         let catalog = self.node.catalog.read();
-        // A group without founders was converted from a single node.
+        // Founders are the initial members of a Raft group. A group has none if it was converted
+        // from a single node.
         let is_converted = catalog
             .groups
             .get([&self.shard.name])
@@ -56,8 +59,12 @@ impl Leader {
     }
 
     /// Asks a majority for its copies of a collection, and takes the latest rows and indexes.
-    /// The entries up to the sequence `settled` are known to be settled.
-    pub(crate) fn catch_up(&self, backlog: &BacklogView, settled: u64) -> Result<(), Error> {
+    /// The entries up to the sequence `settled_sequence` are known to be settled.
+    pub(crate) fn catch_up(
+        &self,
+        backlog: &BacklogView,
+        settled_sequence: u64,
+    ) -> Result<(), Error> {
         let Some(copies) = &self.copies else {
             // With PostgreSQL, a majority only has to answer that it uses the same database.
             return self.wait_for_majority(&|_| true, TIMEOUT).map(drop);
@@ -74,10 +81,10 @@ impl Leader {
             }
         })?;
 
-        let others = self.other_copies(backlog, &local, settled)?;
-        let best = others.iter().max_by_key(|(_, copy)| copy.rank());
-        if let Some((from, best)) = best {
-            local = self.pull(copies, local, *from, best)?;
+        let others = self.other_copies(backlog, &local, settled_sequence)?;
+        let most_advanced = others.iter().max_by_key(|(_, copy)| copy.rank());
+        if let Some((from, most_advanced)) = most_advanced {
+            local = self.pull_rows(copies, local, *from, most_advanced)?;
         }
         self.pull_series(
             copies,
@@ -85,19 +92,30 @@ impl Leader {
             generation,
             Instant::now() + COPY_TIME_MAX,
         )?;
+        // An unfinished transfer can leave rows after the cursor. They are made again from the
+        // backlog.
         copies.truncate(&local)?;
 
+        self.adopt_latest_indexes(copies, &local, &others)
+    }
+
+    fn adopt_latest_indexes(
+        &self,
+        copies: &Copies,
+        local: &CopyState,
+        others: &[(NodeId, CopyState)],
+    ) -> Result<(), Error> {
         let latest = others
             .iter()
             .map(|(_, copy)| copy)
-            .chain([&local])
+            .chain([local])
             .max_by_key(|copy| copy.index_version)
-            .unwrap_or(&local);
+            .unwrap_or(local);
         // Put the Raft term in the upper half of the version, so that these indexes override a
         // change that an earlier leader made only on a minority.
         let version = latest.index_version.max(self.leadership.term << 32);
         copies
-            .set_indexes(&local, &latest.indexes, version)
+            .set_indexes(local, &latest.indexes, version)
             .map(drop)
     }
 
@@ -107,7 +125,7 @@ impl Leader {
         &self,
         backlog: &BacklogView,
         local: &CopyState,
-        settled: u64,
+        settled_sequence: u64,
     ) -> Result<Vec<(NodeId, CopyState)>, Error> {
         let local_id = self.cluster()?.local_id();
         let is_fetching = self.is_fetching();
@@ -117,10 +135,10 @@ impl Leader {
         let mut answered = vec![local_id];
         for (id, report) in &followers.copy_states {
             let Ok(copies) = report else { continue };
-            let same = copies
+            let same_generation = copies
                 .iter()
                 .find(|copy| copy.generation == local.generation);
-            others.extend(same.map(|copy| (*id, copy.clone())));
+            others.extend(same_generation.map(|copy| (*id, copy.clone())));
             answered.push(*id);
         }
 
@@ -131,12 +149,7 @@ impl Leader {
             .map(|copy| copy.cursor.sequence)
             .max()
             .unwrap_or(0);
-        // While entries from an earlier leader remain in the backlog, it is unknown which entry was
-        // settled last. A copy is then certainly complete only if it has the first remaining entry.
-        let inherited_head = backlog
-            .head
-            .filter(|head| settled == 0 && *head <= backlog.recovered);
-        let is_complete = best_sequence >= inherited_head.map_or(settled, |head| head.0);
+        let is_complete = best_sequence >= required_sequence(backlog, settled_sequence);
 
         let members = self.members().ok_or_else(not_leader)?;
         let is_unknown = |id: NodeId| {
@@ -146,13 +159,14 @@ impl Leader {
         };
         // Every settled row was on a majority, so a row can be missed only if those nodes are all
         // absent or have lost their file.
-        let may_lack = !is_complete && members.has_quorum(is_unknown);
+        let may_lack_rows = !is_complete && members.has_quorum(is_unknown);
+        let needs_absent_node = may_lack_rows || best_sequence < settled_sequence;
         match members.voters.iter().find(|id| !answered.contains(id)) {
-            Some(absent) if may_lack || best_sequence < settled => Err(Error::Unavailable(format!(
+            Some(absent) if needs_absent_node => Err(Error::Unavailable(format!(
                 "the reachable nodes lack documents of this collection: start node {}",
                 node_name(self.cluster()?, *absent)
             ))),
-            None if may_lack => Err(Error::Unavailable(
+            None if may_lack_rows => Err(Error::Unavailable(
                 "no node is known to have all documents of this collection, because a majority has \
                  lost its file; `menzil doctor` says how to recover"
                     .to_owned(),
@@ -161,28 +175,28 @@ impl Leader {
         }
     }
 
-    /// Copies pages from a member until the local copy has reached `best`.
-    fn pull(
+    /// Copies pages from a member until the local copy has reached `most_advanced`.
+    fn pull_rows(
         &self,
         copies: &Copies,
         mut local: CopyState,
         from: NodeId,
-        best: &CopyState,
+        most_advanced: &CopyState,
     ) -> Result<CopyState, Error> {
         let deadline = Instant::now() + COPY_TIME_MAX;
         let name = node_name(self.cluster()?, from);
-        let failed = |reason: &dyn std::fmt::Display| {
+        let copy_error = |reason: &dyn std::fmt::Display| {
             Error::Unavailable(format!("copying the collection from node {name}: {reason}"))
         };
 
         let mut connection = Connection::new(self, from);
-        while local.rank() < best.rank() {
+        while local.rank() < most_advanced.rank() {
             if Instant::now() >= deadline {
-                return Err(failed(&"not finished yet"));
+                return Err(copy_error(&"not finished yet"));
             }
             let page = connection
                 .read_page(&local)
-                .map_err(|reason| failed(&reason))?;
+                .map_err(|reason| copy_error(&reason))?;
             if page.source.generation != local.generation {
                 return Err(not_leader());
             }
@@ -190,4 +204,15 @@ impl Leader {
         }
         Ok(local)
     }
+}
+
+/// Returns the sequence at which a copy certainly has every settled row. `settled_sequence` is 0 if
+/// no entry is known to be settled.
+fn required_sequence(backlog: &BacklogView, settled_sequence: u64) -> u64 {
+    // While entries from an earlier leader remain in the backlog, it is unknown which entry was
+    // settled last. A copy is then certainly complete only if it has the first remaining entry.
+    let inherited_head = backlog
+        .head
+        .filter(|head| settled_sequence == 0 && *head <= backlog.recovered);
+    inherited_head.map_or(settled_sequence, |head| head.0)
 }

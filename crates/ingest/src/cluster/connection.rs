@@ -1,4 +1,7 @@
 //! A leader's connection to the collections of another member. Its calls block the thread.
+//!
+//! With SQLite, each cluster member has its own copy of every collection of documents. The leader
+//! reads and writes the other members' copies in batches of rows, called pages.
 
 use std::io;
 use std::sync::Arc;
@@ -22,10 +25,10 @@ pub(super) struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    pub(super) fn new(leader: &'a Leader, to: NodeId) -> Self {
+    pub(super) fn new(leader: &'a Leader, peer: NodeId) -> Self {
         Self {
             leader,
-            peer: to,
+            peer,
             stream: None,
         }
     }
@@ -42,12 +45,12 @@ impl<'a> Connection<'a> {
     /// Asks whether the member has lost its SQLite file and is still fetching the rows again. The
     /// answer is false if the cluster uses PostgreSQL or does not support this request.
     pub(super) fn is_fetching(&mut self) -> Result<bool, Error> {
-        if !self.leader.has_copies()
-            || !self
+        let is_supported = self.leader.has_copies()
+            && self
                 .leader
                 .node
-                .has_feature_level(feature_level::RELEASE_0_3)
-        {
+                .has_feature_level(feature_level::RELEASE_0_3);
+        if !is_supported {
             return Ok(false);
         }
         match self.call(&Request::IsFetching)? {
@@ -82,7 +85,7 @@ impl<'a> Connection<'a> {
     /// leading.
     fn call(&mut self, request: &Request) -> Result<Reply, Error> {
         let leader = self.leader;
-        let to = self.peer;
+        let peer = self.peer;
         let stream = self.stream.take();
         let cluster = leader.cluster()?;
         let leadership = Arc::clone(&leader.leadership);
@@ -94,26 +97,26 @@ impl<'a> Connection<'a> {
 
         let peers = Arc::clone(&cluster.peers);
         let mut view = cluster.view.subscribe();
-        let exchange = async move {
+        let round_trip = async move {
             let mut stream = match stream {
                 Some(stream) => stream,
-                None => Box::new(peers.open(to, SERVICE).await?),
+                None => Box::new(peers.open(peer, SERVICE).await?),
             };
             write_frame(&mut stream, &frame).await?;
             let reply = read_frame(&mut stream, FRAME_BYTES_MAX).await?;
             Ok::<_, io::Error>((stream, reply))
         };
-        let lost = async move {
+        let peer_or_leadership_lost = async move {
             let _ = view
-                .wait_for(|view| !view.live_nodes.contains(&to) || leadership.is_log_closed())
+                .wait_for(|view| !view.live_nodes.contains(&peer) || leadership.is_log_closed())
                 .await;
         };
 
         let (stream, reply) = cluster
             .block_on(async move {
                 tokio::select! {
-                    result = exchange => result,
-                    () = lost => Err(io::Error::other("it is unreachable")),
+                    result = round_trip => result,
+                    () = peer_or_leadership_lost => Err(io::Error::other("it is unreachable")),
                 }
             })
             .ok_or_else(not_leader)?
@@ -123,6 +126,7 @@ impl<'a> Connection<'a> {
     }
 }
 
+/// The error for an unexpected reply. In its text, "its" refers to the other member.
 pub(super) fn malformed() -> Error {
     Error::Unavailable("its reply is malformed".to_owned())
 }

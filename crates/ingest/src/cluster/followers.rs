@@ -1,11 +1,12 @@
-//! What a leader knows of the other members' copies, and its waits for a majority.
+//! Tracks the other members' copies of the collections, so that a leader can wait for a majority.
 //!
-//! Invariant: once new voters are approved, a majority of them also has everything that is settled.
+//! The leader's *feeder* thread stores messages from a collection's *backlog*, an internal queue,
+//! as rows. A row is *settled* once its message has left the backlog. A *link* is the thread that
+//! sends rows to one member and reports the state of that member's copies here. Each member also
+//! computes time series, which have *counted* a row once they include its values.
 //!
-//! A link is the thread that sends rows to one member and reports that member's copies here. A row
-//! is settled once its entry has left the collection's backlog. Series have counted a document once
-//! they include its readings. A change of the Raft group's voters waits for approval from this
-//! module.
+//! Rows are replicated outside Raft, so a change of the Raft group's voters must wait until this
+//! module *approves* it. Invariant: a majority of the approved voters has every settled row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -24,7 +25,7 @@ use super::{Leader, intended_voters, node_name, not_leader, not_prepared};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a wait checks the leadership and the membership.
-const RECHECK_EVERY: Duration = Duration::from_millis(100);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state that a leader's feeder thread shares with its links.
 #[derive(Default)]
@@ -50,6 +51,7 @@ pub(super) struct Followers {
 /// A collection that the leader has brought up to date.
 #[derive(Clone, Copy)]
 pub(super) struct OpenCollection {
+    /// Distinguishes the collection from deleted collections of the same name.
     pub(super) generation: Generation,
     /// The value of [`Followers::revision`] at the collection's last change.
     pub(super) revision: u64,
@@ -77,6 +79,24 @@ impl Progress {
 }
 
 impl Followers {
+    /// Whether a majority of `voters` has the settled rows, indexes and series of a collection.
+    fn majority_has_settled(
+        &self,
+        voters: &Members,
+        local_id: NodeId,
+        collection: &OpenCollection,
+    ) -> bool {
+        let OpenCollection {
+            generation,
+            settled,
+            counted_id,
+            ..
+        } = *collection;
+        let has_settled = |copies: &[CopyState]| settled.is_reached(copies, generation);
+        self.is_majority(voters, local_id, &has_settled)
+            && self.majority_counted_id(voters, local_id, counted_id, generation) == counted_id
+    }
+
     /// Whether this node and the members whose copies meet the condition are a majority.
     fn is_majority(
         &self,
@@ -211,7 +231,7 @@ impl Leader {
             if Instant::now() >= deadline {
                 return Err(self.no_majority_error(&followers));
             }
-            self.changed.wait_for(&mut followers, RECHECK_EVERY);
+            self.changed.wait_for(&mut followers, RECHECK_INTERVAL);
         }
         Err(not_leader())
     }
@@ -258,15 +278,7 @@ impl Leader {
             }
             match followers.open_collections.get(&name) {
                 Some(opened) if opened.generation == generation => {
-                    let condition =
-                        |copies: &[CopyState]| opened.settled.is_reached(copies, generation);
-                    followers.is_majority(&voters, cluster.local_id(), &condition)
-                        && followers.majority_counted_id(
-                            &voters,
-                            cluster.local_id(),
-                            opened.counted_id,
-                            generation,
-                        ) == opened.counted_id
+                    followers.majority_has_settled(&voters, cluster.local_id(), opened)
                 }
                 Some(_) | None => followers.invalid_collections.contains(&generation),
             }

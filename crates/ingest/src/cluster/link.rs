@@ -3,6 +3,9 @@
 //!
 //! This thread is called a link. It sends rows in batches, called pages, and records the state of
 //! the member's copies of the collections in `Followers`, where the leader waits for a majority.
+//!
+//! A collection's generation distinguishes it from deleted collections of the same name. Its
+//! revision is a counter that increases whenever the leader has a change to send.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,16 +16,17 @@ use menzil_cluster::NodeId;
 use menzil_documents::Error;
 use menzil_documents::sink::{Copies, CopyState, Generation};
 use menzil_model::CollectionName;
+use parking_lot::WaitTimeoutResult;
 
 use super::connection::Connection;
-use super::followers::Followers;
+use super::followers::{Followers, OpenCollection};
 use super::message::Request;
 use super::series::Sender;
 use super::{Leader, node_name};
 use crate::feeder::spawn;
 
 /// How often a link asks for the member's copies, in case the member has lost them.
-const CHECK_EVERY: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pause after a failure doubles from `RETRY_MIN` to `RETRY_MAX`.
 const RETRY_MIN: Duration = Duration::from_millis(25);
@@ -30,12 +34,12 @@ const RETRY_MAX: Duration = Duration::from_millis(1600);
 
 struct Link<'a> {
     leader: &'a Leader,
-    to: NodeId,
+    peer: NodeId,
     connection: Connection<'a>,
     /// The member's copies.
     remote_copies: Vec<CopyState>,
-    /// For each collection, the last value of its change counter that was sent completely.
-    sent: BTreeMap<Generation, u64>,
+    /// For each collection, the last revision that was sent completely.
+    sent_revisions: BTreeMap<Generation, u64>,
     series: Sender,
 }
 
@@ -43,38 +47,44 @@ impl Leader {
     /// Starts a link to each live member that has none, and wakes the links that are to end.
     pub(super) fn start_links(self: &Arc<Self>) {
         let mut followers = self.followers.lock();
-        if followers.copy_states.keys().any(|to| !self.needs_link(*to)) {
+        if followers
+            .copy_states
+            .keys()
+            .any(|peer| !self.needs_link(*peer))
+        {
             followers.revision += 1;
             self.changed.notify_all();
         }
-        for to in self.members().unwrap_or_default().all() {
-            if !followers.copy_states.contains_key(&to) && self.needs_link(to) {
+        for peer in self.members().unwrap_or_default().all() {
+            if !followers.copy_states.contains_key(&peer) && self.needs_link(peer) {
                 followers
                     .copy_states
-                    .insert(to, Err("it has not answered yet".to_owned()));
+                    .insert(peer, Err("it has not answered yet".to_owned()));
                 let leader = Arc::clone(self);
-                spawn("ingest-link", move || Link::run(&leader, to));
+                spawn("ingest-link", move || Link::run(&leader, peer));
             }
         }
     }
 
-    fn needs_link(&self, to: NodeId) -> bool {
-        let is_other = self.cluster().is_ok_and(|cluster| {
-            to != cluster.local_id() && cluster.view().live_nodes.contains(&to)
+    fn needs_link(&self, peer: NodeId) -> bool {
+        let is_live_peer = self.cluster().is_ok_and(|cluster| {
+            peer != cluster.local_id() && cluster.view().live_nodes.contains(&peer)
         });
-        is_other && !self.has_ended() && self.members().is_some_and(|members| members.contains(to))
+        is_live_peer
+            && !self.has_ended()
+            && self.members().is_some_and(|members| members.contains(peer))
     }
 }
 
 impl<'a> Link<'a> {
-    /// Serves the member `to` for as long as the link is needed, retrying after errors.
-    fn run(leader: &'a Leader, to: NodeId) {
+    /// Serves the member `peer` for as long as the link is needed, retrying after errors.
+    fn run(leader: &'a Leader, peer: NodeId) {
         let mut link = Self {
             leader,
-            to,
-            connection: Connection::new(leader, to),
+            peer,
+            connection: Connection::new(leader, peer),
             remote_copies: Vec::new(),
-            sent: BTreeMap::new(),
+            sent_revisions: BTreeMap::new(),
             series: Sender::default(),
         };
         let mut pause = RETRY_MIN;
@@ -94,12 +104,12 @@ impl<'a> Link<'a> {
         }
 
         let mut followers = leader.followers.lock();
-        followers.copy_states.remove(&to);
-        followers.counted_ids.remove(&to);
+        followers.copy_states.remove(&peer);
+        followers.counted_ids.remove(&peer);
     }
 
     fn is_needed(&self) -> bool {
-        self.leader.needs_link(self.to) && !self.leader.followers.lock().is_closed
+        self.leader.needs_link(self.peer) && !self.leader.followers.lock().is_closed
     }
 
     /// Asks for the member's copies, and then sends changes until it is time to ask again.
@@ -108,7 +118,7 @@ impl<'a> Link<'a> {
         let listed = self.connection.request_copy_states(&Request::List)?;
         if listed != self.remote_copies {
             // The copies have changed unexpectedly, so every collection must be compared again.
-            self.sent.clear();
+            self.sent_revisions.clear();
             self.series = Sender::default();
         }
         self.remote_copies = listed;
@@ -118,7 +128,7 @@ impl<'a> Link<'a> {
         self.report(Ok(self.remote_copies.clone()));
 
         let began = Instant::now();
-        while self.is_needed() && began.elapsed() < CHECK_EVERY {
+        while self.is_needed() && began.elapsed() < CHECK_INTERVAL {
             let revision = leader.followers.lock().revision;
             // A member that has lost its file is fetching until it has been sent every collection.
             // Test this before sending, so that no collection is opened in between and missed.
@@ -135,21 +145,25 @@ impl<'a> Link<'a> {
                 self.report_fetching(false);
             }
 
-            let is_idle =
-                |followers: &mut Followers| followers.revision == revision && !followers.is_closed;
-            let mut followers = leader.followers.lock();
-            let waited = leader
-                .changed
-                .wait_while_for(&mut followers, is_idle, CHECK_EVERY);
-            if waited.timed_out() {
+            if self.wait_for_change(revision).timed_out() {
                 break;
             }
         }
         Ok(())
     }
 
+    /// Waits until the leader has a change after `revision`, or closes its links.
+    fn wait_for_change(&self, revision: u64) -> WaitTimeoutResult {
+        let is_idle =
+            |followers: &mut Followers| followers.revision == revision && !followers.is_closed;
+        let mut followers = self.leader.followers.lock();
+        self.leader
+            .changed
+            .wait_while_for(&mut followers, is_idle, CHECK_INTERVAL)
+    }
+
     /// Removes the member's copies of collections that no longer exist. Copies with the default
-    /// generation come from a single node, and are kept.
+    /// generation were written before the node became a cluster member, and are kept.
     fn remove_deleted(&mut self) -> Result<(), Error> {
         let existing = self.leader.generations();
         let is_deleted = |copy: &&CopyState| {
@@ -168,7 +182,7 @@ impl<'a> Link<'a> {
             // Confirm the leadership first. A former leader would mistake the collections that its
             // successor has created for deleted ones.
             self.leader.sync()?;
-            self.sent.remove(&copy.generation);
+            self.sent_revisions.remove(&copy.generation);
             self.remote_copies.retain(|other| other.name != copy.name);
             self.connection
                 .request_copy_states(&Request::Remove(copy.name, copy.generation))?;
@@ -181,44 +195,54 @@ impl<'a> Link<'a> {
         let collections = self.leader.followers.lock().open_collections.clone();
         let mut has_more = false;
         for (name, opened) in collections {
-            if self.sent.get(&opened.generation) == Some(&opened.revision) {
+            if self.sent_revisions.get(&opened.generation) == Some(&opened.revision) {
                 continue;
             }
-            if self.series.is_transferring(opened.generation) {
-                has_more |= self.send_series(copies, &name, opened.generation)?;
-                continue;
-            }
-
-            let before = self
-                .remote_copies
-                .iter()
-                .find(|copy| copy.generation == opened.generation)
-                .cloned();
-            let page = copies.read(&name, before.as_ref().map_or(0, |copy| copy.position))?;
-            let source = page.source.clone();
-            let is_last = page.is_last;
-            let mut after = before.clone();
-            if before.as_ref() != Some(&source) {
-                after = self
-                    .connection
-                    .request_copy_states(&Request::Write(page))?
-                    .pop();
-                self.remote_copies.retain(|copy| copy.name != name);
-                self.remote_copies.extend(after.clone());
-                self.report(Ok(self.remote_copies.clone()));
-            }
-
-            let series_are_behind =
-                is_last && self.send_series(copies, &name, opened.generation)?;
-            // The collection is done when the copies are equal, or when the page changed nothing.
-            // A copy that is ahead never becomes equal.
-            if !series_are_behind && (after == before || after == Some(source)) {
-                self.sent.insert(opened.generation, opened.revision);
+            has_more |= if self.series.is_transferring(opened.generation) {
+                self.send_series(copies, &name, opened.generation)?
             } else {
-                has_more = true;
-            }
+                self.send_rows(copies, &name, opened)?
+            };
         }
         Ok(has_more)
+    }
+
+    /// Sends the next page of a collection's rows. Returns whether more may be left.
+    fn send_rows(
+        &mut self,
+        copies: &Copies,
+        name: &CollectionName,
+        opened: OpenCollection,
+    ) -> Result<bool, Error> {
+        let remote_before = self
+            .remote_copies
+            .iter()
+            .find(|copy| copy.generation == opened.generation)
+            .cloned();
+        let page = copies.read(name, remote_before.as_ref().map_or(0, |copy| copy.position))?;
+        let source = page.source.clone();
+        let is_last = page.is_last;
+        let mut remote_after = remote_before.clone();
+        if remote_before.as_ref() != Some(&source) {
+            remote_after = self
+                .connection
+                .request_copy_states(&Request::Write(page))?
+                .pop();
+            self.remote_copies.retain(|copy| copy.name != *name);
+            self.remote_copies.extend(remote_after.clone());
+            self.report(Ok(self.remote_copies.clone()));
+        }
+
+        let series_are_behind = is_last && self.send_series(copies, name, opened.generation)?;
+        // A copy that is ahead never becomes equal, so a page that changed nothing also ends the
+        // work.
+        let has_all_rows = remote_after == remote_before || remote_after == Some(source);
+        if series_are_behind || !has_all_rows {
+            return Ok(true);
+        }
+        self.sent_revisions
+            .insert(opened.generation, opened.revision);
+        Ok(false)
     }
 
     /// Sends one request about a collection's series. Returns whether more are needed.
@@ -235,9 +259,9 @@ impl<'a> Link<'a> {
     fn report_fetching(&self, is_fetching: bool) {
         let fetching = &mut self.leader.followers.lock().fetching_members;
         if is_fetching {
-            fetching.insert(self.to);
+            fetching.insert(self.peer);
         } else {
-            fetching.remove(&self.to);
+            fetching.remove(&self.peer);
         }
     }
 
@@ -248,7 +272,7 @@ impl<'a> Link<'a> {
             .followers
             .lock()
             .copy_states
-            .insert(self.to, report);
+            .insert(self.peer, report);
         self.leader.changed.notify_all();
         self.leader.approve_voters();
     }
@@ -257,7 +281,7 @@ impl<'a> Link<'a> {
         let name = self
             .leader
             .cluster()
-            .map(|cluster| node_name(cluster, self.to));
+            .map(|cluster| node_name(cluster, self.peer));
         log::warn(
             "cannot share collections with a cluster node; retrying",
             &[

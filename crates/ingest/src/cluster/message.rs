@@ -5,7 +5,10 @@
 //!
 //! `reply = kind | fields`
 //!
-//! A frame about series has a single field, which is a JSON text.
+//! A frame about time series has a single field, which is a JSON text.
+//!
+//! Each member has its own copy of a collection. A page is a batch of its rows, and a generation
+//! distinguishes it from deleted collections of the same name.
 
 use menzil_documents::document::Row;
 use menzil_documents::sink::{CopyState, Cursor, Generation, Page};
@@ -31,6 +34,7 @@ const REPLY_SERIES: u64 = 4;
 /// The virtual host whose collections a request is about.
 pub(super) struct Address {
     pub(super) vhost: Name,
+    /// The ID of the virtual host's Raft group.
     pub(super) group: u64,
     /// Where the leader stores the collections.
     pub(super) location: String,
@@ -91,7 +95,7 @@ impl Request {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<(Address, Self)> {
-        let mut input = Input {
+        let mut input = FieldReader {
             reader: Reader::new(bytes),
         };
         let address = Address {
@@ -140,11 +144,11 @@ impl Reply {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut input = Input {
+        let mut input = FieldReader {
             reader: Reader::new(bytes),
         };
         match input.number()? {
-            REPLY_STATES => input.list(Input::state).map(Self::States),
+            REPLY_STATES => input.list(FieldReader::state).map(Self::States),
             REPLY_PAGE => input.page().map(Self::Page),
             REPLY_REFUSED => input.text().map(Self::Refused),
             REPLY_IS_FETCHING => input.number().map(|flag| Self::IsFetching(flag != 0)),
@@ -189,11 +193,11 @@ fn put_page(out: &mut Vec<u8>, page: &Page) {
 }
 
 /// Reads the fields of a frame. Each method returns `None` if the frame is malformed.
-struct Input<'a> {
+struct FieldReader<'a> {
     reader: Reader<'a>,
 }
 
-impl Input<'_> {
+impl FieldReader<'_> {
     fn number(&mut self) -> Option<u64> {
         self.reader.varint().ok()
     }
@@ -210,8 +214,8 @@ impl Input<'_> {
         self.text()?.parse().ok()
     }
 
-    fn list<T>(&mut self, item: fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        (0..self.number()?).map(|_| item(self)).collect()
+    fn list<T>(&mut self, read_item: fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        (0..self.number()?).map(|_| read_item(self)).collect()
     }
 
     fn generation(&mut self) -> Option<Generation> {

@@ -3,6 +3,9 @@
 //! A member normally counts the documents that it receives, which means that it adds their readings
 //! to its rollups (summaries for each period). If retention has deleted documents before the member
 //! counted them, its series have a gap, and the rollups themselves are transferred in pages.
+//!
+//! A generation distinguishes a collection from deleted collections of the same name. It consists
+//! of the IDs of a Raft group and of a backlog, the queue that supplies the collection's messages.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -21,7 +24,7 @@ use super::followers::Followers;
 use super::{Leader, not_leader};
 
 /// A collection on the wire: its name, and the group and backlog of its generation.
-type Key = (String, u64, u64);
+type CollectionKey = (String, u64, u64);
 
 /// A request about a member's series. It needs feature level 2.
 #[derive(Serialize, Deserialize)]
@@ -29,11 +32,11 @@ pub(super) enum SeriesRequest {
     /// Asks how far the series of each collection are counted.
     List,
     /// Makes the member take one step towards the leader's state.
-    Follow(Key, State),
+    Follow(CollectionKey, State),
     /// Asks for the page of rollups at a position.
-    Read(Key, Position),
+    Read(CollectionKey, Position),
     /// Stores a page of rollups on the member.
-    Write(Key, Page),
+    Write(CollectionKey, Page),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -45,7 +48,7 @@ pub(super) enum SeriesReply {
     Page(Option<Page>),
 }
 
-/// Sends series over one link.
+/// Sends series to one other member.
 #[derive(Default)]
 pub(super) struct Sender {
     /// Where the unfinished transfers continue.
@@ -61,7 +64,7 @@ pub(super) fn handle_request(
     | SeriesRequest::Read(key, _)
     | SeriesRequest::Write(key, _)) = request
     else {
-        return list(copies);
+        return list_counted_ids(copies);
     };
     let (name, group, backlog) = key;
     let name = name.parse().map_err(Error::Invalid)?;
@@ -72,7 +75,7 @@ pub(super) fn handle_request(
     let database = copies.database(&name, generation);
     let series = Series::new(&database, &name);
     Ok(match request {
-        SeriesRequest::List => list(copies)?,
+        SeriesRequest::List => list_counted_ids(copies)?,
         SeriesRequest::Follow(_, source) => {
             let (state, has_more) = series.catch_up_step(source)?;
             SeriesReply::State(state, has_more)
@@ -83,7 +86,7 @@ pub(super) fn handle_request(
     })
 }
 
-fn list(copies: &Copies) -> Result<SeriesReply, Error> {
+fn list_counted_ids(copies: &Copies) -> Result<SeriesReply, Error> {
     let mut counts = Vec::new();
     for copy in copies.list()? {
         let database = copies.database(&copy.name, copy.generation);
@@ -117,8 +120,9 @@ impl Sender {
         Ok(())
     }
 
-    /// Whether rollups are being transferred. Meanwhile the member must get no documents, which
-    /// could open another gap unnoticed.
+    /// Whether rollups are being transferred. Meanwhile no documents may be sent to the member.
+    /// They come with the leader's deletions, which could cause a second gap that the transfer does
+    /// not cover.
     pub(super) fn is_transferring(&self, generation: Generation) -> bool {
         self.transfers.contains_key(&generation)
     }
@@ -134,7 +138,7 @@ impl Sender {
         generation: Generation,
     ) -> Result<bool, Error> {
         let database = copies.database(name, generation);
-        let key = key(name, generation);
+        let key = collection_key(name, generation);
         let series = Series::new(&database, name);
         let request = if let Some(position) = self.transfers.remove(&generation) {
             let page = series.read_page(position)?.ok_or_else(not_leader)?;
@@ -222,13 +226,13 @@ impl Leader {
         let mut counted =
             followers.majority_counted_id(&members, cluster.local_id(), local_counted, generation);
         if let Some(approved) = &approved {
-            let by_approved = followers.majority_counted_id(
+            let counted_by_approved = followers.majority_counted_id(
                 approved,
                 cluster.local_id(),
                 local_counted,
                 generation,
             );
-            counted = counted.min(by_approved);
+            counted = counted.min(counted_by_approved);
         }
         if let Some(opened) = followers.open_collections.get_mut(&backlog.collection) {
             opened.counted_id = opened.counted_id.max(counted);
@@ -255,7 +259,7 @@ impl Leader {
             .iter()
             .filter_map(|(node, counted_ids)| Some((*counted_ids.get(&generation)?, *node)))
             .max();
-        let Some((counted_id, from)) = furthest else {
+        let Some((counted_id, source_node)) = furthest else {
             return Ok(());
         };
         let is_needed = local
@@ -268,17 +272,30 @@ impl Leader {
         let unfinished = followers
             .incoming_transfers
             .remove(&generation)
-            .filter(|(id, _)| *id == from && local.is_some());
+            .filter(|(id, _)| *id == source_node && local.is_some());
         drop(followers);
         let start = match unfinished {
             Some((_, position)) => position,
             None => Position::start(local.as_ref()),
         };
 
+        self.receive_series(series, name, generation, source_node, start, deadline)
+    }
+
+    /// Reads and stores the pages from `start` on. At the deadline, saves the position and fails.
+    fn receive_series(
+        &self,
+        series: Series<'_>,
+        name: &CollectionName,
+        generation: Generation,
+        source_node: NodeId,
+        start: Position,
+        deadline: Instant,
+    ) -> Result<(), Error> {
         let mut next = Some(start);
-        let mut connection = Connection::new(self, from);
+        let mut connection = Connection::new(self, source_node);
         while let Some(position) = next {
-            let read = SeriesRequest::Read(key(name, generation), position);
+            let read = SeriesRequest::Read(collection_key(name, generation), position);
             let SeriesReply::Page(Some(page)) = connection.request_series(read)? else {
                 return Err(malformed());
             };
@@ -290,7 +307,7 @@ impl Leader {
                 self.followers
                     .lock()
                     .incoming_transfers
-                    .insert(generation, (from, position));
+                    .insert(generation, (source_node, position));
                 return Err(Error::Unavailable(
                     "copying the series from another node: not finished yet".to_owned(),
                 ));
@@ -300,6 +317,6 @@ impl Leader {
     }
 }
 
-fn key(name: &CollectionName, generation: Generation) -> Key {
+fn collection_key(name: &CollectionName, generation: Generation) -> CollectionKey {
     (name.to_string(), generation.group, generation.backlog)
 }

@@ -1,8 +1,8 @@
 //! Answers a leader's requests for this node's copies of the collections.
 //!
 //! Invariant: a request from a former leader does no harm. It can only write rows of committed
-//! entries, and a deletion names the collection's generation, so it cannot affect a newer
-//! collection of the same name.
+//! messages. A deletion names the collection's generation, which differs for a newer collection of
+//! the same name.
 
 use std::sync::Arc;
 
@@ -29,11 +29,9 @@ pub(crate) fn serve(ingest: &Arc<Ingest>, cluster: &Cluster) {
     });
 }
 
-/// Answers the requests of one connection, until it fails or a request is malformed. The result is
-/// always `None`, and exists only to allow `?`.
-async fn answer_all(ingest: &Arc<Ingest>, mut stream: PeerStream) -> Option<()> {
-    loop {
-        let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
+/// Answers the requests of one connection, until it fails or a request is malformed.
+async fn answer_all(ingest: &Arc<Ingest>, mut stream: PeerStream) {
+    while let Ok(frame) = read_frame(&mut stream, FRAME_BYTES_MAX).await {
         let ingest = Arc::clone(ingest);
         let task = tokio::task::spawn_blocking(move || {
             let (address, request) = Request::decode(&frame)?;
@@ -41,8 +39,12 @@ async fn answer_all(ingest: &Arc<Ingest>, mut stream: PeerStream) -> Option<()> 
                 .unwrap_or_else(|error| Reply::Refused(error.to_string()));
             Some(reply.encode())
         });
-        let reply = task.await.ok()??;
-        write_frame(&mut stream, &reply).await.ok()?;
+        let Ok(Some(reply)) = task.await else {
+            return;
+        };
+        if write_frame(&mut stream, &reply).await.is_err() {
+            return;
+        }
     }
 }
 
@@ -78,6 +80,7 @@ fn answer(
 }
 
 /// Checks that this node follows the addressed virtual host, and uses the same store as its leader.
+/// The leader reports the error, so "it" in the text means this node.
 fn check_address(ingest: &Ingest, cluster: &Cluster, address: &Address) -> Result<(), String> {
     let vhost = address.vhost.as_bytes();
     let location = ingest.store.location();

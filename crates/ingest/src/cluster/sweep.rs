@@ -1,8 +1,11 @@
 //! Deletes the collections of deleted virtual hosts, and the files of replicas that have moved.
 //!
-//! Each node compares its SQLite files with the catalog. The catalog's leader deletes the
-//! PostgreSQL schemas that `deleted_collections` lists; a later virtual host of that name waits for
-//! it.
+//! The catalog is the cluster's replicated metadata. It assigns a Raft group to each virtual host,
+//! and its list `deleted_collections` names the deleted virtual hosts whose data may still exist.
+//!
+//! In each *sweep*, a node compares its SQLite files with the catalog. The catalog's leader also
+//! deletes the PostgreSQL schemas of the listed virtual hosts. Until it has done so, a new virtual
+//! host of the same name cannot store documents.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +24,13 @@ use super::{cluster_id, fence};
 use crate::Ingest;
 
 /// The least time between two sweeps.
-const PAUSE: Duration = Duration::from_millis(500);
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct Sweep {
-    /// For each file, the group that owned it when the copies of earlier groups were removed.
-    checked: BTreeMap<String, u64>,
+    /// The files that no longer have collections of earlier virtual hosts of the same name, each
+    /// with the group of its virtual host at the time of that check.
+    cleaned_files: BTreeMap<String, u64>,
     /// Whether the last sweep failed. Only the first of consecutive failures is logged.
     is_failing: bool,
 }
@@ -49,15 +53,14 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
         let (is_done, returned_sweep) = node.until_stopped(task).await?.ok()?;
         sweep = returned_sweep;
 
-        let is_running = node.sleep(PAUSE).await;
+        let is_running = node.sleep(SWEEP_INTERVAL_MIN).await;
         if !is_running {
             return None;
         }
         // An unfinished sweep is repeated now. A finished one waits for a change.
-        while is_done
-            && Arc::ptr_eq(&catalog, &node.catalog.read())
-            && Arc::ptr_eq(&view, &cluster.view())
-        {
+        let is_unchanged =
+            || Arc::ptr_eq(&catalog, &node.catalog.read()) && Arc::ptr_eq(&view, &cluster.view());
+        while is_done && is_unchanged() {
             node.until_stopped(changes.changed()).await?.ok()?;
         }
     }
@@ -79,7 +82,7 @@ impl Sweep {
         }
 
         let files = self.remove_files(ingest, cluster);
-        let listed = remove_listed(ingest, cluster);
+        let listed = remove_deleted_collections(ingest, cluster);
         let result = files.and(listed);
         if let Err(error) = &result
             && !self.is_failing
@@ -100,16 +103,17 @@ impl Sweep {
         if files.is_empty() {
             return Ok(());
         }
-        let replicas = replicas(ingest, cluster);
-        self.checked.retain(|file, _| replicas.contains_key(file));
+        let replicas = local_replicas(ingest, cluster);
+        self.cleaned_files
+            .retain(|file, _| replicas.contains_key(file));
         for file in files {
             let Some((vhost, group)) = replicas.get(&file) else {
                 // The store checks again just before deleting, in case a replica has been added.
-                let is_unwanted = || !self::replicas(ingest, cluster).contains_key(&file);
+                let is_unwanted = || !local_replicas(ingest, cluster).contains_key(&file);
                 ingest.store.remove_file(&file, &is_unwanted)?;
                 continue;
             };
-            if self.checked.get(&file) != Some(group)
+            if self.cleaned_files.get(&file) != Some(group)
                 && let Some(copies) = ingest.store.copies(vhost, &cluster_id(cluster))
             {
                 // Group ids increase. Group 0 marks a single node's collections, which are kept.
@@ -119,7 +123,7 @@ impl Sweep {
                         copies.remove(&copy.name, copy.generation)?;
                     }
                 }
-                self.checked.insert(file, *group);
+                self.cleaned_files.insert(file, *group);
             }
         }
         Ok(())
@@ -127,7 +131,7 @@ impl Sweep {
 }
 
 /// The virtual hosts that have or will get a replica here, with their groups, by file name.
-fn replicas(ingest: &Ingest, cluster: &Cluster) -> BTreeMap<String, (String, u64)> {
+fn local_replicas(ingest: &Ingest, cluster: &Cluster) -> BTreeMap<String, (String, u64)> {
     let catalog = ingest.node.catalog.read();
     let mut replicas = BTreeMap::new();
     for ([vhost], group) in catalog.groups.iter() {
@@ -143,7 +147,7 @@ fn replicas(ingest: &Ingest, cluster: &Cluster) -> BTreeMap<String, (String, u64
 
 /// Deletes the collections that `deleted_collections` lists. Returns whether nothing is left for
 /// this node to do.
-fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
+fn remove_deleted_collections(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
     let node = &ingest.node;
     if node.catalog.read().deleted_collections.iter().len() == 0 {
         return Ok(true);
@@ -157,27 +161,27 @@ fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
     let catalog = node.catalog.read();
     let exists = |id: u64| catalog.groups.iter().any(|(_, group)| group.id == id);
     let view = cluster.view();
-    if view
+    let deleted_vhost_has_leader = view
         .claims
         .keys()
-        .any(|group| *group != GroupId::CATALOG && !exists(group.0))
-    {
-        // A node still claims to lead a deleted virtual host, and could create its tables again.
+        .any(|group| *group != GroupId::CATALOG && !exists(group.0));
+    if deleted_vhost_has_leader {
+        // That leader could create the tables again.
         return Ok(false);
     }
 
-    let marks = ShardCommitProgress::Leader(leadership);
+    let commit_progress = ShardCommitProgress::Leader(leadership);
     for ([vhost], ()) in catalog.deleted_collections.iter() {
         // The fence makes the deletion fail if this node no longer leads the catalog.
-        let fence = fence(node, cluster, &marks);
+        let fence = fence(node, cluster, &commit_progress);
         ingest
             .store
             .drop_vhost_fenced(&text_of(vhost.as_bytes()), fence)?;
-        let forgotten = changes::change_catalog(node, &Name::from("menzil"), |draft| {
-            // After a change of leader, the entry may be that of a later deletion.
-            Ok(!marks.has_ended() && draft.catalog.deleted_collections.remove([vhost]))
+        let result = changes::change_catalog(node, &Name::from("menzil"), |draft| {
+            // After a change of leader, the entry may belong to a later deletion.
+            Ok(!commit_progress.has_ended() && draft.catalog.deleted_collections.remove([vhost]))
         });
-        forgotten.map_err(|error| Error::Unavailable(error.to_string()))?;
+        result.map_err(|error| Error::Unavailable(error.to_string()))?;
     }
     Ok(true)
 }
