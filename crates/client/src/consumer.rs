@@ -1,4 +1,5 @@
-//! The consumer's interface. `worker` runs the handler, and `dead_letter` stores what fails.
+//! The consumer's interface. `worker` runs the handler, and `dead_letter` publishes the messages
+//! that the handler could not process.
 
 mod dead_letter;
 mod handler;
@@ -11,6 +12,7 @@ use std::time::Duration;
 pub use self::handler::{Attempt, HandlerError};
 pub use self::options::{ConsumerOptions, DeadLetter};
 use self::worker::{Phase, Shared};
+use crate::connector::IfUnreachable;
 use crate::{ConnectOptions, Error, ErrorKind, Events};
 
 /// Calls a handler for each message of a queue, and acknowledges the message after it succeeds.
@@ -20,7 +22,8 @@ use crate::{ConnectOptions, Error, ErrorKind, Events};
 /// unacknowledged, so a crash cannot lose it. Later messages overtake it meanwhile.
 ///
 /// Delivery is at least once: after a lost connection, a handler can get a message that was
-/// already handled, or is still being handled. Use an inbox to apply its effect only once.
+/// already handled, or is still being handled. To apply its effect only once, record the message's
+/// ID with the `inbox` module.
 ///
 /// Dropping the consumer stops it in the background.
 ///
@@ -59,8 +62,12 @@ impl Consumer {
     where
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        // With `waits_for_broker` false, an unreachable broker is an error.
-        let shared = worker::spawn(broker, false, options, handler::boxed(handler));
+        let shared = worker::spawn(
+            broker,
+            IfUnreachable::Fail,
+            options,
+            handler::boxed(handler),
+        );
         let consumer = Self { shared };
         consumer.connected().await?;
         Ok(consumer)
@@ -80,8 +87,12 @@ impl Consumer {
     where
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        // With `waits_for_broker` true, the worker retries until a broker is reachable.
-        let shared = worker::spawn(broker, true, options, handler::boxed(handler));
+        let shared = worker::spawn(
+            broker,
+            IfUnreachable::Retry,
+            options,
+            handler::boxed(handler),
+        );
         Self { shared }
     }
 
@@ -95,7 +106,7 @@ impl Consumer {
 
     /// Waits until the consumer has stopped, and returns the reason.
     pub async fn stopped(&self) -> Error {
-        match self.result().await {
+        match self.wait_for_result().await {
             Ok(()) => Error::new(ErrorKind::Closed, "the consumer has stopped"),
             Err(error) => error,
         }
@@ -114,11 +125,11 @@ impl Consumer {
     /// broker takes up to 5 s more.
     pub async fn stop(&self, timeout: Duration) -> Result<(), Error> {
         self.shared.stop(timeout);
-        self.result().await
+        self.wait_for_result().await
     }
 
     /// Waits until the worker has stopped, and returns its result.
-    async fn result(&self) -> Result<(), Error> {
+    async fn wait_for_result(&self) -> Result<(), Error> {
         match self
             .wait_for_phase(|phase| matches!(phase, Phase::Stopped(_)))
             .await

@@ -71,13 +71,13 @@ impl Error {
 
     /// Whether another attempt with the same settings would fail too.
     pub(crate) fn is_permanent(&self) -> bool {
-        const FORCED: u16 = 320;
+        const CONNECTION_FORCED: u16 = 320;
         const RESOURCE_ERROR: u16 = 506;
         const INTERNAL_ERROR: u16 = 541;
         self.kind != ErrorKind::Network
             && !matches!(
                 self.reply_code,
-                Some(FORCED | RESOURCE_ERROR | INTERNAL_ERROR)
+                Some(CONNECTION_FORCED | RESOURCE_ERROR | INTERNAL_ERROR)
             )
     }
 }
@@ -116,7 +116,7 @@ pub(crate) fn from_socket_error(error: &io::Error) -> Error {
     }
     #[expect(
         clippy::wildcard_enum_match_arm,
-        reason = "the others name their cause"
+        reason = "the other errors need no advice"
     )]
     let advice = match tls {
         rustls::Error::InvalidMessage(_) => "; check that this is a TLS port, or use amqp://",

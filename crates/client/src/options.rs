@@ -24,6 +24,7 @@ use crate::{Declaration, Error};
 #[non_exhaustive]
 pub struct ConnectOptions {
     pub(crate) addresses: Vec<Address>,
+    /// Limits on the files and network addresses that the URLs may refer to.
     pub(crate) restrictions: Option<Arc<dyn Restrictions>>,
     /// What is declared, in this order, on every new channel.
     pub topology: Vec<Declaration>,
@@ -46,7 +47,8 @@ pub struct ConnectOptions {
 impl ConnectOptions {
     /// Options for one URL: `amqp://USER:PASSWORD@HOST:PORT/VHOST`, or `amqps://` for TLS.
     ///
-    /// The defaults are `guest:guest`, port 5672 or 5671, and the virtual host `/`. A query may set:
+    /// The defaults are `guest:guest`, port 5672 or 5671, and the virtual host `/`. A query may
+    /// set:
     ///
     /// | Parameter | Meaning |
     /// |---|---|
@@ -55,7 +57,7 @@ impl ConnectOptions {
     /// | `cacertfile` | A PEM file of the authorities to trust, instead of the system's |
     /// | `certfile`, `keyfile` | PEM files of a client certificate and its key |
     /// | `server_name_indication` | The name to verify, instead of the host |
-    /// | `auth_mechanism` | `plain`, `amqplain`, or `external` to log in with the certificate. Of several, the first that the broker offers is used |
+    /// | `auth_mechanism` | `plain`, `amqplain`, or `external` to log in with the certificate. If several are given, the first that the broker offers is used |
     pub fn new(url: &str) -> Result<Self, Error> {
         Ok(Self {
             addresses: vec![Address::parse(url)?],

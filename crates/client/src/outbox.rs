@@ -7,7 +7,7 @@
 //! |---|---|
 //! | Confirmed | is deleted |
 //! | Returned or refused | is marked as failed, and blocks nothing. It stays until the application retries or discards it |
-//! | Rejected, expired or closed | is sent again after [`RelayOptions::retry_delay`] |
+//! | Nacked, timed out, or the publisher stopped | is sent again after [`RelayOptions::retry_delay`] |
 
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -26,5 +26,5 @@ pub use self::sqlite::{NewRow, SqliteOutbox, WaitingRow};
 
 /// The version of the tables' layout.
 const FORMAT: i32 = 1;
-/// The most failed rows that one call lists.
+/// The maximum number of rows that one call lists.
 const PAGE_ROWS_MAX: u32 = 10_000;

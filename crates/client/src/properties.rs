@@ -1,4 +1,4 @@
-//! Message properties. Decoding and encoding them gives the same bytes.
+//! Message properties. Encoding decoded properties reproduces the original bytes.
 
 use bytes::Bytes;
 

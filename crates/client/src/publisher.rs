@@ -18,16 +18,16 @@ use self::driver::{Phase, Shared};
 use self::entry::Entry;
 pub use self::outcome::{Confirmation, Confirmed, Failure, PublishError};
 pub use self::snapshot::{CloseError, Counts, MessageState, OpenMessage, Snapshot};
-use crate::connector::Connector;
+use crate::connector::{Connector, IfUnreachable};
 use crate::{ConnectOptions, Error, Events, Message};
 
 /// Publishes on one connection with confirms, and resends messages whose outcome is unknown.
 ///
 /// Delivery is at least once. A message that is sent again keeps its `message_id`, so that a
-/// deduplicating queue or a consumer's inbox can drop the copy.
+/// deduplicating queue or a consumer that records IDs can drop the copy.
 ///
-/// Clones share the connection. When the last is dropped, open messages are still sent while the
-/// runtime lives; call [`close`](Self::close) to wait for them.
+/// Clones share the connection. When the last clone is dropped, open messages are still sent while
+/// the runtime lives; call [`close`](Self::close) to wait for them.
 #[derive(Clone)]
 pub struct Publisher(Arc<Handle>);
 
@@ -70,11 +70,10 @@ impl Default for PublisherOptions {
 }
 
 impl Publisher {
-    /// Connects and declares the topology. It fails if that works at none of the addresses, or as
+    /// Connects and declares the topology. It fails if no broker is reachable, or as
     /// soon as a broker refuses the login, the virtual host or a declaration.
     pub async fn connect(broker: ConnectOptions, options: PublisherOptions) -> Result<Self, Error> {
-        // With `waits_for_broker` false, an unreachable broker is an error.
-        let publisher = Self::spawn(Connector::new(broker, false), options);
+        let publisher = Self::spawn(Connector::new(broker, IfUnreachable::Fail), options);
         publisher.connected().await?;
         Ok(publisher)
     }
@@ -87,8 +86,7 @@ impl Publisher {
     /// # Panics
     /// Outside a Tokio runtime.
     pub fn start(broker: ConnectOptions, options: PublisherOptions) -> Self {
-        // With `waits_for_broker` true, the task retries until a broker is reachable.
-        Self::spawn(Connector::new(broker, true), options)
+        Self::spawn(Connector::new(broker, IfUnreachable::Retry), options)
     }
 
     fn spawn(connector: Connector, options: PublisherOptions) -> Self {
@@ -124,12 +122,14 @@ impl Publisher {
         confirmation.await
     }
 
-    /// Waits only for room in the window, and returns the future of the outcome.
+    /// Waits only for free space in the window, and returns the future of the outcome.
     ///
     /// Use it to publish many messages without waiting for each. They are sent in the order in
     /// which the calls return.
     pub async fn send(&self, message: Message) -> Confirmation {
-        self.send_until(message, self.deadline(), true).await
+        let retries_nacks = true;
+        self.send_until(message, self.deadline(), retries_nacks)
+            .await
     }
 
     /// When a message that is published now expires.
@@ -153,7 +153,7 @@ impl Publisher {
         match Entry::new(&mut message, deadline, sender) {
             Ok(mut entry) => {
                 if !retries_nacks {
-                    // With its retries used up, the entry fails at its first nack.
+                    // With its retries used up, the message fails at its first nack.
                     entry.nacks = shared.options.retries;
                 }
                 shared.admit(entry).await;
@@ -184,8 +184,9 @@ impl Publisher {
 
     /// Accepts no more messages, waits up to `timeout` for the open ones, and disconnects.
     ///
-    /// The error lists those that were still open; their futures end with [`Failure::Closed`].
-    /// `Ok` does not mean that all were confirmed: see [`Counts::failed`].
+    /// The error lists the messages that were still open; their futures end with
+    /// [`Failure::Closed`]. `Ok` does not mean that all messages were confirmed: see
+    /// [`Counts::failed`].
     pub async fn close(&self, timeout: Duration) -> Result<Counts, CloseError> {
         self.0
             .shared

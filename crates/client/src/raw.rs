@@ -15,11 +15,11 @@ use crate::connection::{Connection, Incoming, Socket, connect};
 use crate::{ConnectOptions, Error};
 
 /// A connection with one channel. Queue output with [`Channel::send`] and [`Channel::publish`],
-/// await [`Channel::transfer`], and then take all that [`Channel::receive`] has.
+/// await [`Channel::transfer`], and then call [`Channel::receive`] until it returns `None`.
 pub struct Channel {
     connection: Connection,
     /// A reusable buffer for encoding `basic.publish`.
-    method: Vec<u8>,
+    method_buffer: Vec<u8>,
     is_body_discarded: bool,
 }
 
@@ -110,7 +110,7 @@ impl Channel {
         connection.open_channel(&options.topology, &[]).await?;
         Ok(Self {
             connection,
-            method: Vec::new(),
+            method_buffer: Vec::new(),
             is_body_discarded: false,
         })
     }
@@ -185,13 +185,15 @@ impl Channel {
                 "the properties of a message do not fit into a frame: raise the broker's frame_max",
             ));
         }
-        self.method.clear();
-        Method::BasicPublish(publish).write(&mut self.method);
-        self.connection.send_content(&self.method, properties, body);
+        self.method_buffer.clear();
+        Method::BasicPublish(publish).write(&mut self.method_buffer);
+        self.connection
+            .send_content(&self.method_buffer, properties, body);
         Ok(())
     }
 
-    /// Whether enough is queued for one write.
+    /// Whether the output buffer is full, so that the caller should transfer it before queueing
+    /// more.
     pub fn is_full(&self) -> bool {
         self.connection.is_full()
     }
@@ -202,7 +204,8 @@ impl Channel {
         self.connection.transfer().await
     }
 
-    /// Writes and sends heartbeats without reading, until that fails. It is cancel safe.
+    /// Writes and sends heartbeats without reading, which applies backpressure to the broker. It
+    /// returns only when a write fails. It is cancel safe.
     pub async fn hold(&mut self) -> Error {
         self.connection.hold().await
     }
@@ -234,13 +237,15 @@ impl Channel {
         }))
     }
 
-    /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.
+    /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it
+    /// all.
     pub async fn close(self) -> Result<(), Error> {
         self.connection.close().await
     }
 }
 
-/// The buffered socket below a [`Channel`], for another version of AMQP.
+/// A buffered socket with TLS and heartbeats but no framing, on which the caller can implement
+/// another protocol, such as AMQP 1.0.
 pub struct Transport {
     socket: Socket,
     address: Address,
@@ -285,8 +290,8 @@ impl Transport {
     /// is silent for about twice `peer_seconds`.
     pub fn start_heartbeats(&mut self, seconds: u16, peer_seconds: u16, frame: &'static [u8]) {
         self.socket.start_heartbeats(seconds, frame);
-        // The socket measures silence in ticks of this side's timer, so scale the limit to the
-        // peer's.
+        // The socket measures silence in ticks of this side's timer, so multiply the limit by the
+        // ratio of the broker's period to this side's period.
         self.socket.silent_ticks_max *= u32::from(peer_seconds.div_ceil(seconds.max(1)));
     }
 

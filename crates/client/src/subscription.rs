@@ -1,5 +1,5 @@
-//! The subscription's interface. A task in `driver` owns the connection, and `flow` decides how many
-//! messages the broker may send.
+//! The subscription's interface. A task in `driver` owns the connection, and `flow` decides how
+//! many messages the broker may send.
 
 mod delivery;
 mod driver;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 pub use self::delivery::{Acknowledger, Delivery};
 use self::driver::{Phase, Shared};
-use crate::connector::Connector;
+use crate::connector::{Connector, IfUnreachable};
 use crate::{ConnectOptions, Error, Event, Events, ShortString, Table};
 
 /// Receives the messages of one queue, and leaves acknowledgement to the application.
@@ -55,8 +55,9 @@ pub struct SubscriptionOptions {
     /// The number of deliveries after which the subscription ends, including redeliveries. By
     /// default there is no limit.
     ///
-    /// The broker sends no more than these, so later messages are not marked as redelivered. A
-    /// second AMQP consumer receives the last messages, so do not use a limit with a stream.
+    /// The broker sends no more messages than the limit, so later messages are not marked as
+    /// redelivered. To stop exactly, the subscription starts a second AMQP consumer for the last
+    /// messages. Do not use a limit with a stream, in which each consumer has its own offset.
     pub limit: Option<u64>,
     /// Arguments of `basic.consume`, such as `x-priority`.
     pub arguments: Table,
@@ -88,8 +89,7 @@ impl Subscription {
         broker: ConnectOptions,
         options: SubscriptionOptions,
     ) -> Result<Self, Error> {
-        // With `waits_for_broker` false, an unreachable broker is an error.
-        let subscription = Self::spawn(Connector::new(broker, false), options);
+        let subscription = Self::spawn(Connector::new(broker, IfUnreachable::Fail), options);
         subscription.connected().await?;
         Ok(subscription)
     }
@@ -102,8 +102,7 @@ impl Subscription {
     /// # Panics
     /// Outside a Tokio runtime.
     pub fn start(broker: ConnectOptions, options: SubscriptionOptions) -> Self {
-        // With `waits_for_broker` true, the task retries until a broker is reachable.
-        Self::spawn(Connector::new(broker, true), options)
+        Self::spawn(Connector::new(broker, IfUnreachable::Retry), options)
     }
 
     pub(crate) fn spawn(connector: Connector, options: SubscriptionOptions) -> Self {
@@ -118,7 +117,7 @@ impl Subscription {
             Phase::Connected => Some(Ok(())),
             Phase::Stopped => Some(Err(state.stop_reason())),
         };
-        self.shared.wait(check).await
+        self.shared.wait_until(check).await
     }
 
     /// Waits for the next message, also across reconnects. It is cancel safe.
@@ -128,10 +127,10 @@ impl Subscription {
     pub async fn recv(&self) -> Result<Option<Delivery>, Error> {
         // The outer `None` means "keep waiting", and `Some` holds the result of this call.
         let check = |state: &mut driver::State| {
-            if let Some(delivery) = state.take(&self.shared) {
+            if let Some(delivery) = state.take_delivery(&self.shared) {
                 return Some(Ok(Some(delivery)));
             }
-            let has_ended = state.remaining == Some(0) || state.phase == Phase::Stopped;
+            let has_ended = state.remaining_deliveries == Some(0) || state.phase == Phase::Stopped;
             if !has_ended {
                 return None;
             }
@@ -140,12 +139,12 @@ impl Subscription {
                 None => Some(Ok(None)),
             }
         };
-        self.shared.wait(check).await
+        self.shared.wait_until(check).await
     }
 
     /// The next message, if it has already arrived.
     pub fn try_recv(&self) -> Option<Delivery> {
-        self.shared.state.lock().take(&self.shared)
+        self.shared.state.lock().take_delivery(&self.shared)
     }
 
     /// Whether the subscription reads a stream. This is detected only if `on_stream_gap` is set.
@@ -153,7 +152,7 @@ impl Subscription {
     pub fn is_stream(&self) -> bool {
         let state = self.shared.state.lock();
         state
-            .position
+            .stream_position
             .as_ref()
             .is_some_and(|position| position.is_stream)
     }
@@ -163,7 +162,7 @@ impl Subscription {
     pub fn has_stream_gap(&self) -> bool {
         let state = self.shared.state.lock();
         state
-            .position
+            .stream_position
             .as_ref()
             .is_some_and(|position| position.has_gap)
     }
@@ -180,20 +179,21 @@ impl Subscription {
     /// Sends the remaining acknowledgements and disconnects. Unacknowledged messages return to the
     /// queue with `basic.recover`, which Menzil does not count toward a delivery limit.
     ///
-    /// `Ok` means that the broker has read the acknowledgements of the last channel that had any.
-    /// After an error, those messages may be delivered again. It waits at most 5 s for the broker.
+    /// `Ok` means that the broker has read the most recent acknowledgement, and all earlier ones on
+    /// the same channel. After an error, acknowledged messages may be delivered again. This method
+    /// waits at most 5 s for the broker.
     pub async fn close(&self) -> Result<(), Error> {
-        self.shared.close.notify_one();
+        self.shared.close_requested.notify_one();
         let check = |state: &mut driver::State| {
             (state.phase == Phase::Stopped).then(|| state.close_result())
         };
-        self.shared.wait(check).await
+        self.shared.wait_until(check).await
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.shared.close.notify_one();
+        self.shared.close_requested.notify_one();
     }
 }
 

@@ -73,18 +73,18 @@ impl Table {
 
     /// Removes the fields of that name.
     pub fn remove(&mut self, name: impl AsRef<[u8]>) {
-        let mut kept = Vec::with_capacity(self.content.len());
+        let mut other_fields = Vec::with_capacity(self.content.len());
         let mut fields = table::Fields::of(&self.content);
         let mut unread = fields.rest();
         while let Some((field, _)) = fields.next() {
             // The field's encoding is the bytes that the iterator has just consumed.
             let (encoded_field, rest) = unread.split_at(unread.len() - fields.rest().len());
             if field != name.as_ref() {
-                kept.put(encoded_field);
+                other_fields.put(encoded_field);
             }
             unread = rest;
         }
-        self.content = kept.into();
+        self.content = other_fields.into();
     }
 
     /// The first field of that name.
@@ -152,7 +152,7 @@ impl Table {
 
     /// Appends the encoding of `value` to `out`, and records whether a nested table has an overlong
     /// name.
-    fn encode(&mut self, value: &FieldValue, out: &mut Vec<u8>) {
+    fn encode_value(&mut self, value: &FieldValue, out: &mut Vec<u8>) {
         let value = match *value {
             FieldValue::Bool(value) => Value::Bool(value),
             FieldValue::I8(number) => Value::I8(number),
@@ -176,7 +176,7 @@ impl Table {
             FieldValue::Array(ref items) => {
                 let mut content = Vec::new();
                 for item in items {
-                    self.encode(item, &mut content);
+                    self.encode_value(item, &mut content);
                 }
                 // An array is the type tag `A`, followed by the length and the encoded items.
                 out.put_u8(b'A');
@@ -194,7 +194,7 @@ impl Extend<(ShortString, FieldValue)> for Table {
         for (name, value) in fields {
             self.has_long_name |= name.as_bytes().len() > 255;
             content.put_short_string(name.as_bytes());
-            self.encode(&value, &mut content);
+            self.encode_value(&value, &mut content);
         }
         self.content = content.into();
     }

@@ -180,7 +180,7 @@ async fn connect_restricted(
     address: &Address,
     restrictions: &dyn Restrictions,
 ) -> io::Result<TcpStream> {
-    let mut failure = None;
+    let mut network_error = None;
     let mut refusal = None;
     for mut peer in lookup_host((address.host.as_str(), address.port)).await? {
         // Convert an IPv4-mapped IPv6 address, so that the restrictions for IPv4 apply to it.
@@ -189,6 +189,7 @@ async fn connect_restricted(
             Ok(None) => TcpStream::connect(peer).await,
             Ok(Some(source)) => {
                 let socket = TcpSocket::new_v4()?;
+                // Port 0 lets the operating system choose the source port.
                 socket.bind(SocketAddr::new(source, 0)).map_err(|error| {
                     io::Error::other(format!(
                         "cannot connect from {source}: {error}; add that address to the loopback interface"
@@ -203,14 +204,14 @@ async fn connect_restricted(
         };
         match connected {
             Ok(stream) => return Ok(stream),
-            Err(error) => failure = Some(error),
+            Err(error) => network_error = Some(error),
         }
     }
     let refusal = refusal.unwrap_or_else(|| "the host has no address".to_owned());
-    Err(failure.unwrap_or_else(|| io::Error::other(refusal)))
+    Err(network_error.unwrap_or_else(|| io::Error::other(refusal)))
 }
 
-/// Adds advice to an error in the broker's first reply, which suggests a wrong port or scheme.
+/// Adds advice to an error in the broker's first reply. The usual cause is a wrong port or scheme.
 fn with_port_advice(mut error: Error) -> Error {
     if matches!(error.kind, ErrorKind::Protocol | ErrorKind::Network) {
         error

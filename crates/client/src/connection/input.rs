@@ -9,6 +9,7 @@ use menzil_model::wire::{Reader, Truncated};
 use super::Connection;
 use crate::{Error, ErrorKind, Message, Properties};
 
+const CONNECTION_CHANNEL: u16 = 0;
 const CONNECTION_CLASS: u16 = 10;
 /// How much of an announced body is allocated before it arrives.
 const BODY_BYTES_RESERVED: usize = 1 << 20;
@@ -43,8 +44,8 @@ impl Incoming {
     pub(crate) fn method(payload: &[u8]) -> Result<Method<'_>, Error> {
         let mut reader = Reader::new(payload);
         let id = MethodId {
-            class: reader.u16().map_err(truncated)?,
-            method: reader.u16().map_err(truncated)?,
+            class: reader.u16().map_err(truncated_frame_error)?,
+            method: reader.u16().map_err(truncated_frame_error)?,
         };
         Method::decode(id, reader.rest()).map_err(|error| Error::protocol(format!("{id}: {error}")))
     }
@@ -95,8 +96,8 @@ impl Connection {
                 .unwrap_or_default();
             let incoming = match kind {
                 frame::HEARTBEAT => None,
-                // Discard late frames of an earlier channel.
-                _ if channel != 0 && channel != self.channel => None,
+                // Discard late frames of a closed channel. Only one channel is open at a time.
+                _ if channel != CONNECTION_CHANNEL && channel != self.channel => None,
                 frame::METHOD => self.on_method(channel, payload)?,
                 _ => self.on_content(kind, payload)?,
             };
@@ -107,18 +108,21 @@ impl Connection {
     }
 
     /// Handles a method frame. Returns `None` if there is nothing to pass on to the caller yet.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the owner reads the rest")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "the caller handles the other methods"
+    )]
     fn on_method(
         &mut self,
         channel: u16,
         payload: &[u8],
     ) -> Result<Option<Incoming<Content>>, Error> {
-        if channel != 0 && self.content.is_some() {
+        if channel != CONNECTION_CHANNEL && self.content.is_some() {
             return Err(Error::protocol("a method interrupts a message"));
         }
         let method = Incoming::method(payload)?;
         // Channel 0 carries the methods of the connection class, and no others.
-        if (channel == 0) != (method.id().class == CONNECTION_CLASS) {
+        if (channel == CONNECTION_CHANNEL) != (method.id().class == CONNECTION_CLASS) {
             let id = method.id();
             return Err(Error::protocol(format!("{id} on channel {channel}")));
         }
@@ -151,8 +155,10 @@ impl Connection {
                 ));
             }
             Method::ConnectionClose(close) => {
-                self.socket
-                    .send(0, &Method::ConnectionCloseOk(ConnectionCloseOk {}));
+                self.socket.send(
+                    CONNECTION_CHANNEL,
+                    &Method::ConnectionCloseOk(ConnectionCloseOk {}),
+                );
                 // Write the reply now, because the caller drops the connection after this error.
                 self.socket.try_write();
                 return Err(Error::reply(
@@ -229,8 +235,8 @@ impl Content {
         kept_bytes_max: usize,
     ) -> Result<(), Error> {
         let mut reader = Reader::new(payload);
-        let _class_and_weight = reader.u32().map_err(truncated)?;
-        let announced_size = reader.u64().map_err(truncated)?;
+        let _class_and_weight = reader.u32().map_err(truncated_frame_error)?;
+        let announced_size = reader.u64().map_err(truncated_frame_error)?;
         let size = match usize::try_from(announced_size) {
             Ok(size) if size <= bytes_max => size,
             _ => {
@@ -251,6 +257,6 @@ impl Content {
     }
 }
 
-fn truncated(_: Truncated) -> Error {
+fn truncated_frame_error(_: Truncated) -> Error {
     Error::protocol("a frame is truncated")
 }

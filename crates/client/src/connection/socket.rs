@@ -19,7 +19,7 @@ use crate::{Error, ErrorKind};
 const READ_BYTES_MIN: usize = 2 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// The amount of queued output at which the socket counts as full.
-const WRITE_BYTES: usize = 256 << 10;
+const FULL_OUTPUT_BYTES: usize = 256 << 10;
 /// The heartbeat timer ticks twice per timeout, and a peer may be silent for two timeouts.
 const SILENT_TICKS_MAX: u32 = 4;
 
@@ -32,13 +32,14 @@ pub(crate) struct Socket {
     pub(crate) input: BytesMut,
     pub(crate) output: Vec<u8>,
     /// How much space to reserve for a read.
-    read_bytes: usize,
+    read_reserve_bytes: usize,
     /// The number of bytes of `output` that have been written.
-    written: usize,
+    written_bytes: usize,
     /// The timer, and the frame to send.
     heartbeat: Option<(Interval, &'static [u8])>,
     /// The number of ticks of the heartbeat timer since the last input.
     silent_ticks: u32,
+    /// The connection fails when `silent_ticks` exceeds this limit.
     pub(crate) silent_ticks_max: u32,
 }
 
@@ -48,8 +49,8 @@ impl Socket {
             stream,
             input: BytesMut::new(),
             output: Vec::new(),
-            read_bytes: READ_BYTES_MIN,
-            written: 0,
+            read_reserve_bytes: READ_BYTES_MIN,
+            written_bytes: 0,
             heartbeat: None,
             silent_ticks: 0,
             silent_ticks_max: SILENT_TICKS_MAX,
@@ -75,7 +76,7 @@ impl Socket {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.output.len() >= WRITE_BYTES
+        self.output.len() >= FULL_OUTPUT_BYTES
     }
 
     /// Writes as much as possible without waiting, to send a last reply.
@@ -116,8 +117,8 @@ impl Socket {
 
     fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Reserve space only when little is left, so that small reads do not each reallocate.
-        if self.input.capacity() - self.input.len() < self.read_bytes / 4 {
-            self.input.reserve(self.read_bytes);
+        if self.input.capacity() - self.input.len() < self.read_reserve_bytes / 4 {
+            self.input.reserve(self.read_reserve_bytes);
         }
         match ready!(pin!(self.stream.read_buf(&mut self.input)).poll(context)) {
             Ok(1..) => self.silent_ticks = 0,
@@ -127,7 +128,7 @@ impl Socket {
             _ => return Poll::Ready(Err(io::Error::other("the broker closed the socket"))),
         }
         if self.input.len() == self.input.capacity() {
-            self.read_bytes = READ_BYTES_MAX.min(2 * self.read_bytes);
+            self.read_reserve_bytes = READ_BYTES_MAX.min(2 * self.read_reserve_bytes);
         }
         Poll::Ready(Ok(()))
     }
@@ -137,18 +138,19 @@ impl Socket {
         if self.output.is_empty() {
             return Poll::Pending;
         }
-        while let Some(rest) = self.output.get(self.written..)
+        while let Some(rest) = self.output.get(self.written_bytes..)
             && !rest.is_empty()
         {
             match ready!(Pin::new(&mut self.stream).poll_write(context, rest))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.written += count,
+                count => self.written_bytes += count,
             }
         }
         ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        self.written = 0;
+        self.written_bytes = 0;
         self.output.clear();
-        self.output.shrink_to(2 * WRITE_BYTES);
+        // Release the memory that an unusually large message has needed.
+        self.output.shrink_to(2 * FULL_OUTPUT_BYTES);
         Poll::Ready(Ok(()))
     }
 

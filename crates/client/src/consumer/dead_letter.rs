@@ -54,17 +54,17 @@ impl DeadLetterPublisher {
         attempts: u32,
     ) -> Result<(), PublishError> {
         let publisher = self.publisher();
-        let bare = self.bare_copy(original);
-        let mut copy = bare.clone();
+        let sanitized = self.sanitized_copy(original);
+        let mut copy = sanitized.clone();
         let headers = copy.properties.headers.get_or_insert_default();
         headers.insert("x-consumer-error", reason);
         headers.insert("x-consumer-attempts", attempts);
-        self.add_origin(headers, original);
+        self.add_origin_headers(headers, original);
 
         // The added headers can cause a refusal, for example if they exceed the frame size. The
         // copy without them is then published instead.
         let result = match publisher.publish(copy).await {
-            Err(error) if error.failure == Failure::Refused => publisher.publish(bare).await,
+            Err(error) if error.failure == Failure::Refused => publisher.publish(sanitized).await,
             result => result,
         };
         if let Err(error) = &result
@@ -82,8 +82,8 @@ impl DeadLetterPublisher {
         *self.publisher.lock() = None;
     }
 
-    /// Returns the publisher, and starts one if necessary. It leaves message IDs unchanged, and
-    /// leaves retries to the consumer.
+    /// Returns the publisher, and starts one if necessary. The publisher leaves message IDs
+    /// unchanged, and leaves retries to the consumer.
     fn publisher(&self) -> Publisher {
         let start = || {
             let options = PublisherOptions {
@@ -98,7 +98,7 @@ impl DeadLetterPublisher {
 
     /// Copies a message without anything that could make it expire, be refused or reach another
     /// queue.
-    fn bare_copy(&self, original: &Message) -> Message {
+    fn sanitized_copy(&self, original: &Message) -> Message {
         // The default exchange routes the copy by the queue's name.
         let mut copy = Message::new("", self.destination.clone(), original.body.clone());
         copy.properties = original.properties.clone();
@@ -112,15 +112,15 @@ impl DeadLetterPublisher {
     }
 
     /// Adds headers that record where the message came from, and its original user ID and `CC`.
-    fn add_origin(&self, headers: &mut Table, original: &Message) {
+    fn add_origin_headers(&self, headers: &mut Table, original: &Message) {
         let properties = &original.properties;
-        let earlier = match headers.get("x-death") {
+        let earlier_deaths = match headers.get("x-death") {
             Some(FieldValue::Array(deaths)) => deaths,
             _ => Vec::new(),
         };
-        headers.insert("x-death", self.deaths(original, earlier));
+        headers.insert("x-death", self.build_death_header(original, earlier_deaths));
         if let Some(user_id) = &properties.user_id {
-            headers.insert("x-original-user-id", text(user_id));
+            headers.insert("x-original-user-id", string_field(user_id));
         }
         if let Some(original_headers) = &properties.headers
             && let Some(cc) = original_headers.get("CC")
@@ -131,20 +131,24 @@ impl DeadLetterPublisher {
 
     /// Builds the `x-death` header as a broker does: newest first, with one entry for each queue
     /// and reason.
-    fn deaths(&self, original: &Message, earlier: Vec<FieldValue>) -> Vec<FieldValue> {
+    fn build_death_header(
+        &self,
+        original: &Message,
+        earlier_deaths: Vec<FieldValue>,
+    ) -> Vec<FieldValue> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut death = Table::new()
-            .with("queue", text(&self.source))
+            .with("queue", string_field(&self.source))
             .with("reason", "rejected")
             .with("time", FieldValue::Timestamp(now.as_secs()))
-            .with("exchange", text(&original.exchange))
-            .with("routing-keys", vec![text(&original.routing_key)]);
+            .with("exchange", string_field(&original.exchange))
+            .with("routing-keys", vec![string_field(&original.routing_key)]);
         if let Some(expiration) = &original.properties.expiration {
-            death.insert("original-expiration", text(expiration));
+            death.insert("original-expiration", string_field(expiration));
         }
         let mut count = 1;
         let mut deaths = Vec::new();
-        for entry in earlier {
+        for entry in earlier_deaths {
             if let FieldValue::Table(previous) = &entry
                 && previous.get("queue") == death.get("queue")
                 && previous.get("reason") == death.get("reason")
@@ -160,6 +164,6 @@ impl DeadLetterPublisher {
     }
 }
 
-fn text(value: &ShortString) -> FieldValue {
+fn string_field(value: &ShortString) -> FieldValue {
     FieldValue::String(Bytes::copy_from_slice(value.as_bytes()))
 }

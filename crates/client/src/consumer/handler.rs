@@ -39,8 +39,9 @@ pub struct Attempt {
 /// | [`permanent`](Self::permanent) | No | At once |
 /// | [`unavailable`](Self::unavailable) | Yes | Never |
 ///
-/// `?` treats two kinds of this library's [`Error`] specially: [`ErrorKind::Invalid`], such as a
-/// message without an ID in an inbox, is permanent, and [`ErrorKind::Database`] is unavailable.
+/// `?` treats two kinds of this library's [`Error`] specially. [`ErrorKind::Invalid`] is converted
+/// as by `permanent`, and [`ErrorKind::Database`] as by `unavailable`. The `inbox` module returns
+/// the first kind for a message without an ID.
 ///
 /// ```
 /// use menzil_client::HandlerError;

@@ -80,7 +80,7 @@ impl ConsumerOptions {
     /// Creates the default options for a queue.
     pub fn new(queue: impl Into<ShortString>) -> Self {
         let queue = queue.into();
-        let dead = Bytes::from([queue.as_bytes(), b".dead"].concat());
+        let dead_letter_queue = Bytes::from([queue.as_bytes(), b".dead"].concat());
         Self {
             queue,
             concurrency: 16,
@@ -88,12 +88,12 @@ impl ConsumerOptions {
             attempts_max: 5,
             retry_delay_min: Duration::from_secs(1),
             retry_delay_max: Duration::from_mins(1),
-            dead_letter: DeadLetter::Queue(Queue::new(dead)),
+            dead_letter: DeadLetter::Queue(Queue::new(dead_letter_queue)),
             arguments: Table::new(),
         }
     }
 
-    /// The delay after an attempt, counted from 1.
+    /// Returns the delay after a failed attempt. The first attempt has the number 1.
     pub(super) fn retry_delay(&self, attempt: u32) -> Duration {
         let factor = 2_u32.saturating_pow(attempt.saturating_sub(1));
         self.retry_delay_min

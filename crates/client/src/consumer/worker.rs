@@ -16,12 +16,13 @@ use tokio::task::JoinSet;
 
 use super::dead_letter::DeadLetterPublisher;
 use super::handler::{self, FailureClass, Handler};
-use crate::connector::Connector;
+use crate::connector::{Connector, IfUnreachable};
 use crate::{
     Acknowledger, Attempt, ConnectOptions, ConsumerOptions, DeadLetter, Delivery, Error, ErrorKind,
     Event, Message, Subscription, SubscriptionOptions,
 };
 
+/// The state that the application's `Consumer` shares with the tasks.
 pub(super) struct Shared {
     pub(super) subscription: Subscription,
     pub(super) phase: watch::Sender<Phase>,
@@ -30,7 +31,7 @@ pub(super) struct Shared {
     dead_letters: Option<DeadLetterPublisher>,
     /// One permit for each handler that may run. The semaphore is closed when the consumer stops.
     slots: Arc<Semaphore>,
-    /// How long running handlers may take, from when the consumer is told to stop.
+    /// How long running handlers may take to finish. It is `None` until a stop is requested.
     stop_timeout: watch::Sender<Option<Duration>>,
 }
 
@@ -53,10 +54,10 @@ enum Outcome {
     Reject,
 }
 
-/// Starts the main task. With `waits_for_broker`, it retries if no broker is reachable at first.
+/// Starts the main task.
 pub(super) fn spawn(
     broker: ConnectOptions,
-    waits_for_broker: bool,
+    if_unreachable: IfUnreachable,
     options: ConsumerOptions,
     handler: Handler,
 ) -> Arc<Shared> {
@@ -68,13 +69,16 @@ pub(super) fn spawn(
         )),
         DeadLetter::Reject => None,
     };
-    let settings = SubscriptionOptions {
+    let subscription_options = SubscriptionOptions {
         prefetch: options.prefetch.max(options.concurrency),
         arguments: options.arguments.clone(),
         ..SubscriptionOptions::new(options.queue.clone())
     };
     let shared = Arc::new(Shared {
-        subscription: Subscription::spawn(Connector::new(broker, waits_for_broker), settings),
+        subscription: Subscription::spawn(
+            Connector::new(broker, if_unreachable),
+            subscription_options,
+        ),
         phase: watch::Sender::new(Phase::Starting),
         slots: Arc::new(Semaphore::new(options.concurrency.max(1).into())),
         stop_timeout: watch::Sender::new(None),
@@ -97,10 +101,10 @@ impl Worker {
         let mut tasks = JoinSet::new();
         let dispatched = tokio::select! {
             result = shared.dispatch(&mut tasks) => result,
-            _ = shared.stopping() => Ok(()),
+            _ = shared.wait_for_stop_request() => Ok(()),
         };
         let finished = match dispatched {
-            Ok(()) => finish(tasks, shared.stopping().await).await,
+            Ok(()) => join_or_cancel(tasks, shared.wait_for_stop_request().await).await,
             Err(error) => Err(error),
         };
         if let Some(dead_letters) = &shared.dead_letters {
@@ -120,7 +124,7 @@ impl Drop for Worker {
 }
 
 /// Waits for the tasks, and cancels those that outlast the timeout.
-async fn finish(mut tasks: JoinSet<()>, timeout: Duration) -> Result<(), Error> {
+async fn join_or_cancel(mut tasks: JoinSet<()>, timeout: Duration) -> Result<(), Error> {
     let join_all = async { while tasks.join_next().await.is_some() {} };
     if tokio::time::timeout(timeout, join_all).await.is_ok() || tasks.is_empty() {
         return Ok(());
@@ -140,7 +144,7 @@ impl Shared {
     }
 
     /// Waits until the consumer is told to stop, and returns the timeout for running handlers.
-    async fn stopping(&self) -> Duration {
+    async fn wait_for_stop_request(&self) -> Duration {
         let mut timeouts = self.stop_timeout.subscribe();
         match timeouts.wait_for(Option::is_some).await {
             Ok(timeout) => timeout.unwrap_or_default(),
@@ -158,29 +162,31 @@ impl Shared {
         // while the queue is empty, and could block retries.
         while let Some(mut delivery) = self.subscription.recv().await? {
             // If the delivery is dropped unsettled, it returns to the queue only when the channel
-            // closes.
+            // closes. Requeueing it at once would count toward the queue's delivery limit.
             delivery.hold_until_close();
-            let Some(slot) = self.slot().await else { break };
+            let Some(slot) = self.acquire_slot().await else {
+                break;
+            };
             // Free the tasks that have finished.
             while tasks.try_join_next().is_some() {}
-            tasks.spawn(Arc::clone(self).process(delivery, slot));
+            tasks.spawn(Arc::clone(self).handle_and_settle(delivery, slot));
         }
         Ok(())
     }
 
     /// Waits until another handler may run. Returns `None` if the consumer is stopping.
-    async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_slot(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.slots).acquire_owned().await.ok()
     }
 
-    async fn process(self: Arc<Self>, delivery: Delivery, slot: OwnedSemaphorePermit) {
+    async fn handle_and_settle(self: Arc<Self>, delivery: Delivery, slot: OwnedSemaphorePermit) {
         let redelivered = delivery.redelivered;
         let (message, acknowledger) = delivery.into_parts();
         let attempt = Attempt {
             redelivered,
             ..Attempt::new(message)
         };
-        let Some(outcome) = self.handle(attempt, &acknowledger, slot).await else {
+        let Some(outcome) = self.call_with_retries(attempt, &acknowledger, slot).await else {
             return;
         };
         // Settling fails if the delivery is stale by now. The broker then delivers it again.
@@ -192,7 +198,7 @@ impl Shared {
 
     /// Calls the handler until it succeeds or the message is dead-lettered. Returns `None` if the
     /// delivery is stale or the consumer is stopping.
-    async fn handle(
+    async fn call_with_retries(
         &self,
         mut attempt: Attempt,
         acknowledger: &Acknowledger,
@@ -205,7 +211,7 @@ impl Shared {
             };
             // Other handlers may run while this message waits for a retry or is dead-lettered.
             drop(slot);
-            let is_last = match error.class {
+            let is_last_attempt = match error.class {
                 FailureClass::Permanent => true,
                 FailureClass::Unavailable => false,
                 FailureClass::Counted => {
@@ -213,7 +219,7 @@ impl Shared {
                     failures >= self.options.attempts_max
                 }
             };
-            if is_last {
+            if is_last_attempt {
                 return self
                     .dead_letter(
                         &attempt.message,
@@ -230,8 +236,8 @@ impl Shared {
                 delay,
                 reason: error.reason.clone(),
             });
-            self.pause(delay, acknowledger).await?;
-            slot = self.slot().await?;
+            self.wait_before_retry(delay, acknowledger).await?;
+            slot = self.acquire_slot().await?;
             attempt.number = attempt.number.saturating_add(1);
         }
         None
@@ -260,7 +266,7 @@ impl Shared {
                     reason: error.to_string(),
                 });
                 failures = failures.saturating_add(1);
-                self.pause(self.options.retry_delay(failures), acknowledger)
+                self.wait_before_retry(self.options.retry_delay(failures), acknowledger)
                     .await?;
             }
             outcome = Outcome::Ack;
@@ -275,11 +281,11 @@ impl Shared {
 
     /// Sleeps for `delay`. Returns `None` early if the delivery becomes stale or the consumer is
     /// stopping.
-    async fn pause(&self, delay: Duration, acknowledger: &Acknowledger) -> Option<()> {
+    async fn wait_before_retry(&self, delay: Duration, acknowledger: &Acknowledger) -> Option<()> {
         tokio::select! {
             biased;
             () = acknowledger.stale() => None,
-            _ = self.stopping() => None,
+            _ = self.wait_for_stop_request() => None,
             () = tokio::time::sleep(delay) => Some(()),
         }
     }

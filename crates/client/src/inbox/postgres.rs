@@ -1,4 +1,5 @@
-//! An inbox in a PostgreSQL table.
+//! An inbox in a PostgreSQL table. An inbox records the IDs of handled messages in the handler's
+//! own transaction, so that the handler can skip duplicates.
 
 use std::time::Duration;
 
@@ -73,7 +74,7 @@ impl PostgresInbox {
         client
             .batch_execute(&statements)
             .await
-            .map_err(|error| self.explain(&error))
+            .map_err(|error| self.database_error(&error))
     }
 
     /// Records the message's ID, and returns whether it is new. Commit the transaction either way.
@@ -90,6 +91,8 @@ impl PostgresInbox {
         message: &Message,
     ) -> Result<bool, Error> {
         let id = super::message_id(message)?;
+        // The first returned column says whether the ID is new. The second is evaluated only to
+        // make the commit synchronous.
         let statement = format!(
             "INSERT INTO {} AS inbox (consumer, message_id) VALUES ($1, $2)
              ON CONFLICT (consumer, message_id)
@@ -105,7 +108,7 @@ impl PostgresInbox {
             )
             .await
             .and_then(|row| row.try_get(0))
-            .map_err(|error| self.explain(&error))
+            .map_err(|error| self.database_error(&error))
     }
 
     /// Deletes this consumer's IDs that were last recorded more than `age` ago, and returns their
@@ -123,10 +126,10 @@ impl PostgresInbox {
         client
             .execute(&statement, &[&self.consumer, &seconds])
             .await
-            .map_err(|error| self.explain(&error))
+            .map_err(|error| self.database_error(&error))
     }
 
-    fn explain(&self, error: &tokio_postgres::Error) -> Error {
+    fn database_error(&self, error: &tokio_postgres::Error) -> Error {
         let mut text = format_with_causes(error);
         if error.code() == Some(&SqlState::UNDEFINED_TABLE) {
             text += "; call create_table";

@@ -1,4 +1,5 @@
-//! An inbox in a SQLite table.
+//! An inbox in a SQLite table. An inbox records the IDs of handled messages in the handler's own
+//! transaction, so that the handler can skip duplicates.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::{Error, ErrorKind, Message, sql};
 
-/// The value of `PRAGMA synchronous` from which every commit is synced.
+/// The lowest value of `PRAGMA synchronous` at which every commit is synced.
 const SYNCHRONOUS_FULL: i64 = 2;
 
 /// An [inbox](super) in a table of the application's SQLite database.
@@ -75,7 +76,7 @@ impl SqliteInbox {
         );
         connection
             .execute_batch(&statement)
-            .map_err(|error| self.explain(error))
+            .map_err(|error| self.database_error(error))
     }
 
     /// Records the message's ID, and returns whether it is new. Commit the transaction either way.
@@ -86,9 +87,11 @@ impl SqliteInbox {
         let id = super::message_id(message)?;
         let level: i64 = transaction
             .pragma_query_value(None, "synchronous", |row| row.get(0))
-            .map_err(|error| self.explain(error))?;
+            .map_err(|error| self.database_error(error))?;
         if level < SYNCHRONOUS_FULL {
-            return Err(self.explain("commits are not durable; set PRAGMA synchronous = FULL"));
+            return Err(
+                self.database_error("commits are not durable; set PRAGMA synchronous = FULL")
+            );
         }
         let statement = format!(
             "INSERT INTO {} (consumer, message_id) VALUES (?, ?)
@@ -100,7 +103,7 @@ impl SqliteInbox {
         transaction
             .prepare_cached(&statement)
             .and_then(|mut insert| insert.query_one((&self.consumer, id), |row| row.get(0)))
-            .map_err(|error| self.explain(error))
+            .map_err(|error| self.database_error(error))
     }
 
     /// Deletes this consumer's IDs that were last recorded more than `age` ago, and returns their
@@ -115,11 +118,11 @@ impl SqliteInbox {
         );
         let count = connection
             .execute(&statement, (&self.consumer, age.as_secs_f64()))
-            .map_err(|error| self.explain(error))?;
+            .map_err(|error| self.database_error(error))?;
         Ok(count as u64)
     }
 
-    fn explain(&self, cause: impl Display) -> Error {
+    fn database_error(&self, cause: impl Display) -> Error {
         Error::new(ErrorKind::Database, cause).context(format!("inbox {}", self.table))
     }
 }

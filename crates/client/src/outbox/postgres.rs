@@ -1,4 +1,5 @@
-//! An outbox in a PostgreSQL table. `table` has its format, and `lease` the relay's statements.
+//! An outbox in a PostgreSQL table. The `table` module defines the table, and the `lease` module
+//! reserves rows for publishing.
 //!
 //! The application adds each message as a row. A *relay* is a task that publishes the rows and
 //! deletes them once they are confirmed. An optional *key* groups the rows that must stay in order.
@@ -28,8 +29,8 @@ const KEY_BYTES_MAX: usize = 1024;
 /// Any number of relays, in any processes, can serve one table. Messages with the same key are
 /// published in commit order: one is sent only after the one before it was confirmed or marked as
 /// failed. A copy of an earlier message can still arrive later, with the same `message_id`. Each
-/// message of a key takes a confirm and two commits, so throughput comes from many keys. Messages
-/// without a key have no order.
+/// message of a key must be reserved, confirmed and deleted before the next is sent, so high
+/// throughput needs many keys. Messages without a key have no order.
 ///
 /// ```no_run
 /// use menzil_client::outbox::{PostgresOutbox, RelayOptions};
@@ -69,7 +70,8 @@ pub struct PostgresOutbox {
 }
 
 impl PostgresOutbox {
-    /// Names a table on the search path. The name is used as it is, with its case and any dots.
+    /// Describes an outbox table on the search path. The name is used as it is, with its case and
+    /// any dots.
     ///
     /// ```
     /// use menzil_client::outbox::PostgresOutbox;
@@ -81,7 +83,7 @@ impl PostgresOutbox {
         sql::quote(table).map(|table| Self { table })
     }
 
-    /// Names a table in a schema, which must exist.
+    /// Describes an outbox table in a schema, which must exist.
     pub fn in_schema(schema: &str, table: &str) -> Result<Self, Error> {
         let table = format!("{}.{}", sql::quote(schema)?, sql::quote(table)?);
         Ok(Self { table })
@@ -99,8 +101,8 @@ impl PostgresOutbox {
     ///
     /// A key has at most 1,024 bytes. It is locked with an advisory lock until the transaction
     /// ends, so another transaction that adds the same key waits. As with row locks, transactions
-    /// that add several keys should use one order, or PostgreSQL may abort one as a deadlock. A
-    /// transaction with thousands of keys needs a higher `max_locks_per_transaction`.
+    /// that add several keys should add them in the same order, or PostgreSQL may abort one as a
+    /// deadlock. A transaction with thousands of keys needs a higher `max_locks_per_transaction`.
     ///
     /// An error of the kind [`ErrorKind::Invalid`] leaves the transaction usable. After one of the
     /// kind [`ErrorKind::Database`], roll it back.
@@ -122,7 +124,7 @@ impl PostgresOutbox {
             "WITH locked AS MATERIALIZED (SELECT {lock})
              INSERT INTO {table} (key, message_id, exchange, routing_key, mandatory, properties, body)
              SELECT $2, $3, $4, $5, $6, $7, $8 FROM locked",
-            lock = lock_key("$2"),
+            lock = lock_key_sql("$2"),
             table = self.table,
         );
         // The `message_id` column is for display. The exact ID is part of the encoded properties.
@@ -151,13 +153,13 @@ impl PostgresOutbox {
             "SELECT count(*) - count(failure), count(failure) FROM {}",
             self.table
         );
-        let read = |row: &Row| {
+        let read_row = |row: &Row| {
             Ok(OutboxCounts {
                 waiting: row.try_get::<_, i64>(0)?.cast_unsigned(),
                 failed: row.try_get::<_, i64>(1)?.cast_unsigned(),
             })
         };
-        let mut rows = self.query(client, &sql, &[], read).await?;
+        let mut rows = self.query(client, &sql, &[], read_row).await?;
         Ok(rows.pop().unwrap_or_default())
     }
 
@@ -175,8 +177,8 @@ impl PostgresOutbox {
             self.table,
             limit.min(PAGE_ROWS_MAX),
         );
-        let read = |row: &Row| Ok(label(row)?.into_failed_row(row.try_get(3)?));
-        self.query(client, &sql, &[(&after, Type::INT8)], read)
+        let read_row = |row: &Row| Ok(read_row_identity(row)?.into_failed_row(row.try_get(3)?));
+        self.query(client, &sql, &[(&after, Type::INT8)], read_row)
             .await
     }
 
@@ -189,7 +191,7 @@ impl PostgresOutbox {
             "WITH locked AS MATERIALIZED (SELECT {lock} FROM {table} WHERE id = $2)
              UPDATE {table} SET id = DEFAULT, failure = NULL, available_at = now() FROM locked
              WHERE id = $2 AND failure IS NOT NULL RETURNING id",
-            lock = lock_key("key"),
+            lock = lock_key_sql("key"),
             table = self.table,
         );
         let mut count = 0;
@@ -213,7 +215,7 @@ impl PostgresOutbox {
         client
             .execute_typed(&sql, parameters)
             .await
-            .map_err(|error| self.explain(&error))
+            .map_err(|error| self.database_error(&error))
     }
 
     /// Starts a relay. It calls `report` for each problem, and waits for the call to return.
@@ -243,7 +245,7 @@ impl PostgresOutbox {
             Box::pin(async move {
                 let client = connecting
                     .await
-                    .map_err(|error| outbox.explain(&*error.into()))?;
+                    .map_err(|error| outbox.database_error(&*error.into()))?;
                 table::check(&outbox, client.borrow()).await?;
                 Ok(Box::new(client) as lease::Connection)
             })
@@ -252,7 +254,7 @@ impl PostgresOutbox {
         Relay::spawn(leases, publisher, options, report)
     }
 
-    /// Runs a statement, and converts each row of the result with `read`.
+    /// Runs a statement, and converts each row of the result with `read_row`.
     ///
     /// The statement is not prepared in advance. It therefore takes one round trip, and is planned
     /// for the table's current size, which changes by orders of magnitude.
@@ -261,18 +263,18 @@ impl PostgresOutbox {
         client: &impl GenericClient,
         sql: &str,
         parameters: &Parameters<'_>,
-        read: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
+        read_row: impl Fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Error> {
         let rows = client
             .query_typed(sql, parameters)
             .await
-            .map_err(|error| self.explain(&error))?;
+            .map_err(|error| self.database_error(&error))?;
         rows.into_iter()
-            .map(|row| read(&row).map_err(|error| self.explain(&error)))
+            .map(|row| read_row(&row).map_err(|error| self.database_error(&error)))
             .collect()
     }
 
-    fn explain(&self, error: &(dyn std::error::Error + 'static)) -> Error {
+    fn database_error(&self, error: &(dyn std::error::Error + 'static)) -> Error {
         self.error(ErrorKind::Database, &format_with_causes(error))
     }
 
@@ -285,12 +287,12 @@ type Parameters<'a> = [(&'a (dyn tokio_postgres::types::ToSql + Sync), Type)];
 
 /// Returns an SQL expression that locks `key` until the transaction ends. The lock's ID is a hash
 /// of the key, seeded with the OID of the table that `$1` names. A null key takes no lock.
-fn lock_key(key: &str) -> String {
+fn lock_key_sql(key: &str) -> String {
     format!("pg_advisory_xact_lock(hashtextextended({key}, $1::regclass::oid::int8))")
 }
 
 /// Reads the first three columns, which identify a row in reports.
-fn label(row: &Row) -> Result<RowIdentity, tokio_postgres::Error> {
+fn read_row_identity(row: &Row) -> Result<RowIdentity, tokio_postgres::Error> {
     Ok(RowIdentity {
         row_id: row.try_get(0)?,
         number: None,

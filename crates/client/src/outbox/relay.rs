@@ -1,4 +1,8 @@
-//! The application's handle of a relay. The task behind it is in `worker`.
+//! The handle with which an application observes and stops a relay.
+//!
+//! An *outbox* is a database table in which each row is a message to publish. A *relay* is the task
+//! that publishes the rows; the `worker` module implements it. A row is marked as *failed* if the
+//! broker returns or refuses its message.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -130,7 +134,7 @@ impl Relay {
                 "the relay has already stopped; start a new one",
             ));
         }
-        self.request(Mode::UntilEmpty);
+        self.request_mode(Mode::UntilEmpty);
         self.stopped().await
     }
 
@@ -140,7 +144,7 @@ impl Relay {
     /// In PostgreSQL, unconfirmed rows stay reserved until their [`lease`](RelayOptions::lease)
     /// ends. If PostgreSQL does not answer, this call takes up to one lease longer.
     pub async fn stop(&self, timeout: Duration) -> Result<RelayCounts, Error> {
-        self.request(Mode::Stop(saturating_deadline(Instant::now(), timeout)));
+        self.request_mode(Mode::Stop(saturating_deadline(Instant::now(), timeout)));
         self.stopped().await
     }
 
@@ -160,12 +164,12 @@ impl Relay {
     }
 
     /// Changes the worker's mode. A stop cannot be withdrawn, and its earliest deadline applies.
-    fn request(&self, wanted: Mode) {
+    fn request_mode(&self, requested: Mode) {
         self.mode.send_modify(|mode| {
-            *mode = match (*mode, wanted) {
+            *mode = match (*mode, requested) {
                 (Mode::Stop(old), Mode::Stop(new)) => Mode::Stop(old.min(new)),
                 (Mode::Stop(old), _) => Mode::Stop(old),
-                _ => wanted,
+                _ => requested,
             };
         });
     }

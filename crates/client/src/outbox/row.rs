@@ -1,4 +1,4 @@
-//! Messages as an outbox stores them.
+//! The rows of an outbox, which is a PostgreSQL or SQLite table of messages that await publishing.
 
 use bytes::Bytes;
 

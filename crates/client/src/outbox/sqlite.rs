@@ -1,4 +1,5 @@
-//! An outbox in a SQLite file. `file` has the SQL, and `reader` the relay's position.
+//! An outbox in a SQLite file. The `file` module has the SQL statements, and the `reader` module
+//! selects the next rows to publish.
 //!
 //! The application adds each message as a row. The *relay* is the task that publishes the rows and
 //! deletes them once they are confirmed. A *failed* row was returned or refused by the broker, and
@@ -26,7 +27,7 @@ use crate::{Error, ErrorKind, Message, Publisher, ShortString};
 /// message that got a nack, or a failed one that is retried, is overtaken by later ones.
 ///
 /// The file is locked until the last clone and the relay are gone. It must be on a local disk. It
-/// reuses the space of deleted rows, and shrinks when a backlog has drained.
+/// reuses the space of deleted rows, and shrinks once most of its rows have been deleted.
 ///
 /// ```no_run
 /// use menzil_client::outbox::{RelayOptions, SqliteOutbox};
@@ -109,7 +110,7 @@ impl SqliteOutbox {
     pub async fn open(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path: Arc<Path> = path.as_ref().into();
         let file_path = Arc::clone(&path);
-        let connection = blocking(&path, move || file::open(&file_path)).await?;
+        let connection = run_blocking(&path, move || file::open(&file_path)).await?;
         Ok(Self(Arc::new(Shared {
             path,
             connection: Arc::new(Mutex::new(connection)),
@@ -149,7 +150,9 @@ impl SqliteOutbox {
     /// # }
     /// ```
     pub async fn add_batch(&self, rows: Vec<NewRow>) -> Result<Range<i64>, Error> {
-        let row_ids = self.call(move |file| file::insert(file, &rows)).await?;
+        let row_ids = self
+            .with_connection(move |connection| file::insert(connection, &rows))
+            .await?;
         self.0.added.notify_one();
         Ok(row_ids)
     }
@@ -157,31 +160,34 @@ impl SqliteOutbox {
     /// The last [number](NewRow::with_number) that was added, even if its row is gone. After a
     /// crash, it says how much of an input was stored.
     pub async fn last_number(&self) -> Result<Option<u64>, Error> {
-        self.call(|file| file::last_number(file)).await
+        self.with_connection(|connection| file::last_number(connection))
+            .await
     }
 
     /// Clears [`last_number`](Self::last_number), for example at the end of an input.
     pub async fn clear_last_number(&self) -> Result<(), Error> {
-        self.call(|file| file::set_last_number(file, None)).await
+        self.with_connection(|connection| file::set_last_number(connection, None))
+            .await
     }
 
     /// Counts the rows, which reads the whole file. For progress, use [`Relay::counts`].
     pub async fn counts(&self) -> Result<OutboxCounts, Error> {
-        self.call(|file| file::counts(file)).await
+        self.with_connection(|connection| file::counts(connection))
+            .await
     }
 
     /// Lists up to `limit` failed rows, and at most 10,000, whose row IDs are above `after`.
     /// Pass 0 for the first page.
     pub async fn failed(&self, after: i64, limit: u32) -> Result<Vec<FailedRow>, Error> {
         let limit = limit.min(PAGE_ROWS_MAX);
-        self.call(move |file| file::list_failed(file, after, limit))
+        self.with_connection(move |connection| file::list_failed(connection, after, limit))
             .await
     }
 
     /// Lists the rows that have not failed, in pages like those of [`failed`](Self::failed).
     pub async fn waiting(&self, after: i64, limit: u32) -> Result<Vec<WaitingRow>, Error> {
         let limit = limit.min(PAGE_ROWS_MAX);
-        self.call(move |file| file::list_waiting(file, after, limit))
+        self.with_connection(move |connection| file::list_waiting(connection, after, limit))
             .await
     }
 
@@ -189,8 +195,8 @@ impl SqliteOutbox {
     pub async fn retry(&self, row_ids: &[i64]) -> Result<u64, Error> {
         let outbox = self.clone();
         let row_ids = row_ids.to_vec();
-        self.call(move |file| {
-            let count = file::execute_for_each(file, file::RETRY_SQL, &row_ids)?;
+        self.with_connection(move |connection| {
+            let count = file::execute_for_each(connection, file::RETRY_SQL, &row_ids)?;
             // Tell the relay from this closure, which completes even if the caller's future is
             // dropped.
             outbox.0.has_retried.store(true, Ordering::SeqCst);
@@ -203,8 +209,10 @@ impl SqliteOutbox {
     /// Deletes failed rows. Returns how many of the IDs named a failed row.
     pub async fn discard(&self, row_ids: &[i64]) -> Result<u64, Error> {
         let row_ids = row_ids.to_vec();
-        self.call(move |file| file::execute_for_each(file, file::DISCARD_SQL, &row_ids))
-            .await
+        self.with_connection(move |connection| {
+            file::execute_for_each(connection, file::DISCARD_SQL, &row_ids)
+        })
+        .await
     }
 
     /// Starts the relay, unless one is running. It calls `report` for each problem, and waits for
@@ -226,17 +234,17 @@ impl SqliteOutbox {
     }
 
     /// Runs `work` with the connection on a blocking thread.
-    async fn call<T: Send + 'static>(
+    async fn with_connection<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let mut connection = Arc::clone(&self.0.connection).lock_owned().await;
         let work = move || work(&mut connection).map_err(|error| file::from_sqlite_error(&error));
-        blocking(&self.0.path, work).await
+        run_blocking(&self.0.path, work).await
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {

@@ -36,7 +36,7 @@ pub(super) trait Store: Send + 'static {
 #[derive(Default)]
 pub(super) struct Batch {
     pub(super) rows: Vec<(RowIdentity, StoredMessage)>,
-    /// Whether the outbox has only failed rows.
+    /// Whether no row is left to publish. Rows that are marked as failed do not count.
     pub(super) is_outbox_empty: bool,
     /// The time after which the rows must not be sent.
     pub(super) deadline: Option<Instant>,
@@ -50,9 +50,10 @@ pub(super) struct Outcomes {
     /// The rows whose attempt failed temporarily, and that will be sent again.
     pub(super) postponed: Vec<(RowIdentity, PublishError)>,
     /// Whether a row got no answer from the broker.
-    pub(super) is_incomplete: bool,
+    pub(super) has_unanswered_rows: bool,
 }
 
+/// What the application has requested through its `Relay` handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     Run,
@@ -64,6 +65,7 @@ pub(super) enum Mode {
 #[derive(Debug, Default)]
 pub(super) struct Status {
     pub(super) counts: RelayCounts,
+    /// The result of the task, once it has ended.
     pub(super) end: Option<Result<(), Error>>,
 }
 
@@ -73,18 +75,18 @@ pub(super) struct Worker<S> {
     pub(super) options: RelayOptions,
     pub(super) report: Box<dyn FnMut(RelayEvent) + Send>,
     pub(super) mode: watch::Receiver<Mode>,
-    /// Dropping this sender tells the handle that the store is closed, so it must be the last
-    /// field.
+    /// Dropping this sender tells the `Relay` handle that the task has ended. It must be the last
+    /// field, so that the store has been dropped by then.
     pub(super) status: watch::Sender<Status>,
 }
 
 impl<S: Store> Worker<S> {
     pub(super) async fn run(mut self) {
-        let end = self.relay().await;
-        self.status.send_modify(|status| status.end = Some(end));
+        let result = self.publish_batches().await;
+        self.status.send_modify(|status| status.end = Some(result));
     }
 
-    async fn relay(&mut self) -> Result<(), Error> {
+    async fn publish_batches(&mut self) -> Result<(), Error> {
         let mut delay = Duration::ZERO;
         loop {
             tokio::select! {
@@ -106,7 +108,7 @@ impl<S: Store> Worker<S> {
             };
             delay = match batch {
                 Ok(batch) if batch.is_outbox_empty && mode == Mode::UntilEmpty => return Ok(()),
-                Ok(batch) => self.process(batch).await?,
+                Ok(batch) => self.process_batch(batch).await?,
                 Err(error) => self.report_error(error)?,
             };
         }
@@ -114,7 +116,7 @@ impl<S: Store> Worker<S> {
 
     /// Publishes a batch and records the outcomes, or waits for rows if the batch is empty. Returns
     /// the delay before the next batch.
-    async fn process(&mut self, batch: Batch) -> Result<Duration, Error> {
+    async fn process_batch(&mut self, batch: Batch) -> Result<Duration, Error> {
         if batch.rows.is_empty() {
             tokio::select! {
                 () = sleep(self.options.poll_interval) => {}
@@ -126,7 +128,7 @@ impl<S: Store> Worker<S> {
         }
         let outcomes = publish(&self.publisher, batch, S::RETRIES_NACKS, &self.mode).await;
         self.settle(&outcomes).await?;
-        let delay = if outcomes.is_incomplete {
+        let delay = if outcomes.has_unanswered_rows {
             self.options.retry_delay
         } else if outcomes.confirmed.is_empty() && outcomes.failed.is_empty() {
             // Every row got a nack, so pause before trying again.
@@ -152,7 +154,8 @@ impl<S: Store> Worker<S> {
         Ok(())
     }
 
-    /// Returns the delay before the next attempt, or the error if it is final.
+    /// Reports a database error to the application, and returns the delay before the next attempt.
+    /// Any other error is returned, and ends the relay.
     fn report_error(&mut self, error: Error) -> Result<Duration, Error> {
         if error.kind != ErrorKind::Database {
             return Err(error);
@@ -197,17 +200,17 @@ async fn publish(
     let mut outcomes = Outcomes::default();
     let mut sent = Vec::with_capacity(batch.rows.len());
     let send_and_wait = async {
-        for (label, stored) in batch.rows {
+        for (row, stored) in batch.rows {
             if Instant::now() >= deadline {
-                outcomes.is_incomplete = true;
+                outcomes.has_unanswered_rows = true;
                 break;
             }
             match stored.decode() {
                 Ok(message) => {
                     let confirmation = publisher.send_until(message, deadline, retries_nacks).await;
-                    sent.push((label, maybe_done(confirmation)));
+                    sent.push((row, maybe_done(confirmation)));
                 }
-                Err(error) => outcomes.failed.push(label.into_failed_row(error.text)),
+                Err(error) => outcomes.failed.push(row.into_failed_row(error.text)),
             }
         }
         for (_, confirmation) in &mut sent {
@@ -219,31 +222,31 @@ async fn publish(
         () = stop_deadline_reached(mode) => {}
     }
 
-    for (label, mut confirmation) in sent {
+    for (row, mut confirmation) in sent {
         // After a stop, poll once more to collect an outcome that has already arrived. Tokio's
         // cooperative budget must not hide it.
         tokio::task::coop::unconstrained(&mut confirmation).now_or_never();
         match std::pin::Pin::new(&mut confirmation).take_output() {
-            Some(Ok(_)) => outcomes.confirmed.push(label.row_id),
-            Some(Err(error)) => outcomes.add_failure(label, error),
-            None => outcomes.is_incomplete = true,
+            Some(Ok(_)) => outcomes.confirmed.push(row.row_id),
+            Some(Err(error)) => outcomes.add_failure(row, error),
+            None => outcomes.has_unanswered_rows = true,
         }
     }
     outcomes
 }
 
 impl Outcomes {
-    fn add_failure(&mut self, label: RowIdentity, error: PublishError) {
+    fn add_failure(&mut self, row: RowIdentity, error: PublishError) {
         match error.failure {
             Failure::Returned | Failure::Refused => {
-                self.failed.push(label.into_failed_row(error.to_string()));
+                self.failed.push(row.into_failed_row(error.to_string()));
             }
             Failure::Rejected | Failure::Expired | Failure::Closed => {
                 // `Rejected` is a nack. In the other two cases, the broker has not answered.
                 if error.failure != Failure::Rejected {
-                    self.is_incomplete = true;
+                    self.has_unanswered_rows = true;
                 }
-                self.postponed.push((label, error));
+                self.postponed.push((row, error));
             }
         }
     }

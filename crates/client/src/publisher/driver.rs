@@ -1,11 +1,14 @@
-//! The publisher's task: it connects, sends the window's messages and applies the answers.
+//! The publisher's task, which connects, sends messages and applies the broker's confirms.
+//!
+//! A message is *open* until it has an *outcome*, which is a confirm or a failure. The *window*
+//! holds an *entry* for each open message. An entry is *unknown* if its channel was lost before its
+//! confirm, so that the broker may or may not have the message.
+//!
+//! An *import* is an exported message that is restored through the exchange `amq.menzil.import`. If
+//! its destination queue is full, the broker closes the channel, and the task retries later.
 //!
 //! Invariant: when the task ends, every open message gets an outcome, even if the runtime shuts
 //! down.
-//!
-//! An *entry* is a message that is *open*, which means that it has no outcome yet. The *window*
-//! holds all entries. An entry is *unknown* if its channel was lost before its confirm. An *import*
-//! is an exported message that is restored through the exchange `amq.menzil.import`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +30,7 @@ const TICK: Duration = Duration::from_millis(50);
 const DESTINATION_FULL: u16 = 405;
 /// The start of that reply's text if the destination is a stream. Waiting does not help then,
 /// because consumers free no space in a stream.
-const STREAM_FULL: &str = "405 RESOURCE_LOCKED - stream ";
+const STREAM_FULL_PREFIX: &str = "405 RESOURCE_LOCKED - stream ";
 const DESTINATION_FULL_DELAY: Duration = Duration::from_millis(250);
 /// The connection errors that a message can cause: frame error, syntax error, unexpected frame, not
 /// implemented and internal error.
@@ -41,9 +44,10 @@ pub(super) struct Shared {
     /// limits the number of messages.
     capacity: Semaphore,
     permits_min: u32,
+    /// The total number of permits. A message that exceeds the window takes all of them.
     permits_max: u32,
-    wake_sender: Notify,
-    wake_timer: Notify,
+    wake_send_loop: Notify,
+    wake_timer_loop: Notify,
     phase: watch::Sender<Phase>,
 }
 
@@ -90,8 +94,8 @@ pub(super) fn spawn(connector: Connector, options: PublisherOptions) -> Arc<Shar
         capacity: Semaphore::new(permits_max as usize),
         permits_min,
         permits_max,
-        wake_sender: Notify::new(),
-        wake_timer: Notify::new(),
+        wake_send_loop: Notify::new(),
+        wake_timer_loop: Notify::new(),
         phase: watch::Sender::new(Phase::Connecting),
     });
     let driver = Driver {
@@ -107,8 +111,8 @@ fn to_permits(limit: usize) -> u32 {
 }
 
 impl Shared {
-    /// Waits for room, and puts an entry into the window. The entry fails if it expires or the
-    /// publisher closes first.
+    /// Waits for free capacity, and puts an entry into the window. The entry fails if it expires or
+    /// the publisher closes first.
     pub(super) async fn admit(&self, mut entry: Entry) {
         let bytes = u32::try_from(entry.bytes()).unwrap_or(u32::MAX);
         let permits = bytes.clamp(self.permits_min, self.permits_max);
@@ -118,7 +122,8 @@ impl Shared {
                 tokio::time::timeout_at(entry.deadline.into(), self.capacity.acquire_many(permits))
                     .await;
             // Check the deadline again. The permits may come from earlier messages that expired at
-            // the same deadline, and this message must not be sent without them.
+            // the same deadline, and this message must not overtake them if the caller publishes
+            // them again.
             if let Ok(Ok(acquired)) = acquired
                 && Instant::now() < entry.deadline
             {
@@ -127,7 +132,7 @@ impl Shared {
         }
 
         let mut state = self.state.lock();
-        if state.close_at.is_some() || self.capacity.is_closed() {
+        if state.is_closing() || self.capacity.is_closed() {
             let reason = state.stop_reason().text;
             return state.window.fail(entry, Failure::Closed, None, reason);
         }
@@ -136,7 +141,7 @@ impl Shared {
             return state.window.fail(entry, Failure::Expired, None, reason);
         };
 
-        // `update` returns the permits after the entry has ended.
+        // `update` returns the permits after the entry has its outcome.
         permit.forget();
         entry.permits = permits;
         let was_empty = state.window.is_empty();
@@ -144,18 +149,22 @@ impl Shared {
         state.window.push(entry);
         drop(state);
         if !had_queued {
-            self.wake_sender.notify_one();
+            self.wake_send_loop.notify_one();
         }
         if was_empty {
-            self.wake_timer.notify_one();
+            self.wake_timer_loop.notify_one();
         }
     }
 
     pub(super) fn close_at(&self, deadline: Instant) {
         let mut state = self.state.lock();
-        state.close_at = Some(state.close_at.map_or(deadline, |at| at.min(deadline)));
+        state.close_at = Some(
+            state
+                .close_at
+                .map_or(deadline, |earlier| earlier.min(deadline)),
+        );
         self.capacity.close();
-        self.wake_timer.notify_one();
+        self.wake_timer_loop.notify_one();
     }
 
     pub(super) async fn wait_for_phase(&self, is_wanted: impl Fn(Phase) -> bool) -> Phase {
@@ -177,22 +186,26 @@ impl Shared {
         }
     }
 
-    /// Changes the state, and then releases the permits of the entries that have ended.
+    /// Changes the state, and then releases the permits of the entries that got an outcome.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
-        let freed = std::mem::take(&mut state.window.freed_permits);
+        let freed_permits = std::mem::take(&mut state.window.freed_permits);
         // A closing publisher waits for its last entry, so let the timer loop finish.
-        if freed > 0 && state.close_at.is_some() && state.window.is_empty() {
-            self.wake_timer.notify_one();
+        if freed_permits > 0 && state.is_closing() && state.window.is_empty() {
+            self.wake_timer_loop.notify_one();
         }
         drop(state);
-        self.capacity.add_permits(freed);
+        self.capacity.add_permits(freed_permits);
         result
     }
 }
 
 impl State {
+    fn is_closing(&self) -> bool {
+        self.close_at.is_some()
+    }
+
     pub(super) fn stop_reason(&self) -> Error {
         match &self.stop_reason {
             Some(reason) => reason.clone(),
@@ -270,17 +283,17 @@ impl Driver {
         }
     }
 
-    /// Serves one connection after another, and keeps the current one in `slot`. Returns only if
-    /// the first connection fails, or if an import must stop.
+    /// Serves one connection after another, and keeps the current one in `current_connection`.
+    /// Returns only if the first connection fails, or if an import must stop.
     async fn stay_connected(
         &self,
         connector: &mut Connector,
-        slot: &mut Option<Connection>,
+        current_connection: &mut Option<Connection>,
     ) -> Error {
         loop {
             let report = |event| self.report(&event);
             let connection = match connector.connect(&CONFIRM_MODE, report).await {
-                Ok(connection) => slot.insert(connection),
+                Ok(connection) => current_connection.insert(connection),
                 Err(error) => return error,
             };
             let error = loop {
@@ -288,7 +301,7 @@ impl Driver {
                 if error.kind != ErrorKind::ChannelClosed {
                     break error;
                 }
-                if let Err(error) = self.lose_channel(error).await {
+                if let Err(error) = self.handle_channel_loss(error).await {
                     return error;
                 }
                 let topology = &connector.options.topology;
@@ -296,14 +309,14 @@ impl Driver {
                     break error;
                 }
             };
-            *slot = None;
-            self.lose_connection(&error);
+            *current_connection = None;
+            self.handle_connection_loss(&error);
         }
     }
 
     /// Handles a channel that the broker has closed, and returns when the next one may be opened.
     /// Fails if the publisher must stop.
-    async fn lose_channel(&self, error: Error) -> Result<(), Error> {
+    async fn handle_channel_loss(&self, error: Error) -> Result<(), Error> {
         let is_destination_full = error.reply_code == Some(DESTINATION_FULL)
             && self.shared.state.lock().window.has_pending_import();
         let unknown = self.shared.update(|state| {
@@ -320,11 +333,12 @@ impl Driver {
             unknown
         });
         if is_destination_full {
-            // Stop if retrying cannot help, or if the publisher is closing: the deadline of the
-            // close could interrupt another attempt and leave its outcome unknown. While any
-            // outcome is unknown, retry to find it out.
-            let is_closing = self.shared.state.lock().close_at.is_some();
-            if (is_closing || error.text.starts_with(STREAM_FULL)) && unknown == 0 {
+            // A closing publisher avoids another attempt, because its deadline could interrupt the
+            // attempt and leave the outcome unknown.
+            let is_closing = self.shared.state.lock().is_closing();
+            let should_give_up = is_closing || error.text.starts_with(STREAM_FULL_PREFIX);
+            // An outcome that is already unknown can be learned only by retrying.
+            if should_give_up && unknown == 0 {
                 return Err(error);
             }
             tokio::time::sleep(DESTINATION_FULL_DELAY).await;
@@ -347,7 +361,7 @@ impl Driver {
                 result = connection.transfer() => if let Err(error) = result {
                     return error;
                 },
-                () = self.shared.wake_sender.notified() => {}
+                () = self.shared.wake_send_loop.notified() => {}
             }
         }
     }
@@ -365,7 +379,7 @@ impl Driver {
         state.window.events.emit(|| event.clone());
     }
 
-    fn lose_connection(&self, error: &Error) {
+    fn handle_connection_loss(&self, error: &Error) {
         let is_refusal = error
             .reply_code
             .is_some_and(|code| REFUSAL_CODES.contains(&code));
@@ -392,15 +406,15 @@ impl Driver {
                 let reason = || expiry_reason(state.blocked.as_deref(), state.error.as_ref());
                 state.window.tick(now, reason);
                 if state.window.has_queued() {
-                    self.shared.wake_sender.notify_one();
+                    self.shared.wake_send_loop.notify_one();
                 }
                 (state.window.is_empty(), state.close_at)
             });
-            if close_at.is_some_and(|at| is_empty || at <= now) {
+            if close_at.is_some_and(|deadline| is_empty || deadline <= now) {
                 return;
             }
             tokio::select! {
-                () = self.shared.wake_timer.notified() => {}
+                () = self.shared.wake_timer_loop.notified() => {}
                 () = tokio::time::sleep(TICK), if !is_empty => {}
             }
         }

@@ -2,7 +2,8 @@
 //!
 //! A *refusal* is the closing of a channel by the broker because of some message. An *import* is an
 //! exported message that is being restored. Its header `x-menzil-import` begins with the total size
-//! of the earlier imports, which is updated for each attempt.
+//! of the imports that this publisher sent before it. The broker needs that total because its own
+//! count restarts with each connection.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -34,7 +35,7 @@ thread_local! {
 pub(super) struct Entry {
     /// The message's place in the order of publishing.
     pub(super) number: u64,
-    /// The sequence number of the last attempt.
+    /// The sequence number with which the broker confirms the last attempt.
     pub(super) sequence: u64,
     pub(super) state: MessageState,
     pub(super) attempts: u32,
@@ -47,12 +48,12 @@ pub(super) struct Entry {
     pub(super) may_be_stored: bool,
     /// Whether the message is mandatory and has a BCC header. The broker removes that header, which
     /// makes a returned copy harder to identify.
-    pub(super) has_bcc: bool,
-    /// Whether the message is a line of an export that `menzil publish` restores.
+    pub(super) is_mandatory_with_bcc: bool,
+    /// Whether the message is an import.
     pub(super) is_import: bool,
     pub(super) deadline: Instant,
-    /// The permits that the message holds of the semaphore that limits the publisher's open
-    /// messages.
+    /// The number of permits that this entry holds. They come from the semaphore that limits the
+    /// number and total size of the entries.
     pub(super) permits: u32,
     /// The payload of `basic.publish`, followed by the properties.
     head: Head,
@@ -83,7 +84,7 @@ impl Entry {
             refusals: 0,
             is_sent_alone: false,
             may_be_stored: false,
-            has_bcc: message.mandatory
+            is_mandatory_with_bcc: message.mandatory
                 && message
                     .properties
                     .headers
@@ -123,14 +124,14 @@ impl Entry {
         self.method().map(|method| method.exchange)
     }
 
-    /// The most bytes that the broker stores for an import.
+    /// Returns an upper bound on the number of bytes that the broker stores for an import.
     pub(super) fn import_bytes(&self) -> u64 {
-        (self.import_header().len() + self.body.len()) as u64
+        (self.import_header_range().len() + self.body.len()) as u64
     }
 
     /// Writes the total size of the earlier imports into the first 8 bytes of the import header.
     pub(super) fn set_earlier_import_bytes(&mut self, bytes: u64) {
-        let header = self.import_header();
+        let header = self.import_header_range();
         if let Some(field) = self
             .head
             .get_mut(header)
@@ -141,7 +142,7 @@ impl Entry {
     }
 
     /// Where the value of the import header is in `head`. The range is empty if there is none.
-    fn import_header(&self) -> Range<usize> {
+    fn import_header_range(&self) -> Range<usize> {
         let properties =
             menzil_model::Properties::parse(self.encoded_properties()).unwrap_or_default();
         let header = properties
@@ -178,7 +179,7 @@ impl Entry {
 
     /// Whether a returned message has this entry's properties. A broker removes the BCC header, and
     /// may sort the headers, add some, and add a timestamp.
-    pub(super) fn has_properties(&self, returned: &Properties) -> bool {
+    pub(super) fn matches_returned_properties(&self, returned: &Properties) -> bool {
         let mut sent = self.properties();
         let sent_headers = sent.headers.take().unwrap_or_default();
 
@@ -199,9 +200,10 @@ impl Entry {
             .all(|field| returned_headers.fields().any(|other| other == field))
     }
 
-    /// Whether the two entries may differ only in a BCC header.
+    /// Whether the two entries may differ only in a BCC header, in which case their returned copies
+    /// could not be told apart.
     pub(super) fn may_differ_only_in_bcc(&self, other: &Self) -> bool {
-        (self.has_bcc || other.has_bcc)
+        (self.is_mandatory_with_bcc || other.is_mandatory_with_bcc)
             && self.body == other.body
             && self.encoded_method() == other.encoded_method()
             && self.message_id() == other.message_id()

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::{Message, ShortString};
 
-/// The number of attempts of a confirmed message, or its failure.
+/// The result of a publish. `Ok` holds the number of times that the message was sent.
 pub(super) type Outcome = Result<u32, PublishError>;
 
 /// A future that yields a message's outcome. It always completes. Dropping it does not withdraw the

@@ -1,4 +1,6 @@
 //! Snapshots and counters of a publisher's state.
+//!
+//! A message is *open* until it has an *outcome*, which is a confirm or a failure.
 
 use std::fmt;
 

@@ -1,4 +1,8 @@
-//! The open messages and their states, without I/O or a clock.
+//! The publisher's window, which tracks each message until it has an *outcome*: a confirm or a
+//! failure. The window performs no I/O and reads no clock.
+//!
+//! An *entry* is a message in the window. Its *number* is its place in the order of publishing and
+//! never changes, while its *sequence number* identifies one attempt on one channel.
 //!
 //! ```text
 //!             sent            ack, return, refusal or last nack
@@ -12,7 +16,7 @@
 //! entries of the current channel.
 //!
 //! A broker refuses a message by closing the channel, and does not say which message it was. The
-//! pending ones then become suspects, which are sent one at a time until one is refused again.
+//! pending entries then become *suspects*, which are sent one at a time until one is refused again.
 //! To save round trips, suspects that resemble an accepted message are sent together: all of them
 //! after their first refusal, and in small groups after their second. A refusal therefore causes at
 //! most four copies of a good message.
@@ -20,9 +24,7 @@
 //! A return has no sequence number, and is matched by its content. It lacks the BCC header, so two
 //! messages that may differ only in that header are never pending together.
 //!
-//! An *entry* is a message that is *open*, which means that it has no outcome yet. Its *number* is
-//! its place in the order of publishing and never changes, while its *sequence number* identifies
-//! one attempt on one channel. An *import* is an exported message that is being restored.
+//! An *import* is an exported message that is being restored.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -34,29 +36,30 @@ use crate::event::Subscribers;
 use crate::{Counts, Error, Event, Failure, Message, MessageState, OpenMessage, PublisherOptions};
 
 /// How many messages are sent together after their second refusal.
-const GROUP_MESSAGES: usize = 16;
+const SUSPECT_GROUP_MESSAGES: usize = 16;
 /// The number of refusals after which a message is always sent alone.
-const REFUSALS_ALONE: u8 = 3;
+const REFUSALS_BEFORE_ISOLATION: u8 = 3;
 const NOT_FOUND: u16 = 404;
 const INTERNAL_ERROR: u16 = 541;
 
 pub(super) struct Window {
-    /// The entries to send, by number.
+    /// The entries to send, ordered by number.
     queued: VecDeque<Entry>,
     /// The entries that await a confirm, ordered by sequence number.
     pending: VecDeque<Entry>,
-    /// Entries that got a nack, by the time of their retry.
+    /// Entries that got a nack, ordered by the time of their retry.
     delayed: VecDeque<(Instant, Entry)>,
     last_number: u64,
     last_sequence: u64,
     /// The sequence number of the last message that the broker returned on this channel.
-    last_returned: u64,
+    last_returned_sequence: u64,
     /// An upper bound on the numbers of the suspects, which limits the search for them.
-    last_suspect: u64,
+    suspect_number_max: u64,
     /// The limit on pending entries. It restarts at 1 after a refusal and grows with every ack, so
     /// that a series of bad messages does not resend the whole window for each.
     pending_max: usize,
-    /// Whether an expired message may still cause a refusal on this channel.
+    /// Whether an expired message was pending on this channel. The broker may still return or
+    /// refuse that message.
     has_expired_pending: bool,
     /// Whether a pending entry may have a BCC header.
     has_bcc_pending: bool,
@@ -83,8 +86,8 @@ impl Window {
             delayed: VecDeque::new(),
             last_number: 0,
             last_sequence: 0,
-            last_returned: 0,
-            last_suspect: 0,
+            last_returned_sequence: 0,
+            suspect_number_max: 0,
             pending_max: usize::MAX,
             has_expired_pending: false,
             has_bcc_pending: false,
@@ -131,28 +134,34 @@ impl Window {
                 continue;
             }
 
-            self.last_sequence += 1;
-            if entry.attempts > 0 {
-                self.counts.republished += 1;
-                self.events.emit(|| Event::Republished {
-                    message_id: entry.message_id(),
-                    old_sequence: entry.sequence,
-                    new_sequence: self.last_sequence,
-                });
-            }
-            entry.attempts += 1;
-            if entry.is_import {
-                entry.set_earlier_import_bytes(self.import_bytes_sent);
-                self.import_bytes_sent += entry.import_bytes();
-            }
-            // The flag is not cleared by confirms, but only here, once nothing else is pending.
-            self.has_bcc_pending =
-                entry.has_bcc || (self.has_bcc_pending && !self.pending.is_empty());
-            entry.state = MessageState::Pending;
-            entry.sequence = self.last_sequence;
+            self.start_attempt(&mut entry);
             self.pending.push_back(entry);
             return self.pending.back();
         }
+    }
+
+    /// Assigns the next sequence number to an entry that is about to be sent.
+    #[inline]
+    fn start_attempt(&mut self, entry: &mut Entry) {
+        self.last_sequence += 1;
+        if entry.attempts > 0 {
+            self.counts.republished += 1;
+            self.events.emit(|| Event::Republished {
+                message_id: entry.message_id(),
+                old_sequence: entry.sequence,
+                new_sequence: self.last_sequence,
+            });
+        }
+        entry.attempts += 1;
+        if entry.is_import {
+            entry.set_earlier_import_bytes(self.import_bytes_sent);
+            self.import_bytes_sent += entry.import_bytes();
+        }
+        // The flag is not cleared by confirms, but only here, once nothing else is pending.
+        self.has_bcc_pending =
+            entry.is_mandatory_with_bcc || (self.has_bcc_pending && !self.pending.is_empty());
+        entry.state = MessageState::Pending;
+        entry.sequence = self.last_sequence;
     }
 
     /// Whether `next` may be sent while the current entries are pending.
@@ -164,12 +173,12 @@ impl Window {
         } else if next.refusals <= 1 {
             self.pending_max
         } else {
-            GROUP_MESSAGES
+            SUSPECT_GROUP_MESSAGES
         };
         if self.pending.len() >= limit {
             return false;
         }
-        if !next.has_bcc && !self.has_bcc_pending {
+        if !next.is_mandatory_with_bcc && !self.has_bcc_pending {
             return true;
         }
         !self
@@ -231,11 +240,11 @@ impl Window {
     /// Messages to the same exchange that are no larger are probably not the cause either, so they
     /// get another try in a batch.
     fn clear_suspicion(&mut self, entry: &mut Entry) {
-        if entry.is_sent_alone && entry.refusals < REFUSALS_ALONE {
+        if entry.is_sent_alone && entry.refusals < REFUSALS_BEFORE_ISOLATION {
             let exchange = entry.exchange();
             for other in &mut self.queued {
                 if other.is_sent_alone
-                    && other.refusals < REFUSALS_ALONE
+                    && other.refusals < REFUSALS_BEFORE_ISOLATION
                     && other.body.len() <= entry.body.len()
                     && other.exchange() == exchange
                 {
@@ -254,7 +263,7 @@ impl Window {
     fn return_candidates(&self, message: &Message) -> impl Iterator<Item = (usize, &Entry)> {
         let start = self
             .pending
-            .partition_point(|entry| entry.sequence <= self.last_returned);
+            .partition_point(|entry| entry.sequence <= self.last_returned_sequence);
         let later = self.pending.iter().enumerate().skip(start);
         let earlier = self.pending.iter().enumerate().take(start);
         later
@@ -271,8 +280,8 @@ impl Window {
     ) -> Result<(), Error> {
         let exact = self
             .return_candidates(message)
-            .find(|(_, entry)| entry.has_properties(&message.properties));
-        let is_doubtful = exact.is_none() && self.has_expired_pending;
+            .find(|(_, entry)| entry.matches_returned_properties(&message.properties));
+        let may_belong_to_expired = exact.is_none() && self.has_expired_pending;
         let index = exact
             .or_else(|| self.return_candidates(message).next())
             .map(|(index, _)| index);
@@ -286,9 +295,10 @@ impl Window {
             return Err(Error::protocol("a return matches no pending message"));
         };
 
-        // The return may be that of a similar message that has expired.
-        entry.may_be_stored |= is_doubtful;
-        self.last_returned = entry.sequence;
+        // The return may belong to a similar message that has expired. In that case, this entry may
+        // have reached a queue.
+        entry.may_be_stored |= may_belong_to_expired;
+        self.last_returned_sequence = entry.sequence;
         self.pending_max = self.pending_max.saturating_add(1);
         self.clear_suspicion(&mut entry);
         self.events.emit(|| Event::Returned {
@@ -311,15 +321,14 @@ impl Window {
     /// Requeues the pending entries after the loss of their channel, and returns how many of them
     /// became unknown. `refusal` is the broker's error if a message can have caused it.
     pub(super) fn handle_channel_loss(&mut self, refusal: Option<&Error>) -> usize {
-        let is_cause_known =
-            refusal.is_some() && self.pending.len() == 1 && !self.has_expired_pending;
+        let is_cause_known = refusal.is_some() && self.has_single_unanswered_message();
         // A refused message was certainly not stored, unless the error is an internal one, which
         // can occur after storing.
-        let is_dropped =
+        let is_certainly_not_stored =
             is_cause_known && refusal.is_some_and(|error| error.reply_code != Some(INTERNAL_ERROR));
         let mut unknown = 0;
         while let Some(mut entry) = self.pending.pop_back() {
-            if is_dropped {
+            if is_certainly_not_stored {
                 entry.state = MessageState::Waiting;
             } else {
                 entry.state = MessageState::Unknown;
@@ -328,14 +337,15 @@ impl Window {
             }
             match refusal {
                 // Fail the entry only if it was already a suspect. After a first refusal it gets
-                // another attempt, because the new channel declares the topology again.
+                // another attempt, because the new channel declares the topology again, which may
+                // restore a missing exchange.
                 Some(error) if is_cause_known && entry.is_sent_alone => {
-                    self.refuse(entry, error);
+                    self.fail_refused_entry(entry, error);
                     continue;
                 }
                 Some(_) => {
                     entry.is_sent_alone = true;
-                    self.last_suspect = self.last_suspect.max(entry.number);
+                    self.suspect_number_max = self.suspect_number_max.max(entry.number);
                     entry.refusals = entry.refusals.saturating_add(1);
                 }
                 None => {}
@@ -343,20 +353,26 @@ impl Window {
             self.requeue(entry);
         }
         self.last_sequence = 0;
-        self.last_returned = 0;
+        self.last_returned_sequence = 0;
         self.has_expired_pending = false;
         self.import_bytes_sent = self.import_bytes_confirmed;
         unknown
+    }
+
+    /// Whether only one message can have caused a refusal on this channel.
+    fn has_single_unanswered_message(&self) -> bool {
+        self.pending.len() == 1 && !self.has_expired_pending
     }
 
     pub(super) fn has_pending_import(&self) -> bool {
         self.pending.iter().any(|entry| entry.is_import)
     }
 
-    /// Handles a channel that was closed because an import found no room. All entries keep their
-    /// order, and the first is sent alone next. Returns the number of entries that became unknown.
+    /// Handles a channel that was closed because the destination of an import is full. All entries
+    /// keep their order, and the first is sent alone next. Returns the number of entries that
+    /// became unknown.
     pub(super) fn postpone_import(&mut self) -> usize {
-        let is_first_refused = self.pending.len() == 1 && !self.has_expired_pending;
+        let is_first_refused = self.has_single_unanswered_message();
         // A full destination is not the fault of a message, so no entry becomes a suspect.
         let unknown = self.handle_channel_loss(None);
         self.pending_max = 1;
@@ -374,21 +390,21 @@ impl Window {
 
     /// Fails the entry that caused a refusal, and clears the other suspects. If the exchange is
     /// missing, all other entries for that exchange fail too.
-    fn refuse(&mut self, entry: Entry, error: &Error) {
+    fn fail_refused_entry(&mut self, entry: Entry, error: &Error) {
         let mut others = Vec::new();
         if error.reply_code == Some(NOT_FOUND) {
-            others = self.extract(|other| other.exchange() == entry.exchange());
+            others = self.remove_matching(|other| other.exchange() == entry.exchange());
         }
         self.fail(entry, Failure::Refused, error.reply_code, error.to_string());
         for other in others {
             self.fail(other, Failure::Refused, error.reply_code, error.to_string());
         }
         self.pending_max = 1;
-        let last = std::mem::take(&mut self.last_suspect);
+        let suspect_number_max = std::mem::take(&mut self.suspect_number_max);
         for other in self
             .queued
             .iter_mut()
-            .take_while(|other| other.number <= last)
+            .take_while(|other| other.number <= suspect_number_max)
         {
             other.is_sent_alone = false;
             other.refusals = 0;
@@ -408,7 +424,7 @@ impl Window {
             self.requeue(entry);
         }
         if self.next_deadline.is_some_and(|next| next <= now) {
-            for entry in self.extract(|entry| entry.deadline <= now) {
+            for entry in self.remove_matching(|entry| entry.deadline <= now) {
                 self.has_expired_pending |= entry.state == MessageState::Pending;
                 self.fail(entry, Failure::Expired, None, reason());
             }
@@ -418,7 +434,7 @@ impl Window {
 
     /// Ends all entries and the event streams.
     pub(super) fn stop(&mut self, reason: &Error) {
-        for entry in self.extract(|_| true) {
+        for entry in self.remove_matching(|_| true) {
             self.fail(entry, Failure::Closed, None, reason.to_string());
         }
         self.events.close();
@@ -467,20 +483,20 @@ impl Window {
         self.pending.iter().chain(delayed).chain(&self.queued)
     }
 
-    /// Removes the wanted entries from all lists, and returns them.
-    fn extract(&mut self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
-        let (delayed, kept): (VecDeque<_>, _) = self
+    /// Removes the matching entries from all lists, and returns them.
+    fn remove_matching(&mut self, matches: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        let (delayed, remaining): (VecDeque<_>, _) = self
             .delayed
             .drain(..)
-            .partition(|(_, entry)| is_wanted(entry));
-        self.delayed = kept;
-        let mut found: Vec<_> = delayed.into_iter().map(|(_, entry)| entry).collect();
+            .partition(|(_, entry)| matches(entry));
+        self.delayed = remaining;
+        let mut removed: Vec<_> = delayed.into_iter().map(|(_, entry)| entry).collect();
         for list in [&mut self.pending, &mut self.queued] {
-            let (wanted, kept): (VecDeque<_>, _) = list.drain(..).partition(&is_wanted);
-            *list = kept;
-            found.extend(wanted);
+            let (matching, remaining): (VecDeque<_>, _) = list.drain(..).partition(&matches);
+            *list = remaining;
+            removed.extend(matching);
         }
-        found
+        removed
     }
 }
 

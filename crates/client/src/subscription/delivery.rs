@@ -1,8 +1,8 @@
 //! A received message and its acknowledgement.
 //!
-//! Invariant: a delivery is settled at most once, and only on the channel on which it arrived.
-//!
 //! To *settle* a delivery is to acknowledge, requeue or reject it.
+//!
+//! Invariant: a delivery is settled at most once, and only on the channel on which it arrived.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::driver::Shared;
 use super::flow::Settlement;
 use crate::{Error, Message};
 
-/// A received message. If it is dropped without a decision, it is requeued.
+/// A received message. If it is dropped without being settled, it is requeued.
 #[derive(Debug)]
 #[non_exhaustive]
 #[must_use = "a dropped delivery is requeued"]
@@ -23,9 +23,9 @@ pub struct Delivery {
     pub(super) acknowledger: Acknowledger,
 }
 
-/// Settles one delivery. If it is dropped without a decision, the message is requeued.
+/// Settles one delivery. If it is dropped without being settled, the message is requeued.
 ///
-/// Its methods do not wait: the subscription's task sends the decisions in their order. They fail
+/// Its methods do not wait: the subscription's task sends the settlements in their order. They fail
 /// with [`ErrorKind::Stale`](crate::ErrorKind::Stale) if the delivery's channel has ended. Nothing
 /// is sent in that case, and the broker delivers the message again.
 #[must_use = "a dropped delivery is requeued"]

@@ -1,10 +1,10 @@
 //! The subscription's task: it connects, buffers deliveries and sends settlements.
 //!
-//! Invariant: the buffered deliveries and settlements belong to the current channel. When it ends,
-//! both are discarded and the generation changes, under one lock.
-//!
 //! A *settlement* is the ack, requeue or rejection of a delivery. The *generation* counts the
 //! channels that have ended. A delivery of an earlier generation is *stale*, and cannot be settled.
+//!
+//! Invariant: the buffered deliveries and settlements belong to the current channel. When it ends,
+//! both are discarded and the generation changes, under one lock.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::flow::{FlowControl, Settlement};
-use super::stream::{OFFSET, Position, STREAM_ID};
+use super::stream::{Position, STREAM_ID, STREAM_OFFSET};
 use crate::connection::{CLOSE_TIMEOUT, Connection, Incoming, with_timeout};
 use crate::connector::Connector;
 use crate::event::Subscribers;
@@ -29,8 +29,9 @@ const CHANNEL_LIFE_MIN: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Shared {
     pub(super) state: Mutex<State>,
+    /// Announces each new generation to tasks that wait for a delivery to become stale.
     pub(super) generations: watch::Sender<u64>,
-    pub(super) close: Notify,
+    pub(super) close_requested: Notify,
     wake_driver: Notify,
     wake_application: Notify,
 }
@@ -40,22 +41,23 @@ pub(super) struct State {
     pub(super) phase: Phase,
     /// The number of channels that have ended.
     pub(super) generation: u64,
-    /// How many more deliveries the application may take.
-    pub(super) remaining: Option<u64>,
+    /// How many more deliveries the application may take, if the subscription has a limit.
+    pub(super) remaining_deliveries: Option<u64>,
+    /// Whether the connected broker is Menzil.
     is_menzil: bool,
     /// The position in a stream, if support for streams is enabled.
-    pub(super) position: Option<Position>,
+    pub(super) stream_position: Option<Position>,
     pub(super) events: Subscribers,
     /// Why the first connection failed.
     pub(super) failure: Option<Error>,
-    buffered: VecDeque<Buffered>,
+    buffered: VecDeque<BufferedDelivery>,
     /// The settlements that have not been sent yet, each with its delivery tag.
     settlements: VecDeque<(u64, Settlement)>,
     /// How many deliveries of this channel the application holds.
-    unsettled: usize,
+    unsettled_count: usize,
     /// The newest generation with an ack or a rejection that the broker may not have read.
-    unverified: Option<u64>,
-    last_loss: Option<Error>,
+    unflushed_generation: Option<u64>,
+    last_channel_error: Option<Error>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -66,7 +68,7 @@ pub(super) enum Phase {
     Stopped,
 }
 
-struct Buffered {
+struct BufferedDelivery {
     tag: u64,
     redelivered: bool,
     message: Box<Message>,
@@ -86,10 +88,10 @@ struct Subscribed<'a> {
 
 pub(super) fn spawn(connector: Connector, options: SubscriptionOptions) -> Arc<Shared> {
     let shared = Arc::new(Shared::default());
-    shared.state.lock().remaining = options.limit;
-    shared.state.lock().position = options
+    shared.state.lock().remaining_deliveries = options.limit;
+    shared.state.lock().stream_position = options
         .on_stream_gap
-        .map(|on_gap| Position::new(options.arguments.get(OFFSET), on_gap));
+        .map(|on_gap| Position::new(options.arguments.get(STREAM_OFFSET), on_gap));
     let driver = Driver {
         shared: Arc::clone(&shared),
     };
@@ -99,7 +101,7 @@ pub(super) fn spawn(connector: Connector, options: SubscriptionOptions) -> Arc<S
 
 impl Shared {
     /// Waits until `check` has a result.
-    pub(super) async fn wait<T>(&self, check: impl Fn(&mut State) -> Option<T>) -> T {
+    pub(super) async fn wait_until<T>(&self, check: impl Fn(&mut State) -> Option<T>) -> T {
         loop {
             // Register before the check, so that a change after the check is not missed.
             let changed = self.wake_application.notified();
@@ -120,13 +122,13 @@ impl Shared {
         // Record this even for a stale delivery, so that `close` reports the lost settlement. A
         // lost requeue is harmless, because the broker requeues the message anyway.
         if settlement != Settlement::Requeue {
-            state.unverified = state.unverified.max(Some(generation));
+            state.unflushed_generation = state.unflushed_generation.max(Some(generation));
         }
         if generation != state.generation {
             let text = "the delivery's channel has ended; the broker will deliver it again";
             return Err(Error::new(ErrorKind::Stale, text));
         }
-        state.unsettled -= 1;
+        state.unsettled_count -= 1;
         state.settlements.push_back((tag, settlement));
         let is_first = state.settlements.len() == 1;
         drop(state);
@@ -142,23 +144,23 @@ impl Shared {
         self.generations.send_replace(state.generation);
         state.buffered.clear();
         state.settlements.clear();
-        std::mem::take(&mut state.unsettled)
+        std::mem::take(&mut state.unsettled_count)
     }
 }
 
 impl State {
     /// Takes the next buffered delivery for the application, unless the limit is reached.
-    pub(super) fn take(&mut self, shared: &Arc<Shared>) -> Option<Delivery> {
-        if self.remaining == Some(0) {
+    pub(super) fn take_delivery(&mut self, shared: &Arc<Shared>) -> Option<Delivery> {
+        if self.remaining_deliveries == Some(0) {
             return None;
         }
         let next = self.buffered.pop_front()?;
-        self.remaining = self.remaining.map(|count| count - 1);
-        if self.remaining == Some(0) {
+        self.remaining_deliveries = self.remaining_deliveries.map(|count| count - 1);
+        if self.remaining_deliveries == Some(0) {
             shared.wake_application.notify_waiters();
         }
-        self.unsettled += 1;
-        if let Some(position) = &mut self.position {
+        self.unsettled_count += 1;
+        if let Some(position) = &mut self.stream_position {
             // A jump in the offsets proves a gap only on Menzil, because RabbitMQ also gives
             // offsets to records that are not messages.
             let has_consecutive_offsets = self.is_menzil;
@@ -179,8 +181,8 @@ impl State {
     fn on_subscribed(&mut self, connection: &Connection, is_stream: bool) -> Result<(), Error> {
         self.is_menzil = connection.is_menzil();
         self.phase = Phase::Connected;
-        if let Some(position) = &mut self.position
-            && self.remaining != Some(0)
+        if let Some(position) = &mut self.stream_position
+            && self.remaining_deliveries != Some(0)
         {
             if is_stream {
                 position.on_stream_consumer(&connection.consumer_tag)?;
@@ -193,8 +195,8 @@ impl State {
 
     /// A resumed stream starts with the last message that the application took. If that repeat has
     /// arrived, this acknowledges and removes it.
-    fn skip_repeat(&mut self, arrived: &mut VecDeque<Buffered>) -> Result<(), Error> {
-        if let Some(position) = &mut self.position
+    fn skip_repeat(&mut self, arrived: &mut VecDeque<BufferedDelivery>) -> Result<(), Error> {
+        if let Some(position) = &mut self.stream_position
             && let Some(next) = arrived.front()
             && position.is_repeat(&next.message)?
         {
@@ -212,38 +214,41 @@ impl State {
     }
 
     pub(super) fn close_result(&self) -> Result<(), Error> {
-        if self.unverified.is_none() {
+        if self.unflushed_generation.is_none() {
             return Ok(());
         }
-        let cause = self.last_loss.clone().unwrap_or_else(|| self.stop_reason());
+        let cause = self
+            .last_channel_error
+            .clone()
+            .unwrap_or_else(|| self.stop_reason());
         Err(cause.context("the broker may not have received the last acknowledgements"))
     }
 }
 
 impl Driver {
     async fn run(self, mut connector: Connector, options: SubscriptionOptions) {
-        let mut slot = None;
+        let mut current_connection = None;
         tokio::select! {
-            Err(error) = self.stay_connected(&mut connector, &options, &mut slot) => {
+            Err(error) = self.stay_connected(&mut connector, &options, &mut current_connection) => {
                 self.shared.state.lock().failure = Some(error);
             }
-            () = self.shared.close.notified() => {}
+            () = self.shared.close_requested.notified() => {}
         }
-        if let Some(position) = &mut self.shared.state.lock().position {
+        if let Some(position) = &mut self.shared.state.lock().stream_position {
             position.on_close();
         }
-        if let Some((connection, flow)) = slot {
+        if let Some((connection, flow)) = current_connection {
             self.disconnect(connection, flow).await;
         }
     }
 
-    /// Subscribes again after each loss, and keeps the connection that is being served in `slot`.
-    /// Returns only if the first connection fails.
+    /// Subscribes again after each loss, and keeps the connection that is being served in
+    /// `current_connection`. Returns only if the first connection fails.
     async fn stay_connected<'a>(
         &self,
         connector: &mut Connector,
         options: &'a SubscriptionOptions,
-        slot: &mut Option<(Connection, FlowControl<'a>)>,
+        current_connection: &mut Option<(Connection, FlowControl<'a>)>,
     ) -> Result<(), Error> {
         let mut reusable: Option<Connection> = None;
         loop {
@@ -255,7 +260,7 @@ impl Driver {
             else {
                 continue;
             };
-            let checked = self
+            let position_check = self
                 .shared
                 .state
                 .lock()
@@ -263,18 +268,18 @@ impl Driver {
             self.shared.wake_application.notify_waiters();
 
             let opened_at = Instant::now();
-            let (connection, flow) = slot.insert((connection, flow));
-            let error = match checked {
+            let (connection, flow) = current_connection.insert((connection, flow));
+            let error = match position_check {
                 Ok(()) => self.serve(connection, flow).await,
                 Err(error) => error,
             };
-            self.lose_channel(&error);
+            self.handle_channel_loss(&error);
 
             // Keep the connection if possible, because its exclusive queues end with it.
             if error.kind == ErrorKind::ChannelClosed && opened_at.elapsed() > CHANNEL_LIFE_MIN {
-                reusable = slot.take().map(|(connection, _)| connection);
+                reusable = current_connection.take().map(|(connection, _)| connection);
             } else {
-                *slot = None;
+                *current_connection = None;
             }
         }
     }
@@ -287,25 +292,26 @@ impl Driver {
         options: &'a SubscriptionOptions,
         reusable: Option<Connection>,
     ) -> Result<Option<Subscribed<'a>>, Error> {
-        let remaining = self.shared.state.lock().remaining;
-        let start = self
+        let remaining_deliveries = self.shared.state.lock().remaining_deliveries;
+        let start_offset = self
             .shared
             .state
             .lock()
-            .position
+            .stream_position
             .as_ref()
             .map(Position::start_offset);
-        let must_be_stream = start.is_some() && options.arguments.get(OFFSET).is_some();
-        let may_be_stream = start.is_some() && remaining != Some(0);
+        let must_be_stream =
+            start_offset.is_some() && options.arguments.get(STREAM_OFFSET).is_some();
+        let may_be_stream = start_offset.is_some() && remaining_deliveries != Some(0);
         let mut stream_options = options.clone();
-        if let Some(start) = start {
-            stream_options.arguments.insert(OFFSET, start);
+        if let Some(start_offset) = start_offset {
+            stream_options.arguments.insert(STREAM_OFFSET, start_offset);
             stream_options.arguments.insert(STREAM_ID, true);
         }
 
         // The consumer tag is empty, so that the broker generates one.
         let for_stream = FlowControl::for_stream(&stream_options, b"")?.start_requests();
-        let for_queue = FlowControl::new(options, remaining)?.start_requests();
+        let for_queue = FlowControl::new(options, remaining_deliveries)?.start_requests();
         let requests = if must_be_stream {
             &for_stream
         } else {
@@ -313,36 +319,54 @@ impl Driver {
         };
         // If the type of the queue is unknown, first try the requests that only a stream accepts.
         let probe = (may_be_stream && !must_be_stream).then_some(for_stream.as_slice());
-        let (connection, is_accepted) = if let Some(mut connection) = reusable {
-            let topology = &connector.options.topology;
-            match connection
-                .open_channel_with_probe(topology, probe, requests)
-                .await
-            {
-                Ok(is_accepted) => (connection, is_accepted),
-                Err(error) => {
-                    self.report(&Event::ConnectFailed { error });
-                    return Ok(None);
-                }
-            }
-        } else {
-            let report = |event| self.report(&event);
-            connector
-                .connect_with_probe(probe, requests, report)
-                .await?
+        let opened = self
+            .open_channel(connector, reusable, probe, requests)
+            .await?;
+        let Some((connection, is_probe_accepted)) = opened else {
+            return Ok(None);
         };
 
-        let is_stream = must_be_stream || is_accepted;
+        let is_stream = must_be_stream || is_probe_accepted;
         let flow = if is_stream {
             FlowControl::for_stream(options, &connection.consumer_tag)?
         } else {
-            FlowControl::new(options, remaining)?
+            FlowControl::new(options, remaining_deliveries)?
         };
         Ok(Some(Subscribed {
             connection,
             flow,
             is_stream,
         }))
+    }
+
+    /// Opens a channel on the `reusable` connection or on a new one. Returns the connection and
+    /// whether the broker accepted `probe`, or `None` if the reusable connection fails.
+    async fn open_channel(
+        &self,
+        connector: &mut Connector,
+        reusable: Option<Connection>,
+        probe: Option<&[Method<'_>]>,
+        requests: &[Method<'_>],
+    ) -> Result<Option<(Connection, bool)>, Error> {
+        if let Some(mut connection) = reusable {
+            let topology = &connector.options.topology;
+            match connection
+                .open_channel_with_probe(topology, probe, requests)
+                .await
+            {
+                Ok(is_probe_accepted) => Ok(Some((connection, is_probe_accepted))),
+                Err(error) => {
+                    self.report(&Event::ConnectFailed { error });
+                    Ok(None)
+                }
+            }
+        } else {
+            let report = |event| self.report(&event);
+            connector
+                .connect_with_probe(probe, requests, report)
+                .await
+                .map(Some)
+        }
     }
 
     /// Buffers deliveries and sends settlements until the channel ends. Returns the cause.
@@ -387,11 +411,11 @@ impl Driver {
         self.shared.state.lock().events.emit(|| event.clone());
     }
 
-    fn lose_channel(&self, error: &Error) {
+    fn handle_channel_loss(&self, error: &Error) {
         let mut state = self.shared.state.lock();
         let unknown = self.shared.end_channel(&mut state);
         state.phase = Phase::Connecting;
-        state.last_loss = Some(error.clone());
+        state.last_channel_error = Some(error.clone());
         state.events.emit(|| {
             let error = error.clone();
             if matches!(error.kind, ErrorKind::ChannelClosed | ErrorKind::Cancelled) {
@@ -412,8 +436,9 @@ impl Driver {
         };
         let close = async {
             flow.send_settlements(&mut settlements, &mut connection);
-            // `FlowControl` holds settlements back while it replaces its consumer near the subscription's
-            // limit. Wait for that to finish, because they must be sent before the cancellation.
+            // `FlowControl` holds settlements back while it replaces its consumer near the
+            // subscription's limit. Wait for that to finish, because they must be sent before the
+            // cancellation.
             while !settlements.is_empty() {
                 flush(&mut connection, &mut flow).await?;
                 flow.send_settlements(&mut settlements, &mut connection);
@@ -429,9 +454,11 @@ impl Driver {
         let result = with_timeout(CLOSE_TIMEOUT, close).await;
         let mut state = self.shared.state.lock();
         match result {
-            Ok(()) if state.unverified == Some(generation) => state.unverified = None,
+            Ok(()) if state.unflushed_generation == Some(generation) => {
+                state.unflushed_generation = None;
+            }
             Ok(()) => {}
-            Err(error) => state.last_loss = Some(error),
+            Err(error) => state.last_channel_error = Some(error),
         }
     }
 }
@@ -449,8 +476,9 @@ impl Drop for Driver {
 /// Waits until the broker has passed the settlements on to the queue.
 ///
 /// A RabbitMQ channel holds settlements back while a quorum queue is busy, and discards them when
-/// it closes. `basic.cancel` makes it wait for the queue. The first reply shows that the wait is
-/// over, and the second that the channel has processed what the queue sent meanwhile.
+/// it closes. `basic.cancel` makes the channel wait for the queue. This function therefore makes
+/// two round trips. The first reply shows that the wait is over. The second shows that the channel
+/// has processed what the queue sent meanwhile.
 async fn flush(connection: &mut Connection, flow: &mut FlowControl<'_>) -> Result<(), Error> {
     for _ in 0..2 {
         // A ping is a `basic.qos` that is sent only for its reply. Deliveries are discarded
@@ -468,7 +496,7 @@ async fn flush(connection: &mut Connection, flow: &mut FlowControl<'_>) -> Resul
 fn receive(
     connection: &mut Connection,
     flow: &mut FlowControl<'_>,
-    arrived: &mut VecDeque<Buffered>,
+    arrived: &mut VecDeque<BufferedDelivery>,
 ) -> Result<(), Error> {
     while let Some(incoming) = connection.receive()? {
         let (method, message) = match incoming {
@@ -479,7 +507,7 @@ fn receive(
         match (Incoming::method(&method)?, message) {
             (Method::BasicDeliver(deliver), Some(message)) => {
                 flow.on_delivery(deliver.consumer_tag, deliver.delivery_tag);
-                arrived.push_back(Buffered {
+                arrived.push_back(BufferedDelivery {
                     tag: deliver.delivery_tag,
                     redelivered: deliver.redelivered,
                     message,

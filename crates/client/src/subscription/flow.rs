@@ -1,14 +1,15 @@
 //! Flow control for a subscription: the consumers of one channel, and when settlements may be sent.
 //!
-//! Every settlement lets the broker send another message, and a consumer's prefetch cannot change.
-//! To stop at an exact number, the `bulk` consumer gets credit for all messages but the last. It is
-//! then replaced by the `tail` consumer, which has a prefetch of 1 and is cancelled before the last
-//! message is settled. They overlap, so an auto-delete queue survives the change.
-//!
-//! Invariant: the broker never has credit for more than `quota` messages on this channel.
-//!
 //! A *settlement* is an ack, requeue or rejection. A consumer's *credit* is the total number of
 //! messages that the broker may send it: its prefetch, plus one for each settlement.
+//!
+//! A subscription may have a *quota*, which is the exact number of messages to receive. A
+//! consumer's prefetch cannot be lowered as the quota runs out, so two consumers are used. The
+//! `bulk` consumer gets credit for all messages but the last. It is then replaced by the `tail`
+//! consumer, which has a prefetch of 1 and is cancelled before the last message is settled. `tail`
+//! starts before `bulk` is cancelled, so that an auto-delete queue is not deleted.
+//!
+//! Invariant: the broker never has credit for more than `quota` messages on this channel.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,10 +22,11 @@ use tokio::time::Instant;
 use crate::connection::Connection;
 use crate::{Error, SubscriptionOptions};
 
-const BULK: &[u8] = b"menzil-client";
-const TAIL: &[u8] = b"menzil-client-tail";
-/// How long settlements wait for `bulk` to use its credit before it is cancelled. RabbitMQ's quorum
-/// queues requeue messages that are on their way to a cancelled consumer.
+const BULK_CONSUMER_TAG: &[u8] = b"menzil-client";
+const TAIL_CONSUMER_TAG: &[u8] = b"menzil-client-tail";
+/// How long settlements wait for `bulk` to use its credit before it is cancelled. The wait is
+/// needed because RabbitMQ's quorum queues requeue messages that are on their way to a cancelled
+/// consumer.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,14 +44,14 @@ pub(super) struct FlowControl<'a> {
     /// The maximum number of messages to receive on this channel.
     quota: u64,
     /// How many messages `bulk` may have been sent.
-    credit: u64,
-    received: u64,
+    bulk_credit: u64,
+    received_count: u64,
     /// The tag of the newest delivery to `tail`.
-    tail_tag: u64,
+    last_tail_delivery_tag: u64,
     /// How many `basic.qos` requests have no reply yet.
     pub(super) qos_pending: u32,
     /// The tag that the broker generates for the only consumer of a stream.
-    stream_tag: Option<Vec<u8>>,
+    stream_consumer_tag: Option<Vec<u8>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,11 +83,11 @@ impl<'a> FlowControl<'a> {
             },
             prefetch,
             quota,
-            credit: prefetch.into(),
-            received: 0,
-            tail_tag: 0,
+            bulk_credit: prefetch.into(),
+            received_count: 0,
+            last_tail_delivery_tag: 0,
             qos_pending: 0,
-            stream_tag: None,
+            stream_consumer_tag: None,
         })
     }
 
@@ -93,7 +95,7 @@ impl<'a> FlowControl<'a> {
     /// change a stream. The consumer tag is empty until the broker has generated it.
     pub(super) fn for_stream(options: &'a SubscriptionOptions, tag: &[u8]) -> Result<Self, Error> {
         Ok(Self {
-            stream_tag: Some(tag.to_vec()),
+            stream_consumer_tag: Some(tag.to_vec()),
             ..Self::new(options, None)?
         })
     }
@@ -101,9 +103,9 @@ impl<'a> FlowControl<'a> {
     /// The requests that start the current consumer.
     pub(super) fn start_requests(&self) -> Vec<Method<'a>> {
         let (consumer_tag, prefetch_count) = match self.stage {
-            _ if self.stream_tag.is_some() => (b"".as_slice(), self.prefetch),
-            Stage::Bulk | Stage::Draining(_) => (BULK, self.prefetch),
-            Stage::Switching | Stage::Tail => (TAIL, 1),
+            _ if self.stream_consumer_tag.is_some() => (b"".as_slice(), self.prefetch),
+            Stage::Bulk | Stage::Draining(_) => (BULK_CONSUMER_TAG, self.prefetch),
+            Stage::Switching | Stage::Tail => (TAIL_CONSUMER_TAG, 1),
             Stage::Cancelled => return Vec::new(),
         };
         let consume = Method::BasicConsume(BasicConsume {
@@ -119,7 +121,7 @@ impl<'a> FlowControl<'a> {
         vec![qos(prefetch_count), consume]
     }
 
-    /// When `send` must be called even if nothing else happens.
+    /// When `send_settlements` must be called even if nothing else happens.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.stage {
             Stage::Draining(deadline) => Some(deadline),
@@ -128,9 +130,9 @@ impl<'a> FlowControl<'a> {
     }
 
     pub(super) fn on_delivery(&mut self, consumer_tag: &[u8], delivery_tag: u64) {
-        self.received += 1;
-        if consumer_tag == TAIL {
-            self.tail_tag = delivery_tag;
+        self.received_count += 1;
+        if consumer_tag == TAIL_CONSUMER_TAG {
+            self.last_tail_delivery_tag = delivery_tag;
         }
     }
 
@@ -173,25 +175,24 @@ impl<'a> FlowControl<'a> {
     /// Replaces or cancels the consumer if the quota requires it. Returns whether one more
     /// settlement may be sent now.
     fn prepare_settlement(&mut self, tag: u64, connection: &mut Connection) -> bool {
-        if self.stage == Stage::Bulk && self.credit + 1 >= self.quota {
+        // One more settlement would give `bulk` credit for the last message, which is left to
+        // `tail`.
+        if self.stage == Stage::Bulk && self.bulk_credit + 1 >= self.quota {
             self.stage = Stage::Draining(Instant::now() + DRAIN_TIMEOUT);
         }
         match self.stage {
-            Stage::Bulk => self.credit += 1,
+            Stage::Bulk => self.bulk_credit += 1,
             Stage::Draining(deadline)
-                if self.received >= self.credit || deadline <= Instant::now() =>
+                if self.received_count >= self.bulk_credit || deadline <= Instant::now() =>
             {
-                self.stage = Stage::Switching;
-                for request in self.start_requests() {
-                    connection.send(&request);
-                }
-                self.qos_pending += 1;
-                connection.send(&cancel(BULK));
+                self.switch_to_tail(connection);
                 return false;
             }
             Stage::Draining(_) | Stage::Switching => return false,
             // Cancel before settling the last message, so that the broker sends no further one.
-            Stage::Tail if self.received >= self.quota && tag == self.tail_tag => {
+            Stage::Tail
+                if self.received_count >= self.quota && tag == self.last_tail_delivery_tag =>
+            {
                 self.cancel(connection);
             }
             Stage::Tail | Stage::Cancelled => {}
@@ -199,15 +200,24 @@ impl<'a> FlowControl<'a> {
         true
     }
 
+    fn switch_to_tail(&mut self, connection: &mut Connection) {
+        self.stage = Stage::Switching;
+        for request in self.start_requests() {
+            connection.send(&request);
+        }
+        self.qos_pending += 1;
+        connection.send(&cancel(BULK_CONSUMER_TAG));
+    }
+
     /// Stops deliveries.
     pub(super) fn cancel(&mut self, connection: &mut Connection) {
         let tag = match self.stage {
-            Stage::Bulk | Stage::Draining(_) => BULK,
-            Stage::Switching | Stage::Tail => TAIL,
+            Stage::Bulk | Stage::Draining(_) => BULK_CONSUMER_TAG,
+            Stage::Switching | Stage::Tail => TAIL_CONSUMER_TAG,
             Stage::Cancelled => return,
         };
         self.stage = Stage::Cancelled;
-        connection.send(&cancel(self.stream_tag.as_deref().unwrap_or(tag)));
+        connection.send(&cancel(self.stream_consumer_tag.as_deref().unwrap_or(tag)));
     }
 }
 

@@ -1,14 +1,16 @@
-//! The position of a subscription in a stream.
+//! Tracks a subscription's position in a stream, so that it can resume after a reconnection.
 //!
-//! Menzil states the stream's identity, the consumer's start and the stream's end in the consumer
-//! tag. A new consumer starts at the last message that the application took, not after it, so that
-//! message arrives again as the *repeat*. Comparing the repeat with the original detects a restored
-//! stream, and is the only check on other brokers.
+//! While the subscription is disconnected, the stream may lose old messages, be replaced by another
+//! of the same name, or be restored from a backup. The application may then miss messages. Such a
+//! *gap* is reported to a callback. Two checks detect gaps.
+//!
+//! First, Menzil generates a consumer tag that contains the stream's ID, the consumer's start
+//! offset and the stream's end offset. Other brokers do not.
+//!
+//! Second, a new consumer starts at the last message that the application took, so that message
+//! arrives again as the *repeat*. If the repeat differs from the original, the stream has changed.
 //!
 //! Invariant: the repeat is the only message that is withheld from the application.
-//!
-//! A *gap* is any reason that the application may have missed messages. It is reported to a
-//! callback.
 
 use std::fmt;
 
@@ -16,7 +18,7 @@ use crate::{Error, ErrorKind, FieldValue, Message};
 
 /// The name of the consumer argument that sets the start, and of the header with a message's
 /// offset.
-pub(super) const OFFSET: &str = "x-stream-offset";
+pub(super) const STREAM_OFFSET: &str = "x-stream-offset";
 /// Asks Menzil to generate a consumer tag that is a [`PositionTag`].
 pub(super) const STREAM_ID: &str = "x-menzil-stream-id";
 
@@ -34,19 +36,19 @@ pub(super) struct Position {
 struct Progress {
     stream_id: Option<u64>,
     /// The highest end offset that has been seen. A stream with a lower end has been restored.
-    end: i64,
+    end_offset: i64,
     /// The offset that the application must take next.
     next_offset: Option<i64>,
-    last: Option<Taken>,
+    last_taken: Option<TakenMessage>,
     /// Whether the next message may be the repeat. This is set from a reconnect until a message
     /// arrives.
     awaits_repeat: bool,
     /// Whether only the repeat can show that the stream is the same.
-    needs_repeat: bool,
+    is_identity_unverified: bool,
 }
 
 /// A message that the application has taken.
-struct Taken {
+struct TakenMessage {
     offset: i64,
     message: Message,
 }
@@ -56,7 +58,7 @@ struct Taken {
 struct PositionTag {
     stream_id: u64,
     start: i64,
-    end: i64,
+    end_offset: i64,
 }
 
 /// A reason why the application may have missed messages.
@@ -80,7 +82,7 @@ impl Position {
 
     /// The `x-stream-offset` of the next consumer.
     pub(super) fn start_offset(&self) -> FieldValue {
-        match (&self.progress.last, self.progress.next_offset) {
+        match (&self.progress.last_taken, self.progress.next_offset) {
             (Some(last), _) => last.offset.into(),
             (None, Some(offset)) => offset.into(),
             (None, None) => self.start_offset.clone(),
@@ -104,19 +106,21 @@ impl Position {
         // Whether the tag proves that this is the same stream as before.
         let mut is_identified = false;
         if let Some(tag) = PositionTag::parse(consumer_tag) {
-            let known = self.progress.stream_id.replace(tag.stream_id);
-            if known.is_some_and(|id| id != tag.stream_id) || tag.end < self.progress.end {
-                return Err(self.restart());
+            let previous_id = self.progress.stream_id.replace(tag.stream_id);
+            let is_replaced = previous_id.is_some_and(|id| id != tag.stream_id);
+            let is_restored = tag.end_offset < self.progress.end_offset;
+            if is_replaced || is_restored {
+                return Err(self.handle_replaced_stream());
             }
-            is_identified = known.is_some();
-            self.progress.end = tag.end;
+            is_identified = previous_id.is_some();
+            self.progress.end_offset = tag.end_offset;
             self.skip_to(tag.start);
         }
 
-        self.progress.awaits_repeat = self.progress.last.is_some();
+        self.progress.awaits_repeat = self.progress.last_taken.is_some();
         if is_resumed && !is_identified {
             if self.progress.awaits_repeat {
-                self.progress.needs_repeat = true;
+                self.progress.is_identity_unverified = true;
             } else {
                 self.report(Gap::Unverified);
             }
@@ -128,23 +132,25 @@ impl Position {
     /// replaced or restored, and the consumer must then start again.
     pub(super) fn is_repeat(&mut self, message: &Message) -> Result<bool, Error> {
         let awaits_repeat = std::mem::take(&mut self.progress.awaits_repeat);
-        let needs_repeat = std::mem::take(&mut self.progress.needs_repeat);
+        let is_identity_unverified = std::mem::take(&mut self.progress.is_identity_unverified);
         if !awaits_repeat {
             return Ok(false);
         }
-        let Some(last) = &self.progress.last else {
+        let Some(last) = &self.progress.last_taken else {
             return Ok(false);
         };
         match offset_of(message) {
-            Some(offset) if offset == last.offset && is_same(message, &last.message) => Ok(true),
+            Some(offset) if offset == last.offset && is_same_message(message, &last.message) => {
+                Ok(true)
+            }
             // The stream no longer has the repeat, for example because of its retention limits.
             Some(offset) if offset > last.offset => {
-                if needs_repeat {
+                if is_identity_unverified {
                     self.report(Gap::Unverified);
                 }
                 Ok(false)
             }
-            Some(_) | None => Err(self.restart()),
+            Some(_) | None => Err(self.handle_replaced_stream()),
         }
     }
 
@@ -158,22 +164,22 @@ impl Position {
                 self.skip_to(offset);
             }
             let next = offset.saturating_add(1);
-            self.progress.last = Some(Taken {
+            self.progress.last_taken = Some(TakenMessage {
                 offset,
                 message: message.clone(),
             });
             self.progress.next_offset = Some(next);
-            self.progress.end = self.progress.end.max(next);
+            self.progress.end_offset = self.progress.end_offset.max(next);
         }
     }
 
     pub(super) fn on_close(&mut self) {
-        if self.progress.needs_repeat {
+        if self.progress.is_identity_unverified {
             self.report(Gap::Unverified);
         }
     }
 
-    /// Reports the offsets before this one that the application has not taken.
+    /// Advances to `offset`, and reports any skipped offsets as a gap.
     fn skip_to(&mut self, offset: i64) {
         let first = *self.progress.next_offset.get_or_insert(offset);
         if first < offset {
@@ -186,7 +192,7 @@ impl Position {
     }
 
     /// Reports a replaced stream, and returns the error that ends the current consumer.
-    fn restart(&mut self) -> Error {
+    fn handle_replaced_stream(&mut self) -> Error {
         self.report(Gap::Replaced);
         self.rewind();
         let text = "the stream will be read from its oldest message";
@@ -213,7 +219,7 @@ impl PositionTag {
         Some(Self {
             stream_id: u64::from_str_radix(parts.next()?, 16).ok()?,
             start: parts.next()?.parse().ok()?,
-            end: parts.next()?.parse().ok()?,
+            end_offset: parts.next()?.parse().ok()?,
         })
     }
 }
@@ -240,14 +246,14 @@ impl fmt::Display for Gap {
 
 /// Whether two deliveries are the same message. Headers are not compared, because the broker adds
 /// some, which an upgrade can change.
-fn is_same(message: &Message, other: &Message) -> bool {
+fn is_same_message(message: &Message, other: &Message) -> bool {
     message.body == other.body
         && message.properties.message_id == other.properties.message_id
         && message.properties.timestamp == other.properties.timestamp
 }
 
 fn offset_of(message: &Message) -> Option<i64> {
-    let FieldValue::I64(offset) = message.properties.headers.as_ref()?.get(OFFSET)? else {
+    let FieldValue::I64(offset) = message.properties.headers.as_ref()?.get(STREAM_OFFSET)? else {
         return None;
     };
     Some(offset)
@@ -260,11 +266,11 @@ mod tests {
     const PLAIN_TAG: &[u8] = b"amq.ctag-1";
 
     fn message(offset: i64, body: &'static str) -> Message {
-        Message::new("", "s", body).with_header(OFFSET, offset)
+        Message::new("", "s", body).with_header(STREAM_OFFSET, offset)
     }
 
-    fn tag(start: i64, end: i64) -> Vec<u8> {
-        format!("{STREAM_ID}:1f:{start}:{end}:x").into_bytes()
+    fn tag(start: i64, end_offset: i64) -> Vec<u8> {
+        format!("{STREAM_ID}:1f:{start}:{end_offset}:x").into_bytes()
     }
 
     fn after_offset_9(consumer_tag: &[u8]) -> Position {

@@ -8,8 +8,10 @@
 //! Invariant: a row is sent only while it is the head of its key and leased to the sender.
 //!
 //! A lease is used instead of a row lock because it outlives a restart of PostgreSQL, ends even if
-//! its relay is frozen, and keeps no transaction open. Its synchronous commit also flushes the
-//! commits of the rows that it covers, even if the application committed them asynchronously.
+//! its relay is frozen, and keeps no transaction open.
+//!
+//! A lease is committed synchronously, which also flushes all earlier commits. A row is therefore
+//! durable before it is published, even if the application committed it asynchronously.
 //!
 //! Each poll examines a *page* of consecutive keys, and reads one index entry per key, however many
 //! rows the key has. A *round* is the sequence of pages that covers all keys. A new key that sorts
@@ -22,14 +24,15 @@ use futures_util::future::BoxFuture;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row};
 
-use super::{Parameters, PostgresOutbox, label};
+use super::{Parameters, PostgresOutbox, read_row_identity};
 use crate::outbox::RelayOptions;
 use crate::outbox::row::{RowIdentity, StoredMessage};
 use crate::outbox::worker::{Batch, Outcomes, Store};
 use crate::{Error, ErrorKind};
 
 const LEASE_MIN: Duration = Duration::from_secs(1);
-const DELAY_MAX: Duration = Duration::from_hours(24);
+/// The upper limit of the lease and of the retry delay.
+const DURATION_MAX: Duration = Duration::from_hours(24);
 
 pub(super) type Connection = Box<dyn Borrow<Client> + Send + Sync>;
 pub(super) type ConnectFuture = BoxFuture<'static, Result<Connection, Error>>;
@@ -41,7 +44,7 @@ pub(super) struct Leases {
     options: RelayOptions,
     /// The random ID of the current batch's lease. It is stored in the rows, so that a relay whose
     /// lease has expired cannot end another relay's lease.
-    lease: i64,
+    lease_id: i64,
     /// The lowest key of the next page.
     next_key: String,
     /// The highest key when the round began. The round ends there, because a steady supply of
@@ -51,7 +54,7 @@ pub(super) struct Leases {
 
 /// The result of leasing a batch.
 #[derive(Default)]
-struct Claim {
+struct LeaseResult {
     row_ids: Vec<i64>,
     /// The last key of the page.
     page_end: Option<String>,
@@ -66,14 +69,14 @@ impl Leases {
         connect: Box<dyn FnMut() -> ConnectFuture + Send>,
         mut options: RelayOptions,
     ) -> Self {
-        options.lease = options.lease.clamp(LEASE_MIN, DELAY_MAX);
-        options.retry_delay = options.retry_delay.min(DELAY_MAX);
+        options.lease = options.lease.clamp(LEASE_MIN, DURATION_MAX);
+        options.retry_delay = options.retry_delay.min(DURATION_MAX);
         Self {
             outbox,
             connect,
             connection: None,
             options,
-            lease: 0,
+            lease_id: 0,
             next_key: String::new(),
             round_end: None,
         }
@@ -87,7 +90,7 @@ impl Leases {
         parameters: &Parameters<'_>,
         read: fn(&Row) -> Result<T, tokio_postgres::Error>,
     ) -> Result<Vec<T>, Error> {
-        let limit = self.options.lease;
+        let timeout = self.options.lease;
         let attempt = async {
             let connection = match self.connection.take() {
                 Some(connection) => connection,
@@ -98,23 +101,23 @@ impl Leases {
             self.connection = Some(connection);
             Ok(rows)
         };
-        tokio::time::timeout(limit, attempt)
+        tokio::time::timeout(timeout, attempt)
             .await
             .unwrap_or_else(|_| {
-                let text = format!("PostgreSQL did not answer within {limit:?}");
+                let text = format!("PostgreSQL did not answer within {timeout:?}");
                 Err(self.outbox.error(ErrorKind::Database, &text))
             })
     }
 
-    async fn lease_rows(&mut self) -> Result<Claim, Error> {
-        self.lease = fastrand::i64(..);
-        let sql = claim_sql(&self.outbox.table, &self.options);
-        let lease = self.lease;
+    async fn lease_rows(&mut self) -> Result<LeaseResult, Error> {
+        self.lease_id = fastrand::i64(..);
+        let sql = lease_sql(&self.outbox.table, &self.options);
+        let lease_id = self.lease_id;
         let key = self.next_key.clone();
-        let parameters: &Parameters<'_> = &[(&key, Type::TEXT), (&lease, Type::INT8)];
-        let mut claims = self
+        let parameters: &Parameters<'_> = &[(&key, Type::TEXT), (&lease_id, Type::INT8)];
+        let mut results = self
             .query(&sql, parameters, |row| {
-                Ok(Claim {
+                Ok(LeaseResult {
                     row_ids: row.try_get(0)?,
                     page_end: row.try_get(1)?,
                     highest_key: row.try_get(2)?,
@@ -122,7 +125,7 @@ impl Leases {
                 })
             })
             .await?;
-        Ok(claims.pop().unwrap_or_default())
+        Ok(results.pop().unwrap_or_default())
     }
 
     /// Reads the leased rows. This is a separate statement, so that a relay that freezes while it
@@ -148,7 +151,7 @@ impl Leases {
                 properties: row.try_get::<_, Vec<u8>>(6)?.into(),
                 body: row.try_get::<_, Vec<u8>>(7)?.into(),
             };
-            Ok((label(row)?, stored))
+            Ok((read_row_identity(row)?, stored))
         })
         .await
     }
@@ -170,15 +173,16 @@ impl Leases {
 }
 
 impl Store for Leases {
+    // A row that gets a nack is postponed in the table, so that it does not delay other keys.
     const RETRIES_NACKS: bool = false;
 
     async fn claim(&mut self) -> Result<Batch, Error> {
         let deadline = Instant::now() + self.options.lease / 2;
-        let claim = self.lease_rows().await?;
-        let is_outbox_empty = claim.highest_key.is_none() && !claim.has_keyless_rows;
-        self.advance_page(claim.page_end, claim.highest_key);
+        let leased = self.lease_rows().await?;
+        let is_outbox_empty = leased.highest_key.is_none() && !leased.has_keyless_rows;
+        self.advance_page(leased.page_end, leased.highest_key);
         Ok(Batch {
-            rows: self.read_rows(&claim.row_ids).await?,
+            rows: self.read_rows(&leased.row_ids).await?,
             is_outbox_empty,
             deadline: Some(deadline),
         })
@@ -202,12 +206,12 @@ impl Store for Leases {
             .map(|row| (row.row_id, Some(row.reason.as_str())));
         let postponed = outcomes.postponed.iter().map(|(row, _)| (row.row_id, None));
         let (row_ids, failures): (Vec<_>, Vec<_>) = failed.chain(postponed).unzip();
-        let lease = self.lease;
+        let lease_id = self.lease_id;
         let parameters: &Parameters<'_> = &[
             (&outcomes.confirmed, Type::INT8_ARRAY),
             (&row_ids, Type::INT8_ARRAY),
             (&failures, Type::TEXT_ARRAY),
-            (&lease, Type::INT8),
+            (&lease_id, Type::INT8),
         ];
         self.query(&sql, parameters, |_| Ok(())).await?;
         Ok(())
@@ -219,8 +223,9 @@ impl Store for Leases {
 ///
 /// `heads` finds the heads of one page. `keyed` and `keyless` lock the available rows, `turns`
 /// interleaves the two kinds, and `batch` and `leased` apply the limits on rows and bytes. The
-/// result has the fields of [`Claim`], and a last column that only makes the commit synchronous.
-fn claim_sql(table: &str, options: &RelayOptions) -> String {
+/// result has the fields of [`LeaseResult`], and a last column that only makes the commit
+/// synchronous.
+fn lease_sql(table: &str, options: &RelayOptions) -> String {
     let rows = options.batch_rows.max(1);
     let bytes = options.batch_bytes.max(1);
     let seconds = options.lease.as_secs_f64();

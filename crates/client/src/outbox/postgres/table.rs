@@ -1,4 +1,8 @@
 //! The format of a PostgreSQL outbox. The table's comment holds the format version.
+//!
+//! Each row is a message. A *relay* is a task that polls the table and publishes the rows, in ID
+//! order for each `key`. It reserves a row by setting `lease` and moving `available_at` into the
+//! future. `failure` holds the reason why the broker returned or refused the message.
 
 use tokio_postgres::GenericClient;
 use tokio_postgres::types::Type;
@@ -7,7 +11,7 @@ use super::{Parameters, PostgresOutbox};
 use crate::outbox::FORMAT;
 use crate::{Error, ErrorKind};
 
-const COMMENT: &str = "Menzil outbox, format ";
+const COMMENT_PREFIX: &str = "Menzil outbox, format ";
 /// The advisory lock under which tables are created.
 const CREATE_LOCK: i64 = i64::from_be_bytes(*b"MzOutbox");
 
@@ -15,19 +19,25 @@ pub(super) async fn create(
     outbox: &PostgresOutbox,
     client: &mut impl GenericClient,
 ) -> Result<(), Error> {
-    let explain = |error| outbox.explain(&error);
-    let transaction = client.transaction().await.map_err(explain)?;
+    let database_error = |error| outbox.database_error(&error);
+    let transaction = client.transaction().await.map_err(database_error)?;
     let lock = format!("SELECT pg_advisory_xact_lock({CREATE_LOCK})");
-    transaction.batch_execute(&lock).await.map_err(explain)?;
+    transaction
+        .batch_execute(&lock)
+        .await
+        .map_err(database_error)?;
     if !exists(outbox, &transaction).await? {
-        let schema = schema(&outbox.table);
-        transaction.batch_execute(&schema).await.map_err(explain)?;
+        let sql = create_table_sql(&outbox.table);
+        transaction
+            .batch_execute(&sql)
+            .await
+            .map_err(database_error)?;
     }
-    transaction.commit().await.map_err(explain)
+    transaction.commit().await.map_err(database_error)
 }
 
-/// Checks that the table is an outbox. A missing table is a database error, so a relay waits until
-/// the table is created.
+/// Checks that the table is an outbox. A missing table is reported as `ErrorKind::Database`,
+/// because a relay retries after that kind of error, and so waits until the table is created.
 pub(super) async fn check(
     outbox: &PostgresOutbox,
     client: &impl GenericClient,
@@ -50,7 +60,7 @@ async fn exists(outbox: &PostgresOutbox, client: &impl GenericClient) -> Result<
     let Some(comment) = comments.pop() else {
         return Ok(false);
     };
-    let text = match comment.strip_prefix(COMMENT).map(str::parse::<i32>) {
+    let text = match comment.strip_prefix(COMMENT_PREFIX).map(str::parse::<i32>) {
         Some(Ok(FORMAT)) => return Ok(true),
         Some(Ok(format)) => format!(
             "the table has format version {format}, and this program reads version {FORMAT}; \
@@ -66,7 +76,7 @@ async fn exists(outbox: &PostgresOutbox, client: &impl GenericClient) -> Result<
 /// `CACHE 1` keeps sessions from reserving row IDs in advance, so that rows with the same key get
 /// ascending IDs. The vacuum threshold is fixed instead of growing with the table, because every
 /// poll must skip the deleted rows until they are vacuumed.
-fn schema(table: &str) -> String {
+fn create_table_sql(table: &str) -> String {
     format!(
         r#"CREATE TABLE {table} (
             id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,
@@ -84,6 +94,6 @@ fn schema(table: &str) -> String {
         CREATE INDEX ON {table} (key, id) WHERE key IS NOT NULL AND failure IS NULL;
         CREATE INDEX ON {table} (available_at) WHERE key IS NULL AND failure IS NULL;
         CREATE INDEX ON {table} (id) WHERE failure IS NOT NULL;
-        COMMENT ON TABLE {table} IS '{COMMENT}{FORMAT}'"#
+        COMMENT ON TABLE {table} IS '{COMMENT_PREFIX}{FORMAT}'"#
     )
 }

@@ -3,8 +3,8 @@
 //! `application_id` marks the file as an outbox, and `user_version` is its format version.
 //!
 //! Each row is a message to publish. Its `failure` is null while it is waiting, and holds the
-//! reason once it has failed. Its optional `number` comes from the application, and the table
-//! `progress` keeps the last such number even after the row is deleted.
+//! reason once it has failed. Its optional `number` is the application's own identifier, such as a
+//! line number. The table `progress` keeps the last such number even after the row is deleted.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -57,8 +57,8 @@ pub(super) fn open(path: &Path) -> Result<Connection, Error> {
     let path = std::path::absolute(path).map_err(database_error)?;
     create(&path).map_err(database_error)?;
 
-    let file = Connection::open(path).map_err(|error| from_sqlite_error(&error))?;
-    let (application_id, format) = lock(&file).map_err(|error| from_sqlite_error(&error))?;
+    let connection = Connection::open(path).map_err(|error| from_sqlite_error(&error))?;
+    let (application_id, format) = lock(&connection).map_err(|error| from_sqlite_error(&error))?;
     let is_new = match (application_id, format) {
         (APPLICATION_ID, FORMAT) => false,
         (APPLICATION_ID, format) => {
@@ -68,11 +68,14 @@ pub(super) fn open(path: &Path) -> Result<Connection, Error> {
             )));
         }
         // A new SQLite file has neither an application ID nor a version.
-        (0, 0) if is_blank(&file).map_err(|error| from_sqlite_error(&error))? => true,
+        (0, 0) if has_empty_schema(&connection).map_err(|error| from_sqlite_error(&error))? => true,
         _ => return Err(Error::invalid(NOT_AN_OUTBOX)),
     };
-    prepare(&file, is_new).map_err(|error| from_sqlite_error(&error))?;
-    Ok(file)
+    configure_wal(&connection).map_err(|error| from_sqlite_error(&error))?;
+    if is_new {
+        create_schema(&connection).map_err(|error| from_sqlite_error(&error))?;
+    }
+    Ok(connection)
 }
 
 /// Creates the file unless it exists. This function must not open an existing file, because closing
@@ -96,36 +99,35 @@ fn create(path: &Path) -> io::Result<()> {
 }
 
 /// Locks the file until it is closed, and returns its application ID and format version.
-fn lock(file: &Connection) -> Result<(i32, i32)> {
-    file.busy_timeout(Duration::ZERO)?;
+fn lock(connection: &Connection) -> Result<(i32, i32)> {
+    connection.busy_timeout(Duration::ZERO)?;
     // On macOS, only `fullfsync` flushes the drive's cache, so set it before the first write.
-    file.pragma_update(None, "fullfsync", true)?;
+    connection.pragma_update(None, "fullfsync", true)?;
     // In exclusive mode, SQLite keeps the lock that this empty transaction takes.
-    file.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")?;
-    let read = |name| file.pragma_query_value(None, name, |row| row.get(0));
+    connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")?;
+    let read = |name| connection.pragma_query_value(None, name, |row| row.get(0));
     Ok((read("application_id")?, read("user_version")?))
 }
 
-fn is_blank(file: &Connection) -> Result<bool> {
-    file.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| {
+fn has_empty_schema(connection: &Connection) -> Result<bool> {
+    connection.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| {
         row.get(0)
     })
 }
 
-/// Makes commits durable, limits the retained write-ahead log to 8 MiB, and creates the schema if
-/// the file is new.
-fn prepare(file: &Connection, is_new: bool) -> Result<()> {
-    file.execute_batch(
+/// Makes commits durable, and limits the retained write-ahead log to 8 MiB.
+fn configure_wal(connection: &Connection) -> Result<()> {
+    connection.execute_batch(
         "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
          PRAGMA journal_size_limit = 8388608",
-    )?;
-    if is_new {
-        file.execute_batch(&format!(
-            "BEGIN; {SCHEMA}
+    )
+}
+
+fn create_schema(connection: &Connection) -> Result<()> {
+    connection.execute_batch(&format!(
+        "BEGIN; {SCHEMA}
              PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT}; COMMIT"
-        ))?;
-    }
-    Ok(())
+    ))
 }
 
 pub(super) fn from_sqlite_error(error: &rusqlite::Error) -> Error {
@@ -142,8 +144,8 @@ pub(super) fn from_sqlite_error(error: &rusqlite::Error) -> Error {
     }
 }
 
-pub(super) fn insert(file: &mut Connection, rows: &[NewRow]) -> Result<Range<i64>> {
-    let transaction = file.transaction()?;
+pub(super) fn insert(connection: &mut Connection, rows: &[NewRow]) -> Result<Range<i64>> {
+    let transaction = connection.transaction()?;
     let mut insert = transaction.prepare_cached(
         "INSERT INTO outbox (number, message_id, exchange, routing_key, mandatory, properties, body)
          VALUES (?, ?, ?, ?, ?, ?, ?)",
@@ -170,28 +172,32 @@ pub(super) fn insert(file: &mut Connection, rows: &[NewRow]) -> Result<Range<i64
     Ok(row_ids.unwrap_or_default())
 }
 
-pub(super) fn last_number(file: &Connection) -> Result<Option<u64>> {
+pub(super) fn last_number(connection: &Connection) -> Result<Option<u64>> {
     let number: Option<i64> =
-        file.query_one("SELECT last_number FROM progress", [], |row| row.get(0))?;
+        connection.query_one("SELECT last_number FROM progress", [], |row| row.get(0))?;
     Ok(number.map(i64::cast_unsigned))
 }
 
-pub(super) fn set_last_number(file: &Connection, number: Option<u64>) -> Result<()> {
-    let mut update = file.prepare_cached("UPDATE progress SET last_number = ?")?;
+pub(super) fn set_last_number(connection: &Connection, number: Option<u64>) -> Result<()> {
+    let mut update = connection.prepare_cached("UPDATE progress SET last_number = ?")?;
     update.execute([number.map(u64::cast_signed)])?;
     Ok(())
 }
 
 /// Reads the next batch of waiting rows, whose row IDs are above `after`.
-pub(super) fn read_page(file: &Connection, after: i64, options: &RelayOptions) -> Result<Page> {
-    let mut select = file.prepare_cached(
+pub(super) fn read_page(
+    connection: &Connection,
+    after: i64,
+    options: &RelayOptions,
+) -> Result<Page> {
+    let mut select = connection.prepare_cached(
         "SELECT id, number, message_id, exchange, routing_key, mandatory, properties, body
          FROM outbox WHERE id > ? AND failure IS NULL ORDER BY id",
     )?;
     let mut rows = Vec::new();
     let mut bytes = 0;
-    let mut found = select.query([after])?;
-    while let Some(row) = found.next()? {
+    let mut cursor = select.query([after])?;
+    while let Some(row) = cursor.next()? {
         let stored = StoredMessage {
             exchange: row.get(3)?,
             routing_key: row.get(4)?,
@@ -200,7 +206,7 @@ pub(super) fn read_page(file: &Connection, after: i64, options: &RelayOptions) -
             body: row.get::<_, Vec<u8>>(7)?.into(),
         };
         bytes += (stored.properties.len() + stored.body.len()) as u64;
-        rows.push((label(row)?, stored));
+        rows.push((read_row_identity(row)?, stored));
         if rows.len() >= options.batch_rows.into() || bytes >= options.batch_bytes.into() {
             return Ok(Page {
                 rows,
@@ -209,13 +215,14 @@ pub(super) fn read_page(file: &Connection, after: i64, options: &RelayOptions) -
             });
         }
     }
-    drop(found);
+    drop(cursor);
     if rows.is_empty() {
-        // Shrinking can fail on a full disk. The free pages are then reused.
-        let _ = shrink(file);
+        // There is nothing to publish, so this is a good time to shrink the file. If that fails,
+        // for example on a full disk, later rows reuse the free pages.
+        let _ = shrink_if_mostly_free(connection);
     }
     // Continue after the highest row, so that trailing failed rows are not scanned again.
-    let mut last = file.prepare_cached("SELECT coalesce(max(id), 0) FROM outbox")?;
+    let mut last = connection.prepare_cached("SELECT coalesce(max(id), 0) FROM outbox")?;
     Ok(Page {
         rows,
         position: last.query_row([], |row| row.get(0))?,
@@ -224,23 +231,27 @@ pub(super) fn read_page(file: &Connection, after: i64, options: &RelayOptions) -
 }
 
 /// Rewrites a file that is at least nine tenths free. The cost depends on the rows that are left.
-fn shrink(file: &Connection) -> Result<()> {
-    let read = |name| file.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
-    let free = read("freelist_count")?;
-    if free >= FREE_PAGES_MIN && free * 10 >= read("page_count")? * 9 {
-        file.execute_batch("VACUUM; PRAGMA wal_checkpoint(TRUNCATE)")?;
+fn shrink_if_mostly_free(connection: &Connection) -> Result<()> {
+    let read = |name| connection.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
+    let free_pages = read("freelist_count")?;
+    if free_pages >= FREE_PAGES_MIN && free_pages * 10 >= read("page_count")? * 9 {
+        connection.execute_batch("VACUUM; PRAGMA wal_checkpoint(TRUNCATE)")?;
     }
     Ok(())
 }
 
 /// Deletes the confirmed rows and marks the failed ones, in one transaction.
-pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedRow]) -> Result<()> {
-    let transaction = file.transaction()?;
+pub(super) fn settle(
+    connection: &mut Connection,
+    confirmed: &[i64],
+    failed: &[FailedRow],
+) -> Result<()> {
+    let transaction = connection.transaction()?;
     // Delete each range of consecutive row IDs with one statement.
-    for run in confirmed.chunk_by(|row_id, next| row_id + 1 == *next) {
+    for consecutive_ids in confirmed.chunk_by(|row_id, next| row_id + 1 == *next) {
         transaction
             .prepare_cached("DELETE FROM outbox WHERE id BETWEEN ? AND ?")?
-            .execute([run.first(), run.last()])?;
+            .execute([consecutive_ids.first(), consecutive_ids.last()])?;
     }
     for row in failed {
         transaction
@@ -251,8 +262,12 @@ pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedR
 }
 
 /// Runs a statement for each row ID in one transaction. Returns the number of rows changed.
-pub(super) fn execute_for_each(file: &mut Connection, sql: &str, row_ids: &[i64]) -> Result<u64> {
-    let transaction = file.transaction()?;
+pub(super) fn execute_for_each(
+    connection: &mut Connection,
+    sql: &str,
+    row_ids: &[i64],
+) -> Result<u64> {
+    let transaction = connection.transaction()?;
     let mut count = 0;
     for row_id in row_ids {
         count += transaction.prepare_cached(sql)?.execute([row_id])? as u64;
@@ -261,26 +276,34 @@ pub(super) fn execute_for_each(file: &mut Connection, sql: &str, row_ids: &[i64]
     Ok(count)
 }
 
-pub(super) fn counts(file: &Connection) -> Result<OutboxCounts> {
-    let count = |sql| file.query_row(sql, [], |row| row.get::<_, u64>(0));
+pub(super) fn counts(connection: &Connection) -> Result<OutboxCounts> {
+    let count = |sql| connection.query_row(sql, [], |row| row.get::<_, u64>(0));
     let failed = count("SELECT count(*) FROM outbox WHERE failure IS NOT NULL")?;
     let waiting = count("SELECT count(*) FROM outbox")? - failed;
     Ok(OutboxCounts { waiting, failed })
 }
 
-pub(super) fn list_failed(file: &Connection, after: i64, limit: u32) -> Result<Vec<FailedRow>> {
-    let mut select = file.prepare_cached(
+pub(super) fn list_failed(
+    connection: &Connection,
+    after: i64,
+    limit: u32,
+) -> Result<Vec<FailedRow>> {
+    let mut select = connection.prepare_cached(
         "SELECT id, number, message_id, failure FROM outbox
          WHERE id > ? AND failure IS NOT NULL ORDER BY id LIMIT ?",
     )?;
     let rows = select.query_map(params![after, limit], |row| {
-        Ok(label(row)?.into_failed_row(row.get(3)?))
+        Ok(read_row_identity(row)?.into_failed_row(row.get(3)?))
     })?;
     rows.collect()
 }
 
-pub(super) fn list_waiting(file: &Connection, after: i64, limit: u32) -> Result<Vec<WaitingRow>> {
-    let mut select = file.prepare_cached(
+pub(super) fn list_waiting(
+    connection: &Connection,
+    after: i64,
+    limit: u32,
+) -> Result<Vec<WaitingRow>> {
+    let mut select = connection.prepare_cached(
         "SELECT id, number FROM outbox WHERE id > ? AND failure IS NULL ORDER BY id LIMIT ?",
     )?;
     let rows = select.query_map(params![after, limit], |row| {
@@ -293,7 +316,7 @@ pub(super) fn list_waiting(file: &Connection, after: i64, limit: u32) -> Result<
 }
 
 /// Reads the first three columns, which identify a row in reports.
-fn label(row: &Row<'_>) -> Result<RowIdentity> {
+fn read_row_identity(row: &Row<'_>) -> Result<RowIdentity> {
     Ok(RowIdentity {
         row_id: row.get(0)?,
         number: row.get::<_, Option<i64>>(1)?.map(i64::cast_unsigned),

@@ -2,8 +2,9 @@
 //!
 //! The *position* is the last row ID that was read. The file has one writer and never reuses an ID,
 //! so no new row appears before the position. If a publish times out, reading restarts at once from
-//! position 0, which keeps the order. A row that got a nack is *postponed* until the reader has
-//! reached the end, so that a full queue does not block messages for other queues.
+//! position 0. Confirmed rows have been deleted, so this resends the remaining rows in order. A row
+//! that got a nack is *postponed* until the reader has reached the end, so that a full queue does
+//! not block messages for other queues.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -22,7 +23,7 @@ pub(super) struct Reader {
     /// The last row ID that was read.
     position: i64,
     is_at_end: bool,
-    /// When the postponed rows behind the position are due.
+    /// When the postponed rows are due to be read again.
     retry_at: Option<Instant>,
     /// Keeps a second relay from starting on this outbox.
     _permit: OwnedSemaphorePermit,
@@ -46,13 +47,14 @@ impl Reader {
 }
 
 impl Store for Reader {
+    // A row is postponed only after the publisher has used up its own retries.
     const RETRIES_NACKS: bool = true;
 
     async fn claim(&mut self) -> Result<Batch, Error> {
-        let is_due = self.is_at_end && self.retry_at.is_some_and(|at| at <= Instant::now());
+        let is_retry_due = self.is_at_end && self.retry_at.is_some_and(|at| at <= Instant::now());
         // The application may have retried failed rows that the reader has already passed.
         let has_retried = self.outbox.0.has_retried.swap(false, Ordering::SeqCst);
-        if has_retried || is_due {
+        if has_retried || is_retry_due {
             self.position = 0;
             self.retry_at = None;
         }
@@ -60,7 +62,7 @@ impl Store for Reader {
         let options = self.options.clone();
         let page = self
             .outbox
-            .call(move |file| file::read_page(file, position, &options))
+            .with_connection(move |connection| file::read_page(connection, position, &options))
             .await?;
         self.position = page.position;
         self.is_at_end = page.is_last;
@@ -72,7 +74,7 @@ impl Store for Reader {
     }
 
     async fn settle(&mut self, outcomes: &Outcomes) -> Result<(), Error> {
-        if outcomes.is_incomplete {
+        if outcomes.has_unanswered_rows {
             self.position = 0;
             self.retry_at = None;
         } else if !outcomes.postponed.is_empty() {
@@ -82,7 +84,7 @@ impl Store for Reader {
         let confirmed = outcomes.confirmed.clone();
         let failed = outcomes.failed.clone();
         self.outbox
-            .call(move |file| file::settle(file, &confirmed, &failed))
+            .with_connection(move |connection| file::settle(connection, &confirmed, &failed))
             .await
     }
 
