@@ -64,9 +64,9 @@ impl Audit {
     pub fn run(self) -> Result<(), Error> {
         let route = self.route();
         let client = self.server.named_or_local()?;
-        let answer = client.send(client.request("GET", &route), &[])?;
+        let response = client.send(client.request("GET", &route), &[])?;
         // A paged response has the records in `items`. Any other response is a plain array.
-        let records = array_items(answer.get("items").unwrap_or(&answer));
+        let records = array_items(response.get("items").unwrap_or(&response));
         if self.json {
             print_json_lines(records);
         } else if self.csv {
@@ -78,12 +78,12 @@ impl Audit {
             let header = COLUMNS.map(str::to_owned).to_vec();
             let rows: Vec<_> = [header]
                 .into_iter()
-                .chain(records.iter().map(row))
+                .chain(records.iter().map(format_row))
                 .collect();
-            // The indexes name the columns that are aligned left.
-            print(&format_indented_table(&rows, &[0, 1, 2, 3, 4, 5, 6, 7]));
+            let left_aligned: Vec<_> = (0..COLUMNS.len()).collect();
+            print(&format_indented_table(&rows, &left_aligned));
         }
-        let [page, pages] = ["page", "page_count"].map(|name| field(&answer, name).as_u64());
+        let [page, pages] = ["page", "page_count"].map(|name| field(&response, name).as_u64());
         if let Some(page) = page
             && let Some(pages) = pages
             && page < pages
@@ -113,14 +113,14 @@ impl Audit {
             ("page", &page),
             ("page_size", &size),
         ];
-        let given = parameters.into_iter().filter_map(|(name, value)| {
+        let pairs = parameters.into_iter().filter_map(|(name, value)| {
             Some(format!("{name}={}", encode_path(&[value.as_deref()?])))
         });
-        format!("audit?{}", join(given, "&"))
+        format!("audit?{}", join(pairs, "&"))
     }
 }
 
-fn row(record: &Value) -> Vec<String> {
+fn format_row(record: &Value) -> Vec<String> {
     COLUMNS
         .iter()
         .map(|name| cell(field(record, name)))
@@ -138,12 +138,12 @@ fn cell(value: &Value) -> String {
     escape_for_terminal(&join(pairs, " "))
 }
 
-/// Prints the records as CSV. Every cell is marked as text (`false`), not as a number.
+/// Prints the records as CSV.
 fn print_csv(records: &[Value]) -> csv::Result<()> {
     let mut writer = CsvWriter::new(std::io::stdout().lock(), QuoteStyle::Necessary);
-    writer.write_row(COLUMNS.iter().map(|name| Cell::new(name, false)))?;
+    writer.write_row(COLUMNS.iter().map(|name| Cell::text(name)))?;
     for record in records {
-        writer.write_row(row(record).iter().map(|cell| Cell::new(cell, false)))?;
+        writer.write_row(format_row(record).iter().map(|cell| Cell::text(cell)))?;
     }
     Ok(writer.flush()?)
 }

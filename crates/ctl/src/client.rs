@@ -46,7 +46,8 @@ pub struct Client {
 pub(crate) fn encode_path(names: &[&str]) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
     let encoded = names.iter().map(|name| match *name {
-        // Without an escape, these names of users or virtual hosts would select other routes.
+        // Without an escape, these names of users or virtual hosts would select other routes, such
+        // as `users/bulk-delete`. `%64` is the letter `d`.
         "detailed" => "%64etailed".to_owned(),
         "bulk-delete" | "without-permissions" => name.replace('-', "%2D"),
         _ => utf8_percent_encode(name, RESERVED).to_string(),
@@ -56,7 +57,7 @@ pub(crate) fn encode_path(names: &[&str]) -> String {
 
 /// Describes the virtual hosts and nodes that a cluster's response leaves out, such as `virtual
 /// hosts a, b`. Returns `None` if the response is complete.
-fn missing_parts(headers: &HeaderMap) -> Option<String> {
+fn describe_missing_parts(headers: &HeaderMap) -> Option<String> {
     let missing = [
         ("menzil-missing-vhosts", "virtual hosts"),
         ("menzil-missing-nodes", "nodes"),
@@ -102,11 +103,11 @@ impl Client {
         vhost: Option<&str>,
         content: &[u8],
     ) -> Result<Value, Error> {
-        let target = format!(
+        let path = format!(
             "control/{operation}?vhost={}",
             encode_path(vhost.as_slice())
         );
-        self.send(self.request("POST", &target), content)
+        self.send(self.request("POST", &path), content)
     }
 
     /// Sends a `GET` request, and returns the parsed response.
@@ -135,12 +136,13 @@ impl Client {
     }
 
     /// Changes some fields of an object in one step. RabbitMQ has no `PATCH`: there the object is
-    /// read and written back with the changes and the `kept` fields, which is not atomic.
+    /// read and written back with the changes and the `preserved_fields` fields, which is not
+    /// atomic.
     pub(crate) fn update(
         &self,
         names: &[&str],
         changes: &Value,
-        kept: &[&str],
+        preserved_fields: &[&str],
     ) -> Result<(), Error> {
         match self.send(
             self.request("PATCH", &encode_path(names)),
@@ -150,7 +152,7 @@ impl Client {
             other => return other.map(drop),
         }
         let mut object = self.get(names)?.as_object().cloned().unwrap_or_default();
-        object.retain(|key, _| kept.contains(&key.as_str()));
+        object.retain(|key, _| preserved_fields.contains(&key.as_str()));
         object.extend(changes.as_object().cloned().unwrap_or_default());
         self.put(names, &object.into())
     }
@@ -191,7 +193,7 @@ impl Client {
     pub(crate) fn metrics(&self) -> Result<String, Error> {
         let request = self.request("GET", "");
         let body = self.send_streaming(request.uri(format!("{}/metrics", self.base)), &[])?;
-        std::io::read_to_string(body).map_err(|error| self.unreachable(&error.into()))
+        std::io::read_to_string(body).map_err(|error| self.transport_error(&error.into()))
     }
 
     /// Starts a request with the client's credentials. `path` is the encoded text after `/api/`.
@@ -209,33 +211,34 @@ impl Client {
     /// Sends a request and parses the response. An empty response is null. Of a response with
     /// progress reports, only the last value is returned.
     pub(crate) fn send(&self, request: Builder, body: &[u8]) -> Result<Value, Error> {
-        self.json(self.send_streaming(request, body)?)
+        self.read_last_json_value(self.send_streaming(request, body)?)
     }
 
     /// Sends a `GET` request. Returns the parsed response and, if it is incomplete, a description
     /// of the missing virtual hosts and nodes. Unlike [`Client::send`], it prints no warning.
-    pub(crate) fn get_partial(&self, target: &str) -> Result<(Value, Option<String>), Error> {
-        let response = self.response(self.request("GET", target), &[])?;
-        let missing = missing_parts(response.headers());
-        Ok((self.json(response.into_body().into_reader())?, missing))
+    pub(crate) fn get_partial(&self, path: &str) -> Result<(Value, Option<String>), Error> {
+        let response = self.execute(self.request("GET", path), &[])?;
+        let missing = describe_missing_parts(response.headers());
+        Ok((
+            self.read_last_json_value(response.into_body().into_reader())?,
+            missing,
+        ))
     }
 
     /// The headers of a successful `GET`, and its body as it arrives.
     pub(crate) fn get_with_headers(
         &self,
-        target: &str,
+        path: &str,
     ) -> Result<(HeaderMap, impl Read + use<>), Error> {
-        let (head, body) = self
-            .response(self.request("GET", target), &[])?
-            .into_parts();
+        let (head, body) = self.execute(self.request("GET", path), &[])?.into_parts();
         Ok((head.headers, body.into_reader()))
     }
 
     /// Reads a sequence of JSON values, and returns the last one, or null if the body is empty.
-    fn json(&self, mut body: impl Read) -> Result<Value, Error> {
+    fn read_last_json_value(&self, mut body: impl Read) -> Result<Value, Error> {
         let mut bytes = Vec::new();
         let read = body.read_to_end(&mut bytes);
-        read.map_err(|error| self.unreachable(&error.into()))?;
+        read.map_err(|error| self.transport_error(&error.into()))?;
         let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter();
         values.try_fold(Value::Null, |_, value| value).map_err(|_| {
             Exit::Unavailable.with_message(format!(
@@ -251,13 +254,13 @@ impl Client {
         request: Builder,
         body: &[u8],
     ) -> Result<impl Read + use<>, Error> {
-        let response = self.response(request, body)?;
+        let response = self.execute(request, body)?;
         self.warn_if_incomplete(response.headers());
         Ok(response.into_body().into_reader())
     }
 
     /// Sends a request, and turns any status other than 2xx into an error.
-    fn response(&self, request: Builder, body: &[u8]) -> Result<Response<Body>, Error> {
+    fn execute(&self, request: Builder, body: &[u8]) -> Result<Response<Body>, Error> {
         let request = request
             .body(body)
             .map_err(|error| Exit::Usage.with_message(error))?;
@@ -270,7 +273,7 @@ impl Client {
         let mut response = self
             .agent
             .run(request)
-            .map_err(|error| self.unreachable(&error))?;
+            .map_err(|error| self.transport_error(&error))?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -284,7 +287,7 @@ impl Client {
     /// Warns if a cluster's response is incomplete, at most once in a process.
     fn warn_if_incomplete(&self, headers: &HeaderMap) {
         static WARNED: Once = Once::new();
-        if let Some(missing) = missing_parts(headers) {
+        if let Some(missing) = describe_missing_parts(headers) {
             WARNED.call_once(|| {
                 print_warning(&format!(
                     "menzil: warning: the answer of {} is incomplete, because it lacks the \
@@ -297,18 +300,7 @@ impl Client {
 
     /// Converts an error response into an error with an exit code and, where possible, advice.
     fn refusal_error(&self, status: StatusCode, path: &str, error_body: &Value) -> Error {
-        let reason = field(error_body, "reason");
-        let reason = if reason.is_null() {
-            status.to_string()
-        } else {
-            // RabbitMQ's reasons have a heading, followed by an empty line.
-            escape_controls(
-                &value_text(reason)
-                    .trim_end()
-                    .replacen("\n\n", ": ", 1)
-                    .replace('\n', "; "),
-            )
-        };
+        let reason = refusal_reason(status, error_body);
         let alarms = array_items(field(error_body, "alarms"));
         let kind = field(error_body, "error").as_str();
         let cause = Cause::from_response(status.as_u16(), kind, &reason);
@@ -338,7 +330,7 @@ impl Client {
     }
 
     /// Converts a transport failure into an error that suggests the likely fix.
-    fn unreachable(&self, error: &ureq::Error) -> Error {
+    fn transport_error(&self, error: &ureq::Error) -> Error {
         let place = &self.place;
         if matches!(error, ureq::Error::Timeout(_)) {
             return Exit::Timeout.with_message(format!(
@@ -380,6 +372,22 @@ impl Client {
             _ if uses_control_socket => "; is a server running on this data directory?",
             _ => "",
         }
+    }
+}
+
+/// Returns the reason in an error response on one line, or the status if there is no reason.
+fn refusal_reason(status: StatusCode, error_body: &Value) -> String {
+    let reason = field(error_body, "reason");
+    if reason.is_null() {
+        status.to_string()
+    } else {
+        // RabbitMQ's reasons have a heading, followed by an empty line.
+        escape_controls(
+            &value_text(reason)
+                .trim_end()
+                .replacen("\n\n", ": ", 1)
+                .replace('\n', "; "),
+        )
     }
 }
 

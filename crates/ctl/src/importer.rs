@@ -32,14 +32,14 @@ pub struct Importer {
     /// How long requests are repeated without progress.
     timeout: Duration,
     /// Whether the initial empty request of [`Self::check_target`] has been sent.
-    is_checked: bool,
-    is_wait_explained: bool,
+    is_target_checked: bool,
+    has_printed_retry_notice: bool,
     is_interrupted: Arc<AtomicBool>,
     /// The server's token for the progress of the import, which the next request passes back.
     position: Option<String>,
     /// The reason why the import stopped. All later lines fail with this reason without being sent,
     /// so that they cannot enter the queue ahead of the refused line.
-    stopped: Option<String>,
+    stop_reason: Option<String>,
 }
 
 /// The lines of one request.
@@ -55,7 +55,7 @@ pub struct ImportBatch {
 pub struct ImportOutcome {
     /// The number of messages that were stored.
     pub stored: u64,
-    /// The part of `stored` for which a message may have been discarded.
+    /// The number of stored messages that may have made the destination discard a message.
     pub stored_with_possible_loss: u64,
     /// The lines that failed, in order, each with its reason.
     pub failures: Vec<(u64, String)>,
@@ -72,11 +72,11 @@ impl Importer {
             client,
             route: format!("{path}?import_id={id}"),
             timeout,
-            is_checked: false,
-            is_wait_explained: false,
+            is_target_checked: false,
+            has_printed_retry_notice: false,
             is_interrupted: Arc::default(),
             position: None,
-            stopped: None,
+            stop_reason: None,
         }
     }
 
@@ -86,7 +86,7 @@ impl Importer {
 
     /// Sends an empty batch, to detect a wrong server, login or queue before any line is sent.
     pub(crate) fn check_target(&mut self) -> Result<(), Error> {
-        self.is_checked = true;
+        self.is_target_checked = true;
         match self.request(&ImportBatch::default()) {
             Err(error) if error.status == Some(404) && self.client.needs_upgrade() => {
                 Err(error.exit.with_message(
@@ -97,7 +97,8 @@ impl Importer {
         }
     }
 
-    /// Makes SIGINT and SIGTERM end the retries. Returns the flag that they set.
+    /// Makes SIGINT and SIGTERM end the retries. A second signal ends the process. Returns the flag
+    /// that they set.
     pub fn watch_signals(&self) -> Arc<AtomicBool> {
         for signal in [SIGINT, SIGTERM] {
             let _ = signal_hook::flag::register_conditional_shutdown(
@@ -117,18 +118,19 @@ impl Importer {
 
     /// Sends a batch to the server, and returns what became of its lines.
     pub fn send(&mut self, mut batch: ImportBatch) -> ImportOutcome {
-        if !self.is_checked
-            && !batch.line_numbers.is_empty()
+        let needs_check = !self.is_target_checked && !batch.line_numbers.is_empty();
+        // A temporary failure of the check is left to the retries below.
+        if needs_check
             && let Err(error) = self.check_target()
             && !error.is_temporary()
         {
-            self.stopped = Some(error.to_string());
+            self.stop_reason = Some(error.to_string());
         }
         let mut outcome = ImportOutcome::default();
-        if self.stopped.is_none() && !batch.line_numbers.is_empty() {
+        if self.stop_reason.is_none() && !batch.line_numbers.is_empty() {
             outcome.error = self.send_with_retries(&mut batch, &mut outcome).err();
         }
-        if let Some(reason) = &self.stopped {
+        if let Some(reason) = &self.stop_reason {
             let rest = batch
                 .line_numbers
                 .iter()
@@ -144,22 +146,25 @@ impl Importer {
         batch: &mut ImportBatch,
         outcome: &mut ImportOutcome,
     ) -> Result<(), Error> {
-        let mut progress_at = Instant::now();
+        let mut last_progress_at = Instant::now();
         let mut may_be_stored = false;
         loop {
             let (error, is_temporary) = match self.request(batch) {
                 Ok(response) => {
-                    if batch.settle(&response, outcome) > 0 {
-                        progress_at = Instant::now();
+                    if batch.remove_processed_lines(&response, outcome) > 0 {
+                        last_progress_at = Instant::now();
                     }
-                    let stop = field(&response, "stopped").as_str().unwrap_or_default();
+                    let stop_code = field(&response, "stopped").as_str().unwrap_or_default();
                     // The server reports a lack of space only for a line that it has not stored, so
                     // an earlier failed attempt did not store the remaining lines.
-                    if matches!(stop, "destination_full" | "disk_full" | "stream_full") {
+                    if matches!(stop_code, "destination_full" | "disk_full" | "stream_full") {
                         may_be_stored = false;
                     }
                     let error = Exit::Data.with_message(reason_of(&response));
-                    (error, matches!(stop, "destination_full" | "unavailable"))
+                    (
+                        error,
+                        matches!(stop_code, "destination_full" | "unavailable"),
+                    )
                 }
                 Err(error) => {
                     // Any failure except 404 can occur after some lines were stored, for example if
@@ -176,7 +181,7 @@ impl Importer {
             else {
                 return Ok(());
             };
-            if is_temporary && self.wait_to_retry(progress_at.elapsed(), &error) {
+            if is_temporary && self.wait_to_retry(last_progress_at.elapsed(), &error) {
                 continue;
             }
             let lines = if may_be_stored {
@@ -184,7 +189,7 @@ impl Importer {
             } else if self.is_interrupted.load(Relaxed) {
                 format!("line {first} and later were not imported before the interrupt")
             } else {
-                self.stopped = Some(error.to_string());
+                self.stop_reason = Some(error.to_string());
                 return Ok(());
             };
             return Err(error.exit.with_message(format!("{lines}: {error}")));
@@ -196,8 +201,8 @@ impl Importer {
         if waited >= self.timeout {
             return false;
         }
-        if waited >= NOTICE_DELAY && !self.is_wait_explained {
-            self.is_wait_explained = true;
+        if waited >= NOTICE_DELAY && !self.has_printed_retry_notice {
+            self.has_printed_retry_notice = true;
             print_warning(&format!("menzil: retrying until --timeout: {cause}"));
         }
         std::thread::sleep(RETRY_DELAY);
@@ -230,7 +235,7 @@ impl ImportBatch {
                 .is_none_or(|last| last + 1 == number)
     }
 
-    /// Adds a JSON object, which may be indented.
+    /// Adds a JSON object, and removes its line breaks so that it takes one line.
     pub fn push(&mut self, number: u64, object: &[u8]) {
         self.line_numbers.push(number);
         for part in object.split(|byte| *byte == b'\n') {
@@ -247,9 +252,11 @@ impl ImportBatch {
     /// Removes the lines that the server has processed, and records their results in `outcome`.
     /// Returns their number. The line at which the server stopped and later lines stay in the
     /// batch.
-    fn settle(&mut self, response: &Value, outcome: &mut ImportOutcome) -> usize {
-        let end = field(response, "stopped_line").as_u64().unwrap_or(u64::MAX);
-        let count = self.line_numbers.partition_point(|line| *line < end);
+    fn remove_processed_lines(&mut self, response: &Value, outcome: &mut ImportOutcome) -> usize {
+        let stopped_line = field(response, "stopped_line").as_u64().unwrap_or(u64::MAX);
+        let count = self
+            .line_numbers
+            .partition_point(|line| *line < stopped_line);
         let lines = self.text.split_inclusive(|byte| *byte == b'\n');
         let bytes: usize = lines.take(count).map(<[u8]>::len).sum();
         self.line_numbers.drain(..count);

@@ -1,4 +1,5 @@
-//! Handles signals during work that an interrupt does not stop.
+//! Handles signals during work that must finish, or that continues on the server after this process
+//! has ended.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -1,6 +1,8 @@
-//! The commands that talk to a running server, as requests to the management API: `menzil ctl`,
-//! with the verbs of rabbitmqctl, rabbitmq-diagnostics and rabbitmqadmin, and Menzil's own
-//! commands. A *verb* is a subcommand of `menzil ctl`.
+//! The commands that manage a running server through the management API.
+//!
+//! `menzil ctl` offers the subcommands of rabbitmqctl, rabbitmq-diagnostics and rabbitmqadmin.
+//! Other commands, such as `menzil stats`, are Menzil's own. A *verb* is a subcommand of `menzil
+//! ctl`.
 //!
 //! This crate shares no code with the broker, and `menzil ctl` works against RabbitMQ too.
 //! Invariant: names are escaped before they reach a path or a terminal.
@@ -50,7 +52,7 @@ pub type AskPassword = fn() -> Result<String, String>;
 
 /// The arguments of `menzil ctl`.
 #[derive(Debug, Args)]
-#[command( after_help = AFTER_HELP)]
+#[command(after_help = AFTER_HELP)]
 pub struct Arguments {
     #[command(subcommand)]
     verb: Verb,
@@ -146,7 +148,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         Verb::Absent(verb) => return verb.run(&output),
         Verb::Offline(verb) => return verb.run(&output, ask_password),
         Verb::Admin(_) if p.is_some() && target.password.is_some() => {
-            return Err(unused_password("--password is also given"));
+            return Err(unused_password_error("--password is also given"));
         }
         Verb::Admin(_) => target.password = target.password.or(p),
         Verb::Cluster(_)
@@ -170,25 +172,14 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Checks(_) => vhost = vhost.or(p),
     }
 
-    let timeout = Duration::from_secs(
-        timeout
-            .unwrap_or_else(|| verb.default_timeout_seconds())
-            .into(),
-    );
-    if verb.is_idempotent_stop() {
-        let answer = target
-            .client(timeout)
-            .and_then(|client| client.get(&["whoami"]));
-        if answer.is_err_and(|error| error.is_server_not_running()) {
-            output.print_info("The server is not running");
-            return Ok(());
-        }
+    let timeout_seconds = timeout.unwrap_or_else(|| verb.default_timeout_seconds());
+    let timeout = Duration::from_secs(timeout_seconds.into());
+    if verb.is_idempotent_stop() && is_server_stopped(&target, timeout) {
+        output.print_info("The server is not running");
+        return Ok(());
     }
 
-    let client = verb.connect(&target, timeout)?;
-    if matches!(verb, Verb::Admin(_)) && target.password.is_some() && client.folder().is_some() {
-        return Err(unused_password("the local socket needs no password"));
-    }
+    let client = connect(&verb, &target, timeout)?;
     let context = Context {
         client,
         output,
@@ -203,9 +194,27 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
     verb.run(&context)
 }
 
+fn is_server_stopped(target: &Target, timeout: Duration) -> bool {
+    target
+        .client(timeout)
+        .and_then(|client| client.get(&["whoami"]))
+        .is_err_and(|error| error.is_server_not_running())
+}
+
+/// Connects to the server. Fails if a rabbitmqadmin verb has a password that would not be used.
+fn connect(verb: &Verb, target: &Target, timeout: Duration) -> Result<Client, Error> {
+    let client = verb.connect(target, timeout)?;
+    let has_admin_password = matches!(verb, Verb::Admin(_)) && target.password.is_some();
+    let uses_local_socket = client.folder().is_some();
+    if has_admin_password && uses_local_socket {
+        return Err(unused_password_error("the local socket needs no password"));
+    }
+    Ok(client)
+}
+
 /// The error for a `-p` that cannot be a password. The user probably means a virtual host, so the
 /// command must not act on `/`.
-fn unused_password(reason: &str) -> Error {
+fn unused_password_error(reason: &str) -> Error {
     Exit::Usage.with_message(format!(
         "for this command -p sets the password, but {reason}; use -V to select a virtual host"
     ))

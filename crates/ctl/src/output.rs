@@ -1,10 +1,8 @@
 //! Prints results in the formats of rabbitmqctl, and reads values from JSON responses.
 //!
-//! A *remark* is an informational line that is omitted from quiet and machine-readable output. A
-//! *banner* is a remark that announces an action.
-//!
-//! Names come from clients, so they are escaped before they are printed. [`escape_controls`] handles
-//! control characters, [`shown`] also backslashes, and [`safe`] also Unicode direction marks.
+//! Names come from clients, so they are escaped before they are printed. [`escape_controls`]
+//! handles control characters, [`escape_unambiguously`] also handles backslashes, and
+//! [`escape_for_terminal`] also handles Unicode direction marks.
 
 use std::io::{self, Write as _};
 
@@ -70,21 +68,22 @@ impl Output {
 
     /// Prints an informational line, unless the output is quiet, JSON or CSV.
     pub(crate) fn print_info(&self, text: &str) {
-        if self.has_remarks() {
+        if self.shows_info() {
             print_line(&escape_controls(text));
         }
     }
 
-    /// Prints a remark that the user must see. If remarks are omitted, it goes to standard error.
+    /// Prints a line that the user must see. If informational lines are omitted, it goes to
+    /// standard error.
     pub(crate) fn print_notice(&self, text: &str) {
-        if self.has_remarks() {
+        if self.shows_info() {
             self.print_info(text);
         } else {
             print_warning(text);
         }
     }
 
-    fn has_remarks(&self) -> bool {
+    fn shows_info(&self) -> bool {
         !(self.quiet || self.silent || self.is_json() || self.is_csv())
     }
 
@@ -104,11 +103,12 @@ impl Output {
             return writeln!(io::stdout(), "{text}");
         }
         let mut writer = CsvWriter::new(io::stdout().lock(), QuoteStyle::Necessary);
-        writer.write_row(std::iter::once(Cell::new(&text, false)))?;
+        writer.write_row(std::iter::once(Cell::text(&text)))?;
         writer.flush()
     }
 
-    /// Prints one item of a list that arrives gradually: the object in JSON, and otherwise the cells.
+    /// Prints one item of a list that arrives gradually: the object in JSON, and otherwise the
+    /// cells.
     pub(crate) fn print_record(&self, object: &Value, cells: Vec<Value>) -> io::Result<()> {
         match self.formatter {
             Formatter::Json => writeln!(io::stdout(), "{object}"),
@@ -125,7 +125,8 @@ impl Output {
         }
     }
 
-    /// Prints the column names before the first call of [`Self::print_record`]. Only CSV has this header.
+    /// Prints the column names before the first call of [`Self::print_record`]. Only CSV has this
+    /// header.
     pub(crate) fn print_record_header(&self, columns: &[&str]) {
         if self.is_csv() && !self.silent && !self.no_table_headers {
             // A closed pipe is noticed at the first record.
@@ -164,7 +165,7 @@ impl Output {
         let texts = header.into_iter().chain(rows.iter().map(cells));
         let lines: Vec<String> = match self.formatter {
             Formatter::Json if rows.is_empty() => vec!["[]".to_owned()],
-            Formatter::Json => json(columns, rows),
+            Formatter::Json => format_json_rows(columns, rows),
             Formatter::Table => texts.map(|row: Vec<String>| row.join("\t")).collect(),
             Formatter::Csv => {
                 // A closed pipe is not an error.
@@ -172,7 +173,9 @@ impl Output {
                 return;
             }
             // All columns are aligned left.
-            Formatter::PrettyTable => aligned(&texts.collect::<Vec<_>>(), |_| true, PADDED_MAX),
+            Formatter::PrettyTable => {
+                align_columns(&texts.collect::<Vec<_>>(), |_| true, PADDED_WIDTH_MAX)
+            }
         };
         if !lines.is_empty() {
             print_line(&lines.join("\n"));
@@ -182,12 +185,12 @@ impl Output {
 
 /// Formats rows as a JSON array in rabbitmqctl's layout, with one object on each line and leading
 /// commas. The objects are built as text to keep the order of the columns.
-fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
+fn format_json_rows(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
     let mut lines = vec!["[".to_owned()];
-    for (at, row) in rows.iter().enumerate() {
+    for (index, row) in rows.iter().enumerate() {
         let pair = |(name, cell): (&&str, _)| format!("{}:{cell}", Value::from(*name));
         let pairs = join(columns.iter().zip(row).map(pair), ",");
-        lines.push(format!("{}{{{pairs}}}", if at == 0 { "" } else { "," }));
+        lines.push(format!("{}{{{pairs}}}", if index == 0 { "" } else { "," }));
     }
     lines.push("]".to_owned());
     lines
@@ -196,22 +199,28 @@ fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
 fn print_csv(header: Option<&[&str]>, rows: &[Vec<Value>]) -> csv::Result<()> {
     let mut writer = CsvWriter::new(io::stdout().lock(), QuoteStyle::Always);
     if let Some(names) = header {
-        writer.write_row(
-            names
-                .iter()
-                .map(|name| Cell::new(&escape_controls(name), false)),
-        )?;
+        writer.write_row(names.iter().map(|name| Cell::text(&escape_controls(name))))?;
     }
     for row in rows {
-        let cell =
-            |value: &Value| Cell::new(&escape_controls(&value_text(value)), value.is_number());
+        let cell = |value: &Value| {
+            let text = escape_controls(&value_text(value));
+            if value.is_number() {
+                Cell::number(&text)
+            } else {
+                Cell::text(&text)
+            }
+        };
         writer.write_row(row.iter().map(cell))?;
     }
     Ok(writer.flush()?)
 }
 
 /// Pads each cell to the width of its column, but to no more than `width_max` characters.
-fn aligned(rows: &[Vec<String>], is_left: impl Fn(usize) -> bool, width_max: usize) -> Vec<String> {
+fn align_columns(
+    rows: &[Vec<String>],
+    is_left_aligned: impl Fn(usize) -> bool,
+    width_max: usize,
+) -> Vec<String> {
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
@@ -219,7 +228,7 @@ fn aligned(rows: &[Vec<String>], is_left: impl Fn(usize) -> bool, width_max: usi
         }
     }
     let padded = |(column, (cell, width)): (usize, (&String, &usize))| {
-        if is_left(column) {
+        if is_left_aligned(column) {
             format!("{cell:<width$}")
         } else {
             format!("{cell:>width$}")
@@ -233,16 +242,22 @@ fn aligned(rows: &[Vec<String>], is_left: impl Fn(usize) -> bool, width_max: usi
     rows.iter().map(line).collect()
 }
 
-/// Formats a table as in `menzil stats`. The `left` columns are left-aligned, the others right.
-pub(crate) fn format_indented_table(rows: &[Vec<String>], left: &[usize]) -> String {
-    let safe = |row: &Vec<String>| row.iter().map(|cell| escape_unambiguously(cell)).collect();
-    let rows: Vec<_> = rows.iter().map(safe).collect();
-    let lines = aligned(&rows, |column| left.contains(&column), u16::MAX.into());
+/// Formats a table as in `menzil stats`. Columns are aligned right unless their index is in
+/// `left_aligned`.
+pub(crate) fn format_indented_table(rows: &[Vec<String>], left_aligned: &[usize]) -> String {
+    let escape_row =
+        |row: &Vec<String>| row.iter().map(|cell| escape_unambiguously(cell)).collect();
+    let rows: Vec<_> = rows.iter().map(escape_row).collect();
+    let lines = align_columns(
+        &rows,
+        |column| left_aligned.contains(&column),
+        u16::MAX.into(),
+    );
     join(lines.iter().map(|line| format!("  {line}\n")), "")
 }
 
-pub(crate) fn join(parts: impl Iterator<Item = String>, between: &str) -> String {
-    parts.collect::<Vec<_>>().join(between)
+pub(crate) fn join(parts: impl Iterator<Item = String>, separator: &str) -> String {
+    parts.collect::<Vec<_>>().join(separator)
 }
 
 /// Writes to standard output. A closed pipe is not an error.
@@ -290,18 +305,19 @@ pub(crate) fn value_text(value: &Value) -> String {
 /// Escapes control characters, so that a name from a client cannot add a column or a row, or
 /// control the terminal.
 pub(crate) fn escape_controls(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() {
-            shown.extend(character.escape_default());
+            escaped.extend(character.escape_default());
         } else {
-            shown.push(character);
+            escaped.push(character);
         }
     }
-    shown
+    escaped
 }
 
-/// As [`escape_controls`], but where control characters are escaped, backslashes are too.
+/// As [`escape_controls`], but also doubles the backslashes of a text that has control characters,
+/// so that they cannot be mistaken for escapes.
 pub(crate) fn escape_unambiguously(text: &str) -> String {
     if !text.contains(char::is_control) {
         return text.to_owned();
@@ -311,7 +327,7 @@ pub(crate) fn escape_unambiguously(text: &str) -> String {
 
 /// Escapes control characters, and those that would reorder or break a line.
 pub(crate) fn escape_for_terminal(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for character in escape_unambiguously(text).chars() {
         match character {
             '\u{61c}'
@@ -319,13 +335,13 @@ pub(crate) fn escape_for_terminal(text: &str) -> String {
             | '\u{200f}'
             | '\u{2028}'..='\u{202e}'
             | '\u{2066}'..='\u{2069}' => {
-                safe.extend(character.escape_unicode());
+                escaped.extend(character.escape_unicode());
             }
-            _ => safe.push(character),
+            _ => escaped.push(character),
         }
     }
-    safe
+    escaped
 }
 
 /// The maximum width to which the format `pretty_table` pads a cell.
-const PADDED_MAX: usize = 255;
+const PADDED_WIDTH_MAX: usize = 255;

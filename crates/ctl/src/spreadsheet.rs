@@ -28,11 +28,13 @@ impl<W: Write> CsvWriter<W> {
 }
 
 impl Cell {
-    /// Puts an apostrophe wherever a formula could start. `is_number` keeps -5 a number.
-    pub(crate) fn new(text: &str, is_number: bool) -> Self {
-        if is_number {
-            return Self(text.to_owned());
-        }
+    /// Creates a cell for a number, which is not escaped, so that -5 stays a number.
+    pub(crate) fn number(digits: &str) -> Self {
+        Self(digits.to_owned())
+    }
+
+    /// Creates a text cell, with an apostrophe wherever a formula could start.
+    pub(crate) fn text(text: &str) -> Self {
         // Scan backwards, so that each separator needs no search for the text that follows it.
         // `is_formula` tells whether that text starts a formula, ignoring spaces and quotes.
         let mut reversed = Vec::with_capacity(text.len());

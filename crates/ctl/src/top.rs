@@ -58,29 +58,29 @@ pub struct Top {
 impl Top {
     /// Runs until the user quits. Fails if the first request fails; later failures are retried.
     pub fn run(self) -> Result<(), Error> {
-        let mut selection = PageQuery::new(self.tab, SNAPSHOT_ROWS);
-        selection.filter = self.filter.unwrap_or_default();
+        let mut query = PageQuery::new(self.tab, SNAPSHOT_ROWS);
+        query.filter = self.filter.unwrap_or_default();
         if let Some(name) = &self.sort {
-            selection.sort_by(self.tab.column_named(name)?);
+            query.sort_by(self.tab.column_named(name)?);
         }
         let client = self.server.client(TIMEOUT)?;
-        show(client, selection, self.interval, self.once)
+        show(client, query, self.interval, self.once)
     }
 }
 
 /// Runs `menzil top` with its default view, for `rabbitmq-diagnostics observer`.
 pub(crate) fn run_observer(client: Client, interval: u64) -> Result<(), Error> {
-    let selection = PageQuery::new(Tab::Queues, SNAPSHOT_ROWS);
-    show(client, selection, interval, false)
+    let query = PageQuery::new(Tab::Queues, SNAPSHOT_ROWS);
+    let once = false;
+    show(client, query, interval, once)
 }
 
 /// Runs the interactive view. If `once` is true or there is no usable terminal, it prints one
 /// snapshot instead.
-fn show(client: Client, selection: PageQuery, interval: u64, once: bool) -> Result<(), Error> {
-    let mut source = SnapshotFetcher::new(client);
-    let view = View::new(source.fetch(selection)?);
-    let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
-    if once || is_dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+fn show(client: Client, query: PageQuery, interval: u64, once: bool) -> Result<(), Error> {
+    let mut fetcher = SnapshotFetcher::new(client);
+    let view = View::new(fetcher.fetch(query)?);
+    if once || !has_interactive_terminal() {
         let lines = screen::render_snapshot(&view);
         let plain = lines
             .iter()
@@ -88,7 +88,12 @@ fn show(client: Client, selection: PageQuery, interval: u64, once: bool) -> Resu
         print_line(&join(plain, "\n"));
         return Ok(());
     }
-    terminal::run(view, source, Duration::from_secs(interval)).map_err(|error| {
+    terminal::run(view, fetcher, Duration::from_secs(interval)).map_err(|error| {
         Exit::Unavailable.with_message(format!("cannot use the terminal: {error}; try --once"))
     })
+}
+
+fn has_interactive_terminal() -> bool {
+    let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+    !is_dumb && io::stdout().is_terminal() && io::stdin().is_terminal()
 }

@@ -27,7 +27,7 @@ use crate::verbs::poll_until;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a new connection may be missing from the API's list.
-const LISTING_DELAY: Duration = Duration::from_secs(1);
+const MENZIL_LISTING_DELAY: Duration = Duration::from_secs(1);
 const RABBITMQ_LISTING_DELAY: Duration = Duration::from_secs(12);
 /// The advice in errors for which no AMQP listener could be verified.
 const NAME_LISTENER_HINT: &str =
@@ -82,7 +82,7 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Parses a URL that [`AmqpTarget::with_flags`] has returned.
-    fn of(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let url = AmqpUrl::split(text, Syntax::WithQuery).ok()?;
         let (user, password) = url.raw_credentials();
         let vhost = url.raw_vhost();
@@ -132,17 +132,18 @@ impl AmqpTarget {
                 .with_message("the URL must begin with amqp://, amqps://, http:// or https://")
         };
         if is_amqp && !url.starts_with("http") {
-            let endpoint = Endpoint::of(&self.with_flags(&url));
+            let endpoint = Endpoint::parse(&self.with_flags(&url));
             return endpoint.map(Some).ok_or_else(malformed);
         }
         if !is_amqp && url.starts_with("http:") {
-            // With plain HTTP, the CA is for the other protocol's listener alone.
+            // With plain HTTP, `--ca-file` is meant for the other protocol's listener. Clear it, so
+            // that the AMQP probe does not require TLS.
             self.ca_file = None;
         }
-        let client = self.api(Some(&url)).client(TIMEOUT)?;
+        let client = self.api_target(Some(&url)).client(TIMEOUT)?;
         let login = api_login(&url);
         let amqp = self.verified_url(&client, login, &connect)?;
-        let mut endpoint = Endpoint::of(&amqp).ok_or_else(malformed)?;
+        let mut endpoint = Endpoint::parse(&amqp).ok_or_else(malformed)?;
         let (host, port) = endpoint.address.rsplit_once(':').ok_or_else(malformed)?;
         let host = host.to_owned();
         let mut port = port.to_owned();
@@ -151,20 +152,9 @@ impl AmqpTarget {
             let plain = protocol.trim_end_matches("/ssl");
             endpoint.is_tls = plain != protocol || url.starts_with("https:");
             let name = format!("{plain}{}", if endpoint.is_tls { "/ssl" } else { "" });
-            let addresses = listeners::addresses(&client.get(&["overview"])?, &name, client.host());
-            let found = addresses
-                .iter()
-                .find_map(|address| address.strip_prefix(&host)?.strip_prefix(':'));
-            let found = found.ok_or_else(|| {
-                Exit::Unavailable.with_message(format!(
-                    "{}: the server shows no {name} listener at {host}; log in with the monitoring \
-                     tag, or name the listener with --connect",
-                    client.place
-                ))
-            })?;
-            found.clone_into(&mut port);
+            port = listener_port(&client, &name, &host)?;
         }
-        // The certificate is issued for the name that the user knows.
+        // The certificate is issued for the host name in the API's URL, not for an IP address.
         let host = match client.host() {
             Some(name) if endpoint.is_tls => name,
             _ => &host,
@@ -200,19 +190,19 @@ impl AmqpTarget {
                 &connect,
             )?]);
         }
-        let named = self.named_urls();
-        if named.is_empty() {
-            let client = self.api(None).local(TIMEOUT)?;
+        let named_urls = self.named_urls();
+        if named_urls.is_empty() {
+            let client = self.api_target(None).local(TIMEOUT)?;
             return Ok(vec![self.verified_url(&client, None, &connect)?]);
         }
         let mut urls = Vec::new();
         let mut unreachable = None;
-        for url in &named {
+        for url in &named_urls {
             if !url.starts_with("http://") && !url.starts_with("https://") {
                 urls.push(self.with_flags(url));
                 continue;
             }
-            let client = self.api(Some(url)).client(TIMEOUT)?;
+            let client = self.api_target(Some(url)).client(TIMEOUT)?;
             let login = api_login(url);
             match self.verified_url(&client, login, &connect) {
                 Ok(url) => urls.push(url),
@@ -233,7 +223,7 @@ impl AmqpTarget {
         let client = match &self.data_dir {
             _ if self.username.is_some() => return None,
             Some(dir) => client_for_data_dir(dir, timeout),
-            None if self.named_urls().is_empty() => self.api(None).local(timeout).ok()?,
+            None if self.named_urls().is_empty() => self.api_target(None).local(timeout).ok()?,
             None => return None,
         };
         // The search may have found an HTTP listener instead of a control socket.
@@ -243,20 +233,20 @@ impl AmqpTarget {
     }
 
     fn named_urls(&self) -> Vec<String> {
-        let mut named = self.urls.clone();
-        if named.is_empty() {
+        let mut named_urls = self.urls.clone();
+        if named_urls.is_empty() {
             let list = env_var("MENZIL_AMQP_URL").unwrap_or_default();
-            named.extend(list.split_whitespace().map(str::to_owned));
+            named_urls.extend(list.split_whitespace().map(str::to_owned));
         }
-        if named.is_empty() {
-            named.extend(env_var("MENZIL_URL"));
+        if named_urls.is_empty() {
+            named_urls.extend(env_var("MENZIL_URL"));
         }
-        named
+        named_urls
     }
 
     /// Returns the target for the management API, with the same login and certificates. Without
     /// `url`, the target names no server.
-    fn api(&self, url: Option<&str>) -> Target {
+    fn api_target(&self, url: Option<&str>) -> Target {
         Target {
             url: url.map(str::to_owned),
             username: self.username.clone(),
@@ -276,22 +266,13 @@ impl AmqpTarget {
         login: Option<&str>,
         connect: &impl Fn(&str, &str) -> Result<C, String>,
     ) -> Result<String, Error> {
-        let overview = client.get(&["overview"]).map_err(|error| {
-            if error.cause == Cause::NoManagementTag {
-                let place = &client.place;
-                Exit::Denied.with_message(format!(
-                    "{place}: the user has no management tag; {NAME_LISTENER_HINT}"
-                ))
-            } else {
-                error
-            }
-        })?;
-        let (scheme, addresses) = self.candidates(client, &overview);
+        let overview = fetch_overview(client)?;
+        let (scheme, addresses) = self.probe_candidates(client, &overview);
         let login = login.unwrap_or("guest");
         let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
-        let user = escaped_again(user);
-        let password = escaped_again(password);
-        // The certificate is issued for the name that the user knows.
+        let user = reencode_for_amqp(user);
+        let password = reencode_for_amqp(password);
+        // The certificate is issued for the host name in the API's URL, not for an IP address.
         let query = match client.host() {
             Some(host) if scheme == "amqps" => {
                 format!("?server_name_indication={}", host.trim_matches(['[', ']']))
@@ -324,14 +305,15 @@ impl AmqpTarget {
 
     /// Returns the URL scheme and the addresses to probe. If the user asked for TLS, no plain
     /// listener is returned.
-    fn candidates(&self, client: &Client, overview: &Value) -> (&'static str, Vec<String>) {
+    fn probe_candidates(&self, client: &Client, overview: &Value) -> (&'static str, Vec<String>) {
         let wants_tls =
             client.base.starts_with("https:") || self.ca_file.is_some() || self.cert_file.is_some();
-        let of = |protocol| listeners::addresses(overview, protocol, client.host());
-        let plain = of("amqp");
-        let tls = of("amqp/ssl");
+        let addresses_of = |protocol| listeners::addresses(overview, protocol, client.host());
+        let plain = addresses_of("amqp");
+        let tls = addresses_of("amqp/ssl");
+        let has_only_tls = plain.is_empty() && !tls.is_empty();
         match client.host() {
-            // Only users with the monitoring tag see the listeners.
+            // Only users with the monitoring tag see the listeners, so assume the default port.
             Some(host) if array_items(field(overview, "listeners")).is_empty() => {
                 let (scheme, port) = if wants_tls {
                     ("amqps", 5671)
@@ -340,7 +322,7 @@ impl AmqpTarget {
                 };
                 (scheme, vec![format!("{host}:{port}")])
             }
-            _ if wants_tls || plain.is_empty() && !tls.is_empty() => ("amqps", tls),
+            _ if wants_tls || has_only_tls => ("amqps", tls),
             _ => ("amqp", plain),
         }
     }
@@ -354,7 +336,8 @@ impl AmqpTarget {
         let scheme = original.scheme();
         let (user, password) = original.raw_credentials();
         let part = |flag: &Option<String>, from_url: &str| {
-            flag.as_deref().map_or_else(|| from_url.to_owned(), escaped)
+            flag.as_deref()
+                .map_or_else(|| from_url.to_owned(), percent_encode)
         };
         let mut url = format!(
             "{scheme}://{}:{}@{address}/{}?{query}",
@@ -368,11 +351,41 @@ impl AmqpTarget {
             ("keyfile", &self.key_file),
         ] {
             if let Some(file) = file {
-                let _ = write!(url, "&{name}={}", escaped(&file.to_string_lossy()));
+                let _ = write!(url, "&{name}={}", percent_encode(&file.to_string_lossy()));
             }
         }
         url
     }
+}
+
+/// Fetches `/api/overview`, which lists the server's listeners.
+fn fetch_overview(client: &Client) -> Result<Value, Error> {
+    client.get(&["overview"]).map_err(|error| {
+        if error.cause == Cause::NoManagementTag {
+            let place = &client.place;
+            Exit::Denied.with_message(format!(
+                "{place}: the user has no management tag; {NAME_LISTENER_HINT}"
+            ))
+        } else {
+            error
+        }
+    })
+}
+
+/// Returns the port of the server's listener at `host` for the protocol `name`, such as `mqtt/ssl`.
+fn listener_port(client: &Client, name: &str, host: &str) -> Result<String, Error> {
+    let addresses = listeners::addresses(&client.get(&["overview"])?, name, client.host());
+    let port = addresses
+        .iter()
+        .find_map(|address| address.strip_prefix(host)?.strip_prefix(':'));
+    let port = port.ok_or_else(|| {
+        Exit::Unavailable.with_message(format!(
+            "{}: the server shows no {name} listener at {host}; log in with the monitoring \
+                     tag, or name the listener with --connect",
+            client.place
+        ))
+    })?;
+    Ok(port.to_owned())
 }
 
 /// Whether the server has, or soon gets, a connection that its client has given this name.
@@ -380,7 +393,7 @@ fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<boo
     const COLUMN: &str = "client_properties.connection_name";
     // Menzil reports an empty Erlang version, which distinguishes it from RabbitMQ.
     let delay = if field(overview, "erlang_version") == "" {
-        LISTING_DELAY
+        MENZIL_LISTING_DELAY
     } else {
         RABBITMQ_LISTING_DELAY
     };
@@ -399,11 +412,11 @@ fn api_login(url: &str) -> Option<&str> {
     Some(login)
 }
 
-fn escaped(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
 /// Escapes a part of the API's URL, which may contain characters that an AMQP URL forbids.
-fn escaped_again(part: &str) -> String {
-    escaped(&percent_decode(part))
+fn reencode_for_amqp(part: &str) -> String {
+    percent_encode(&percent_decode(part))
 }

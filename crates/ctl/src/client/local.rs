@@ -1,4 +1,6 @@
 //! Finds the data directories of local servers, by environment variables or in the usual places.
+//!
+//! A running server listens on its *control socket*, a Unix socket in its data directory.
 
 use std::env;
 use std::io::ErrorKind;
@@ -13,8 +15,8 @@ use crate::output::print_warning;
 
 pub(super) const CONTROL_SOCKET: &str = "menzil.sock";
 /// The default of the `data_dir` setting.
-const DEFAULT_FOLDER: &str = "./data";
-const PACKAGE_FOLDER: &str = "/var/lib/menzil";
+const DEFAULT_DATA_DIR: &str = "./data";
+const PACKAGE_DATA_DIR: &str = "/var/lib/menzil";
 /// The symbolic link to the control socket that the Debian package's service creates.
 const PACKAGE_LINK: &str = "/run/menzil/menzil.sock";
 /// `menzil demo` keeps its data in `data`, in a temporary directory with this prefix.
@@ -35,15 +37,15 @@ pub fn set_settings_reader(reader: SettingsReader) {
 /// An environment variable takes precedence. Otherwise it is the first of the usual directories
 /// whose control socket accepts a connection or denies access. The default is `./data`.
 pub fn usual_folder() -> PathBuf {
-    let is_served = |dir: &PathBuf| {
+    let has_server = |dir: &PathBuf| {
         let failure = connect(&dir.join(CONTROL_SOCKET)).err();
         failure.is_none_or(|error| error.kind() == ErrorKind::PermissionDenied)
     };
     data_directory_from_env()
         .ok()
         .flatten()
-        .or_else(|| default_data_directories().find(is_served))
-        .unwrap_or_else(|| DEFAULT_FOLDER.into())
+        .or_else(|| default_data_directories().find(has_server))
+        .unwrap_or_else(|| DEFAULT_DATA_DIR.into())
 }
 
 /// Reads an environment variable. As in the server, an empty one counts as unset.
@@ -52,7 +54,7 @@ pub(super) fn env_var(name: &str) -> Option<String> {
     Some(value.to_string_lossy().into_owned())
 }
 
-fn path_variable(name: &str) -> Option<PathBuf> {
+fn env_path(name: &str) -> Option<PathBuf> {
     env::var_os(name)
         .filter(|value| !value.is_empty())
         .map(PathBuf::from)
@@ -60,21 +62,23 @@ fn path_variable(name: &str) -> Option<PathBuf> {
 
 /// The data directory that a variable names, whether or not its server is running.
 pub(super) fn data_directory_from_env() -> Result<Option<PathBuf>, Error> {
-    let linked = || linked_folder(&path_variable("MENZIL_SOCKET_LINK")?);
-    if let Some(dir) = path_variable("MENZIL_DATA_DIR").or_else(linked) {
+    let linked = || socket_directory(&env_path("MENZIL_SOCKET_LINK")?);
+    if let Some(dir) = env_path("MENZIL_DATA_DIR").or_else(linked) {
         return Ok(Some(dir));
     }
     // Every initialized data directory contains a file named `format`.
     let has_data = |dir: &Path| dir.join("format").exists();
-    let default = Path::new(DEFAULT_FOLDER);
+    let default = Path::new(DEFAULT_DATA_DIR);
     if env_var("MENZIL_CONFIG").is_some()
         && let Some(read) = SETTINGS_READER.get()
     {
         let dir = read().map_err(|reason| settings_error(&reason))?;
-        return Ok((dir != default || has_data(&dir)).then_some(dir));
+        // The default is a relative path, so it identifies a server only if it contains data.
+        let identifies_server = dir != default || has_data(&dir);
+        return Ok(identifies_server.then_some(dir));
     }
-    // The server prefers existing data in the default directory to these variables.
-    Ok(mnesia_folder().filter(|dir| has_data(dir) && !has_data(default)))
+    // The server prefers existing data in the default directory to RabbitMQ's variables.
+    Ok(data_directory_from_rabbitmq_env().filter(|dir| has_data(dir) && !has_data(default)))
 }
 
 fn settings_error(reason: &str) -> Error {
@@ -110,13 +114,13 @@ pub(super) fn warn_unused_variable(found: &Client) {
 
 /// The data directories in which to search for a server, in order.
 pub(super) fn default_data_directories() -> impl Iterator<Item = PathBuf> {
-    let folders = [
-        Some(DEFAULT_FOLDER.into()),
-        mnesia_folder(),
-        linked_folder(Path::new(PACKAGE_LINK)).filter(|dir| dir != Path::new(PACKAGE_FOLDER)),
-        Some(PACKAGE_FOLDER.into()),
+    let directories = [
+        Some(DEFAULT_DATA_DIR.into()),
+        data_directory_from_rabbitmq_env(),
+        socket_directory(Path::new(PACKAGE_LINK)).filter(|dir| dir != Path::new(PACKAGE_DATA_DIR)),
+        Some(PACKAGE_DATA_DIR.into()),
     ];
-    folders.into_iter().flatten()
+    directories.into_iter().flatten()
 }
 
 /// The data directory of this user's running `menzil demo`.
@@ -147,17 +151,17 @@ pub(super) fn demo_data_directory() -> Result<Option<PathBuf>, Error> {
 }
 
 /// Returns Menzil's subdirectory of the data directory that RabbitMQ's variables name.
-fn mnesia_folder() -> Option<PathBuf> {
-    let base = path_variable("RABBITMQ_MNESIA_BASE");
+fn data_directory_from_rabbitmq_env() -> Option<PathBuf> {
+    let base = env_path("RABBITMQ_MNESIA_BASE");
     Some(
-        base.or_else(|| path_variable("RABBITMQ_MNESIA_DIR"))?
+        base.or_else(|| env_path("RABBITMQ_MNESIA_DIR"))?
             .join("menzil"),
     )
 }
 
 /// Returns the directory that contains the control socket. `link` is either a symbolic link to the
 /// socket or the socket itself.
-fn linked_folder(link: &Path) -> Option<PathBuf> {
+fn socket_directory(link: &Path) -> Option<PathBuf> {
     let socket = match link.read_link() {
         Ok(target) => link.parent()?.join(target),
         Err(_) if link.ends_with(CONTROL_SOCKET) && link.exists() => link.to_owned(),

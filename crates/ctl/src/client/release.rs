@@ -1,4 +1,5 @@
-//! Detects servers and clusters that have not been upgraded to release 0.4.0.
+//! Detects servers and clusters that have not been upgraded to release 0.4.0, so that commands can
+//! warn before they move or delete messages there.
 
 use super::Client;
 use crate::output::{field, print_warning};

@@ -50,7 +50,7 @@ impl Transport for UnixTransport {
         match self.stream.write_all(output) {
             // The server may have responded without reading the body. The next read shows that.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            written => written.map_err(|error| failed(error, timeout)),
+            written => written.map_err(|error| to_ureq_error(error, timeout)),
         }
     }
 
@@ -62,7 +62,7 @@ impl Transport for UnixTransport {
             match self.stream.read(self.buffers.input_append_buf()) {
                 // A read with a timeout is not restarted after a signal.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                read => break read.map_err(|error| failed(error, timeout))?,
+                read => break read.map_err(|error| to_ureq_error(error, timeout))?,
             }
         };
         self.buffers.input_appended(amount);
@@ -91,7 +91,7 @@ pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Converts an I/O error for ureq. A socket reports an expired timeout as `WouldBlock`.
-fn failed(error: io::Error, timeout: NextTimeout) -> Error {
+fn to_ureq_error(error: io::Error, timeout: NextTimeout) -> Error {
     if error.kind() == io::ErrorKind::WouldBlock {
         Error::Timeout(timeout.reason)
     } else {

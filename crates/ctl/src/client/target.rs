@@ -88,7 +88,7 @@ impl Target {
             return self.client_for_url(url, timeout);
         }
         if self.host.is_some() || self.port.is_some() {
-            return self.client_for_url(&self.address(), timeout);
+            return self.client_for_url(&self.url_from_host_and_port(), timeout);
         }
         if let Some(url) = local::env_var("MENZIL_URL") {
             return self.client_for_url(&url, timeout);
@@ -99,7 +99,7 @@ impl Target {
         // The control socket has no login, so a user name needs the HTTP API.
         let url = match local::data_directory_from_env()? {
             Some(dir) => self.api_url(&client_for_data_dir(&dir, timeout))?,
-            None => self.address(),
+            None => self.url_from_host_and_port(),
         };
         self.client_for_url(&url, timeout)
     }
@@ -113,7 +113,9 @@ impl Target {
     pub(super) fn local(&self, timeout: Duration) -> Result<Client, Error> {
         match local::data_directory_from_env()? {
             Some(dir) => Ok(client_for_data_dir(&dir, timeout)),
-            None => self.find(timeout).inspect(local::warn_unused_variable),
+            None => self
+                .search_this_machine(timeout)
+                .inspect(local::warn_unused_variable),
         }
     }
 
@@ -150,7 +152,7 @@ impl Target {
 
     /// Searches this machine for a server. It tries the control sockets in the usual data
     /// directories, then the default HTTP port, and then a running `menzil demo`.
-    fn find(&self, timeout: Duration) -> Result<Client, Error> {
+    fn search_this_machine(&self, timeout: Duration) -> Result<Client, Error> {
         let mut failures = Vec::new();
         for dir in local::default_data_directories() {
             let socket = dir.join(CONTROL_SOCKET);
@@ -163,24 +165,26 @@ impl Target {
             }
         }
 
-        let client = self.client_for_url(&self.address(), timeout)?;
+        let client = self.client_for_url(&self.url_from_host_and_port(), timeout)?;
         // RabbitMQ uses the same port, and must not be changed by mistake. It lacks this route.
-        let answer = client.get(&["maintenance"]).optional();
-        if matches!(answer, Ok(Some(_))) {
+        let response = client.get(&["maintenance"]).optional();
+        if matches!(response, Ok(Some(_))) {
             // If `menzil demo` owns the port, prefer its control socket, because the `stop` command
             // works only through the socket.
             let demo = local::demo_data_directory()
                 .ok()
                 .flatten()
                 .map(|dir| client_for_data_dir(&dir, timeout));
-            let has_port =
-                |demo: &Client| self.api_url(demo).is_ok_and(|url| url == self.address());
-            return Ok(demo.filter(has_port).unwrap_or(client));
+            let owns_port = |demo: &Client| {
+                self.api_url(demo)
+                    .is_ok_and(|url| url == self.url_from_host_and_port())
+            };
+            return Ok(demo.filter(owns_port).unwrap_or(client));
         }
         if let Some(dir) = local::demo_data_directory()? {
             return Ok(client_for_data_dir(&dir, timeout));
         }
-        failures.push(match answer {
+        failures.push(match response {
             Ok(_) => Exit::Unavailable
                 .with_message(format!("{}: the server is not Menzil", client.place)),
             Err(error) if error.exit == Exit::Denied => {
@@ -194,7 +198,7 @@ impl Target {
         Err(no_server_error(&failures))
     }
 
-    fn address(&self) -> String {
+    fn url_from_host_and_port(&self) -> String {
         let host = self.host.as_deref().unwrap_or("127.0.0.1");
         format!("{}://{host}:{}", self.scheme(), self.port.unwrap_or(15672))
     }
@@ -222,7 +226,7 @@ impl Target {
             .unwrap_or_else(|| percent_decode(password));
         let login = Base64::encode_string(format!("{user}:{password}").as_bytes());
         let rest = rest.trim_end_matches('/').trim_end_matches("/api");
-        let config = config(timeout).build();
+        let config = agent_config(timeout).build();
         let agent = if scheme == "https" {
             menzil_tls::https_agent(config, tls::config(self)?)
         } else {
@@ -253,7 +257,7 @@ fn no_server_error(failures: &[Error]) -> Error {
     Exit::Unavailable
         .with_message(format!(
             "no server was found\n  {}\nSelect one with --url, or with --data-dir as root or as \
-         the directory's owner.",
+             the directory's owner.",
             reasons.join("\n  ")
         ))
         .with_cause(cause)
@@ -270,7 +274,7 @@ pub fn client_for_data_dir(dir: &Path, timeout: Duration) -> Client {
     Client {
         place: socket.display().to_string(),
         agent: Agent::with_parts(
-            config(timeout).build(),
+            agent_config(timeout).build(),
             UnixConnector(socket),
             DefaultResolver::default(),
         ),
@@ -283,7 +287,7 @@ pub fn client_for_data_dir(dir: &Path, timeout: Duration) -> Client {
 
 /// Configures an agent without proxies and redirects, so that only the named server gets the
 /// password.
-fn config(timeout: Duration) -> ConfigBuilder<AgentScope> {
+fn agent_config(timeout: Duration) -> ConfigBuilder<AgentScope> {
     Agent::config_builder()
         .http_status_as_error(false)
         .proxy(None)

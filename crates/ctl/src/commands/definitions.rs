@@ -35,17 +35,17 @@ impl Action {
             "&default_vhost={}",
             encode_path(vhost.as_deref().as_slice())
         );
-        let result =
+        let summary =
             import(client, "definitions", &options, &read_file(&file)?).map_err(|error| {
                 error
                     .exit
                     .with_message(format!("{}: {error}", file.display()))
             })?;
-        let [new, kept] = ["new", "kept"].map(|key| field(&result, key));
-        if !result.is_null() {
+        let [new, kept] = ["new", "kept"].map(|key| field(&summary, key));
+        if !summary.is_null() {
             print_line(&format!("{new} new, {kept} kept"));
         }
-        describe_ignored_entries(&result).for_each(|entry| print_line(&escape_controls(&entry)));
+        describe_ignored_entries(&summary).for_each(|entry| print_line(&escape_controls(&entry)));
         Ok(())
     }
 }
@@ -54,21 +54,21 @@ impl Action {
 /// `options` holds further query parameters, each of which starts with `&`.
 pub fn import(client: &Client, route: &str, options: &str, content: &[u8]) -> Result<Value, Error> {
     let request = client.request("POST", &format!("{route}?progress=true{options}"));
-    let result = client.send(request, content)?;
+    let summary = client.send(request, content)?;
     // The server sends the HTTP status before its progress reports. A later failure therefore shows
     // only in the last value, which then lacks the count `new`.
-    if !result.is_null() && field(&result, "new").is_null() {
-        let reason = field(&result, "reason")
+    if !summary.is_null() && field(&summary, "new").is_null() {
+        let reason = field(&summary, "reason")
             .as_str()
             .unwrap_or("the import was interrupted");
         return Err(Exit::Unavailable.with_message(escape_controls(reason)));
     }
-    Ok(result)
+    Ok(summary)
 }
 
 /// One line for each kind of entry that an import ignored.
-pub(crate) fn describe_ignored_entries(result: &Value) -> impl Iterator<Item = String> {
-    array_items(field(result, "passed_over"))
+pub(crate) fn describe_ignored_entries(summary: &Value) -> impl Iterator<Item = String> {
+    array_items(field(summary, "passed_over"))
         .iter()
         .map(|entry| {
             let [what, count, why] =

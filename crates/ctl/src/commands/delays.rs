@@ -68,12 +68,14 @@ impl Action {
                     "delays/{}?limit={limit}&after={after}",
                     encode_path(&[&vhost])
                 );
-                route.extend(exchange.map(|name| format!("&exchange={}", encode_path(&[&name]))));
-                let answer = client.send(client.request("GET", &route), &[])?;
+                if let Some(name) = exchange {
+                    let _ = write!(route, "&exchange={}", encode_path(&[&name]));
+                }
+                let response = client.send(client.request("GET", &route), &[])?;
                 if json {
-                    print_json_lines(array_items(field(&answer, "delays")));
+                    print_json_lines(array_items(field(&response, "delays")));
                 } else {
-                    print(&table(&answer));
+                    print(&format_page(&response));
                 }
                 Ok(())
             }
@@ -81,59 +83,60 @@ impl Action {
                 exchange,
                 ids,
                 vhost,
-            } => {
-                let route = ["delays", &vhost, &exchange, "cancel"];
-                let answer = client.post(&route, &json!({ "ids": ids }))?;
-                let [cancelled, absent] =
-                    ["cancelled", "absent"].map(|key| array_items(field(&answer, key)));
-                print_line(&format!("{} cancelled", cancelled.len()));
-                if absent.is_empty() {
-                    return Ok(());
-                }
-                Err(Exit::Data.with_message(format!(
-                    "delayed messages not found in exchange {exchange:?}: {}",
-                    join(absent.iter().map(value_text), ", ")
-                )))
-            }
+            } => cancel(client, &vhost, &exchange, &ids),
         }
     }
 }
 
-fn number(object: &Value, name: &str) -> u64 {
+fn cancel(client: &Client, vhost: &str, exchange: &str, ids: &[u64]) -> Result<(), Error> {
+    let route = ["delays", vhost, exchange, "cancel"];
+    let response = client.post(&route, &json!({ "ids": ids }))?;
+    let [cancelled, absent] = ["cancelled", "absent"].map(|key| array_items(field(&response, key)));
+    print_line(&format!("{} cancelled", cancelled.len()));
+    if absent.is_empty() {
+        return Ok(());
+    }
+    Err(Exit::Data.with_message(format!(
+        "delayed messages not found in exchange {exchange:?}: {}",
+        join(absent.iter().map(value_text), ", ")
+    )))
+}
+
+fn u64_field(object: &Value, name: &str) -> u64 {
     object.get(name).and_then(Value::as_u64).unwrap_or_default()
 }
 
 /// Formats a page of delayed messages, followed by the totals and the flag for the next page.
-fn table(answer: &Value) -> String {
-    let delays = array_items(field(answer, "delays"));
+fn format_page(response: &Value) -> String {
+    let delays = array_items(field(response, "delays"));
     let mut text = String::new();
     if !delays.is_empty() {
         let titles = ["id", "due (UTC)", "bytes", "exchange", "routing key"];
         let mut rows = vec![titles.map(str::to_owned).to_vec()];
-        rows.extend(delays.iter().map(|delay| row(delay).to_vec()));
-        // Columns 3 and 4, the exchange and the routing key, are aligned left.
-        text = format_indented_table(&rows, &[3, 4]);
+        rows.extend(delays.iter().map(|delay| format_row(delay).to_vec()));
+        let left_aligned_columns = [3, 4];
+        text = format_indented_table(&rows, &left_aligned_columns);
     }
-    let waiting = number(answer, "waiting");
-    let bytes = number(answer, "waiting_bytes");
+    let waiting = u64_field(response, "waiting");
+    let bytes = u64_field(response, "waiting_bytes");
     let _ = write!(
         text,
         "{} of {waiting} that wait; {bytes} bytes in all",
         delays.len()
     );
-    match number(answer, "refused") {
+    match u64_field(response, "refused") {
         0 => text.push('\n'),
         refused => {
             let _ = writeln!(text, "; {refused} are due, and a queue refused them");
         }
     }
-    if let Some(id) = answer.get("next").and_then(Value::as_str) {
+    if let Some(id) = response.get("next").and_then(Value::as_str) {
         let _ = writeln!(text, "for more: --after {id}");
     }
     text
 }
 
-fn row(delay: &Value) -> [String; 5] {
+fn format_row(delay: &Value) -> [String; 5] {
     let text = |name| {
         let text = delay.get(name).and_then(Value::as_str);
         text.unwrap_or("-").to_owned()
@@ -143,27 +146,27 @@ fn row(delay: &Value) -> [String; 5] {
         if field(delay, "refused") == true {
             "refused".to_owned()
         } else {
-            due(number(delay, "due_in_ms"), &text("due_at"))
+            format_due_time(u64_field(delay, "due_in_ms"), &text("due_at"))
         },
-        number(delay, "body_bytes").to_string(),
+        u64_field(delay, "body_bytes").to_string(),
         text("exchange"),
         text("routing_key"),
     ]
 }
 
 /// Formats the time until a message is due, or its due time (UTC) if that is a day or more away.
-fn due(milliseconds: u64, at: &str) -> String {
+fn format_due_time(milliseconds: u64, due_at: &str) -> String {
     // Cut the ISO 8601 time after the minutes.
-    match at.get(.."2026-11-30T16:10".len()) {
-        Some(at) if milliseconds >= DAY_MS => at.replace('T', " "),
-        _ => format!("in {}", duration(milliseconds)),
+    match due_at.get(.."2026-11-30T16:10".len()) {
+        Some(due_at) if milliseconds >= DAY_MS => due_at.replace('T', " "),
+        _ => format!("in {}", format_duration(milliseconds)),
     }
 }
 
 const DAY_MS: u64 = 86_400_000;
 
 /// Formats a duration of less than a day in its two largest units.
-fn duration(milliseconds: u64) -> String {
+fn format_duration(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
     let hours = seconds / 3600;
     let minutes = seconds / 60 % 60;
@@ -191,9 +194,12 @@ mod tests {
             (86_400_000, "2026-12-31 15:25"),
             (4_294_967_295, "2026-12-31 15:25"),
         ] {
-            assert_eq!(due(milliseconds, "2026-12-31T15:25:27.744Z"), text);
+            assert_eq!(
+                format_due_time(milliseconds, "2026-12-31T15:25:27.744Z"),
+                text
+            );
         }
-        assert_eq!(due(86_400_000, "-"), "in 24 h 0 min");
+        assert_eq!(format_due_time(86_400_000, "-"), "in 24 h 0 min");
     }
 
     #[test]
@@ -203,7 +209,7 @@ mod tests {
             "due_in_ms": 86_400_000_u64, "body_bytes": 12_345, "exchange": "exchange",
             "routing_key": "order.created.eu.mail",
         });
-        let table = table(&json!({"delays": [delay], "waiting": 1, "waiting_bytes": 12_345}));
+        let table = format_page(&json!({"delays": [delay], "waiting": 1, "waiting_bytes": 12_345}));
         assert_eq!(
             table,
             "                    id         due (UTC)  bytes  exchange  routing key\n  \

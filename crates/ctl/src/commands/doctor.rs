@@ -1,4 +1,5 @@
-//! `menzil doctor`: the problems that a server has found, each with its fix.
+//! `menzil doctor`: the problems that a server has found, each with its fix. The API calls such a
+//! problem a *finding*.
 
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
@@ -31,31 +32,32 @@ impl Arguments {
     pub(super) fn run(self) -> Result<(), Error> {
         let client = self.server.client(TIMEOUT)?;
         let vhost = encode_path(self.vhost.as_deref().as_slice());
-        let answer = client.send(client.request("GET", &format!("doctor?vhost={vhost}")), &[]);
-        let answer = answer.map_err(|error| match (error.status, &self.vhost) {
+        let response = client.send(client.request("GET", &format!("doctor?vhost={vhost}")), &[]);
+        let response = response.map_err(|error| match (error.status, &self.vhost) {
             (Some(404), Some(name)) => {
                 Exit::Data.with_message(format!("there is no virtual host '{name}'"))
             }
             (Some(404), None) => Exit::Data.with_message("this server has no doctor; upgrade it"),
             _ => error,
         })?;
-        let findings = array_items(field(&answer, "findings"));
+        let findings = array_items(field(&response, "findings"));
         if self.json {
-            print_line(&answer.to_string());
+            print_line(&response.to_string());
         } else if !findings.is_empty() {
             let is_terminal = std::io::stdout().is_terminal();
             let width = if is_terminal { WIDTH } else { usize::MAX };
             let paragraphs: Vec<_> = findings
                 .iter()
-                .map(|finding| paragraph(finding, width))
+                .map(|finding| format_finding(finding, width))
                 .collect();
             print(&paragraphs.join("\n"));
         }
         let is_serious = |finding: &&Value| field(finding, "severity") == "serious";
         match findings.iter().filter(is_serious).count() {
             0 => {
-                // The absence of findings proves nothing about a virtual host without a leader,
-                // because no node examines it. The overview reports such virtual hosts as missing.
+                // The absence of findings proves nothing about a virtual host that no node of the
+                // cluster leads, because no node examines it. The overview reports such virtual
+                // hosts as missing.
                 let (_, missing) = client.get_partial(&format!("overview?vhost={vhost}"))?;
                 if let Some(missing) = missing {
                     return Err(Exit::Unavailable.with_message(format!(
@@ -75,7 +77,7 @@ impl Arguments {
 }
 
 /// Formats a finding as a heading, followed by the problem and its fix.
-fn paragraph(finding: &Value, width: usize) -> String {
+fn format_finding(finding: &Value, width: usize) -> String {
     let [severity, kind, vhost, object, problem, fix] =
         ["severity", "kind", "vhost", "object", "text", "fix"]
             .map(|key| escape_for_terminal(&value_text(field(finding, key))));
@@ -85,13 +87,13 @@ fn paragraph(finding: &Value, width: usize) -> String {
     }
     format!(
         "{lines}\n{}{}",
-        wrapped(&problem, width),
-        wrapped(&format!("Fix: {fix}"), width)
+        indent_and_wrap(&problem, width),
+        indent_and_wrap(&format!("Fix: {fix}"), width)
     )
 }
 
 /// Indents and wraps text. A command in backticks stays on one line, so that it can be copied.
-fn wrapped(text: &str, width: usize) -> String {
+fn indent_and_wrap(text: &str, width: usize) -> String {
     let mut is_code = false;
     let words = text.split(|character| {
         if character == '`' {

@@ -1,4 +1,5 @@
-//! `menzil documents`: queries and exports collections.
+//! `menzil documents`: queries and exports collections. A *collection* is a database table in which
+//! the broker stores messages as JSON documents.
 //!
 //! Queries and documents pass through as text, because parsing them would reorder the keys of
 //! `sort` and round large numbers.

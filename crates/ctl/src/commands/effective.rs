@@ -27,44 +27,55 @@ pub struct Arguments {
 impl Arguments {
     pub(super) fn run(&self, client: &Client) -> Result<(), Error> {
         let Self { name, vhost, .. } = self;
-        let (kind, in_path) = match (self.exchange, name.as_str()) {
+        let (kind, name_in_path) = match (self.exchange, name.as_str()) {
             // The API calls the default exchange `amq.default`, because its name is empty.
             (true, "") => ("exchange", "amq.default"),
             (true, name) => ("exchange", name),
             (false, name) => ("queue", name),
         };
-        let answer = client.get(&[&format!("{kind}s"), vhost, in_path, "effective-settings"])?;
-        let settings = array_items(field(&answer, "settings"));
+        let response = client.get(&[
+            &format!("{kind}s"),
+            vhost,
+            name_in_path,
+            "effective-settings",
+        ])?;
+        let settings = array_items(field(&response, "settings"));
         if self.json {
             print_json_lines(settings);
         } else {
             let title = format!("{kind} '{name}' in virtual host '{vhost}'");
-            print(&table(&title, settings));
+            print(&format_table(&title, settings));
         }
         Ok(())
     }
 }
 
-fn table(title: &str, settings: &[Value]) -> String {
+fn format_table(title: &str, settings: &[Value]) -> String {
     if settings.is_empty() {
         return format!("{title}: it has no arguments, and no policy applies\n");
     }
     let mut rows = vec![["setting", "value", "from"].map(str::to_owned).to_vec()];
-    rows.extend(settings.iter().map(row));
-    format!("{title}\n{}", format_indented_table(&rows, &[0, 1, 2]))
+    rows.extend(settings.iter().map(format_row));
+    let left_aligned_columns = [0, 1, 2];
+    format!(
+        "{title}\n{}",
+        format_indented_table(&rows, &left_aligned_columns)
+    )
 }
 
 /// Formats a setting's key, value and origin. If the server describes a value by its type, the row
-/// shows that type in parentheses. `by` is the name of the policy that set the value.
-fn row(setting: &Value) -> Vec<String> {
+/// shows that type in parentheses.
+fn format_row(setting: &Value) -> Vec<String> {
     let [key, value, origin] =
         ["key", "value", "origin"].map(|key| value_text(field(setting, key)));
     let kind = field(setting, "value.type").as_str();
-    let by = field(setting, "by").as_str();
+    let policy = field(setting, "by").as_str();
     vec![
         key,
         kind.map_or(value, |kind| format!("({kind})")),
-        by.map(|by| format!("{origin} '{by}'")).unwrap_or(origin),
+        policy
+            .map(|policy| format!("{origin} '{policy}'"))
+            .unwrap_or(origin),
     ]
 }
 
@@ -82,7 +93,7 @@ mod tests {
             json!({"key": "odd", "value": {"type": "table"}, "origin": "argument", "by": null}),
         ];
         assert_eq!(
-            table("queue 'q' in virtual host '/'", &settings),
+            format_table("queue 'q' in virtual host '/'", &settings),
             "\
 queue 'q' in virtual host '/'
   setting     value           from
@@ -96,7 +107,7 @@ queue 'q' in virtual host '/'
     #[test]
     fn where_nothing_is_set_there_is_a_line_that_says_so() {
         assert_eq!(
-            table("queue 'q' in virtual host '/'", &[]),
+            format_table("queue 'q' in virtual host '/'", &[]),
             "queue 'q' in virtual host '/': it has no arguments, and no policy applies\n"
         );
     }

@@ -109,7 +109,7 @@ impl Messages {
 fn warn_of_discards(target: &str, count: u64) {
     crate::output::print_warning(&format!(
         "menzil: {target} may discard {}, or drop others to make room",
-        messages(count)
+        format_message_count(count)
     ));
 }
 
@@ -130,12 +130,12 @@ fn progress_bar(total: Option<u64>) -> ProgressBar {
     bar.with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
-fn number(of: &Value, name: &str) -> u64 {
-    field(of, name).as_u64().unwrap_or_default()
+fn u64_field(object: &Value, name: &str) -> u64 {
+    field(object, name).as_u64().unwrap_or_default()
 }
 
 /// Formats a number of messages, such as `1 message` or `2 messages`.
-fn messages(count: u64) -> String {
+fn format_message_count(count: u64) -> String {
     format!("{count} message{}", if count == 1 { "" } else { "s" })
 }
 
@@ -143,7 +143,7 @@ fn messages(count: u64) -> String {
 /// Returns `None` if `count` is zero.
 fn unacknowledged_note(count: u64) -> Option<String> {
     (count > 0).then(|| {
-        let count = messages(count);
+        let count = format_message_count(count);
         format!(
             "Not included: {count} waiting for an acknowledgement, a retry or a dead-letter target"
         )

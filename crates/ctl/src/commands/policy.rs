@@ -92,16 +92,16 @@ impl Action {
     pub(super) fn run(self, client: &Client) -> Result<(), Error> {
         match self {
             Self::Set { policy, scope } => {
-                let set = if policy.name.is_empty() {
-                    let answer =
+                let description = if policy.name.is_empty() {
+                    let response =
                         scope.change_unnamed_policy(client, "set-policy", policy.body()?)?;
-                    field(&answer, "set").clone()
+                    field(&response, "set").clone()
                 } else {
                     scope.set(client, &policy, "?describe=true")?
                 };
                 // RabbitMQ does not describe the policy.
-                if !set.is_null() {
-                    print(&describe_policy(&set));
+                if !description.is_null() {
+                    print(&describe_policy(&description));
                 }
             }
             Self::Clear { name, scope } => {
@@ -117,8 +117,8 @@ impl Action {
                     "{kind} '{name}' cleared in virtual host '{vhost}'\n"
                 ));
             }
-            Self::List { json: true } => print_json_lines(&list(client)?),
-            Self::List { json: false } => print(&table(&list(client)?)),
+            Self::List { json: true } => print_json_lines(&fetch_policies(client)?),
+            Self::List { json: false } => print(&format_table(&fetch_policies(client)?)),
             Self::Effective(arguments) => arguments.run(client)?,
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Scope {
         policy: &Policy,
         query: &str,
     ) -> Result<Value, Error> {
-        let route = encode_path(&[resource(self.operator), &self.vhost, &policy.name]);
+        let route = encode_path(&[api_resource(self.operator), &self.vhost, &policy.name]);
         let request = client.request("PUT", &(route + query));
         client
             .send(request, policy.body()?.to_string().as_bytes())
@@ -157,14 +157,15 @@ impl Scope {
         let kind = kind_name(self.operator);
         let vhost = &self.vhost;
         client
-            .delete(&[resource(self.operator), vhost, name])
+            .delete(&[api_resource(self.operator), vhost, name])
             .or_not_found(
                 Exit::Unavailable,
                 &format!("{kind} {name:?} in virtual host {vhost:?}"),
             )
     }
 
-    /// Sets or clears the policy with an empty name through `/api/control`, since no path can name it.
+    /// Sets or clears the policy with an empty name through `/api/control`, since no path can name
+    /// it.
     fn change_unnamed_policy(
         &self,
         client: &Client,
@@ -172,39 +173,40 @@ impl Scope {
         body: Value,
     ) -> Result<Value, Error> {
         let scope = json!({"vhost": self.vhost, "operator": self.operator, "name": ""});
-        let body = merged(body, &scope).to_string();
+        let body = with_fields(body, &scope).to_string();
         client.control(operation, None, body.as_bytes())
     }
 }
 
 /// Lists all policies by virtual host, with operator policies last, in order of precedence.
-fn list(client: &Client) -> Result<Vec<Value>, Error> {
+fn fetch_policies(client: &Client) -> Result<Vec<Value>, Error> {
     let mut policies = Vec::new();
     for is_operator in [false, true] {
-        let marked = |policy: &Value| merged(policy.clone(), &json!({"operator": is_operator}));
+        let with_operator_flag =
+            |policy: &Value| with_fields(policy.clone(), &json!({"operator": is_operator}));
         policies.extend(
-            array_items(&client.get(&[resource(is_operator)])?)
+            array_items(&client.get(&[api_resource(is_operator)])?)
                 .iter()
-                .map(marked),
+                .map(with_operator_flag),
         );
     }
     policies.sort_by_cached_key(|policy| {
-        let [vhost, name] = ["vhost", "name"].map(|key| text(policy, key).to_owned());
+        let [vhost, name] = ["vhost", "name"].map(|key| string_field(policy, key).to_owned());
         let priority = Reverse(field(policy, "priority").as_i64());
         (vhost, is_true(policy, "operator"), priority, name)
     });
     Ok(policies)
 }
 
-/// Returns `object` with the fields of `more` added to it.
-fn merged(mut object: Value, more: &Value) -> Value {
-    if let (Some(fields), Some(more)) = (object.as_object_mut(), more.as_object()) {
-        fields.extend(more.clone());
+/// Returns `object` with the fields of `extra_fields` added to it.
+fn with_fields(mut object: Value, extra_fields: &Value) -> Value {
+    if let (Some(fields), Some(extra_fields)) = (object.as_object_mut(), extra_fields.as_object()) {
+        fields.extend(extra_fields.clone());
     }
     object
 }
 
-fn resource(is_operator: bool) -> &'static str {
+fn api_resource(is_operator: bool) -> &'static str {
     if is_operator {
         "operator-policies"
     } else {
@@ -222,16 +224,18 @@ pub(crate) fn kind_name(is_operator: bool) -> &'static str {
 
 /// Describes a policy that was just set, and what it applies to.
 fn describe_policy(policy: &Value) -> String {
-    let set = format!(
+    let subject = format!(
         "{} '{}' (priority {}) in virtual host '{}'",
         kind_name(is_true(policy, "operator")),
-        escape_unambiguously(text(policy, "name")),
+        escape_unambiguously(string_field(policy, "name")),
         field(policy, "priority"),
-        escape_unambiguously(text(policy, "vhost")),
+        escape_unambiguously(string_field(policy, "vhost")),
     );
     let definition_text = definition_text(policy);
-    let queues = match text(policy, "apply-to") {
-        narrow @ ("classic_queues" | "quorum_queues" | "streams") => narrow.replace('_', " "),
+    let queues = match string_field(policy, "apply-to") {
+        queue_type @ ("classic_queues" | "quorum_queues" | "streams") => {
+            queue_type.replace('_', " ")
+        }
         _ => "queues".to_owned(),
     };
     // The server reports whether the definition has an effect on exchanges and on queues.
@@ -240,20 +244,20 @@ fn describe_policy(policy: &Value) -> String {
         (true, false) => "exchanges".to_owned(),
         (false, true) => queues,
         (false, false) => {
-            let reason = match text(policy, "apply-to") {
+            let reason = match string_field(policy, "apply-to") {
                 "all" => "no exchange and no queue acts on that".to_owned(),
                 other => format!("no {} act on that", other.replace('_', " ")),
             };
             return format!(
-                "{set} is set, and applies to nothing: {definition_text}, and {reason}\n"
+                "{subject} is set, and applies to nothing: {definition_text}, and {reason}\n"
             );
         }
     };
-    let pattern = escape_unambiguously(text(policy, "pattern"));
-    format!("{set} gives {definition_text} to {targets} that match '{pattern}'\n")
+    let pattern = escape_unambiguously(string_field(policy, "pattern"));
+    format!("{subject} gives {definition_text} to {targets} that match '{pattern}'\n")
 }
 
-fn table(policies: &[Value]) -> String {
+fn format_table(policies: &[Value]) -> String {
     if policies.is_empty() {
         return "there are no policies\n".to_owned();
     }
@@ -272,11 +276,11 @@ fn table(policies: &[Value]) -> String {
             ""
         };
         [
-            text(policy, "vhost").to_owned(),
-            format!("'{}'{operator}", text(policy, "name")),
+            string_field(policy, "vhost").to_owned(),
+            format!("'{}'{operator}", string_field(policy, "name")),
             field(policy, "priority").to_string(),
-            text(policy, "apply-to").replace('_', " "),
-            format!("'{}'", text(policy, "pattern")),
+            string_field(policy, "apply-to").replace('_', " "),
+            format!("'{}'", string_field(policy, "pattern")),
             definition_text(policy),
         ]
         .to_vec()
@@ -284,11 +288,11 @@ fn table(policies: &[Value]) -> String {
     let rows: Vec<Vec<String>> = std::iter::once(titles.map(str::to_owned).to_vec())
         .chain(policies.iter().map(row))
         .collect();
-    // The indexes name the columns that are aligned left: all except the priority.
-    format_indented_table(&rows, &[0, 1, 3, 4, 5])
+    let left_aligned_columns = [0, 1, 3, 4, 5];
+    format_indented_table(&rows, &left_aligned_columns)
 }
 
-fn text<'a>(policy: &'a Value, key: &str) -> &'a str {
+fn string_field<'a>(policy: &'a Value, key: &str) -> &'a str {
     policy.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
@@ -374,14 +378,14 @@ mod tests {
         let first = policy("all", &json!({"max-length": 5}), [false, true]);
         let mut other = policy("queues", &json!({"expires": 7}), [false, true]);
         other["operator"] = json!(true);
-        let list = vec![first, other];
+        let policies = vec![first, other];
         assert_eq!(
-            table(&list),
+            format_table(&policies),
             r"  virtual host  policy          priority  for     pattern  gives
   /             'p'                    3  all     '^q\.'   max-length=5
   /             'p' (operator)         3  queues  '^q\.'   expires=7
 "
         );
-        assert_eq!(table(&[]), "there are no policies\n");
+        assert_eq!(format_table(&[]), "there are no policies\n");
     }
 }

@@ -33,46 +33,46 @@ pub struct Arguments {
 impl Arguments {
     pub(super) fn run(self) -> Result<(), Error> {
         let client = self.server.named_or_local()?;
-        let answer = match &self.queue {
+        let response = match &self.queue {
             Some(name) => client.get(&["stats", "queues", &self.vhost, name])?,
             None => client.get(&["stats"])?,
         };
         match self.queue {
-            _ if self.json => print_line(&answer.to_string()),
-            Some(_) => print(&queue(&answer, &self.vhost)),
-            None if std::io::stdout().is_terminal() => print(&tables(&answer, WIDTH)),
-            None => print(&tables(&answer, usize::MAX)),
+            _ if self.json => print_line(&response.to_string()),
+            Some(_) => print(&format_queue(&response, &self.vhost)),
+            None if std::io::stdout().is_terminal() => print(&format_stats(&response, WIDTH)),
+            None => print(&format_stats(&response, usize::MAX)),
         }
         Ok(())
     }
 }
 
 /// Formats the whole response, with tables of at most `width` columns.
-fn tables(answer: &Value, width: usize) -> String {
+fn format_stats(response: &Value, width: usize) -> String {
     let empty = Fields::new();
-    let stats = answer.as_object().unwrap_or(&empty);
-    let mut text = heading(stats);
+    let stats = response.as_object().unwrap_or(&empty);
+    let mut text = format_heading(stats);
     for section in ["connections", "journal"] {
         if let Some(fields) = stats.get(section).and_then(Value::as_object) {
             let _ = writeln!(text, "\n{section}");
-            text.push_str(&pairs(fields, NODE_COUNTERS));
+            text.push_str(&format_pairs(fields, NODE_COUNTER_ORDER));
         }
     }
-    let mut hosts: Vec<&Fields> = stats
+    let mut vhosts: Vec<&Fields> = stats
         .get("virtual_hosts")
         .and_then(Value::as_array)
         .into_iter()
         .flatten()
         .filter_map(Value::as_object)
         .collect();
-    hosts.sort_by_key(|host| host.get("name").map(cell));
-    for host in hosts {
-        text.push_str(&virtual_host(host, width));
+    vhosts.sort_by_key(|vhost| vhost.get("name").map(cell));
+    for vhost in vhosts {
+        text.push_str(&format_virtual_host(vhost, width));
     }
     text
 }
 
-fn heading(stats: &Fields) -> String {
+fn format_heading(stats: &Fields) -> String {
     let version = stats.get("version").and_then(Value::as_str).unwrap_or("?");
     let uptime = stats.get("uptime_ms").and_then(Value::as_u64).unwrap_or(0) / 1000;
     let hours = uptime / 3600;
@@ -89,14 +89,14 @@ fn heading(stats: &Fields) -> String {
     format!("Menzil {version}, up {hours} h {minutes} min {seconds} s, {disk}\n")
 }
 
-fn virtual_host(host: &Fields, width: usize) -> String {
-    let name = host.get("name").map(cell).unwrap_or_default();
+fn format_virtual_host(vhost: &Fields, width: usize) -> String {
+    let name = vhost.get("name").map(cell).unwrap_or_default();
     let mut text = format!("\nvirtual host {}\n", escape_unambiguously(&name));
-    text.push_str(&pairs(host, OBJECTS));
-    if let Some(counters) = host.get("counters").and_then(Value::as_object) {
-        text.push_str(&pairs(counters, COUNTERS));
+    text.push_str(&format_pairs(vhost, OBJECT_COUNT_ORDER));
+    if let Some(counters) = vhost.get("counters").and_then(Value::as_object) {
+        text.push_str(&format_pairs(counters, MESSAGE_COUNTER_ORDER));
     }
-    let queues: Vec<&Fields> = host
+    let queues: Vec<&Fields> = vhost
         .get("queues")
         .and_then(Value::as_array)
         .into_iter()
@@ -110,22 +110,22 @@ fn virtual_host(host: &Fields, width: usize) -> String {
 }
 
 /// Formats all counters of one queue.
-fn queue(answer: &Value, vhost: &str) -> String {
+fn format_queue(response: &Value, vhost: &str) -> String {
     let empty = Fields::new();
-    let fields = answer.as_object().unwrap_or(&empty);
+    let fields = response.as_object().unwrap_or(&empty);
     let name = fields.get("name").map(cell).unwrap_or_default();
     let name = escape_unambiguously(&name);
     let vhost = escape_unambiguously(vhost);
-    let numbers = pairs(fields, QUEUE);
+    let numbers = format_pairs(fields, QUEUE_FIELD_ORDER);
     format!("queue '{name}' in virtual host '{vhost}'\n{numbers}")
 }
 
 /// Formats fields as `NAME VALUE`, with as many on each line as fit. The keys in `order` come
 /// first. Nested values and the name are left to the caller.
-fn pairs(fields: &Fields, order: &[&str]) -> String {
+fn format_pairs(fields: &Fields, order: &[&str]) -> String {
     let mut lines = Vec::new();
     let mut line = String::new();
-    for key in ordered(fields, order) {
+    for key in ordered_keys(fields, order) {
         let Some(value) = fields.get(key).filter(|value| !is_nested(value)) else {
             continue;
         };
@@ -133,10 +133,14 @@ fn pairs(fields: &Fields, order: &[&str]) -> String {
             continue;
         }
         let pair = format!("{key} {}", cell(value));
-        if !line.is_empty() && line.len() + pair.len() + 3 > WIDTH {
+        if !line.is_empty() && line.len() + pair.len() + PAIR_SEPARATOR.len() > WIDTH {
             lines.push(std::mem::take(&mut line));
         }
-        line.push_str(if line.is_empty() { "  " } else { "   " });
+        line.push_str(if line.is_empty() {
+            "  "
+        } else {
+            PAIR_SEPARATOR
+        });
         line.push_str(&pair);
     }
     lines.push(line);
@@ -144,7 +148,7 @@ fn pairs(fields: &Fields, order: &[&str]) -> String {
 }
 
 /// Returns the keys of `fields`: first those in `order`, then the others.
-fn ordered<'a>(fields: &'a Fields, order: &[&'a str]) -> Vec<&'a str> {
+fn ordered_keys<'a>(fields: &'a Fields, order: &[&'a str]) -> Vec<&'a str> {
     let known = order
         .iter()
         .copied()
@@ -155,17 +159,20 @@ fn ordered<'a>(fields: &'a Fields, order: &[&'a str]) -> Vec<&'a str> {
         .collect()
 }
 
-/// Formats a table with one row for each queue. A [`RARE`] counter is omitted if it is zero for all
-/// queues. If the width is limited, a long name gets its own line above its counters.
-fn queue_table(queues: &[&Fields], width: usize) -> String {
+/// Returns a column for each field, with its title and a cell for each queue. A counter in
+/// [`RARE_QUEUE_COUNTERS`] is omitted if it is zero for all queues.
+fn queue_columns(queues: &[&Fields]) -> Vec<Vec<String>> {
     let Some(first) = queues.first() else {
-        return String::new();
+        return Vec::new();
     };
     let is_shown = |key: &&str| {
         let is_zero = |queue: &&Fields| queue.get(*key).and_then(Value::as_u64) == Some(0);
-        !RARE.contains(key) || !queues.iter().all(is_zero)
+        !RARE_QUEUE_COUNTERS.contains(key) || !queues.iter().all(is_zero)
     };
-    let keys: Vec<&str> = ordered(first, QUEUE).into_iter().filter(is_shown).collect();
+    let keys: Vec<&str> = ordered_keys(first, QUEUE_FIELD_ORDER)
+        .into_iter()
+        .filter(is_shown)
+        .collect();
     let title = |key: &str| if key == "name" { "queue" } else { key }.to_owned();
     let column = |key: &str| {
         let cells = queues
@@ -174,7 +181,13 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
             .map(|value| value.map(cell).unwrap_or_default());
         std::iter::once(title(key)).chain(cells).collect()
     };
-    let mut columns: Vec<Vec<String>> = keys.iter().map(|key| column(key)).collect();
+    keys.iter().map(|key| column(key)).collect()
+}
+
+/// Formats a table with one row for each queue. If the width is limited, a long name gets its own
+/// line above its counters.
+fn queue_table(queues: &[&Fields], width: usize) -> String {
+    let mut columns = queue_columns(queues);
     if columns.is_empty() {
         return String::new();
     }
@@ -187,13 +200,13 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
         .iter()
         .map(|name| if is_long(name) { "" } else { name }.to_owned())
         .collect();
-    let blocks = blocks(&names, columns, width);
+    let blocks = split_into_blocks(&names, columns, width);
     let tables = blocks.iter().map(|block| {
         let rows = 0..names.len();
-        let row = |at| {
+        let row = |index| {
             block
                 .iter()
-                .filter_map(|column| column.get(at).cloned())
+                .filter_map(|column| column.get(index).cloned())
                 .collect()
         };
         // Only column 0, the name, is aligned left.
@@ -212,25 +225,29 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
 
 /// Splits the columns of a wide table into blocks that fit the width. A block is a list of columns
 /// that starts with the queue names, and a column is a list of cells.
-fn blocks(names: &[String], columns: Vec<Vec<String>>, width: usize) -> Vec<Vec<Vec<String>>> {
+fn split_into_blocks(
+    names: &[String],
+    columns: Vec<Vec<String>>,
+    width: usize,
+) -> Vec<Vec<Vec<String>>> {
     let width_of = |column: &[String]| {
         let cells = column
             .iter()
             .map(|cell| escape_unambiguously(cell).chars().count());
-        cells.max().unwrap_or(0) + 2
+        cells.max().unwrap_or(0) + COLUMN_GAP
     };
     let mut blocks: Vec<Vec<Vec<String>>> = Vec::new();
-    let mut used = 0;
+    let mut used_width = 0;
     for column in columns {
-        let needed = width_of(&column);
+        let column_width = width_of(&column);
         match blocks.last_mut() {
-            Some(block) if used + needed <= width => block.push(column),
+            Some(block) if used_width + column_width <= width => block.push(column),
             Some(_) | None => {
-                used = width_of(names);
+                used_width = width_of(names);
                 blocks.push(vec![names.to_vec(), column]);
             }
         }
-        used += needed;
+        used_width += column_width;
     }
     if blocks.is_empty() {
         blocks.push(vec![names.to_vec()]);
@@ -253,10 +270,13 @@ fn is_nested(value: &Value) -> bool {
 
 /// The line width on a terminal, regardless of its size.
 const WIDTH: usize = 80;
+const PAIR_SEPARATOR: &str = "   ";
+/// The number of spaces before each column of a table.
+const COLUMN_GAP: usize = 2;
 /// The maximum length of a queue name in a table. A longer name is printed on its own line.
 const NAME_MAX: usize = 28;
 /// The display order of the counters in the sections for connections and the journal.
-const NODE_COUNTERS: &[&str] = &[
+const NODE_COUNTER_ORDER: &[&str] = &[
     "open",
     "accepted",
     "refused",
@@ -270,7 +290,7 @@ const NODE_COUNTERS: &[&str] = &[
     "pending_bytes",
 ];
 /// The display order of a virtual host's object counts.
-const OBJECTS: &[&str] = &[
+const OBJECT_COUNT_ORDER: &[&str] = &[
     "messages",
     "delayed",
     "retained",
@@ -287,7 +307,7 @@ const OBJECTS: &[&str] = &[
     "consumers",
 ];
 /// The display order of a virtual host's message counters.
-const COUNTERS: &[&str] = &[
+const MESSAGE_COUNTER_ORDER: &[&str] = &[
     "published",
     "routed",
     "confirmed",
@@ -302,7 +322,7 @@ const COUNTERS: &[&str] = &[
     "requeued",
 ];
 /// The display order of a queue's fields. The name must be first.
-const QUEUE: &[&str] = &[
+const QUEUE_FIELD_ORDER: &[&str] = &[
     "name",
     "durable",
     "ready",
@@ -318,7 +338,7 @@ const QUEUE: &[&str] = &[
     "requeued",
 ];
 /// The queue counters that are usually zero.
-const RARE: &[&str] = &[
+const RARE_QUEUE_COUNTERS: &[&str] = &[
     "delayed",
     "dying",
     "rejected",
@@ -345,7 +365,7 @@ mod tests {
                 "expired": expired, "purged": 0, "novel": 9, "delayed": 0, "dying": 0,
             })
         };
-        let text = tables(
+        let text = format_stats(
             &json!({
                 "version": "1.2", "uptime_ms": 3_723_000, "disk_full": false,
                 "connections": {"refused": 0, "accepted": 7, "open": 2},
@@ -373,7 +393,7 @@ mod tests {
     #[test]
     fn a_table_too_wide_goes_on_below_with_the_names_again() {
         let queue = |name: &str| {
-            let numbers = QUEUE
+            let numbers = QUEUE_FIELD_ORDER
                 .iter()
                 .skip(1)
                 .map(|key| ((*key).to_owned(), json!(1_234_567_890)));
@@ -393,7 +413,7 @@ mod tests {
             text.matches("  orders.in.the.north.west  ").count(),
             text.matches("queue ").count()
         );
-        for key in QUEUE.iter().skip(1) {
+        for key in QUEUE_FIELD_ORDER.iter().skip(1) {
             assert!(text.contains(key), "{key}: {text}");
         }
         // Without a width limit, each queue has one line.
@@ -428,7 +448,7 @@ mod tests {
         let fields: Fields = (0..30)
             .map(|number| (format!("counter_{number}"), json!(number)))
             .collect();
-        let text = pairs(&fields, &[]);
+        let text = format_pairs(&fields, &[]);
         assert!(text.lines().count() > 3);
         assert!(text.lines().all(|line| line.len() <= WIDTH), "{text}");
         assert_eq!(text.matches("counter_").count(), 30);

@@ -113,8 +113,8 @@ impl Trace {
             }
             Action::List { json } => {
                 // A limit of 0 returns the traces without any stories.
-                let record = record(&client, &format!("{route}?limit=0"))?;
-                list(array_items(field(&record, "traces")), json);
+                let report = fetch_report(&client, &format!("{route}?limit=0"))?;
+                print_traces(array_items(field(&report, "traces")), json);
             }
             Action::Show {
                 search,
@@ -122,8 +122,8 @@ impl Trace {
                 json,
             } => {
                 let search = encode_path(&[&search.unwrap_or_default()]);
-                show(
-                    &record(&client, &format!("{route}?limit={limit}&search={search}"))?,
+                print_stories(
+                    &fetch_report(&client, &format!("{route}?limit={limit}&search={search}"))?,
                     json,
                 )?;
             }
@@ -134,19 +134,19 @@ impl Trace {
 
 /// Fetches the traces and stories of the virtual host, and prints the server's warnings. The result
 /// is null if the virtual host has no traces.
-fn record(client: &Client, route: &str) -> Result<Value, Error> {
-    let answer = client.send(client.request("GET", route), &[])?;
-    let record = array_items(field(&answer, "vhosts"))
+fn fetch_report(client: &Client, route: &str) -> Result<Value, Error> {
+    let response = client.send(client.request("GET", route), &[])?;
+    let report = array_items(field(&response, "vhosts"))
         .first()
         .cloned()
         .unwrap_or_default();
-    for sentence in array_items(field(&record, "warnings")) {
+    for sentence in array_items(field(&report, "warnings")) {
         print_warning(&value_text(sentence));
     }
-    Ok(record)
+    Ok(report)
 }
 
-fn list(traces: &[Value], json: bool) {
+fn print_traces(traces: &[Value], json: bool) {
     if json {
         return print_json_lines(traces);
     }
@@ -174,33 +174,34 @@ fn list(traces: &[Value], json: bool) {
             cell("skipped"),
         ]);
     }
-    print(&format_indented_table(&rows, &[0, 1, 2, 3]));
+    let left_aligned_columns = [0, 1, 2, 3];
+    print(&format_indented_table(&rows, &left_aligned_columns));
 }
 
-fn show(record: &Value, json: bool) -> Result<(), Error> {
-    let messages = array_items(field(record, "messages"));
-    if record.is_null() {
+fn print_stories(report: &Value, json: bool) -> Result<(), Error> {
+    let messages = array_items(field(report, "messages"));
+    if report.is_null() {
         return Err(Exit::Data.with_message("no traces; start one with `menzil trace start`"));
     }
     if messages.is_empty() {
         return Err(Exit::Data.with_message(format!(
             "no traced message found; the records begin at {}",
-            value_text(field(record, "records_since"))
+            value_text(field(report, "records_since"))
         )));
     }
     if json {
         print_json_lines(messages);
     } else {
-        let stories: Vec<_> = messages.iter().rev().map(story).collect();
+        let stories: Vec<_> = messages.iter().rev().map(format_story).collect();
         print(&stories.join("\n"));
     }
-    if !field(record, "next").is_null() {
+    if !field(report, "next").is_null() {
         print_warning("Older messages match too: raise --limit, or narrow the search.");
     }
     Ok(())
 }
 
-fn story(message: &Value) -> String {
+fn format_story(message: &Value) -> String {
     let mut lines = vec![format!("Story {}", value_text(field(message, "id")))];
     for name in ["message_id", "correlation_id", "headers", "body_bytes"] {
         let value = value_text(field(message, name));
@@ -209,8 +210,8 @@ fn story(message: &Value) -> String {
         }
     }
     for step in array_items(field(message, "steps")) {
-        let [at, sentence] = ["at", "text"].map(|name| value_text(field(step, name)));
-        lines.push(format!("  {at}  {sentence}"));
+        let [time, sentence] = ["at", "text"].map(|name| value_text(field(step, name)));
+        lines.push(format!("  {time}  {sentence}"));
     }
     if field(message, "waiting") == true {
         lines.push("  It is still queued or unacknowledged.".to_owned());

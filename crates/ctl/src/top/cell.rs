@@ -34,13 +34,15 @@ impl Format {
             (Self::Name | Self::Text, _) if !value.is_null() => {
                 escape_for_terminal(&value_text(value))
             }
-            (Self::Count, Some(number)) => grouped(number),
-            (Self::Rate, Some(number)) => rate(number),
-            (Self::SignedRate, Some(number)) if number > 0.0 => format!("+{}", rate(number)),
-            (Self::SignedRate, Some(number)) if number < 0.0 => format!("-{}", rate(-number)),
-            (Self::SignedRate, Some(_)) => rate(0.0),
-            (Self::ByteRate, Some(number)) => bytes(number),
-            (Self::Age, Some(seconds)) => age(seconds),
+            (Self::Count, Some(number)) => format_count(number),
+            (Self::Rate, Some(number)) => format_rate(number),
+            (Self::SignedRate, Some(number)) if number > 0.0 => format!("+{}", format_rate(number)),
+            (Self::SignedRate, Some(number)) if number < 0.0 => {
+                format!("-{}", format_rate(-number))
+            }
+            (Self::SignedRate, Some(_)) => format_rate(0.0),
+            (Self::ByteRate, Some(number)) => format_byte_rate(number),
+            (Self::Age, Some(seconds)) => format_age(seconds),
             _ => MISSING.to_owned(),
         }
     }
@@ -65,34 +67,35 @@ pub(crate) fn truncate_to_width(text: &str, cells: usize) -> String {
 }
 
 /// A whole number with thousands separators.
-fn grouped(number: f64) -> String {
+fn format_count(number: f64) -> String {
     let mut digits = format!("{:.0}", number.max(0.0));
-    for at in (1..=digits.len().saturating_sub(3)).rev().step_by(3) {
-        digits.insert(at, ',');
+    for index in (1..=digits.len().saturating_sub(3)).rev().step_by(3) {
+        digits.insert(index, ',');
     }
     digits
 }
 
-fn rate(number: f64) -> String {
+fn format_rate(number: f64) -> String {
     match number {
         ..0.05 => "0".to_owned(),
         ..100.0 => format!("{number:.1}"),
-        ..999_999.5 => grouped(number),
+        ..999_999.5 => format_count(number),
         _ => format!("{:.2}M", number / 1e6),
     }
 }
 
-fn age(seconds: f64) -> String {
-    let (length, unit) = match seconds {
+/// Formats an age in the largest unit that gives a number of at least 2, or else in seconds.
+fn format_age(seconds: f64) -> String {
+    let (unit_seconds, unit) = match seconds {
         ..120.0 => (1.0, "s"),
         ..7200.0 => (60.0, "m"),
         ..172_800.0 => (3600.0, "h"),
         _ => (86_400.0, "d"),
     };
-    format!("{:.0}{unit}", (seconds / length).floor())
+    format!("{:.0}{unit}", (seconds / unit_seconds).floor())
 }
 
-fn bytes(number: f64) -> String {
+fn format_byte_rate(number: f64) -> String {
     format!("{}/s", format_bytes(number))
 }
 
@@ -101,6 +104,7 @@ pub(crate) fn format_bytes(number: f64) -> String {
     let mut scaled = number;
     let mut unit = "B";
     for larger in ["KiB", "MiB", "GiB"] {
+        // Change the unit at 1000 instead of 1024, to keep the number short.
         if scaled >= 1000.0 {
             scaled /= 1024.0;
             unit = larger;

@@ -39,7 +39,8 @@ impl<'a> Cells<'a> {
         self.0.get(path).copied()
     }
 
-    /// Adds `value` as a cell, or adds its children recursively, or both if `fields` names both.
+    /// Adds `value` as a cell, or adds its children recursively, or does both if `fields` names the
+    /// value and one of its descendants. A top-level member has depth 1.
     fn add(&mut self, path: String, value: &'a RawValue, fields: &[String], depth: usize) {
         let is_descendant = |field: &String| {
             field
@@ -90,6 +91,7 @@ impl Columns {
     /// other fields that start with an underscore.
     pub(super) fn into_paths(self) -> Vec<String> {
         let mut paths = Vec::from_iter(self.0);
+        // The sort is stable, and `false` sorts first.
         paths.sort_by_key(|path| (!path.starts_with("_id"), !path.starts_with('_')));
         paths
     }

@@ -17,7 +17,7 @@ pub(super) const WIDTH_MIN: usize = 30;
 pub(super) const WIDTH_MAX: usize = 500;
 
 /// The value axis has at most about this many rows.
-const ROWS: f64 = 14.0;
+const VALUE_ROWS_TARGET: f64 = 14.0;
 /// The minimum number of columns between two ticks of the time axis.
 const TICK_COLUMNS: i64 = 10;
 /// The minimum width of a group's bars. The statistics beside them are omitted if they would leave
@@ -67,7 +67,8 @@ struct Scale {
     rows: usize,
 }
 
-/// How many buckets to ask for. More than the chart has columns would be merged.
+/// Returns how many buckets to request, which is about one for each column. The names of groups
+/// take up to a third of the width.
 pub(super) fn buckets_max(width: usize, has_groups: bool) -> usize {
     if has_groups { width * 2 / 3 } else { width }
 }
@@ -75,33 +76,34 @@ pub(super) fn buckets_max(width: usize, has_groups: bool) -> usize {
 impl Chart<'_> {
     pub(super) fn render(&self) -> Vec<String> {
         let Range { start, end } = self.period();
-        let clock = self.zone;
-        let mut lines = self.wrapped(&[
+        let zone = self.zone;
+        let mut lines = self.wrap_parts(&[
             format!(
                 "{} per {},",
                 escape_for_terminal(self.field),
                 escape_for_terminal(self.step)
             ),
-            clock.format_short(start),
-            format!("to {}", clock.format_short(end)),
-            format!("({})", clock.name()),
+            zone.format_short(start),
+            format!("to {}", zone.format_short(end)),
+            format!("({})", zone.name()),
         ]);
-        lines.extend(
-            self.group_by
-                .map_or_else(|| self.plot(), |by| self.groups(by)),
-        );
+        lines.extend(self.group_by.map_or_else(
+            || self.draw_single_series(),
+            |group_by| self.draw_groups(group_by),
+        ));
         let fitted = |line: &String| truncate_to_width(line.trim_end(), self.width);
         lines.iter().map(fitted).collect()
     }
 
     /// Draws a single series: a line for the mean, inside a band from the minimum to the maximum.
-    fn plot(&self) -> Vec<String> {
-        let total = Summary::of(self.buckets.iter());
+    fn draw_single_series(&self) -> Vec<String> {
+        let total = Summary::from_buckets(self.buckets.iter());
         let scale = Scale::new(total.min, total.max);
         let labels: Vec<_> = (0..scale.rows).map(|row| scale.label(row)).collect();
         let margin = labels.iter().flatten().map(String::len).max().unwrap_or(0);
+        // A space and the axis separate the labels from the plot.
         let count = self.width.saturating_sub(margin + 2).max(1);
-        let columns = self.columns(self.buckets.iter(), count);
+        let columns = self.summarize_columns(self.buckets.iter(), count);
 
         let draw = |(row, label): (usize, &Option<String>)| {
             let mark = |column: &Option<Summary>| match column {
@@ -119,7 +121,7 @@ impl Chart<'_> {
         };
         let mut lines: Vec<_> = labels.iter().enumerate().rev().map(draw).collect();
         lines.extend(self.time_axis(margin + 1, '└', count));
-        lines.extend(self.wrapped(&[
+        lines.extend(self.wrap_parts(&[
             format!("{MEAN} mean {} ", format_rounded(total.mean())),
             format!(
                 "{BAND} min {}, max {} ",
@@ -133,14 +135,14 @@ impl Chart<'_> {
     }
 
     /// A row of bars for each group, all on one scale.
-    fn groups(&self, by: &str) -> Vec<String> {
+    fn draw_groups(&self, group_by: &str) -> Vec<String> {
         let mut groups = BTreeMap::<&str, Vec<&Bucket>>::new();
         for bucket in self.buckets {
             groups.entry(&bucket.group).or_default().push(bucket);
         }
-        let names: Vec<_> = std::iter::once(by)
+        let names: Vec<_> = std::iter::once(group_by)
             .chain(groups.keys().copied())
-            .map(|name| end_of(name, self.width / 3))
+            .map(|name| truncate_start(name, self.width / 3))
             .collect();
         let margin = names
             .iter()
@@ -149,45 +151,34 @@ impl Chart<'_> {
             .unwrap_or(0)
             + 1;
 
-        let mut numbers = numbers(groups.values());
+        let mut statistics = format_statistics(groups.values());
         let mut count =
-            (self.width - margin).saturating_sub(numbers.first().map_or(0, String::len));
+            (self.width - margin).saturating_sub(statistics.first().map_or(0, String::len));
         if count < BAR_COLUMNS_MIN {
-            numbers.fill(String::new());
+            statistics.fill(String::new());
             count = self.width - margin;
         }
 
         let rows: Vec<_> = groups
             .values()
-            .map(|group| self.columns(group.iter().copied(), count))
+            .map(|group| self.summarize_columns(group.iter().copied(), count))
             .collect();
         let means = || rows.iter().flatten().flatten().map(Summary::mean);
         let low = means().fold(f64::INFINITY, f64::min);
         let high = means().fold(f64::NEG_INFINITY, f64::max);
         let low_label = format_rounded(low);
         let high_label = format_rounded(high);
-        // Rounding errors alone must not fill the scale.
-        let range = (high - low).max(high.abs() * 1e-9);
-        let bar = |column: &Option<Summary>| {
-            column.map_or(' ', |summary| {
-                let height = index((summary.mean() - low) / range * 8.0);
-                BARS.get(height).copied().unwrap_or('█')
-            })
-        };
 
-        let bars = rows
-            .iter()
-            .map(|row| row.iter().map(bar).collect::<String>());
-        let bars = std::iter::once(" ".repeat(count)).chain(bars);
-        let draw = |((name, bars), numbers): ((&String, String), &String)| {
-            format!(
-                "{name}{}{bars}{numbers}",
-                " ".repeat(margin - display_width(name))
-            )
-        };
-        let mut lines: Vec<_> = names.iter().zip(bars).zip(&numbers).map(draw).collect();
+        let mut bar_rows = vec![" ".repeat(count)];
+        bar_rows.extend(rows.iter().map(|row| draw_bars(row, low, high)));
+        // The first line holds the titles, and has no bars.
+        let mut lines = Vec::new();
+        for ((name, bars), statistics) in names.iter().zip(bar_rows).zip(&statistics) {
+            let padding = " ".repeat(margin - display_width(name));
+            lines.push(format!("{name}{padding}{bars}{statistics}"));
+        }
         lines.extend(self.time_axis(margin - 1, ' ', count));
-        lines.extend(self.wrapped(&[
+        lines.extend(self.wrap_parts(&[
             format!("mean from ▁ {low_label}"),
             format!("to █ {high_label}"),
         ]));
@@ -196,7 +187,7 @@ impl Chart<'_> {
 
     /// Distributes buckets over `count` columns. A bucket covers the columns of its interval, and
     /// at least one. A column without readings is `None`.
-    fn columns<'b>(
+    fn summarize_columns<'b>(
         &self,
         buckets: impl Iterator<Item = &'b Bucket>,
         count: usize,
@@ -204,8 +195,8 @@ impl Chart<'_> {
         let mut columns = vec![None::<Summary>; count];
         let period = self.period();
         for bucket in buckets {
-            let first = column(bucket.time, &period, count);
-            let end = column(self.zone.bucket_end(bucket.time, self.step), &period, count);
+            let first = column_at(bucket.time, &period, count);
+            let end = column_at(self.zone.bucket_end(bucket.time, self.step), &period, count);
             for summary in columns.iter_mut().take(end.max(first + 1)).skip(first) {
                 summary.get_or_insert(Summary::EMPTY).add(bucket);
             }
@@ -221,14 +212,14 @@ impl Chart<'_> {
         let mut axis = vec!['─'; count];
         let mut labels = String::new();
         for (time, label) in self.zone.axis_ticks(start, end, distance) {
-            let at = column(time, &(start..end), count);
-            let is_free = labels.is_empty() || labels.len() < at;
-            if let Some(mark) = axis.get_mut(at)
+            let tick_column = column_at(time, &(start..end), count);
+            let is_free = labels.is_empty() || labels.len() < tick_column;
+            if let Some(mark) = axis.get_mut(tick_column)
                 && is_free
-                && indent + 1 + at + label.len() <= self.width
+                && indent + 1 + tick_column + label.len() <= self.width
             {
                 *mark = '┬';
-                labels = format!("{labels:at$}{label}");
+                labels = format!("{labels:tick_column$}{label}");
             }
         }
         [
@@ -244,7 +235,7 @@ impl Chart<'_> {
     }
 
     /// Joins the parts with spaces, and starts a new line where the next part would not fit.
-    fn wrapped(&self, parts: &[String]) -> Vec<String> {
+    fn wrap_parts(&self, parts: &[String]) -> Vec<String> {
         let mut lines = Vec::<String>::new();
         for part in parts {
             match lines.last_mut() {
@@ -268,7 +259,7 @@ impl Summary {
         last: 0.0,
     };
 
-    fn of<'b>(buckets: impl Iterator<Item = &'b Bucket>) -> Self {
+    fn from_buckets<'b>(buckets: impl Iterator<Item = &'b Bucket>) -> Self {
         let mut total = Self::EMPTY;
         buckets.for_each(|bucket| total.add(bucket));
         total
@@ -297,20 +288,21 @@ impl Scale {
         } else {
             size.max(1.0)
         };
-        let power = 10_f64.powf((range / ROWS).log10().floor());
+        let power = 10_f64.powf((range / VALUE_ROWS_TARGET).log10().floor());
         // Every second row has a label, so labels are 1, 2 or 5 times a power of ten apart.
         let mut units = [1.0, 2.5, 5.0].into_iter().map(|factor| factor * power);
         let unit = units
-            .find(|unit| range / unit <= ROWS)
+            .find(|unit| range / unit <= VALUE_ROWS_TARGET)
             .unwrap_or(10.0 * power);
+        // Round outwards to even rows, so that both ends of the axis have labels.
         let first = (min / unit / 2.0).floor() * 2.0;
         let last = ((max / unit / 2.0).ceil() * 2.0).max(first + 2.0);
-        let rows = index(last - first) + 1;
+        let rows = floor_to_usize(last - first) + 1;
         Self { unit, first, rows }
     }
 
     fn row(&self, value: f64) -> usize {
-        index((value / self.unit).round() - self.first)
+        floor_to_usize((value / self.unit).round() - self.first)
     }
 
     /// Returns the label of an even row. Odd rows have no label.
@@ -322,19 +314,36 @@ impl Scale {
         let place = ((self.unit * 2.0).log10() + 1e-9).floor();
         row.is_multiple_of(2).then(|| {
             if (-6.0..9.0).contains(&place) {
-                format!("{value:.*}", index(-place))
+                format!("{value:.*}", floor_to_usize(-place))
             } else {
-                format!("{value:.*e}", index(value.abs().log10().floor() - place))
+                format!(
+                    "{value:.*e}",
+                    floor_to_usize(value.abs().log10().floor() - place)
+                )
             }
         })
     }
 }
 
-/// The titles and each group's minimum, maximum and last value, as lines of equal length.
-fn numbers<'a>(groups: impl Iterator<Item = &'a Vec<&'a Bucket>>) -> Vec<String> {
+/// Draws the mean of each column as a bar with one of eight heights, from `low` to `high`.
+fn draw_bars(columns: &[Option<Summary>], low: f64, high: f64) -> String {
+    // The lower limit keeps rounding errors from looking like large differences.
+    let range = (high - low).max(high.abs() * 1e-9);
+    let draw_bar = |column: &Option<Summary>| {
+        let Some(summary) = column else {
+            return ' ';
+        };
+        let height = floor_to_usize((summary.mean() - low) / range * 8.0);
+        BARS.get(height).copied().unwrap_or('█')
+    };
+    columns.iter().map(draw_bar).collect()
+}
+
+/// Formats the titles and each group's minimum, maximum and last value, as lines of equal length.
+fn format_statistics<'a>(groups: impl Iterator<Item = &'a Vec<&'a Bucket>>) -> Vec<String> {
     let mut rows = vec![["min", "max", "last"].map(str::to_owned)];
     rows.extend(groups.map(|group| {
-        let total = Summary::of(group.iter().copied());
+        let total = Summary::from_buckets(group.iter().copied());
         [total.min, total.max, total.last].map(format_rounded)
     }));
     let size = rows.iter().flatten().map(String::len).max().unwrap_or(0) + 1;
@@ -342,18 +351,18 @@ fn numbers<'a>(groups: impl Iterator<Item = &'a Vec<&'a Bucket>>) -> Vec<String>
     rows.iter().map(line).collect()
 }
 
-/// Shortens a name to the width `cells`. It keeps the end, where topic names differ most.
-fn end_of(name: &str, cells: usize) -> String {
+/// Shortens a name to `width` columns. It keeps the end, where topic names differ most.
+fn truncate_start(name: &str, width: usize) -> String {
     let name = escape_for_terminal(name);
-    if display_width(&name) <= cells {
+    if display_width(&name) <= width {
         return name;
     }
     let reversed: String = name.chars().rev().collect();
-    truncate_to_width(&reversed, cells).chars().rev().collect()
+    truncate_to_width(&reversed, width).chars().rev().collect()
 }
 
 /// Returns the column of a time, if `period` is drawn in `count` columns.
-fn column(time: i64, period: &Range<i64>, count: usize) -> usize {
+fn column_at(time: i64, period: &Range<i64>, count: usize) -> usize {
     let Range { start, end } = *period;
     let count = i64::try_from(count).unwrap_or(0);
     usize::try_from((time - start) * count / (end - start).max(1)).unwrap_or(0)
@@ -365,7 +374,7 @@ fn column(time: i64, period: &Range<i64>, count: usize) -> usize {
     clippy::cast_sign_loss,
     reason = "the conversion saturates"
 )]
-fn index(number: f64) -> usize {
+fn floor_to_usize(number: f64) -> usize {
     number as usize
 }
 

@@ -1,4 +1,5 @@
-//! Formats times, which are milliseconds since 1970, on the clock of a time zone.
+//! Formats times, which are milliseconds since 1970, in a time zone, and chooses the ticks of a
+//! chart's time axis.
 
 use jiff::tz::{Offset, TimeZone};
 use jiff::{Span, Timestamp, ZonedDateTime};
@@ -11,7 +12,7 @@ const DAY: i64 = 24 * HOUR;
 const MONTH: i64 = 30 * DAY;
 
 /// The intervals between the ticks of a time axis, as a unit and its multiples.
-const INTERVALS: [(i64, &[i64]); 5] = [
+const TICK_INTERVALS: [(i64, &[i64]); 5] = [
     (SECOND, &[1, 2, 5, 10, 15, 30]),
     (MINUTE, &[1, 2, 5, 10, 15, 30]),
     (HOUR, &[1, 2, 3, 6, 12]),
@@ -51,7 +52,7 @@ impl DisplayZone {
 
     /// ISO 8601, with a fraction only if the time has one.
     pub(super) fn format_iso(&self, time: i64) -> String {
-        let local = self.local(time);
+        let local = self.to_local(time);
         if local.offset() == Offset::UTC {
             return local.timestamp().to_string();
         }
@@ -60,32 +61,38 @@ impl DisplayZone {
 
     /// Formats the date and the time of day. It omits zero seconds, and the whole time at midnight.
     pub(super) fn format_short(&self, time: i64) -> String {
-        let local = self.local(time);
+        let local = self.to_local(time);
         match time_of_day(&local) {
             Some(time) => format!("{} {time}", local.date()),
             None => local.date().to_string(),
         }
     }
 
-    /// The end of the bucket that starts at `time`. `step` is such as `15m` or `1mo`.
+    /// Returns the end of the chart interval (bucket) that starts at `time`. `step` is its length,
+    /// such as `15m` or `1mo`. An invalid step counts as one millisecond.
     pub(super) fn bucket_end(&self, time: i64, step: &str) -> i64 {
         let end = step
             .parse::<Span>()
-            .and_then(|span| self.local(time).checked_add(span));
+            .and_then(|span| self.to_local(time).checked_add(span));
         end.map_or(time + 1, |end| end.timestamp().as_millisecond())
     }
 
     /// Returns the time and label of each tick of an axis from `start` to just before `end`. Ticks
-    /// fall on round local times, about `distance` milliseconds or more apart.
-    pub(super) fn axis_ticks(&self, start: i64, end: i64, distance: i64) -> Vec<(i64, String)> {
-        let interval = INTERVALS
+    /// fall on round local times, about `spacing_min_ms` milliseconds or more apart.
+    pub(super) fn axis_ticks(
+        &self,
+        start: i64,
+        end: i64,
+        spacing_min_ms: i64,
+    ) -> Vec<(i64, String)> {
+        let interval = TICK_INTERVALS
             .iter()
             .flat_map(|(unit, counts)| counts.iter().map(move |count| (*unit, *count)))
-            .find(|(unit, count)| unit * count >= distance);
+            .find(|(unit, count)| unit * count >= spacing_min_ms);
         // If every listed interval is too short, use a century.
         let (unit, count) = interval.unwrap_or((MONTH, 1200));
         // Count from the start of the day or year, so that the ticks fall on round times.
-        let day = self.local(start).date();
+        let day = self.to_local(start).date();
         let (first, span) = match unit {
             MONTH => (day.first_of_year(), Span::new().months(count)),
             DAY => (day, Span::new().days(count)),
@@ -96,7 +103,7 @@ impl DisplayZone {
             let label = time_of_day(&local).unwrap_or_else(|| local.strftime(date).to_string());
             (local.timestamp().as_millisecond(), label)
         };
-        let earliest = self.local(start).datetime();
+        let earliest = self.to_local(start).datetime();
         first
             .at(0, 0, 0, 0)
             .series(span)
@@ -108,7 +115,7 @@ impl DisplayZone {
             .collect()
     }
 
-    fn local(&self, time: i64) -> ZonedDateTime {
+    fn to_local(&self, time: i64) -> ZonedDateTime {
         let time = Timestamp::from_millisecond(time).unwrap_or_default();
         time.to_zoned_datetime(self.zone.clone())
     }
@@ -124,7 +131,7 @@ fn time_of_day(local: &ZonedDateTime) -> Option<String> {
     Some(local.strftime(format).to_string())
 }
 
-/// Formats an age, such as `45s` or `2h05m`. It is negative if a device's clock is ahead.
+/// Formats an age, such as `45s` or `2h05m`. It is negative for a time in the future.
 pub(super) fn format_age(milliseconds: i64) -> String {
     let sign = if milliseconds <= -SECOND { "-" } else { "" };
     let age = milliseconds.saturating_abs();

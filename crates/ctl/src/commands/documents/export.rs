@@ -1,4 +1,5 @@
-//! `menzil documents export`: streams a collection to NDJSON or CSV, one document at a time.
+//! `menzil documents export`: streams a collection to NDJSON or CSV, one document at a time. A
+//! *collection* is a database table in which the broker stores messages as JSON documents.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Seek as _, Write};
@@ -21,7 +22,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// File name extensions of formats that the export cannot write. Such a file name is refused unless
 /// `--format` is given.
-const OTHER_FORMATS: [&str; 24] = [
+const UNSUPPORTED_EXTENSIONS: [&str; 24] = [
     "arrow", "avro", "bson", "bz2", "db", "duckdb", "feather", "gz", "h5", "ods", "orc", "parquet",
     "pq", "sql", "sqlite", "tsv", "xls", "xlsx", "xml", "xz", "yaml", "yml", "zip", "zst",
 ];
@@ -81,15 +82,9 @@ impl From<csv::Error> for Failure {
 impl Arguments {
     pub(super) fn run(self, server: &CollectionClient) -> Result<(), Error> {
         self.check_extension()?;
-        if self.format() == Format::Ndjson && !self.fields.is_empty() {
-            return Err(Exit::Usage
-                .with_message("--fields needs --format csv; for NDJSON use --projection"));
-        }
-        if self.format() == Format::Ndjson && self.bom {
-            return Err(Exit::Usage.with_message("--bom needs --format csv"));
-        }
+        self.check_csv_flags()?;
 
-        let progress = self.progress(server);
+        let progress = self.create_progress_bar(server);
         let response = server.stream_query(
             &self.selection.collection,
             "export",
@@ -135,11 +130,23 @@ impl Arguments {
         Err(Exit::Unavailable.with_message(format!("the export is incomplete: {reason}")))
     }
 
+    fn check_csv_flags(&self) -> Result<(), Error> {
+        if self.format() == Format::Ndjson && !self.fields.is_empty() {
+            return Err(Exit::Usage
+                .with_message("--fields needs --format csv; for NDJSON use --projection"));
+        }
+        if self.format() == Format::Ndjson && self.bom {
+            return Err(Exit::Usage.with_message("--bom needs --format csv"));
+        }
+
+        Ok(())
+    }
+
     fn check_extension(&self) -> Result<(), Error> {
         let extension = self.output.as_deref().and_then(Path::extension);
         let is_named =
             |name: &&str| extension.is_some_and(|extension| extension.eq_ignore_ascii_case(name));
-        match OTHER_FORMATS.into_iter().find(is_named) {
+        match UNSUPPORTED_EXTENSIONS.into_iter().find(is_named) {
             Some(name) if self.format.is_none() => Err(Exit::Usage.with_message(format!(
                 "cannot export to a .{name} file: the formats are ndjson and csv; name the file \
                  FILE.ndjson or FILE.csv, or use --format"
@@ -160,7 +167,7 @@ impl Arguments {
     }
 
     /// Creates the progress bar. It is shown only on a terminal that does not get the documents.
-    fn progress(&self, server: &CollectionClient) -> ProgressBar {
+    fn create_progress_bar(&self, server: &CollectionClient) -> ProgressBar {
         if !io::stderr().is_terminal() || self.writes_to_terminal() {
             return ProgressBar::hidden();
         }
@@ -189,17 +196,20 @@ impl Arguments {
         let is_terminal = self.writes_to_terminal();
         match self.format() {
             Format::Ndjson if is_terminal => {
-                documents
-                    .each(|document| Ok(writeln!(output, "{}", terminal_safe_json(document))?))?;
+                documents.try_for_each(|document| {
+                    Ok(writeln!(output, "{}", terminal_safe_json(document))?)
+                })?;
             }
-            Format::Ndjson => documents.each(|document| Ok(writeln!(output, "{document}")?))?,
+            Format::Ndjson => {
+                documents.try_for_each(|document| Ok(writeln!(output, "{document}")?))?;
+            }
             Format::Csv if self.fields.is_empty() => {
                 let progress = documents.progress;
-                let (paths, lines) = self.save(documents)?;
+                let (paths, lines) = self.save_to_temporary_file(documents)?;
                 progress.reset();
-                self.csv(Documents { lines, progress }, &paths, &mut output)?;
+                self.write_csv(Documents { lines, progress }, &paths, &mut output)?;
             }
-            Format::Csv => self.csv(documents, &self.fields, &mut output)?,
+            Format::Csv => self.write_csv(documents, &self.fields, &mut output)?,
         }
         Ok(output.flush()?)
     }
@@ -209,7 +219,7 @@ impl Arguments {
     ///
     /// The CSV header must name all fields, so the documents are read twice. They are not requested
     /// twice, because the second response could have other fields.
-    fn save(
+    fn save_to_temporary_file(
         &self,
         documents: Documents<'_, impl BufRead>,
     ) -> Result<(Vec<String>, BufReader<File>), Failure> {
@@ -222,7 +232,7 @@ impl Arguments {
         let file = beside_output.map_or_else(tempfile::tempfile, Ok)?;
         let mut saved = BufWriter::with_capacity(BUFFER_BYTES, file);
         let mut columns = Columns::default();
-        documents.each(|document| {
+        documents.try_for_each(|document| {
             columns.add(&Cells::from_document(document, &[])?)?;
             Ok(writeln!(saved, "{document}")?)
         })?;
@@ -235,7 +245,7 @@ impl Arguments {
     }
 
     /// Writes a header and one CSV row for each document, with a column for each of `paths`.
-    fn csv(
+    fn write_csv(
         &self,
         documents: Documents<'_, impl BufRead>,
         paths: &[String],
@@ -245,28 +255,28 @@ impl Arguments {
             return Ok(());
         }
         let is_terminal = self.writes_to_terminal();
-        // `is_number` exempts a cell from the escaping of spreadsheet formulas.
-        let csv_cell = |text: &str, is_number| {
+        let text_cell = |text: &str| {
             if is_terminal {
-                Cell::new(&escape_for_terminal(text), is_number)
+                Cell::text(&escape_for_terminal(text))
             } else {
-                Cell::new(text, is_number)
+                Cell::text(text)
             }
         };
-        // Null and missing values are empty.
         let cell = |value: Option<&RawValue>| match value.filter(|value| value.get() != "null") {
-            None => csv_cell("", false),
-            Some(value) => csv_cell(
-                &cells::cell_text(value),
-                !value.get().starts_with(['"', '[', '{']),
-            ),
+            None => text_cell(""),
+            Some(value) if value.get().starts_with(['"', '[', '{']) => {
+                text_cell(&cells::cell_text(value))
+            }
+            // Numbers and booleans need no escaping.
+            Some(value) => Cell::number(value.get()),
         };
+
         if self.bom {
             output.write_all("\u{feff}".as_bytes())?;
         }
         let mut writer = CsvWriter::new(output, QuoteStyle::Necessary);
-        writer.write_row(paths.iter().map(|path| csv_cell(path, false)))?;
-        documents.each(|document| {
+        writer.write_row(paths.iter().map(|path| text_cell(path)))?;
+        documents.try_for_each(|document| {
             let cells = Cells::from_document(document, &self.fields)?;
             Ok(writer.write_row(paths.iter().map(|path| cell(cells.get(path))))?)
         })?;
@@ -283,21 +293,28 @@ struct Documents<'a, R> {
 impl<R: BufRead> Documents<'_, R> {
     /// Calls `visit` for each document. It fails if the server ends the stream with an error line,
     /// or if the last line is incomplete.
-    fn each(mut self, mut visit: impl FnMut(&str) -> Result<(), Failure>) -> Result<(), Failure> {
-        let failed = |reason: String| Failure::Input(Exit::Unavailable.with_message(reason));
+    fn try_for_each(
+        mut self,
+        mut visit: impl FnMut(&str) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let input_failure = |reason: String| Failure::Input(Exit::Unavailable.with_message(reason));
         let mut line = String::new();
         loop {
             line.clear();
             match self.lines.read_line(&mut line) {
                 Ok(0) => return Ok(()),
                 Ok(_) => {}
-                Err(error) => return Err(failed(format!("the transfer was interrupted: {error}"))),
+                Err(error) => {
+                    return Err(input_failure(format!(
+                        "the transfer was interrupted: {error}"
+                    )));
+                }
             }
             if let Some(reason) = failure_reason(&line) {
-                return Err(failed(reason));
+                return Err(input_failure(reason));
             }
             match line.strip_suffix('\n') {
-                None => return Err(failed("the transfer was interrupted".to_owned())),
+                None => return Err(input_failure("the transfer was interrupted".to_owned())),
                 Some("") => {}
                 Some(document) => {
                     visit(document)?;

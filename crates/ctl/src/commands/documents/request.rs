@@ -1,4 +1,5 @@
-//! The arguments of a query, and the requests to the collections of a virtual host.
+//! The arguments of a query, and the requests to the collections of a virtual host. A *collection*
+//! is a database table in which the broker stores messages as JSON documents.
 
 use std::io::Read;
 
@@ -41,12 +42,12 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn request_body(&self) -> String {
-        self.body_with(self.limit)
+        self.request_body_with_limit(self.limit)
     }
 
     /// Builds the JSON body of the request. It joins text, because parsing the arguments would
     /// reorder the keys of `sort` and round large numbers.
-    fn body_with(&self, limit: Option<u64>) -> String {
+    fn request_body_with_limit(&self, limit: Option<u64>) -> String {
         let members = [
             ("filter", self.filter.as_ref().map(Json::to_string)),
             ("sort", self.sort.as_ref().map(Json::to_string)),
@@ -61,20 +62,24 @@ impl Selection {
     /// Counts the documents that are currently selected.
     pub(super) fn count(&self, server: &CollectionClient) -> Result<u64, Error> {
         let matching = server.count(&self.collection, self.filter.as_ref())?;
-        let rest = matching.saturating_sub(self.skip.unwrap_or(0));
-        Ok(rest.min(self.limit.unwrap_or(u64::MAX)))
+        let after_skip = matching.saturating_sub(self.skip.unwrap_or(0));
+        Ok(after_skip.min(self.limit.unwrap_or(u64::MAX)))
     }
 
     /// Prints the result of `find`, and a note if the default limit leaves out documents.
     pub(super) fn find(&self, server: &CollectionClient, output: &Output) -> Result<(), Error> {
-        // One extra document reveals a truncation, even without the header `Menzil-Truncated`.
+        // Request one extra document, which shows whether the default limit omits any.
         let limit = self.limit.unwrap_or_else(|| u64::from(LIMIT_DEFAULT) + 1);
-        let mut found = server.query(&self.collection, "find", &self.body_with(Some(limit)))?;
-        let is_truncated = self.limit.is_none() && found.len() > usize::from(LIMIT_DEFAULT);
+        let mut documents = server.query(
+            &self.collection,
+            "find",
+            &self.request_body_with_limit(Some(limit)),
+        )?;
+        let is_truncated = self.limit.is_none() && documents.len() > usize::from(LIMIT_DEFAULT);
         if is_truncated {
-            found.pop();
+            documents.pop();
         }
-        output.print_documents(&found)?;
+        output.print_documents(&documents)?;
         if is_truncated {
             print_warning(&format!(
                 "menzil: note: more documents match, but the result is limited to \
@@ -103,7 +108,7 @@ impl CollectionClient {
             || "{}".to_owned(),
             |filter| format!(r#"{{"filter":{filter}}}"#),
         );
-        let response = self.read(collection, "count", &body)?;
+        let response = self.query_text(collection, "count", &body)?;
         let response = serde_json::from_str(&response).unwrap_or_default();
         field(&response, "count")
             .as_u64()
@@ -117,7 +122,7 @@ impl CollectionClient {
         operation: &str,
         body: &str,
     ) -> Result<Vec<Json>, Error> {
-        serde_json::from_str(&self.read(collection, operation, body)?)
+        serde_json::from_str(&self.query_text(collection, operation, body)?)
             .map_err(|_| unexpected_response())
     }
 
@@ -146,7 +151,8 @@ impl CollectionClient {
         if error.cause != Cause::UnexplainedNotFound {
             return error;
         }
-        // Every virtual host has the exchange `amq.direct`, so this tests whether the host exists.
+        // Every virtual host has the exchange `amq.direct`, so this tests whether the virtual host
+        // exists.
         let builtin = self.client.get(&["exchanges", &self.vhost, "amq.direct"]);
         Exit::Data.with_message(if builtin.is_ok() {
             format!("this server has no {feature}; upgrade it")
@@ -158,7 +164,7 @@ impl CollectionClient {
         })
     }
 
-    fn read(&self, collection: &str, operation: &str, body: &str) -> Result<String, Error> {
+    fn query_text(&self, collection: &str, operation: &str, body: &str) -> Result<String, Error> {
         read_all(self.stream_query(collection, operation, body)?)
     }
 }
@@ -194,14 +200,14 @@ pub(super) fn unexpected_response() -> Error {
 }
 
 pub(super) fn parse_json_object(text: &str) -> Result<Json, String> {
-    json(text, '{', r#"object, such as '{"temp": 1}'"#)
+    parse_json_starting_with(text, '{', r#"object, such as '{"temp": 1}'"#)
 }
 
 pub(super) fn parse_json_array(text: &str) -> Result<Json, String> {
-    json(text, '[', r#"array, such as '[{"$limit": 1}]'"#)
+    parse_json_starting_with(text, '[', r#"array, such as '[{"$limit": 1}]'"#)
 }
 
-fn json(text: &str, start: char, kind: &str) -> Result<Json, String> {
+fn parse_json_starting_with(text: &str, start: char, kind: &str) -> Result<Json, String> {
     match serde_json::from_str::<Json>(text) {
         Ok(json) if json.get().starts_with(start) => Ok(json),
         Ok(_) => Err(format!("expected a JSON {kind}")),

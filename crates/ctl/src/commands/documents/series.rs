@@ -1,4 +1,5 @@
-//! `menzil documents series` and `menzil documents latest`, which query time series.
+//! `menzil documents series` and `menzil documents latest`, which query the time series of a
+//! collection. A *collection* is a database table of messages that are stored as JSON documents.
 //!
 //! A *reading* is one value of a numeric field. `series` shows *buckets*, each of which summarizes
 //! the readings of one time interval. `latest` shows the last reading of each topic.
@@ -91,18 +92,18 @@ impl Series {
         let Some(name) = selection.field() else {
             return selection.list_fields(server);
         };
-        let is_chart = self.chart || !(self.table || selection.json) && io::stdout().is_terminal();
-        let width = is_chart.then(terminal_width);
-        let buckets = width.map(|width| chart::buckets_max(width, self.by.is_some()).to_string());
-        let clock = selection.clock();
+        let width = self.chart_width();
+        let buckets_max =
+            width.map(|width| chart::buckets_max(width, self.by.is_some()).to_string());
+        let zone = selection.zone();
         let parameters = [
             ("field", Some(name)),
             ("from", self.from.as_deref()),
             ("to", self.to.as_deref()),
             ("step", self.step.as_deref()),
-            ("buckets", buckets.as_deref()),
+            ("buckets", buckets_max.as_deref()),
             ("by", self.by.as_deref()),
-            ("timezone", Some(clock.name())),
+            ("timezone", Some(zone.name())),
         ];
         let response = selection.get(server, "", &parameters)?;
         let results = response.results()?;
@@ -111,7 +112,7 @@ impl Series {
         } else {
             let buckets = results
                 .iter()
-                .map(|result| self.bucket(result))
+                .map(|result| self.parse_bucket(result))
                 .collect::<Result<Vec<_>, _>>()?;
             match width {
                 Some(width) if !buckets.is_empty() => {
@@ -119,13 +120,13 @@ impl Series {
                         field: name,
                         group_by: self.by.as_deref(),
                         step: &response.step,
-                        zone: &clock,
+                        zone: &zone,
                         buckets: &buckets,
                         width,
                     };
                     print_line(&chart.render().join("\n"));
                 }
-                _ => self.print_table(&buckets, &clock),
+                _ => self.print_table(&buckets, &zone),
             }
         }
         if response.is_truncated {
@@ -135,13 +136,19 @@ impl Series {
             );
         }
         if results.is_empty() {
-            selection.note_unknown_field(server, name);
+            selection.warn_if_field_unknown(server, name);
         }
         Ok(())
     }
 
-    /// Parses one result as a bucket. An empty list of fields makes `Cells::from_document` read all fields.
-    fn bucket(&self, result: &Json) -> Result<Bucket, Error> {
+    /// Returns the width of the chart, or `None` if the output is a table or JSON.
+    fn chart_width(&self) -> Option<usize> {
+        let wants_text = self.table || self.selection.json;
+        let is_chart = self.chart || (!wants_text && io::stdout().is_terminal());
+        is_chart.then(terminal_width)
+    }
+
+    fn parse_bucket(&self, result: &Json) -> Result<Bucket, Error> {
         let cells = Cells::from_document(result.get(), &[])?;
         let group = self
             .by
@@ -149,25 +156,25 @@ impl Series {
             .and_then(|by| cells.get(by))
             .filter(|group| group.get() != "null");
         Ok(Bucket {
-            time: number(&cells, "time")?,
+            time: parse_number(&cells, "time")?,
             group: group.map_or_else(
                 || "-".to_owned(),
                 |group| cells::cell_text(group).into_owned(),
             ),
-            count: number(&cells, "count")?,
-            min: number(&cells, "min")?,
-            max: number(&cells, "max")?,
-            avg: number(&cells, "avg")?,
-            last: number(&cells, "last")?,
+            count: parse_number(&cells, "count")?,
+            min: parse_number(&cells, "min")?,
+            max: parse_number(&cells, "max")?,
+            avg: parse_number(&cells, "avg")?,
+            last: parse_number(&cells, "last")?,
         })
     }
 
-    fn print_table(&self, buckets: &[Bucket], clock: &DisplayZone) {
+    fn print_table(&self, buckets: &[Bucket], zone: &DisplayZone) {
         let mut titles = vec!["time".to_owned()];
         titles.extend(self.by.clone());
         titles.extend(["count", "min", "max", "avg", "last"].map(str::to_owned));
         let row = |bucket: &Bucket| {
-            let mut row = vec![clock.format_iso(bucket.time)];
+            let mut row = vec![zone.format_iso(bucket.time)];
             if self.by.is_some() {
                 row.push(bucket.group.clone());
             }
@@ -196,16 +203,16 @@ impl Latest {
         if selection.json {
             print_json(&results);
         } else {
-            let clock = selection.clock();
+            let zone = selection.zone();
             let now = Timestamp::now().as_millisecond();
             let row = |result: &Json| {
                 let cells = Cells::from_document(result.get(), &[])?;
-                let time = number(&cells, "time")?;
+                let time = parse_number(&cells, "time")?;
                 Ok(vec![
                     cells::cell_text(cells.get("topic").ok_or_else(unexpected_response)?)
                         .into_owned(),
-                    chart::format_exact(number(&cells, "value")?),
-                    clock.format_iso(time),
+                    chart::format_exact(parse_number(&cells, "value")?),
+                    zone.format_iso(time),
                     clock::format_age(now.saturating_sub(time)),
                 ])
             };
@@ -214,7 +221,7 @@ impl Latest {
             print_table(&titles, &rows, "topic");
         }
         if results.is_empty() {
-            selection.note_unknown_field(server, name);
+            selection.warn_if_field_unknown(server, name);
         }
         Ok(())
     }
@@ -225,7 +232,7 @@ impl Selection {
         self.field.as_deref().or(self.field_option.as_deref())
     }
 
-    fn clock(&self) -> DisplayZone {
+    fn zone(&self) -> DisplayZone {
         self.timezone.clone().unwrap_or_default()
     }
 
@@ -238,12 +245,12 @@ impl Selection {
         parameters: &[(&str, Option<&str>)],
     ) -> Result<Response, Error> {
         let topic = [("topic", self.topic.as_deref())];
-        let given = parameters
+        let pairs = parameters
             .iter()
             .chain(&topic)
             .filter_map(|(name, value)| Some(format!("{name}={}", encode_path(&[(*value)?]))));
         let collection = encode_path(&["series", &server.vhost, &self.collection]);
-        let target = format!("{collection}{route}?{}", join(given, "&"));
+        let target = format!("{collection}{route}?{}", join(pairs, "&"));
         let (headers, body) = server
             .client
             .get_with_headers(&target)
@@ -256,13 +263,13 @@ impl Selection {
         })
     }
 
-    fn fields(&self, server: &CollectionClient) -> Result<Value, Error> {
+    fn fetch_fields(&self, server: &CollectionClient) -> Result<Value, Error> {
         serde_json::from_str(&self.get(server, "/fields", &[])?.body)
             .map_err(|_| unexpected_response())
     }
 
     fn list_fields(&self, server: &CollectionClient) -> Result<(), Error> {
-        let response = self.fields(server)?;
+        let response = self.fetch_fields(server)?;
         if self.json {
             print_line(&terminal_safe_json(&response.to_string()));
             return Ok(());
@@ -287,7 +294,7 @@ impl Selection {
         if !levels.is_empty() {
             print_line(&format!("Topic levels: {}", escape_for_terminal(&levels)));
         }
-        let time = |name| Some(self.clock().format_iso(field(&response, name).as_i64()?));
+        let time = |name| Some(self.zone().format_iso(field(&response, name).as_i64()?));
         if let (Some(first), Some(last)) = (time("first_time"), time("last_time")) {
             print_line(&format!("Readings from {first} to {last}"));
         }
@@ -295,8 +302,8 @@ impl Selection {
     }
 
     /// Warns of an unknown field or topic, which would look like a period without readings.
-    fn note_unknown_field(&self, server: &CollectionClient, name: &str) {
-        let Ok(response) = self.fields(server) else {
+    fn warn_if_field_unknown(&self, server: &CollectionClient, name: &str) {
+        let Ok(response) = self.fetch_fields(server) else {
             return;
         };
         let fields = array_items(field(&response, "fields"));
@@ -317,7 +324,7 @@ impl Response {
     }
 }
 
-fn number<T: std::str::FromStr>(cells: &Cells<'_>, name: &str) -> Result<T, Error> {
+fn parse_number<T: std::str::FromStr>(cells: &Cells<'_>, name: &str) -> Result<T, Error> {
     cells
         .get(name)
         .and_then(|value| value.get().parse().ok())

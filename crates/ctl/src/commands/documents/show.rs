@@ -1,5 +1,6 @@
-//! Prints query results as tables or JSON. Control characters in documents are always escaped, so
-//! that a document cannot send commands to the terminal.
+//! Prints the results of `menzil documents`, which queries collections of stored JSON documents, as
+//! tables or JSON. Control characters in documents are always escaped, so that a document cannot
+//! send commands to the terminal.
 
 use std::fmt::Write as _;
 
@@ -48,7 +49,10 @@ impl Output {
         }
         let row = |cells: &Cells<'_>| {
             let cell = |path: &String| cells.get(path).map(cells::cell_text).unwrap_or_default();
-            paths.iter().map(|path| shortened(&cell(path))).collect()
+            paths
+                .iter()
+                .map(|path| truncate_cell(&cell(path)))
+                .collect()
         };
         print_table(
             &paths,
@@ -142,17 +146,20 @@ pub(super) fn print_table(titles: &[String], rows: &[Vec<String>], noun: &str) {
                 .filter_map(|row| row.get(*column))
                 .any(|cell| !cell.is_empty() && cell.parse::<f64>().is_err())
         };
-        let left: Vec<_> = (0..titles.len()).filter(has_text).collect();
+        let left_aligned_columns: Vec<_> = (0..titles.len()).filter(has_text).collect();
         let lines = std::iter::once(titles)
             .chain(rows.iter().map(Vec::as_slice))
             .map(|row| row.iter().map(|cell| escape_for_terminal(cell)).collect());
-        print(&format_indented_table(&lines.collect::<Vec<_>>(), &left));
+        print(&format_indented_table(
+            &lines.collect::<Vec<_>>(),
+            &left_aligned_columns,
+        ));
     }
     let plural = if rows.len() == 1 { "" } else { "s" };
     print_line(&format!("{} {noun}{plural}", rows.len()));
 }
 
-fn shortened(cell: &str) -> String {
+fn truncate_cell(cell: &str) -> String {
     if cell.chars().nth(CELL_CHARACTERS_MAX).is_none() {
         return cell.to_owned();
     }

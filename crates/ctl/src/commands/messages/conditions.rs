@@ -47,9 +47,10 @@ impl Conditions {
     /// Returns the conditions as query parameters, each of which starts with `&`. The result is
     /// empty if there are no conditions.
     pub(crate) fn to_query_string(&self) -> String {
-        let given = self.to_json();
+        let conditions = self.to_json();
         let mut parameters = Vec::new();
-        for (name, value) in given.as_object().into_iter().flatten() {
+        for (name, value) in conditions.as_object().into_iter().flatten() {
+            // A repeatable flag is an array, and an absent flag is null, which has no items.
             let values = if value.is_array() || value.is_null() {
                 array_items(value)
             } else {

@@ -12,7 +12,7 @@ use indicatif::ProgressBar;
 use serde_json::Value;
 
 use super::conditions::Conditions;
-use super::{messages, number, progress_bar, unacknowledged_note};
+use super::{format_message_count, progress_bar, u64_field, unacknowledged_note};
 use crate::client::{Client, encode_path};
 use crate::commands::documents::show::terminal_safe_json;
 use crate::error::{Error, Exit};
@@ -39,23 +39,11 @@ pub(super) struct Arguments {
 
 impl Arguments {
     pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
-        // A path such as `/dev/stdout` names an open file descriptor, and needs no confirmation.
-        if let Some(file) = self
-            .output
-            .as_deref()
-            .filter(|file| file.is_file() && !is_descriptor(file))
-        {
-            confirm(&format!("Overwrite {}?", file.display()), self.yes)?;
-        }
+        self.confirm_overwrite()?;
 
-        let count = self.count.unwrap_or(u64::MAX);
+        let count_max = self.count.unwrap_or(u64::MAX);
         let conditions = self.conditions.to_query_string();
-        let route = encode_path(&["queues", vhost, &self.queue, "export"]);
-        let limit = self.count.map(|count| format!("&count={count}"));
-        let url = format!(
-            "{route}?report_missing=true{}{conditions}",
-            limit.unwrap_or_default()
-        );
+        let url = self.request_path(vhost, &conditions);
         let (headers, body) = client.get_with_headers(&url)?;
         let header = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
         // With a filter, the number of ready messages does not predict the size of the export.
@@ -69,11 +57,11 @@ impl Arguments {
         let bar = if is_terminal {
             ProgressBar::hidden()
         } else {
-            progress_bar(total.map(|total| total.min(count)))
+            progress_bar(total.map(|total| total.min(count_max)))
         };
         let written = match &self.output {
             Some(name) => write_file(name, DEFAULT_MODE, |file| {
-                write_lines(body, file, false, &bar)
+                write_lines(body, file, is_terminal, &bar)
             })
             .map_err(|error| io::Error::other(format!("{}: {error}", name.display()))),
             None => write_lines(body, io::stdout().lock(), is_terminal, &bar),
@@ -82,7 +70,7 @@ impl Arguments {
         let missing = header("menzil-expected")
             .unwrap_or(0)
             .saturating_sub(bar.position());
-        let count = messages(bar.position());
+        let count = format_message_count(bar.position());
         bar.finish_and_clear();
 
         let report = match written {
@@ -102,25 +90,53 @@ impl Arguments {
         if let Some(note) = header("menzil-unacknowledged").and_then(unacknowledged_note) {
             print_warning(&note);
         }
-        if missing > 0 {
-            return Err(Exit::Data.with_message(format!(
-                "Not included: {} that expired or left the queue during the export",
-                messages(missing)
-            )));
-        }
+        check_none_missing(missing)?;
         report_unexamined(&report)
     }
+
+    fn confirm_overwrite(&self) -> Result<(), Error> {
+        // A path such as `/dev/stdout` names an open file descriptor, and needs no confirmation.
+        if let Some(file) = self
+            .output
+            .as_deref()
+            .filter(|file| file.is_file() && !is_descriptor(file))
+        {
+            confirm(&format!("Overwrite {}?", file.display()), self.yes)?;
+        }
+
+        Ok(())
+    }
+
+    fn request_path(&self, vhost: &str, conditions: &str) -> String {
+        let route = encode_path(&["queues", vhost, &self.queue, "export"]);
+        let limit = self.count.map(|count| format!("&count={count}"));
+        format!(
+            "{route}?report_missing=true{}{conditions}",
+            limit.unwrap_or_default()
+        )
+    }
+}
+
+/// Fails if the export has `missing` fewer messages than the server announced.
+fn check_none_missing(missing: u64) -> Result<(), Error> {
+    if missing > 0 {
+        return Err(Exit::Data.with_message(format!(
+            "Not included: {} that expired or left the queue during the export",
+            format_message_count(missing)
+        )));
+    }
+    Ok(())
 }
 
 /// Reports the messages that left the queue before they were examined. Those that consumers took
 /// are not a failure, because they may not match the filter.
 fn report_unexamined(report: &Value) -> Result<(), Error> {
-    let missing = number(report, "missing");
+    let missing = u64_field(report, "missing");
     let note = format!(
         "Not examined: {} that expired or left the queue during the export",
-        messages(missing)
+        format_message_count(missing)
     );
-    let destroyed = number(report, "destroyed");
+    let destroyed = u64_field(report, "destroyed");
     if destroyed > 0 {
         return Err(Exit::Data.with_message(format!(
             "{note}; a purge, a deletion, a TTL or a limit removed up to {destroyed} of them"

@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::ProgressBar;
 
-use super::{messages, progress_bar, warn_of_discards};
+use super::{format_message_count, progress_bar, warn_of_discards};
 use crate::client::Client;
 use crate::error::{Error, Exit};
 use crate::importer::{ImportBatch, Importer};
@@ -42,11 +42,11 @@ struct Import {
     batch: ImportBatch,
     bar: ProgressBar,
     imported: u64,
-    /// The number of messages that the destination may discard, or drop other messages for.
-    incomplete: u64,
+    /// The number of messages whose import may have made the destination discard a message.
+    imported_with_possible_loss: u64,
     failed: u64,
     /// The latest failures, which are not printed yet.
-    range: Option<FailedLines>,
+    unprinted_failures: Option<FailedLines>,
 }
 
 /// Consecutive lines that failed for one reason.
@@ -71,21 +71,24 @@ impl Arguments {
             batch: ImportBatch::default(),
             bar: progress_bar(None),
             imported: 0,
-            incomplete: 0,
+            imported_with_possible_loss: 0,
             failed: 0,
-            range: None,
+            unprinted_failures: None,
         };
         let result = import.send_all(input);
         import.print_failures();
         import.bar.finish_and_clear();
 
         let queue = escape_controls(&self.queue);
-        if import.incomplete > 0 {
-            warn_of_discards(&format!("queue '{queue}'"), import.incomplete);
+        if import.imported_with_possible_loss > 0 {
+            warn_of_discards(
+                &format!("queue '{queue}'"),
+                import.imported_with_possible_loss,
+            );
         }
         let mut summary = format!(
             "{} imported into queue '{queue}'",
-            messages(import.imported)
+            format_message_count(import.imported)
         );
         if import.failed > 0 {
             summary = format!("{summary}, {} failed", import.failed);
@@ -103,22 +106,22 @@ impl Import {
     fn send_all(&mut self, mut input: impl BufRead) -> Result<(), Error> {
         let is_interrupted = self.importer.watch_signals();
         let mut text = Vec::new();
-        for number in 1.. {
+        for line_number in 1.. {
             match read_line(&mut input, &mut text, &is_interrupted) {
                 Ok(0) => break,
                 Ok(_) if text.trim_ascii().is_empty() => continue,
                 Ok(_) => {}
                 Err(error) => {
                     self.send_batch()?;
-                    let reason = format!("line {number} and later were not read: {error}");
+                    let reason = format!("line {line_number} and later were not read: {error}");
                     return Err(Exit::Data.with_message(reason));
                 }
             }
             // Send the current batch first if this line cannot join it.
-            if !self.batch.can_add(number) {
+            if !self.batch.can_add(line_number) {
                 self.send_batch()?;
             }
-            self.batch.push(number, &text);
+            self.batch.push(line_number, &text);
         }
         self.send_batch()
     }
@@ -126,28 +129,28 @@ impl Import {
     fn send_batch(&mut self) -> Result<(), Error> {
         let outcome = self.importer.send(std::mem::take(&mut self.batch));
         self.imported += outcome.stored;
-        self.incomplete += outcome.stored_with_possible_loss;
+        self.imported_with_possible_loss += outcome.stored_with_possible_loss;
         self.bar.set_position(self.imported);
-        for (number, reason) in outcome.failures {
-            self.fail(number, reason);
+        for (line_number, reason) in outcome.failures {
+            self.record_failure(line_number, reason);
         }
         outcome.error.map_or(Ok(()), Err)
     }
 
     /// Records a failed line. Consecutive lines with the same reason are reported as one range.
-    fn fail(&mut self, number: u64, reason: String) {
+    fn record_failure(&mut self, line_number: u64, reason: String) {
         self.failed += 1;
-        if let Some(range) = &mut self.range
-            && range.last + 1 == number
+        if let Some(range) = &mut self.unprinted_failures
+            && range.last + 1 == line_number
             && range.reason == reason
         {
-            range.last = number;
+            range.last = line_number;
             return;
         }
         self.print_failures();
-        self.range = Some(FailedLines {
-            first: number,
-            last: number,
+        self.unprinted_failures = Some(FailedLines {
+            first: line_number,
+            last: line_number,
             reason,
         });
     }
@@ -157,7 +160,7 @@ impl Import {
             first,
             last,
             reason,
-        }) = self.range.take()
+        }) = self.unprinted_failures.take()
         else {
             return;
         };

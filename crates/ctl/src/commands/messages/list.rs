@@ -4,7 +4,7 @@ use clap::{ArgGroup, Args};
 use serde_json::Value;
 
 use super::conditions::Conditions;
-use super::{messages, number};
+use super::{format_message_count, u64_field};
 use crate::client::{Client, encode_path};
 use crate::commands::documents::show::terminal_safe_json;
 use crate::error::Error;
@@ -52,36 +52,40 @@ impl Arguments {
         let route = self.route(vhost);
         let mut rows = vec![self.titles()];
         let mut next = Some(self.after.to_string());
-        let mut found = 0;
+        let mut found_count = 0;
         // The server withholds messages on topics that the user may not read, and counts them.
         let mut withheld = 0;
-        while found < self.count
+        while found_count < self.count
             && let Some(after) = &next
         {
-            let target = format!("{route}&count={}&after={after}", self.count - found);
+            let target = format!("{route}&count={}&after={after}", self.count - found_count);
             let page = client.send(client.request("GET", &target), &[])?;
             for message in array_items(field(&page, "messages")) {
-                found += 1;
+                found_count += 1;
                 if self.json {
                     print_line(&terminal_safe_json(&message.to_string()));
                 } else {
                     rows.push(self.row(message));
                 }
             }
-            withheld += number(&page, "withheld");
+            withheld += u64_field(&page, "withheld");
             next = field(&page, "next").as_str().map(str::to_owned);
         }
 
         if !self.json {
-            if found > 0 {
-                // The indexes name the text columns, which are aligned left.
-                print(&format_indented_table(&rows, &[1, 2, 4]));
+            if found_count > 0 {
+                let left_aligned_columns = [1, 2, 4];
+                print(&format_indented_table(&rows, &left_aligned_columns));
             }
             let more = next.map(|id| format!("; for more: --after {id}"));
-            print_line(&format!("{}{}", messages(found), more.unwrap_or_default()));
+            print_line(&format!(
+                "{}{}",
+                format_message_count(found_count),
+                more.unwrap_or_default()
+            ));
         }
         if withheld > 0 {
-            let count = messages(withheld);
+            let count = format_message_count(withheld);
             print_warning(&format!(
                 "Not shown: {count} on topics that you may not read"
             ));
@@ -107,7 +111,7 @@ impl Arguments {
     }
 
     /// The titles and fields of the two columns that depend on the source.
-    fn columns(&self) -> [(&'static str, &'static str); 2] {
+    fn source_columns(&self) -> [(&'static str, &'static str); 2] {
         let key = ("routing key", "routing_key");
         match (&self.delayed, &self.session) {
             (Some(_), _) => [("due (UTC)", "due_at"), key],
@@ -117,31 +121,31 @@ impl Arguments {
     }
 
     fn titles(&self) -> Vec<String> {
-        let [(first, _), (second, _)] = self.columns();
+        let [(first, _), (second, _)] = self.source_columns();
         Vec::from(["id", first, second, "bytes", "payload"].map(str::to_owned))
     }
 
     fn row(&self, message: &Value) -> Vec<String> {
-        let [(_, first), (_, second)] = self.columns();
+        let [(_, first), (_, second)] = self.source_columns();
         ["id", first, second, "payload_bytes"]
             .map(|name| value_text(field(message, name)))
             .into_iter()
-            .chain([payload_start(message)])
+            .chain([payload_preview(message)])
             .map(|cell| escape_for_terminal(&cell))
             .collect()
     }
 }
 
-fn payload_start(message: &Value) -> String {
+fn payload_preview(message: &Value) -> String {
     if field(message, "payload_encoding") != "string" {
         return "(binary)".to_owned();
     }
     let payload = field(message, "payload").as_str().unwrap_or_default();
     let start: String = payload.chars().take(PAYLOAD_CHARACTERS).collect();
-    let rest = if start.len() < payload.len() {
+    let ellipsis = if start.len() < payload.len() {
         "…"
     } else {
         ""
     };
-    format!("{start}{rest}")
+    format!("{start}{ellipsis}")
 }

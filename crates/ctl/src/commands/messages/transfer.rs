@@ -11,11 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::conditions::Conditions;
-use super::{messages, number, progress_bar, unacknowledged_note, warn_of_discards};
+use super::{format_message_count, progress_bar, u64_field, unacknowledged_note, warn_of_discards};
 use crate::client::Client;
 use crate::error::{Error, Exit};
 use crate::output::{array_items, escape_controls, field, print_line, print_warning, value_text};
@@ -81,20 +82,21 @@ struct Totals {
     possible_discards: BTreeMap<String, u64>,
     /// The number of selected messages that were not handled. Any such message fails the command.
     skipped: u64,
-    /// Messages that were no longer ready, and that the user has not asked for in particular.
+    /// The number of skipped messages that do not fail the command. See
+    /// [`Job::may_ignore_skipped`].
     ignored: u64,
     /// Messages that were missing after a response was lost.
     unaccounted: u64,
-    /// Whether a message was skipped for another reason than its delivery.
+    /// Whether a message was skipped for a reason other than its delivery to a consumer.
     has_skipped_details: bool,
     unacknowledged: u64,
-    /// A response was lost, so more messages may have been affected.
-    is_lower_bound: bool,
+    /// Whether a response was lost, so that more messages may have been affected.
+    has_lost_response: bool,
     /// Why the work ended early.
-    stopped: Option<String>,
+    stop_reason: Option<String>,
     /// The cursor that covers only the messages that a dry run counted. It is `None` if the dry run
     /// reached the end and needs no cursor, and JSON null if an old server did not send one.
-    counted: Option<Value>,
+    counted_cursor: Option<Value>,
 }
 
 impl<'a> Job<'a> {
@@ -125,39 +127,43 @@ impl<'a> Job<'a> {
         self.send_to(to, "copy", "copied")
     }
 
-    /// Deletes the selection. After a confirmation, only the messages that it counted are deleted.
+    /// Deletes the selection. After a confirmation, only the messages that were counted for the
+    /// question are deleted.
     pub(super) fn delete(mut self, has_yes_flag: bool) -> Result<(), Error> {
-        let mut start = self.start()?;
+        let mut start = self.begin_selection()?;
         if !has_yes_flag && !self.selection.dry_run {
             let selected = self.count_selected(&start)?;
             let count = selected.affected;
             let queue = &self.selection.queue;
-            let question = format!("Delete {} from queue '{queue}'?", messages(count));
+            let question = format!(
+                "Delete {} from queue '{queue}'?",
+                format_message_count(count)
+            );
             if count == 0 {
                 return selected.report("deleted");
             }
-            match &selected.counted {
+            match &selected.counted_cursor {
                 Some(Value::Null) => return Err(Exit::Unavailable.with_message(
                     "a server before release 0.4.0 cannot limit a deletion to the messages that \
                      --count has counted; name them with --id, or add --yes",
                 )),
-                Some(counted) => {
-                    start = json!({ "next": counted, "remaining": number(&start, "remaining") });
+                Some(counted_cursor) => {
+                    start = json!({ "next": counted_cursor, "remaining": u64_field(&start, "remaining") });
                 }
                 None => {}
             }
-            confirm(&question, false)?;
+            confirm(&question, has_yes_flag)?;
             self.confirmed = Some(selected);
         }
         self.run_and_report(&start, "deleted")
     }
 
-    /// Moves or copies the selection. `done` is the verb for the summary, such as `moved`.
+    /// Moves or copies the selection. `action_text` is the verb for the summary, such as `moved`.
     fn send_to(
         mut self,
         destination: &Destination,
         route: &'static str,
-        done: &str,
+        action_text: &str,
     ) -> Result<(), Error> {
         self.route = route;
         self.fields.insert("to".into(), json!(destination.to));
@@ -166,18 +172,22 @@ impl<'a> Job<'a> {
         if destination.allow_discard {
             self.fields.insert("allow_discard".into(), true.into());
         }
-        let done = format!("{done} to queue '{}'", escape_controls(&destination.to));
-        let start = self.start()?;
+        let action_text = format!(
+            "{action_text} to queue '{}'",
+            escape_controls(&destination.to)
+        );
+        let start = self.begin_selection()?;
         if self.selection.dry_run && start.get("missing").is_none() {
             print_warning("menzil: before release 0.4.0, a dry run does not check the destination");
         }
-        self.run_and_report(&start, &done)
+        self.run_and_report(&start, &action_text)
     }
 
     /// Sends a dry run for zero messages, without a cursor. The server validates the request, and
     /// returns the cursor that fixes the selection.
-    fn start(&self) -> Result<Value, Error> {
-        let start = self.request(&Value::Null, 0, true)?;
+    fn begin_selection(&self) -> Result<Value, Error> {
+        let is_dry_run = true;
+        let start = self.request(&Value::Null, 0, is_dry_run)?;
         self.client.warn_if_not_upgraded();
         Ok(start)
     }
@@ -185,15 +195,16 @@ impl<'a> Job<'a> {
     /// Counts the selected messages. This needs a dry run unless all ready messages are selected.
     fn count_selected(&self, start: &Value) -> Result<Totals, Error> {
         if let Some(affected) = self.unfiltered_count(start)
-            && affected == number(start, "remaining")
+            && affected == u64_field(start, "remaining")
         {
             return Ok(Totals {
                 affected,
                 ..Totals::default()
             });
         }
-        let totals = self.send_requests(start, true);
-        match &totals.stopped {
+        let is_dry_run = true;
+        let totals = self.send_requests(start, is_dry_run);
+        match &totals.stop_reason {
             Some(reason) => Err(Exit::Data.with_message(reason)),
             None => Ok(totals),
         }
@@ -203,7 +214,7 @@ impl<'a> Job<'a> {
     fn unfiltered_count(&self, start: &Value) -> Option<u64> {
         let is_unfiltered =
             self.selection.id.is_empty() && self.selection.conditions.to_query_string().is_empty();
-        is_unfiltered.then(|| number(start, "remaining").min(self.count_max()))
+        is_unfiltered.then(|| u64_field(start, "remaining").min(self.count_max()))
     }
 
     fn removes_messages(&self) -> bool {
@@ -212,7 +223,7 @@ impl<'a> Job<'a> {
 
     /// Performs the action and prints its summary. A first signal stops the work after the current
     /// request, and a second signal ends the process.
-    fn run_and_report(&self, start: &Value, done: &str) -> Result<(), Error> {
+    fn run_and_report(&self, start: &Value, action_text: &str) -> Result<(), Error> {
         for signal in [SIGINT, SIGTERM] {
             let flag = || Arc::clone(&self.is_interrupted);
             // Without the handlers, a signal ends the command before it prints its count.
@@ -223,24 +234,25 @@ impl<'a> Job<'a> {
         let is_dry_run = self.selection.dry_run;
         let mut totals = self.send_requests(start, is_dry_run);
         if is_dry_run {
-            return totals.report(&format!("would be {done}"));
+            return totals.report(&format!("would be {action_text}"));
         }
-        // Before release 0.4.0, the server does not count what consumers take.
-        if self.removes_messages() && !totals.is_lower_bound {
+        // Before release 0.4.0, the server does not count the messages that consumers take
+        // meanwhile. Any shortfall from the expected number therefore counts as skipped.
+        if self.removes_messages() && !totals.has_lost_response {
             let expected = match &self.confirmed {
                 Some(confirmed) => confirmed.affected + confirmed.skipped,
                 None => self.unfiltered_count(start).unwrap_or(0),
             };
             totals.skipped = totals.skipped.max(expected.saturating_sub(totals.affected));
         }
-        totals.report(done)
+        totals.report(action_text)
     }
 
     /// Sends requests until the selection is finished, the count is reached or the work stops.
     fn send_requests(&self, start: &Value, is_dry_run: bool) -> Totals {
-        let ids = self.selection.id.len() as u64;
-        let ready = number(start, "remaining");
-        let bar = progress_bar(Some(if ids > 0 { ids } else { ready }));
+        let id_count = self.selection.id.len() as u64;
+        let ready = u64_field(start, "remaining");
+        let bar = progress_bar(Some(if id_count > 0 { id_count } else { ready }));
         let mut totals = Totals::default();
         let mut after = field(start, "next").clone();
         // A repeated request would copy messages twice, or exceed `--count`.
@@ -249,21 +261,14 @@ impl<'a> Job<'a> {
 
         while !after.is_null() && totals.affected < self.count_max() {
             if self.is_interrupted.load(Relaxed) {
-                totals.stopped = Some("interrupted".into());
+                totals.stop_reason = Some("interrupted".into());
                 break;
             }
             match self.request(&after, self.count_max() - totals.affected, is_dry_run) {
                 Ok(response) => {
                     answered_at = Instant::now();
-                    bar.inc(number(&response, "scanned"));
-                    for detail in array_items(field(&response, "skipped_details")) {
-                        bar.suspend(|| {
-                            print_warning(&format!(
-                                "menzil: {}",
-                                escape_controls(&value_text(detail))
-                            ))
-                        });
-                    }
+                    bar.inc(u64_field(&response, "scanned"));
+                    print_skipped_details(&response, &bar);
                     totals.add(&response);
                     after = field(&response, "next").clone();
                 }
@@ -272,38 +277,43 @@ impl<'a> Job<'a> {
                         && error.is_temporary()
                         && answered_at.elapsed() < RETRY_TIMEOUT =>
                 {
-                    if !totals.is_lower_bound {
-                        totals.is_lower_bound = true;
+                    if !totals.has_lost_response {
+                        totals.has_lost_response = true;
                         bar.suspend(|| print_warning(&format!("menzil: {error}; retrying")));
                     }
                     std::thread::sleep(RETRY_DELAY);
                 }
                 Err(error) => {
                     let is_refused = error.status.is_some_and(|status| status < 500);
-                    totals.stopped = Some(if is_refused || is_dry_run {
+                    totals.stop_reason = Some(if is_refused || is_dry_run {
                         error.to_string()
                     } else {
-                        totals.is_lower_bound = true;
-                        format!("{error}; {}", self.unknown_outcome())
+                        totals.has_lost_response = true;
+                        format!("{error}; {}", self.unknown_outcome_advice())
                     });
                     break;
                 }
             }
         }
 
-        // A message that left the queue is not a failure if it might not have matched the filter,
-        // or if `--count` was reached without it. Messages that were named by ID always count.
-        let is_filtered = !self.selection.conditions.to_query_string().is_empty();
-        if (is_filtered || totals.affected >= self.count_max())
-            && ids == 0
-            && !totals.has_skipped_details
-        {
+        if self.may_ignore_skipped(&totals) {
             totals.ignored = std::mem::take(&mut totals.skipped);
         }
         totals
     }
 
-    fn unknown_outcome(&self) -> &'static str {
+    /// Whether the command succeeds although messages left the queue before they were handled. It
+    /// does if they might not have matched the filter, or if `--count` was reached without them. A
+    /// message that was named by ID is never ignored.
+    fn may_ignore_skipped(&self, totals: &Totals) -> bool {
+        if !self.selection.id.is_empty() || totals.has_skipped_details {
+            return false;
+        }
+        let is_filtered = !self.selection.conditions.to_query_string().is_empty();
+        is_filtered || totals.affected >= self.count_max()
+    }
+
+    fn unknown_outcome_advice(&self) -> &'static str {
         if self.removes_messages() {
             "the last request may have handled more messages"
         } else {
@@ -329,13 +339,20 @@ impl<'a> Job<'a> {
 
 impl Totals {
     /// Prints the counts. Fails if the work stopped or skipped a message.
-    fn report(&self, done: &str) -> Result<(), Error> {
+    fn report(&self, action_text: &str) -> Result<(), Error> {
         for (target, count) in &self.possible_discards {
             warn_of_discards(target, *count);
         }
-        let at_least = if self.is_lower_bound { "at least " } else { "" };
-        let summary = format!("{at_least}{} {done}", messages(self.affected));
-        if let Some(reason) = &self.stopped {
+        let at_least = if self.has_lost_response {
+            "at least "
+        } else {
+            ""
+        };
+        let summary = format!(
+            "{at_least}{} {action_text}",
+            format_message_count(self.affected)
+        );
+        if let Some(reason) = &self.stop_reason {
             return Err(Exit::Data.with_message(format!("stopped after {summary}: {reason}")));
         }
         print_line(&summary);
@@ -345,11 +362,11 @@ impl Totals {
         if self.skipped == 0 && self.ignored > 0 {
             print_warning(&format!(
                 "Ignored: {} that consumers took, or that expired or left the queue meanwhile",
-                messages(self.ignored)
+                format_message_count(self.ignored)
             ));
         }
         if self.skipped > 0 {
-            let count = messages(self.skipped);
+            let count = format_message_count(self.skipped);
             return Err(Exit::Data.with_message(format!(
                 "Not included: {count} no longer ready, expired, unreadable or too large. A restart or a \
                  change of leader also skips transient messages. List the queue to see what \
@@ -357,7 +374,7 @@ impl Totals {
             )));
         }
         if self.unaccounted > 0 {
-            let count = messages(self.unaccounted);
+            let count = format_message_count(self.unaccounted);
             return Err(Exit::Data.with_message(format!(
                 "The outcome is unknown for {count}. The unanswered request may have handled them, \
                  or they were consumed, expired, purged or transient. Check the queues"
@@ -367,23 +384,34 @@ impl Totals {
     }
 
     fn add(&mut self, response: &Value) {
-        self.affected += number(response, "affected");
+        self.affected += u64_field(response, "affected");
         for entry in array_items(field(response, "left_out")) {
             let target = escape_controls(&value_text(field(entry, "target")));
-            *self.possible_discards.entry(target).or_default() += number(entry, "missed");
+            *self.possible_discards.entry(target).or_default() += u64_field(entry, "missed");
         }
-        self.skipped += number(response, "skipped");
-        if self.is_lower_bound {
+        self.skipped += u64_field(response, "skipped");
+        if self.has_lost_response {
             // The request whose response was lost may have removed these.
-            self.unaccounted += number(response, "missing");
-            self.skipped = self.skipped.saturating_sub(number(response, "missing"));
+            self.unaccounted += u64_field(response, "missing");
+            self.skipped = self.skipped.saturating_sub(u64_field(response, "missing"));
         }
-        self.unacknowledged = number(response, "unacknowledged");
+        self.unacknowledged = u64_field(response, "unacknowledged");
         self.has_skipped_details |= !array_items(field(response, "skipped_details")).is_empty();
-        let counted = field(response, "counted");
-        self.counted =
-            (!counted.is_null() || !field(response, "next").is_null()).then(|| counted.clone());
-        self.stopped = stop_reason(response);
+        let counted_cursor = field(response, "counted");
+        let needs_no_cursor = counted_cursor.is_null() && field(response, "next").is_null();
+        self.counted_cursor = if needs_no_cursor {
+            None
+        } else {
+            Some(counted_cursor.clone())
+        };
+        self.stop_reason = stop_reason(response);
+    }
+}
+
+fn print_skipped_details(response: &Value, bar: &ProgressBar) {
+    for detail in array_items(field(response, "skipped_details")) {
+        let detail = escape_controls(&value_text(detail));
+        bar.suspend(|| print_warning(&format!("menzil: {detail}")));
     }
 }
 
