@@ -1,8 +1,13 @@
-//! Writes one collection: moves batches from its backlog to the sink, and enforces its retention.
+//! Stores published messages as the documents of one collection, which is a table in a database.
 //!
-//! The backlog is the queue in which messages wait, and settling an entry removes it. The sink is
-//! the database, and its cursor names the last entry that it has stored. The collections of a
-//! virtual host share one thread, and a turn is one bounded period of work for one collection.
+//! Messages wait in a queue, the collection's *backlog*, where each entry has a sequence number.
+//! The writer stores batches of entries in the database, the *sink*, and then *settles* the
+//! entries, which removes them from the backlog. The sink's *cursor* identifies the last stored
+//! entry.
+//!
+//! The writer also updates the collection's time series, and *trims* the collection: it deletes the
+//! data that exceeds the retention limits. The collections of a virtual host share one thread, so
+//! each call of [`Writer::write_batches`] does a limited amount of work.
 
 use std::time::{Duration, Instant};
 use std::{panic, thread};
@@ -22,15 +27,15 @@ use crate::flaws::Flaws;
 use crate::rules::Rules;
 use crate::series::SeriesWriter;
 
-/// The most batches that one turn stores.
+/// The most batches that one call of `write_batches` stores.
 const BATCHES_MAX: usize = 8;
 
 /// The time between two checks of the retention while nothing is written.
-const TRIM_EVERY: Duration = Duration::from_secs(1);
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most deletion statements in one trim. They remove more than a batch adds, without delaying
 /// the next batch for long.
-const TRIMS_MAX: usize = 16;
+const DELETIONS_PER_TRIM_MAX: usize = 16;
 
 /// A collection, with where its messages come from and go to.
 pub(crate) struct Target<'a> {
@@ -50,9 +55,9 @@ pub(crate) struct Writer {
     /// The sink's cursor; `None` at first and after an error.
     cursor: Option<Cursor>,
     /// The last sequence that this process has sent to the sink.
-    sent: u64,
+    last_sent_sequence: u64,
     /// The last sequence that is known to be settled.
-    settled: u64,
+    last_settled_sequence: u64,
     /// When retention was last applied completely, or `None` if more may have to be deleted.
     trimmed_at: Option<Instant>,
     series: SeriesWriter,
@@ -69,7 +74,10 @@ impl Writer {
         self.series.configure(target)?;
 
         // Trim first, because on a full disk nothing can be stored until something is deleted.
-        if self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
+        if self
+            .trimmed_at
+            .is_none_or(|at| at.elapsed() >= TRIM_INTERVAL)
+        {
             self.trim(target)?;
         }
         if self.series.is_backfilling(cursor) {
@@ -77,20 +85,22 @@ impl Writer {
             self.trim(target)?;
         }
 
-        // While the series are being filled from stored documents, store few new ones, so that the
-        // filling catches up.
-        let batches = if self.series.is_backfilling(cursor) {
+        // A backfill computes the time series from documents that are already stored. Store few new
+        // documents meanwhile, so that the backfill catches up.
+        let batches_max = if self.series.is_backfilling(cursor) {
             1
         } else {
             BATCHES_MAX
         };
         // Sequence 0 reads from the start of the backlog.
-        let mut next = target.read(Sequence(0), cursor)?;
+        let mut next_batch = target.read_batch(Sequence(0), cursor)?;
         let mut has_more = false;
-        for number in 1..=batches {
-            let Some(batch) = next.take() else { break };
-            if batch.has_more && number < batches {
-                next = self.store_and_read_next(target, &batch, cursor)?;
+        for number in 1..=batches_max {
+            let Some(batch) = next_batch.take() else {
+                break;
+            };
+            if batch.has_more && number < batches_max {
+                next_batch = self.store_and_read_next(target, &batch, cursor)?;
             } else {
                 self.store(target, &batch, cursor)?;
             }
@@ -98,7 +108,8 @@ impl Writer {
             has_more = batch.has_more;
         }
         self.cursor = Some(cursor);
-        Ok(has_more || self.trimmed_at.is_none() || self.series.is_backfilling(cursor))
+        let is_trim_unfinished = self.trimmed_at.is_none();
+        Ok(has_more || is_trim_unfinished || self.series.is_backfilling(cursor))
     }
 
     /// Stores a batch while another thread reads and converts the next one.
@@ -109,7 +120,7 @@ impl Writer {
         cursor: Cursor,
     ) -> Result<Option<Batch>, Error> {
         thread::scope(|scope| {
-            let reader = scope.spawn(|| target.read(batch.last, batch.cursor));
+            let reader = scope.spawn(|| target.read_batch(batch.last, batch.cursor));
             self.store(target, batch, cursor)?;
             reader
                 .join()
@@ -117,7 +128,7 @@ impl Writer {
         })
     }
 
-    /// Makes the next turn read the sink's cursor again.
+    /// Makes the next call of `write_batches` read the sink's cursor again.
     pub(crate) fn invalidate_cursor(&mut self) {
         self.cursor = None;
     }
@@ -126,40 +137,46 @@ impl Writer {
     /// cursor.
     fn open(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {
         let backlog = target.backlog;
-        // `recovered` is the last sequence from before this process or leader started. If no such
-        // entry remains, they have all been settled.
+        // `recovered` is the last sequence from before this process or leader started. If the
+        // backlog is empty or begins after it, all entries up to that sequence have been settled.
         if backlog.head.is_none_or(|head| head > backlog.recovered) {
-            self.settled = self.settled.max(backlog.recovered.0);
+            self.last_settled_sequence = self.last_settled_sequence.max(backlog.recovered.0);
         }
-        target.as_leader(|leader| leader.catch_up(backlog, self.settled))?;
+        target.if_clustered(|leader| leader.catch_up(backlog, self.last_settled_sequence))?;
         let cursor = self.reconcile(target)?;
         self.series = SeriesWriter::open(target)?;
-        target.as_leader(|leader| leader.mark_opened(backlog, cursor, self.series.counted_id()))?;
+        target
+            .if_clustered(|leader| leader.mark_opened(backlog, cursor, self.series.counted_id()))?;
         Ok(cursor)
     }
 
     /// Reads the sink's cursor, and reconciles it with a journal or sink that was restored.
     fn reconcile(&mut self, target: &Target<'_>) -> Result<Cursor, Error> {
         let Target { sink, backlog, .. } = target;
-        let stored = sink.open_collection(&backlog.collection)?;
-        if stored.sequence < self.settled {
+        let sink_cursor = sink.open_collection(&backlog.collection)?;
+        if sink_cursor.sequence < self.last_settled_sequence {
             target.warn(
                 "the collection lacks documents that were stored earlier: its database was \
                  restored, replaced or changed by ingest_url",
             );
-            self.settled = stored.sequence;
+            self.last_settled_sequence = sink_cursor.sequence;
         }
 
-        let sequence = self.sent.max(backlog.recovered.0);
-        if stored.sequence <= sequence {
-            return Ok(stored);
+        // This is the highest sequence that the sink can have received from this journal.
+        let sequence = self.last_sent_sequence.max(backlog.recovered.0);
+        if sink_cursor.sequence <= sequence {
+            return Ok(sink_cursor);
         }
-        // The cursor is also ahead if a later leader has moved it, so confirm the leadership first.
-        target.as_leader(Leader::sync)?;
+        // Either a newer leader has advanced the cursor, or the journal was restored from a backup.
+        // Rule out the first cause by confirming that this node is still the leader.
+        target.if_clustered(Leader::sync)?;
         // The journal was restored and will reuse these sequences for new messages. Move the cursor
         // back with an append of no rows, so that those messages are not skipped.
-        let rewound = Cursor { sequence, ..stored };
-        sink.append(&backlog.collection, &[], stored, rewound)?;
+        let rewound = Cursor {
+            sequence,
+            ..sink_cursor
+        };
+        sink.append(&backlog.collection, &[], sink_cursor, rewound)?;
         target.warn("the collection is newer than the journal; its documents are kept");
         Ok(rewound)
     }
@@ -170,7 +187,7 @@ impl Writer {
             ingest, backlog, ..
         } = target;
         if batch.cursor != cursor {
-            self.sent = self.sent.max(batch.cursor.sequence);
+            self.last_sent_sequence = self.last_sent_sequence.max(batch.cursor.sequence);
             self.series
                 .append(target, &batch.rows, cursor, batch.cursor)?;
             let flaws = batch
@@ -186,22 +203,22 @@ impl Writer {
         // Trim before settling, so that a query that waits for these entries sees the retention
         // applied.
         self.trim(target)?;
-        target.as_leader(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
+        target.if_clustered(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
         ingest.with_journal(|| {
             target
                 .shard
                 .settle_backlog(&ingest.node, backlog.id, batch.last, &batch.damaged);
         })?;
-        self.settled = batch.last.0;
+        self.last_settled_sequence = batch.last.0;
         ingest.progress.notify_waiters();
         Ok(())
     }
 
-    /// Deletes documents and rollups that exceed the retention.
+    /// Deletes documents and time series aggregates that exceed the retention.
     fn trim(&mut self, target: &Target<'_>) -> Result<(), Error> {
         let retention = target.retention();
         self.trimmed_at = None;
-        for _ in 0..TRIMS_MAX {
+        for _ in 0..DELETIONS_PER_TRIM_MAX {
             if !self.series.trim(target, retention)? {
                 self.trimmed_at = Some(Instant::now());
                 break;
@@ -213,11 +230,11 @@ impl Writer {
 
 impl Target<'_> {
     /// Runs `work` in a cluster, and does nothing on a single node.
-    fn as_leader(&self, work: impl FnOnce(&Leader) -> Result<(), Error>) -> Result<(), Error> {
+    fn if_clustered(&self, work: impl FnOnce(&Leader) -> Result<(), Error>) -> Result<(), Error> {
         self.leader.map_or(Ok(()), work)
     }
 
-    fn read(&self, after: Sequence, cursor: Cursor) -> Result<Option<Batch>, Error> {
+    fn read_batch(&self, after: Sequence, cursor: Cursor) -> Result<Option<Batch>, Error> {
         if self.backlog.messages == 0 {
             return Ok(None);
         }
