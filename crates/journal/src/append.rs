@@ -1,5 +1,5 @@
 //! The in-memory state of the append path: pending records, their split into batches, the appended
-//! and committed indexes, and the room left for more.
+//! and committed indexes, and the space left for more.
 
 pub(crate) mod batch_builder;
 pub(crate) mod chunks;

@@ -9,8 +9,8 @@
 //! Journal::backup → Sender ── chunks ──► Receiver → backup directory ── restore ──► data directory
 //! ```
 //!
-//! A continuous backup reads the same files through a `BaseBackup` and a `LogTail`, and a download writes
-//! them into a backup directory.
+//! A continuous backup, which is uploaded as the log grows, reads the same files through a
+//! `BaseBackup` and a `LogTail`, and a download writes them into a backup directory.
 
 mod chunk;
 mod manifest;

@@ -1,4 +1,5 @@
-//! Cold (compacted) files, which hold the records still in use from files that are mostly garbage.
+//! Cold (compacted) files, which hold the records still in use from files whose other records are
+//! no longer needed.
 //!
 //! A cold file has the layout of a segment, so the same code reads and scans both. Its batches are
 //! not part of the log's order, and it never grows. Invariant: a cold file is complete and its
@@ -6,7 +7,7 @@
 //! class, payload and payload checksum.
 //!
 //! ```text
-//! cold-N.tmp ── header, records by position, sync ── directory-N ── rename, sync dir ─► cold-N
+//! write and sync cold-N.tmp ──► write the sidecar ──► rename to cold-N ──► sync the directory
 //! ```
 //!
 //! Until its source file is freed, a record exists in both files and may be read from either. After
@@ -31,9 +32,9 @@ pub(crate) struct CompactedFileWriter<F> {
     contents: FileIndex,
     /// The batch being assembled.
     batch: Vec<u8>,
-    records: u32,
+    batch_record_count: u32,
     classes: RecordClassSet,
-    batches: u64,
+    batch_count: u64,
 }
 
 impl<F: DiskFile> CompactedFileWriter<F> {
@@ -44,10 +45,10 @@ impl<F: DiskFile> CompactedFileWriter<F> {
     /// Adds a record. Records must be added in ascending order.
     pub(crate) fn push_record(&mut self, header: &RecordHeader, payload: &[u8]) -> io::Result<()> {
         let size = header.size();
-        if self.records > 0 && self.batch.len() as u64 + size > BATCH_BYTES {
+        if self.batch_record_count > 0 && self.batch.len() as u64 + size > BATCH_BYTES {
             self.write_batch()?;
         }
-        if self.records == 0 {
+        if self.batch_record_count == 0 {
             // Leave space for the batch header, which `write_batch` fills in.
             self.batch.resize(to_usize(batch::HEADER_BYTES), 0);
         }
@@ -60,30 +61,35 @@ impl<F: DiskFile> CompactedFileWriter<F> {
         let record = self.batch.get_mut(start..).unwrap_or_default();
         record::write_header_checksum(record, offset, self.segment.salt);
         self.classes.insert(header.class);
-        self.records += 1;
-        let run = self
+        self.batch_record_count += 1;
+        let shard_records = self
             .contents
             .shards
             .entry(header.position.shard)
             .or_default();
-        run.push_nonconsecutive_record(header.position.index, to_u32(to_usize(offset)), size, 0);
+        shard_records.push_nonconsecutive_record(
+            header.position.index,
+            to_u32(to_usize(offset)),
+            size,
+            0,
+        );
         Ok(())
     }
 
     fn write_batch(&mut self) -> io::Result<()> {
-        if self.records == 0 {
+        if self.batch_record_count == 0 {
             return Ok(());
         }
-        self.batches += 1;
+        self.batch_count += 1;
         // A batch of a cold file is not part of the log, so it has no previous segment or time.
         let header = BatchHeader {
             classes: self.classes,
             salt: self.segment.salt,
             segment: self.segment.id,
-            number: self.batches,
+            number: self.batch_count,
             previous_segment: 0,
             length: to_u32(self.batch.len()),
-            record_count: self.records,
+            record_count: self.batch_record_count,
             offset: self.contents.end_offset,
             seconds: 0,
             is_page_padded: false,
@@ -96,9 +102,9 @@ impl<F: DiskFile> CompactedFileWriter<F> {
             .write_at(&self.batch, self.contents.end_offset)?;
         self.contents.end_offset += length;
         self.contents.first_batch = 1;
-        self.contents.last_batch = self.batches;
+        self.contents.last_batch = self.batch_count;
         self.batch.clear();
-        self.records = 0;
+        self.batch_record_count = 0;
         self.classes = RecordClassSet::default();
         Ok(())
     }
@@ -138,9 +144,9 @@ pub(crate) fn create_compacted_file<D: Disk>(
             ..FileIndex::default()
         },
         batch: Vec::new(),
-        records: 0,
+        batch_record_count: 0,
         classes: RecordClassSet::default(),
-        batches: 0,
+        batch_count: 0,
     };
     match cold.segment.file.write_at(&header.encode(), 0) {
         Ok(()) => Ok(cold),

@@ -1,4 +1,7 @@
 //! Counters of the journal's activity. They only increase; the caller computes rates.
+//!
+//! *Space reclamation* copies the records that are still needed out of mostly unused files, into
+//! *cold files*. The names of its counters call this *evacuation*.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -85,8 +85,9 @@ pub trait DiskFile: Send + Sync {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Hints that the file can be evicted from the page cache from this offset on. This matters if
-    /// it is cached in large folios, because a small write makes a whole folio dirty.
+    /// Hints that the file can be evicted from the page cache from this offset on. The kernel may
+    /// cache a file in groups of pages (folios), and a small write would then cause a whole group
+    /// to be written back.
     fn forget(&self, _offset: u64) {}
     /// Writes zeros over the first `length` bytes, allocating them.
     fn zero_fill(&self, length: u64) -> io::Result<()>;
@@ -95,7 +96,8 @@ pub trait DiskFile: Send + Sync {
     fn allocate(&self, length: u64) -> io::Result<u64> {
         self.zero_fill(length).map(|()| length)
     }
-    /// Returns an offset from which the file is only allocated and has never been written.
+    /// Returns an offset from which the file is only allocated and has never been written, or
+    /// `u64::MAX` if that is unknown.
     fn written_end(&self) -> u64 {
         u64::MAX
     }

@@ -177,11 +177,11 @@ impl OpenError {
     #[doc(hidden)]
     pub fn advice(&self) -> Option<&'static str> {
         match self {
-            Self::CorruptTopology { .. } | Self::Corrupt { .. } => Some(REPAIR),
+            Self::CorruptTopology { .. } | Self::Corrupt { .. } => Some(REPAIR_ADVICE),
             Self::Files { .. } | Self::Incomplete { .. } | Self::EndMissing { .. } => {
-                Some(RESTORE_FILES)
+                Some(RESTORE_FILES_ADVICE)
             }
-            Self::CorruptCheckpoint { .. } => Some(SALVAGE),
+            Self::CorruptCheckpoint { .. } => Some(SALVAGE_ADVICE),
             Self::Locked
             | Self::NewerFormat { .. }
             | Self::Format { .. }
@@ -225,11 +225,14 @@ impl OpenError {
                 )
             }
             Self::Files { problems } => {
-                let named = problems.get(..FILES_NAMED_MAX).unwrap_or(problems);
-                f.write_str(&named.join("; "))?;
-                let more = problems.len() - named.len();
-                if more > 0 {
-                    write!(f, "; `menzil journal verify DIR` lists {more} more")?;
+                let listed = problems.get(..LISTED_PROBLEMS_MAX).unwrap_or(problems);
+                f.write_str(&listed.join("; "))?;
+                let omitted_count = problems.len() - listed.len();
+                if omitted_count > 0 {
+                    write!(
+                        f,
+                        "; `menzil journal verify DIR` lists {omitted_count} more"
+                    )?;
                 }
                 Ok(())
             }
@@ -355,9 +358,9 @@ impl fmt::Display for ReadError {
 
 impl std::error::Error for ReadError {}
 
-const REPAIR: &str = "run `menzil journal repair DIR` to quarantine it and report lost data";
-const RESTORE_FILES: &str =
+const REPAIR_ADVICE: &str = "run `menzil journal repair DIR` to quarantine it and report lost data";
+const RESTORE_FILES_ADVICE: &str =
     "put the files back, or run `menzil journal repair DIR` to continue without them";
-const SALVAGE: &str = "restore a backup, or run `menzil journal repair DIR` to keep the other \
-     virtual hosts and export the messages that can still be read";
-const FILES_NAMED_MAX: usize = 20;
+const SALVAGE_ADVICE: &str = "restore a backup, or run `menzil journal repair DIR` to keep the \
+     other virtual hosts and export the messages that can still be read";
+const LISTED_PROBLEMS_MAX: usize = 20;

@@ -1,19 +1,17 @@
 //! The location index: maps a record's position to a file and a byte range, and counts references.
 //!
-//! A *run* is the records of one shard in one file. Invariant: a shard's runs in different segments
-//! do not overlap. A record that space reclamation has copied to several files has its references
-//! counted in only one of them.
+//! Records are written to log segments. A record is *live* while its reference count is above zero.
+//! Compaction copies the live records of mostly unused files to a *cold file*, so that those files
+//! can be freed. Until then, a record exists in several files.
 //!
-//! ```text
-//! shard → first index → segment, and its cold files
-//! file  → shard → run                                                   see contents.rs
-//! ```
+//! A *run* is the records of one shard in one file. A record's *index* is its number in its shard,
+//! and its *ordinal* is its position in its run.
 //!
-//! A record's *rank* is its ordinal among its shard's records in the file. A record is *live* while
-//! its reference count is above zero. A *cold file* holds the records that compaction has copied
-//! out of other files.
+//! Invariants: a shard's runs in different segments do not overlap, and a record's references are
+//! counted in only one file.
 
 pub(crate) mod contents;
+mod counting;
 pub(crate) mod pins;
 pub(crate) mod references;
 pub(crate) mod releases;
@@ -28,7 +26,6 @@ use menzil_model::{Map, Position, ShardId};
 use crate::format::segment::Segment;
 use crate::index::contents::{FileIndex, ShardRecords};
 use crate::index::pins::BackupSegmentPins;
-use crate::index::releases::{ReferenceChange, ReferenceDirection};
 
 /// The locations and reference counts of all readable records.
 #[derive(Debug)]
@@ -46,7 +43,7 @@ pub(crate) struct LocationIndex<F> {
 struct ShardFiles {
     /// The numbers of the log segments, keyed by the shard's first record index in each.
     log: BTreeMap<u64, u64>,
-    /// The numbers of the cold (compacted) files, newest first.
+    /// The numbers of the cold files, newest first.
     cold: Vec<u64>,
 }
 
@@ -57,7 +54,7 @@ pub(crate) enum FileKind {
     Open,
     /// A segment to which no more batches are written.
     Sealed,
-    /// A cold (compacted) file: records that space reclamation copied out of other files.
+    /// A cold file: records that compaction copied out of other files.
     Cold,
 }
 
@@ -72,7 +69,7 @@ pub(crate) struct FileEntry<F> {
     is_compaction_target: bool,
 }
 
-/// The space usage of a segment or a cold (compacted) file.
+/// The space usage of a segment or a cold file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentUse {
     /// Number in the file's name.
@@ -89,7 +86,7 @@ pub struct SegmentUse {
     pub live_bytes: u64,
     /// Whether the file is complete, so that no more batches are written to it.
     pub sealed: bool,
-    /// Whether this is a cold (compacted) file rather than a log segment.
+    /// Whether this is a cold file rather than a log segment.
     pub cold: bool,
 }
 
@@ -105,16 +102,6 @@ pub(crate) struct RecordLocation<F> {
     pub(crate) last_index: u64,
 }
 
-/// A copy of a record whose references must move to the copy in a cold (compacted) file.
-struct ReferencedDuplicate {
-    shard: ShardId,
-    index: u64,
-    source_file: u64,
-    source_rank: u32,
-    target_rank: u32,
-    references: u32,
-}
-
 impl<F> Default for LocationIndex<F> {
     fn default() -> Self {
         Self {
@@ -127,7 +114,7 @@ impl<F> Default for LocationIndex<F> {
 }
 
 impl<F> LocationIndex<F> {
-    /// Adds a segment or cold (compacted) file and its records to the index.
+    /// Adds a segment or cold file and its records to the index.
     pub(crate) fn add_file(&mut self, segment: Segment<F>, contents: FileIndex, kind: FileKind) {
         let id = segment.id;
         for (shard, run) in &contents.shards {
@@ -153,29 +140,28 @@ impl<F> LocationIndex<F> {
         self.files.insert(id, entry);
     }
 
-    /// Adds the records of a batch that was committed to a segment. `number` is the batch's
-    /// sequence number, `previous` is the segment of the preceding batch, and `end` is the offset
-    /// after the batch.
+    /// Adds the records of a batch that was committed to a segment. `previous_segment` holds the
+    /// preceding batch.
     pub(crate) fn add_committed_batch<'a>(
         &mut self,
         segment: &Segment<F>,
         runs: impl Iterator<Item = (ShardId, &'a ShardRecords)>,
-        number: u64,
-        previous: u64,
-        end: u64,
+        batch_number: u64,
+        previous_segment: u64,
+        end_offset: u64,
     ) {
         let entry = self.files.entry(segment.id).or_insert_with(|| FileEntry {
             segment: segment.clone(),
             contents: FileIndex {
-                first_batch: number,
-                previous_segment: previous,
+                first_batch: batch_number,
+                previous_segment,
                 ..FileIndex::default()
             },
             kind: FileKind::Open,
             is_compaction_target: false,
         });
-        entry.contents.end_offset = end;
-        entry.contents.last_batch = number;
+        entry.contents.end_offset = end_offset;
+        entry.contents.last_batch = batch_number;
         for (shard, batch) in runs {
             let run = entry.contents.shards.entry(shard).or_default();
             if run.is_empty() {
@@ -212,7 +198,7 @@ impl<F> LocationIndex<F> {
         self.files.values()
     }
 
-    /// Returns the location of a record. Space reclamation may have left two identical copies;
+    /// Returns the location of a record. Compaction may have left two identical copies;
     /// either may be returned.
     pub(crate) fn find_record(&self, position: Position) -> Option<RecordLocation<F>> {
         let shard_files = self.shards.get(&position.shard)?;
@@ -221,161 +207,11 @@ impl<F> LocationIndex<F> {
             .find_map(|file| self.files.get(&file)?.record_location(position))
     }
 
-    /// Applies reference changes in order. Returns the number of references that could not be
-    /// applied, because the record is absent or has none.
-    pub(crate) fn apply_reference_changes(&mut self, changes: &[ReferenceChange]) -> u64 {
-        let mut unknown = 0;
-        let mut missed = Vec::new();
-        for change in changes {
-            self.change_references_in_segments(change, &mut missed);
-            // Apply to the cold files whatever could not be applied to a segment.
-            for (index, count) in missed.drain(..) {
-                unknown += u64::from(match change.direction {
-                    ReferenceDirection::Decrement => {
-                        self.release_refs_in_compacted_files(change.shard, index, count)
-                    }
-                    ReferenceDirection::Increment => {
-                        self.retain_refs_in_compacted_files(change.shard, index, count)
-                    }
-                });
-            }
-        }
-        unknown
-    }
-
-    /// Adds references to consecutive records. Returns the number of records found.
-    pub(crate) fn add_references(
-        &mut self,
-        shard: ShardId,
-        first: u64,
-        last: u64,
-        count: u32,
-    ) -> u64 {
-        let Some(shard_files) = self.shards.get(&shard) else {
-            return 0;
-        };
-        let mut found = 0;
-        // The index ranges that no segment holds, which may be in cold (compacted) files.
-        let mut elsewhere = Vec::new();
-        let mut next = first;
-        for file in shard_files.segments_in_range(first, last) {
-            let entry = self.files.get_mut(&file);
-            let run = entry.and_then(|entry| entry.contents.shards.get_mut(&shard));
-            // A checkpoint has freed the shard's records in this segment. Any that are still needed
-            // are in cold (compacted) files.
-            let Some(run) = run.filter(|run| !run.is_unneeded) else {
-                continue;
-            };
-            if next < run.first {
-                elsewhere.push((next, run.first - 1));
-            }
-            let from = first.max(run.first);
-            let to = last.min(run.last);
-            // A record that a repair dropped from the log may still have a copy in a cold
-            // (compacted) file.
-            found += run
-                .add_segment_references(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
-            next = next.max(run.last.saturating_add(1));
-        }
-        if next <= last {
-            elsewhere.push((next, last));
-        }
-
-        let cold = shard_files.cold.clone();
-        for (first, last) in elsewhere {
-            found += self.add_refs_in_compacted_files(shard, &cold, first, last, count);
-        }
-        found
-    }
-
-    /// Moves the references of each duplicated record to the newest cold (compacted) file that has
-    /// it. Duplicates remain if the journal stopped before the source file was freed.
-    pub(crate) fn resolve_duplicate_records(&mut self) {
-        let cold: Vec<u64> = self
-            .files
-            .values()
-            .filter(|entry| entry.kind == FileKind::Cold)
-            .map(|entry| entry.segment.id)
-            .collect();
-        for file in cold.into_iter().rev() {
-            self.move_references_to_file(file);
-        }
-    }
-
-    /// Moves the references of all records in a cold (compacted) file from their other copies to
-    /// that file, except from copies in newer cold files.
-    pub(crate) fn move_references_to_file(&mut self, file: u64) {
-        for copy in self.referenced_duplicates(file) {
-            if let Some(run) = self.shard_records_mut(copy.source_file, copy.shard) {
-                run.remove_record_references(copy.index, copy.source_rank, copy.references);
-            }
-            if let Some(run) = self.shard_records_mut(file, copy.shard) {
-                run.add_record_references(copy.index, copy.target_rank, copy.references);
-            }
-        }
-    }
-
-    /// Finds the referenced copies of a cold file's records in segments and in older cold files.
-    fn referenced_duplicates(&self, file: u64) -> Vec<ReferencedDuplicate> {
-        let Some(entry) = self.files.get(&file) else {
-            return Vec::new();
-        };
-        let mut duplicates = Vec::new();
-        for (&shard, run) in &entry.contents.shards {
-            let Some(shard_files) = self.shards.get(&shard) else {
-                continue;
-            };
-            for (index, target_rank) in run.record_indexes_and_ordinals(0, u64::MAX) {
-                for source_file in shard_files.files_that_may_hold_record(index) {
-                    let is_in_newer_file =
-                        source_file > file && self.is_compacted_file(source_file);
-                    if source_file == file || is_in_newer_file {
-                        continue;
-                    }
-                    if let Some(source) = self.shard_records(source_file, shard)
-                        && let Some(source_rank) = source.ordinal_in_file(index)
-                        && source.references.count_of(source_rank) > 0
-                    {
-                        duplicates.push(ReferencedDuplicate {
-                            shard,
-                            index,
-                            source_file,
-                            source_rank,
-                            target_rank,
-                            references: source.references.count_of(source_rank),
-                        });
-                    }
-                }
-            }
-        }
-        duplicates
-    }
-
     /// Sets whether compaction is still moving reference counts from the old files to this one,
     /// which protects it from being freed.
     pub(crate) fn set_compaction_target(&mut self, file: u64, is_compaction_target: bool) {
         if let Some(entry) = self.files.get_mut(&file) {
             entry.is_compaction_target = is_compaction_target;
-        }
-    }
-
-    /// Moves the references of a record from one file to another.
-    pub(crate) fn move_references(&mut self, shard: ShardId, index: u64, source: u64, target: u64) {
-        let Some(run) = self.shard_records_mut(source, shard) else {
-            return;
-        };
-        let Some(rank) = run.ordinal_in_file(index) else {
-            return;
-        };
-        // A count of `u32::MAX` removes all references of the record.
-        let count = run.remove_record_references(index, rank, u32::MAX);
-        if count == 0 {
-            return;
-        }
-        if let Some(run) = self.shard_records_mut(target, shard)
-            && let Some(rank) = run.ordinal_in_file(index)
-        {
-            run.add_record_references(index, rank, count);
         }
     }
 
@@ -471,8 +307,10 @@ impl<F> LocationIndex<F> {
             .values()
             .flat_map(|entry| entry.contents.shards.values())
             .map(|run| {
-                let points = run.sparse_index.capacity() * size_of::<contents::SparseIndexEntry>();
-                (points + run.index_deltas.capacity()) as u64 + run.references.memory_bytes()
+                let sparse_index_bytes =
+                    run.sparse_index.capacity() * size_of::<contents::SparseIndexEntry>();
+                (sparse_index_bytes + run.index_deltas.capacity()) as u64
+                    + run.references.memory_bytes()
             })
             .sum()
     }
@@ -491,7 +329,7 @@ impl<F> LocationIndex<F> {
         Some(entry)
     }
 
-    fn is_compacted_file(&self, file: u64) -> bool {
+    fn is_cold_file(&self, file: u64) -> bool {
         let entry = self.files.get(&file);
         entry.is_some_and(|entry| entry.kind == FileKind::Cold)
     }
@@ -502,120 +340,6 @@ impl<F> LocationIndex<F> {
 
     fn shard_records_mut(&mut self, file: u64, shard: ShardId) -> Option<&mut ShardRecords> {
         self.files.get_mut(&file)?.contents.shards.get_mut(&shard)
-    }
-
-    /// Applies a change to the records in log segments. For each record to which it could not be
-    /// fully applied, adds the index and the remaining count to `missed`.
-    fn change_references_in_segments(
-        &mut self,
-        change: &ReferenceChange,
-        missed: &mut Vec<(u64, u32)>,
-    ) {
-        let ReferenceChange {
-            shard,
-            first,
-            count,
-            direction,
-            ..
-        } = *change;
-        let last = change.last_index();
-        let Some(shard_files) = self.shards.get(&shard) else {
-            missed.extend((first..=last).map(|index| (index, count)));
-            return;
-        };
-        let mut next = first;
-        for file in shard_files.segments_in_range(first, last) {
-            let entry = self.files.get_mut(&file);
-            let Some(run) = entry.and_then(|entry| entry.contents.shards.get_mut(&shard)) else {
-                continue;
-            };
-            missed.extend((next..run.first).map(|index| (index, count)));
-            next = next.max(run.first);
-            let end = last.min(run.last);
-            let mut missed = |index, count| missed.push((index, count));
-            match direction {
-                ReferenceDirection::Decrement => {
-                    run.release_references(next, end, count, &mut missed)
-                }
-                ReferenceDirection::Increment => {
-                    run.add_references_if_live(next, end, count, &mut missed)
-                }
-            }
-            next = next.max(end.saturating_add(1));
-        }
-        missed.extend((next..=last).map(|index| (index, count)));
-    }
-
-    /// Removes references from a record in the cold (compacted) files. Returns the number that
-    /// could not be removed.
-    fn release_refs_in_compacted_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
-        let mut left = count;
-        let Some(shard_files) = self.shards.get(&shard) else {
-            return left;
-        };
-        for file in &shard_files.cold {
-            let entry = self.files.get_mut(file);
-            let Some(run) = entry.and_then(|entry| entry.contents.shards.get_mut(&shard)) else {
-                continue;
-            };
-            if left > 0
-                && let Some(rank) = run.ordinal_in_file(index)
-            {
-                left -= run.remove_record_references(index, rank, left);
-            }
-        }
-        left
-    }
-
-    /// Adds references to an already referenced record in a cold (compacted) file. Returns the
-    /// number that could not be added.
-    fn retain_refs_in_compacted_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
-        let Some(shard_files) = self.shards.get(&shard) else {
-            return count;
-        };
-        for file in &shard_files.cold {
-            let entry = self.files.get_mut(file);
-            let Some(run) = entry.and_then(|entry| entry.contents.shards.get_mut(&shard)) else {
-                continue;
-            };
-            if let Some(rank) = run.ordinal_in_file(index)
-                && run.references.count_of(rank) > 0
-            {
-                run.add_record_references(index, rank, count);
-                return 0;
-            }
-        }
-        count
-    }
-
-    /// As [`add_references`](Self::add_references), for cold (compacted) files. A duplicated record
-    /// is counted in the newest file.
-    fn add_refs_in_compacted_files(
-        &mut self,
-        shard: ShardId,
-        cold: &[u64],
-        first: u64,
-        last: u64,
-        count: u32,
-    ) -> u64 {
-        let mut found = 0;
-        for (newer_files, file) in cold.iter().enumerate() {
-            // Take the entry out of the map, so that it can be changed while newer files are read.
-            let Some(mut entry) = self.files.remove(file) else {
-                continue;
-            };
-            if let Some(run) = entry.contents.shards.get_mut(&shard) {
-                let is_in_newer_file = |index: u64| {
-                    cold.iter().take(newer_files).any(|newer| {
-                        self.shard_records(*newer, shard)
-                            .is_some_and(|run| run.ordinal_in_file(index).is_some())
-                    })
-                };
-                found += run.add_compacted_file_references(first, last, count, &is_in_newer_file);
-            }
-            self.files.insert(*file, entry);
-        }
-        found
     }
 }
 

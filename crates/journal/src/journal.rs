@@ -1,5 +1,8 @@
 //! The open journal: appending records, counting references and querying commit progress.
 //!
+//! Appended records wait in the *pending buffer* until the writer thread *commits* them, which
+//! means that it writes and syncs them.
+//!
 //! Invariant: a failure of the journal is permanent.
 //!
 //! A record's *references* count its uses by the caller, such as the queues that hold a message.
@@ -7,6 +10,7 @@
 //! module is a group of appends under one lock, not a batch on disk.
 
 pub(crate) mod checkpoint;
+mod checkpoint_estimate;
 pub(crate) mod commit_loop;
 pub(crate) mod open;
 pub(crate) mod oversized;
@@ -16,6 +20,7 @@ pub(crate) mod reclamation;
 pub(crate) mod replica;
 pub(crate) mod reserve;
 pub(crate) mod resume;
+mod segment_files;
 pub(crate) mod shard_batch;
 pub(crate) mod sparse;
 pub(crate) mod writer;
@@ -72,9 +77,9 @@ pub struct Journal<D: Disk> {
     /// The list of required files. No other lock is taken while this one is held.
     pub(crate) inventory: Mutex<FileInventory>,
     /// Whether the caller has restored the reference counts after opening.
-    pub(crate) finish_restoring_references: AtomicBool,
+    pub(crate) are_references_restored: AtomicBool,
     /// The last appended and the last committed index of each shard.
-    pub(crate) marks: CommitProgress,
+    pub(crate) commit_progress: CommitProgress,
     /// The free space in the segments that are already allocated.
     pub(crate) segment_space: SegmentSpace,
     pub(crate) counters: AtomicCounters,
@@ -137,12 +142,12 @@ impl<D: Disk> Journal<D> {
     pub fn batch(&self) -> Batch<'_> {
         Batch {
             pending: Some(lock_mutex(&self.pending)),
-            wake: &self.writer_wakeup,
-            marks: &self.marks,
-            room: &self.segment_space,
+            writer_wakeup: &self.writer_wakeup,
+            commit_progress: &self.commit_progress,
+            segment_space: &self.segment_space,
             payload_max: self.options.record_bytes_max,
             bytes: 0,
-            deferred: 0,
+            deferred_records: 0,
             is_awaited: false,
         }
     }
@@ -176,28 +181,31 @@ impl<D: Disk> Journal<D> {
         write_lock(&self.locations).add_references(shard, first, last, references)
     }
 
-    /// Declares that all references have been restored with [`restore_references`](Self::need). Until then, no
-    /// file is freed or reclaimed.
+    /// Declares that all references have been restored with
+    /// [`restore_references`](Self::restore_references). Until then, no file is freed or reclaimed.
     pub fn finish_restoring_references(&self) {
         write_lock(&self.locations).resolve_duplicate_records();
-        self.finish_restoring_references
-            .store(true, Ordering::Release);
+        self.are_references_restored.store(true, Ordering::Release);
     }
 
     /// The last index of the shard that is durable, 0 before the first.
     pub fn committed(&self, shard: ShardId) -> u64 {
-        self.marks.find(shard).map_or(0, |marks| marks.committed())
+        self.commit_progress
+            .find(shard)
+            .map_or(0, |indexes| indexes.committed())
     }
 
     /// The last index assigned in the shard, 0 before the first.
     pub fn appended(&self, shard: ShardId) -> u64 {
-        self.marks.find(shard).map_or(0, |marks| marks.appended())
+        self.commit_progress
+            .find(shard)
+            .map_or(0, |indexes| indexes.appended())
     }
 
     /// Returns a handle to the shard's appended and committed indexes, for callers that read them
     /// often.
     pub fn marks(&self, shard: ShardId) -> Arc<ShardIndexes> {
-        self.marks.get_or_create(shard)
+        self.commit_progress.get_or_create(shard)
     }
 
     /// Returns the disk space available to an unprivileged user, if known.
@@ -348,13 +356,13 @@ impl std::fmt::Debug for SpaceAvailableHook {
 pub struct Batch<'a> {
     /// The lock guard. It is `None` only in `drop`, which unlocks before it wakes the writer.
     pending: Option<MutexGuard<'a, PendingAppends>>,
-    wake: &'a Condvar,
-    marks: &'a CommitProgress,
-    room: &'a SegmentSpace,
+    writer_wakeup: &'a Condvar,
+    commit_progress: &'a CommitProgress,
+    segment_space: &'a SegmentSpace,
     payload_max: u64,
     bytes: u64,
     /// The number of records appended without triggering a commit, which no caller awaits yet.
-    deferred: u64,
+    deferred_records: u64,
     is_awaited: bool,
 }
 
@@ -399,7 +407,7 @@ impl Batch<'_> {
         references: u32,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Position {
-        self.deferred += 1;
+        self.deferred_records += 1;
         self.push_record(shard, class, references, encode)
     }
 
@@ -407,9 +415,9 @@ impl Batch<'_> {
     /// delay.
     pub fn wait_for(&mut self, position: Position) {
         if let Some(pending) = self.pending.as_mut()
-            && pending.mark_awaited(position, self.deferred)
+            && pending.mark_awaited(position, self.deferred_records)
         {
-            self.deferred = 0;
+            self.deferred_records = 0;
             self.is_awaited = true;
         }
     }
@@ -450,9 +458,9 @@ impl Batch<'_> {
         });
     }
 
-    fn push_reference_change(&mut self, release: ReferenceChange) {
+    fn push_reference_change(&mut self, change: ReferenceChange) {
         if let Some(pending) = self.pending.as_mut() {
-            pending.reference_changes.push(release);
+            pending.reference_changes.push(change);
         }
     }
 
@@ -472,7 +480,7 @@ impl Batch<'_> {
             references,
             payload_max: self.payload_max,
         };
-        let (position, bytes) = pending.append(self.marks, properties, encode);
+        let (position, bytes) = pending.append(self.commit_progress, properties, encode);
         self.bytes += bytes;
         position
     }
@@ -483,11 +491,12 @@ impl Drop for Batch<'_> {
         let Some(mut pending) = self.pending.take() else {
             return;
         };
-        self.room.add_unwritten_bytes(self.bytes);
-        let wake = pending.end_batch(self.bytes > 0 || self.is_awaited);
+        self.segment_space.add_unwritten_bytes(self.bytes);
+        let has_work = self.bytes > 0 || self.is_awaited;
+        let should_wake_writer = pending.end_batch(has_work);
         drop(pending);
-        if wake {
-            self.wake.notify_all();
+        if should_wake_writer {
+            self.writer_wakeup.notify_all();
         }
     }
 }

@@ -12,23 +12,23 @@ pub(crate) const PAGE: u64 = 4096;
 /// The limit to which the size in a request for space is reduced, so that sums cannot overflow.
 pub(crate) const REQUEST_BYTES_MAX: u64 = 1 << 40;
 
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    read_field(bytes, at).map(u16::from_le_bytes)
+pub(crate) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    read_field(bytes, offset).map(u16::from_le_bytes)
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    read_field(bytes, at).map(u32::from_le_bytes)
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    read_field(bytes, offset).map(u32::from_le_bytes)
 }
 
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    read_field(bytes, at).map(u64::from_le_bytes)
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    read_field(bytes, offset).map(u64::from_le_bytes)
 }
 
 /// Writes a field at an offset. The buffer must be long enough.
-pub(crate) fn write_field(bytes: &mut [u8], at: usize, value: &[u8]) {
-    let target = at
+pub(crate) fn write_field(bytes: &mut [u8], offset: usize, value: &[u8]) {
+    let target = offset
         .checked_add(value.len())
-        .and_then(|end| bytes.get_mut(at..end));
+        .and_then(|end| bytes.get_mut(offset..end));
     debug_assert!(target.is_some(), "a field outside of its layout");
     if let Some(target) = target {
         target.copy_from_slice(value);
@@ -63,6 +63,6 @@ pub(crate) fn to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-fn read_field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at.checked_add(N)?)?.try_into().ok()
+fn read_field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..offset.checked_add(N)?)?.try_into().ok()
 }

@@ -11,11 +11,12 @@
 //! append → staged → pending ──swap──► in flight ──pwritev, fdatasync──► segment ──► committed
 //! ```
 //!
+//! The caller counts each use of a record, such as a queue that holds a message, as a *reference*.
 //! A record is *live* while it has references, and *dead* afterwards. A file is freed once every
-//! shard with records in it has a checkpoint that covers them and found none of them live. Space
-//! reclamation copies the few live records of a mostly dead file to a *cold file*, so a record may
-//! briefly exist twice. After a crash, its references are counted in the newest cold file that has
-//! it, so that the other copy can be freed.
+//! shard with records in it has a checkpoint that covers those records and was taken when none of
+//! them was live. Space reclamation copies the few live records of a mostly dead file to a *cold
+//! file*, so a record may briefly exist twice. After a crash, its references are counted in the
+//! newest cold file that has it, so that the other copy can be freed.
 //!
 //! # Modules
 //! Each module imports only modules listed before it.

@@ -1,5 +1,8 @@
 //! Splits the records of a commit into batches, and computes their checksums for their offsets.
 //!
+//! A *batch* is a group of records that is written to a log file (a *segment*) with one header. The
+//! records come from a buffer that consists of byte vectors, called *chunks*.
+//!
 //! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
 //! segment and in [`BATCH_BYTES_MAX`]. The checksums are computed while the batch is filled, which
 //! needs only read access to the record buffer. [`BatchBuilder::seal`] then copies them into the
@@ -20,7 +23,7 @@ use crate::layout::{PAGE, to_u32, to_usize};
 pub(crate) struct BufferCursor {
     chunk: usize,
     /// The byte offset within the chunk.
-    at: usize,
+    offset: usize,
 }
 
 /// The location at which the next batch will be written.
@@ -46,17 +49,17 @@ struct ChunkRange {
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
     /// The batch's records, as byte ranges of the record buffer.
-    slices: Vec<ChunkRange>,
+    ranges: Vec<ChunkRange>,
     /// The checksums and the size of each record, in order.
     checksums: Vec<(record::Checksums, usize)>,
-    /// The offsets and reference counts of each shard's records. Only the first `used` elements are
-    /// valid; the rest are kept for their allocations.
+    /// The offsets and reference counts of each shard's records. Only the first `shard_count`
+    /// elements are valid; the rest are kept for their allocations.
     shard_lists: Vec<(ShardId, ShardRecords)>,
-    used: usize,
+    shard_count: usize,
     /// The position of each shard in `shard_lists`.
-    shards: Map<ShardId, usize>,
+    slot_by_shard: Map<ShardId, usize>,
     /// The position in `shard_lists` of the shard whose record was added last.
-    recent: usize,
+    recent_slot: usize,
     pub(crate) records: u32,
     /// The length of the batch in bytes, including its header.
     pub(crate) length: u64,
@@ -82,24 +85,15 @@ impl BatchBuilder {
         cursor: &mut BufferCursor,
         target: WriteTarget,
     ) {
-        self.slices.clear();
-        self.checksums.clear();
-        self.records = 0;
-        self.used = 0;
-        self.recent = 0;
-        self.shards.clear();
-        self.shard_lists.truncate(SHARD_BUFFERS_KEPT);
-        self.length = batch::HEADER_BYTES;
-        self.classes = RecordClassSet::default();
-        self.overflow_bytes = 0;
+        self.clear();
         while let Some(chunk) = buffer.chunk(cursor.chunk) {
-            let start = cursor.at;
+            let start = cursor.offset;
             self.fill_from_chunk(chunk, cursor, target);
-            if cursor.at > start {
-                self.slices.push(ChunkRange {
+            if cursor.offset > start {
+                self.ranges.push(ChunkRange {
                     chunk: cursor.chunk,
                     start,
-                    end: cursor.at,
+                    end: cursor.offset,
                 });
             }
             if self.overflow_bytes > 0 {
@@ -107,13 +101,26 @@ impl BatchBuilder {
             }
             *cursor = BufferCursor {
                 chunk: cursor.chunk + 1,
-                at: 0,
+                offset: 0,
             };
         }
     }
 
+    fn clear(&mut self) {
+        self.ranges.clear();
+        self.checksums.clear();
+        self.records = 0;
+        self.shard_count = 0;
+        self.recent_slot = 0;
+        self.slot_by_shard.clear();
+        self.shard_lists.truncate(SPARE_SHARD_LISTS_MAX);
+        self.length = batch::HEADER_BYTES;
+        self.classes = RecordClassSet::default();
+        self.overflow_bytes = 0;
+    }
+
     fn fill_from_chunk(&mut self, chunk: &[u8], cursor: &mut BufferCursor, target: WriteTarget) {
-        while let Some(rest) = chunk.get(cursor.at..)
+        while let Some(rest) = chunk.get(cursor.offset..)
             && let Some(header) = record::RecordHeader::decode_unchecked(rest)
         {
             if self.length + header.size() > target.bytes_left || self.length >= BATCH_BYTES_MAX {
@@ -133,7 +140,7 @@ impl BatchBuilder {
             self.records += 1;
             self.classes.insert(header.class);
             self.length += header.size();
-            cursor.at += to_usize(header.size());
+            cursor.offset += to_usize(header.size());
         }
     }
 
@@ -141,35 +148,35 @@ impl BatchBuilder {
     #[inline(never)] // `scripts/bench locks` looks for this function.
     pub(crate) fn seal(&mut self, buffer: &mut RecordBuffer) {
         let mut records = self.checksums.drain(..);
-        for &ChunkRange { chunk, start, end } in &self.slices {
+        for &ChunkRange { chunk, start, end } in &self.ranges {
             let chunk = buffer.chunk_mut(chunk).unwrap_or_default();
-            let mut at = start;
-            while at < end
+            let mut record_offset = start;
+            while record_offset < end
                 && let Some((checksums, size)) = records.next()
             {
-                checksums.write(chunk.get_mut(at..).unwrap_or_default());
-                at += size;
+                checksums.write(chunk.get_mut(record_offset..).unwrap_or_default());
+                record_offset += size;
             }
         }
     }
 
     /// Returns each shard in the batch, with the offsets and reference counts of its records.
     pub(crate) fn records_by_shard(&self) -> impl Iterator<Item = (ShardId, &ShardRecords)> {
-        let used = self.shard_lists.iter().take(self.used);
-        used.map(|(shard, list)| (*shard, list))
+        let lists_in_use = self.shard_lists.iter().take(self.shard_count);
+        lists_in_use.map(|(shard, list)| (*shard, list))
     }
 
     /// Returns the position of the shard's list in `shard_lists`, adding a list if necessary.
     fn find_or_add_shard(&mut self, shard: ShardId) -> usize {
-        let used = self.shard_lists.get(..self.used);
-        let recent = used.and_then(|shard_lists| shard_lists.get(self.recent));
+        let lists_in_use = self.shard_lists.get(..self.shard_count);
+        let recent = lists_in_use.and_then(|shard_lists| shard_lists.get(self.recent_slot));
         if recent.is_none_or(|(list_shard, _)| *list_shard != shard) {
-            self.recent = *self.shards.entry(shard).or_insert(self.used);
+            self.recent_slot = *self.slot_by_shard.entry(shard).or_insert(self.shard_count);
         }
         // If the shard is new to this batch, it takes the first unused list.
-        if self.recent == self.used {
-            self.used += 1;
-            match self.shard_lists.get_mut(self.recent) {
+        if self.recent_slot == self.shard_count {
+            self.shard_count += 1;
+            match self.shard_lists.get_mut(self.recent_slot) {
                 Some((list_shard, list)) => {
                     *list_shard = shard;
                     list.clear();
@@ -177,64 +184,65 @@ impl BatchBuilder {
                 None => self.shard_lists.push((shard, ShardRecords::default())),
             }
         }
-        self.recent
+        self.recent_slot
     }
 
-    /// Builds the batch's header. `number` is the batch's sequence number, `previous` is the
-    /// segment that holds the preceding batch, and `seconds` is the Unix time of the write.
+    /// Builds the batch's header. `number` is the batch's sequence number, `previous_segment` is
+    /// the segment that holds the preceding batch, and `seconds` is the Unix time of the write.
     pub(crate) fn build_header(
         &self,
         target: WriteTarget,
         number: u64,
-        previous: u64,
+        previous_segment: u64,
         seconds: u32,
     ) -> BatchHeader {
+        let padded_end = (target.offset + self.length).next_multiple_of(PAGE);
+        let segment_end = target.offset + target.bytes_left;
         BatchHeader {
             classes: self.classes,
             salt: target.salt,
             segment: target.segment,
             number,
-            previous_segment: previous,
+            previous_segment,
             length: to_u32(to_usize(self.length)),
             record_count: self.records,
             offset: target.offset,
             seconds,
             is_page_padded: self.length >= batch::PAGE_PADDED_BYTES_MIN
-                && (target.offset + self.length).next_multiple_of(PAGE)
-                    <= target.offset + target.bytes_left,
+                && padded_end <= segment_end,
         }
     }
 
-    /// Returns the bytes of the batch, followed by `zeros` zero bytes.
+    /// Returns the bytes of the batch, followed by `padding_bytes` zero bytes.
     pub(crate) fn io_slices<'a>(
         &self,
         header: &'a [u8],
         buffer: &'a RecordBuffer,
-        mut zeros: u64,
+        mut padding_bytes: u64,
     ) -> Vec<IoSlice<'a>> {
-        let mut slices = Vec::with_capacity(self.slices.len() + 2);
+        let mut slices = Vec::with_capacity(self.ranges.len() + 2);
         slices.push(IoSlice::new(header));
-        for ChunkRange { chunk, start, end } in &self.slices {
+        for ChunkRange { chunk, start, end } in &self.ranges {
             let bytes = buffer
                 .chunk(*chunk)
                 .and_then(|chunk| chunk.get(*start..*end));
             slices.push(IoSlice::new(bytes.unwrap_or_default()));
         }
-        while zeros > 0 {
-            let count = zeros.min(PAGE);
+        while padding_bytes > 0 {
+            let count = padding_bytes.min(PAGE);
             slices.push(IoSlice::new(
                 ZEROS.get(..to_usize(count)).unwrap_or_default(),
             ));
-            zeros -= count;
+            padding_bytes -= count;
         }
         slices
     }
 }
 
-/// The length at which a batch is closed, so that the first messages of a long backlog are
+/// The length at which a batch is closed, so that the first messages of a large commit are
 /// confirmed while the rest is written.
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
 /// The most per-shard record lists whose allocations are kept for reuse between batches.
-const SHARD_BUFFERS_KEPT: usize = 64;
+const SPARE_SHARD_LISTS_MAX: usize = 64;

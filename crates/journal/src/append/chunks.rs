@@ -1,9 +1,10 @@
 //! The memory that holds encoded records until they are written.
 //!
-//! The writer completes the checksums, because they depend on a record's offset. Invariant: no
-//! record spans two chunks.
-//!
 //! The memory is a list of *chunks*, which are byte vectors that are reused between commits.
+//! Invariant: no record spans two chunks.
+//!
+//! Records are encoded without checksums. The writer thread completes them, because a header's
+//! checksum depends on the record's offset in the file.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -15,9 +16,9 @@ use crate::layout::{to_u32, to_usize, write_field};
 pub(crate) struct Chunks {
     chunks: Vec<Vec<u8>>,
     /// The number of chunks in use. Later chunks are empty and kept for reuse.
-    used: usize,
+    used_count: usize,
     /// The end offset of the last complete record in the last used chunk.
-    tail: usize,
+    last_record_end: usize,
     /// Whether records are damaged or out of order, which fails the journal.
     pub(crate) is_corrupted: bool,
 }
@@ -43,16 +44,19 @@ pub(crate) struct ChunkPosition {
 impl Chunks {
     /// Returns the records of a chunk, or `None` if it is not in use.
     pub(crate) fn get(&self, chunk: usize) -> Option<&[u8]> {
-        self.chunks.get(..self.used)?.get(chunk).map(Vec::as_slice)
+        self.chunks
+            .get(..self.used_count)?
+            .get(chunk)
+            .map(Vec::as_slice)
     }
 
     /// As [`get`](Self::get), but mutable, for adding the checksums.
     pub(crate) fn get_mut(&mut self, chunk: usize) -> Option<&mut [u8]> {
-        let used = self.chunks.get_mut(..self.used)?;
+        let used = self.chunks.get_mut(..self.used_count)?;
         used.get_mut(chunk).map(Vec::as_mut_slice)
     }
 
-    /// Encodes a record. Returns its place and its size on disk.
+    /// Encodes a record. Returns its position and its size on disk.
     #[inline]
     pub(crate) fn push(
         &mut self,
@@ -60,15 +64,15 @@ impl Chunks {
         properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> (ChunkPosition, u64) {
-        if self.open_chunk().is_none() {
+        if self.writable_chunk().is_none() {
             self.start_chunk();
         }
-        let mut place = ChunkPosition {
-            chunk: self.used - 1,
+        let mut position = ChunkPosition {
+            chunk: self.used_count - 1,
             offset: 0,
         };
-        let Some(chunk) = self.chunks.get_mut(place.chunk) else {
-            return (place, 0);
+        let Some(chunk) = self.chunks.get_mut(position.chunk) else {
+            return (position, 0);
         };
         let start = chunk.len();
         let mut header = RecordHeader {
@@ -95,74 +99,82 @@ impl Chunks {
             "a payload of {length} bytes is over its bound"
         );
         header.length = to_u32(length);
+        // The payload length is the first field of the header.
         write_field(chunk, start, &header.length.to_le_bytes());
         let padding = start + to_usize(header.size()) - chunk.len();
 
-        // A large payload fills the chunk exactly, and its padding would double the capacity.
+        // A large payload fills the chunk exactly, and an ordinary `reserve` for the padding would
+        // double the chunk's capacity.
         chunk.reserve_exact(padding);
         chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
-        self.tail = chunk.len();
-        place.offset = start;
-        (place, header.size())
+        self.last_record_end = chunk.len();
+        position.offset = start;
+        (position, header.size())
     }
 
-    /// Appends the records of one chunk of `source`, and returns the place of the first. A short
+    /// Appends the records of one chunk of `source`, and returns the position of the first. A short
     /// chunk is copied. A longer one is moved, and `source` gets an empty chunk in exchange.
     pub(crate) fn take_chunk(&mut self, source: &mut Self, number: usize) -> Option<ChunkPosition> {
-        // `open_chunk` is called here only to discard a partial record at the end of `source`.
-        source.open_chunk();
+        source.discard_partial_record();
         let records = source.chunks.get_mut(number)?;
         if records.len() <= COPIED_BYTES_MAX
-            && let Some(chunk) = self.open_chunk()
+            && let Some(chunk) = self.writable_chunk()
         {
             let offset = chunk.len();
             chunk.extend_from_slice(records);
-            self.tail = chunk.len();
-            let chunk = self.used - 1;
+            self.last_record_end = chunk.len();
+            let chunk = self.used_count - 1;
             return Some(ChunkPosition { chunk, offset });
         }
 
-        // Discard any partial record before another chunk is placed after it.
-        self.open_chunk();
-        let chunk = self.used;
-        self.tail = records.len();
+        self.discard_partial_record();
+        let chunk = self.used_count;
+        self.last_record_end = records.len();
         match self.chunks.get_mut(chunk) {
             Some(spare) => std::mem::swap(spare, records),
             None => self.chunks.push(std::mem::take(records)),
         }
-        self.used += 1;
+        self.used_count += 1;
         Some(ChunkPosition { chunk, offset: 0 })
     }
 
-    /// Removes all records, and keeps enough empty chunks for about `kept_bytes` of future records.
-    pub(crate) fn clear(&mut self, kept_bytes: usize) {
+    /// Removes all records, and keeps enough empty chunks for about `retained_bytes_max` of future
+    /// records.
+    pub(crate) fn clear(&mut self, retained_bytes_max: usize) {
         let mut bytes = 0;
         self.chunks.retain_mut(|chunk| {
             // A nearly empty chunk still occupies memory, so it counts as a quarter of a chunk.
             bytes += chunk.len().clamp(CHUNK_BYTES / 4, CHUNK_BYTES);
             chunk.clear();
-            bytes <= kept_bytes && (CHUNK_BYTES..=2 * CHUNK_BYTES).contains(&chunk.capacity())
+            let has_usual_capacity = (CHUNK_BYTES..=2 * CHUNK_BYTES).contains(&chunk.capacity());
+            bytes <= retained_bytes_max && has_usual_capacity
         });
-        self.used = 0;
-        self.tail = 0;
+        self.used_count = 0;
+        self.last_record_end = 0;
         self.is_corrupted = false;
     }
 
-    /// Returns the last used chunk, unless it is nearly full. Discards any partial record that an
-    /// encoder has left in it by panicking.
+    /// Returns the last used chunk for appending, unless it is nearly full.
     #[inline]
-    fn open_chunk(&mut self) -> Option<&mut Vec<u8>> {
-        let chunk = self.chunks.get_mut(self.used.checked_sub(1)?)?;
-        chunk.truncate(self.tail);
+    fn writable_chunk(&mut self) -> Option<&mut Vec<u8>> {
+        let chunk = self.discard_partial_record()?;
         (chunk.len() < NEARLY_FULL_BYTES).then_some(chunk)
     }
 
+    /// Removes the bytes that a panicking encoder left in the last used chunk. Returns that chunk.
+    #[inline]
+    fn discard_partial_record(&mut self) -> Option<&mut Vec<u8>> {
+        let chunk = self.chunks.get_mut(self.used_count.checked_sub(1)?)?;
+        chunk.truncate(self.last_record_end);
+        Some(chunk)
+    }
+
     fn start_chunk(&mut self) {
-        if self.chunks.len() == self.used {
+        if self.chunks.len() == self.used_count {
             self.chunks.push(Vec::with_capacity(CHUNK_BYTES));
         }
-        self.used += 1;
-        self.tail = 0;
+        self.used_count += 1;
+        self.last_record_end = 0;
     }
 }
 

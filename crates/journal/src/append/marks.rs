@@ -62,8 +62,8 @@ pub(crate) struct CommitProgress {
 impl CommitProgress {
     /// Returns the shard's appended and committed indexes, creating them if necessary.
     pub(crate) fn get_or_create(&self, shard: ShardId) -> Arc<ShardIndexes> {
-        if let Some(marks) = self.find(shard) {
-            return marks;
+        if let Some(indexes) = self.find(shard) {
+            return indexes;
         }
         let mut shards = self.shards.write().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(shards.entry(shard).or_default())
@@ -77,13 +77,16 @@ impl CommitProgress {
     /// Returns the number of shards that have records.
     pub(crate) fn shard_count(&self) -> usize {
         let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
-        shards.values().filter(|marks| marks.appended() > 0).count()
+        shards
+            .values()
+            .filter(|indexes| indexes.appended() > 0)
+            .count()
     }
 
     /// Sets the shard's appended and committed indexes to the last index that recovery found.
     pub(crate) fn set_recovered_index(&self, shard: ShardId, index: u64) {
-        let marks = self.get_or_create(shard);
-        marks.set_appended_index(index);
-        marks.set_committed_index(index);
+        let indexes = self.get_or_create(shard);
+        indexes.set_appended_index(index);
+        indexes.set_committed_index(index);
     }
 }

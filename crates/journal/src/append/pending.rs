@@ -1,14 +1,11 @@
 //! The buffer of appended records that are not committed yet.
 //!
-//! Invariant: a shard's records are in index order without gaps.
-//!
-//! ```text
-//! chunk 0: │ header 0 │ payload │ header │ payload │ …      chunk 1: │ header │ …
-//! runs:    shard → first index, [chunk, offset] of some of its records
-//! ```
-//!
 //! Records are either encoded directly into this buffer, or *staged*: encoded in a separate buffer
-//! of one shard, and moved here later. A *run* is the buffered records of one shard.
+//! of one shard, and moved here later. The writer thread takes the whole buffer for each commit.
+//!
+//! The records of all shards are interleaved in byte vectors, called *chunks*. The buffered records
+//! of one shard are its *run*. Each run has a sparse index, so that a record can be read before it
+//! is written. Invariant: the records of a run have consecutive indexes.
 
 use std::sync::Arc;
 
@@ -31,7 +28,7 @@ pub(crate) struct PendingAppends {
     slots: Map<ShardId, usize>,
     /// The position in `shards` of the most recently used shard, which the next append probably
     /// uses too.
-    recent: usize,
+    recent_slot: usize,
     /// Changes to the reference counts of records, to apply with the next commit.
     pub(crate) reference_changes: ReferenceChangeQueue,
     /// The number of buffered records whose commit a caller is waiting for.
@@ -63,7 +60,7 @@ struct ShardIndexCounter {
     shard: ShardId,
     index: u64,
     /// The shard's last appended and last committed index, which other threads read.
-    marks: Arc<ShardIndexes>,
+    progress_indexes: Arc<ShardIndexes>,
 }
 
 impl PendingAppends {
@@ -83,13 +80,13 @@ impl PendingAppends {
         let bytes = self.buffer.push(position, properties, encode);
         if let Some(next) = self.shards.get_mut(slot) {
             next.index += 1;
-            next.marks.set_appended_index(index);
+            next.progress_indexes.set_appended_index(index);
         }
         (position, bytes)
     }
 
-    /// Moves staged records and their reference count changes into this buffer. `first` is the
-    /// position of the first staged record.
+    /// Moves staged records and their reference count changes into this buffer. `first_index` is
+    /// the position of the first staged record.
     pub(crate) fn append_staged(
         &mut self,
         progress: &CommitProgress,
@@ -116,13 +113,15 @@ impl PendingAppends {
     pub(crate) fn mark_awaited(&mut self, position: Position, deferred: u64) -> bool {
         let is_pending = self.buffer.contains(position);
         if is_pending {
+            // Even if `deferred` is 0, the record at `position` is awaited.
             self.awaited_records = (self.awaited_records + deferred).max(1);
         }
         is_pending
     }
 
     /// Ends a batch of appends, and returns whether the writer must be woken. `has_work` is false
-    /// if the batch has only changed references.
+    /// if the batch has only changed reference counts. Such changes wait for the next commit,
+    /// unless too many have accumulated.
     pub(crate) fn end_batch(&mut self, has_work: bool) -> bool {
         if !has_work {
             if self.reference_changes.len() < REFERENCE_CHANGES_MAX {
@@ -157,30 +156,30 @@ impl PendingAppends {
         wake
     }
 
-    /// Returns the shard's position in `shards`, adding the shard if necessary. `next` is the index
-    /// of its next record, if a staged record already has that index.
+    /// Returns the shard's position in `shards`, adding the shard if necessary. For staged records,
+    /// which are already numbered, `first_staged_index` initializes a new shard's counter.
     fn find_or_add_shard(
         &mut self,
         progress: &CommitProgress,
         shard: ShardId,
-        next: Option<u64>,
+        first_staged_index: Option<u64>,
     ) -> usize {
-        let recent = self.shards.get(self.recent);
+        let recent = self.shards.get(self.recent_slot);
         if recent.is_some_and(|next| next.shard == shard) {
-            return self.recent;
+            return self.recent_slot;
         }
         let shards = &mut self.shards;
-        self.recent = *self.slots.entry(shard).or_insert_with(|| {
-            let marks = progress.get_or_create(shard);
-            let index = next.unwrap_or_else(|| marks.appended() + 1);
+        self.recent_slot = *self.slots.entry(shard).or_insert_with(|| {
+            let progress_indexes = progress.get_or_create(shard);
+            let index = first_staged_index.unwrap_or_else(|| progress_indexes.appended() + 1);
             shards.push(ShardIndexCounter {
                 shard,
                 index,
-                marks,
+                progress_indexes,
             });
             shards.len() - 1
         });
-        self.recent
+        self.recent_slot
     }
 }
 
@@ -188,19 +187,19 @@ impl PendingAppends {
 #[derive(Debug, Default)]
 pub(crate) struct RecordBuffer {
     chunks: Chunks,
-    runs: Vec<BufferedShardRecords>,
+    runs: Vec<Run>,
     /// For each shard, the position of its record list in `runs`.
     shards: Map<ShardId, usize>,
     /// The position in `runs` that was used last, which usually saves a lookup in `shards`.
-    recent: usize,
+    recent_slot: usize,
     bytes: u64,
 }
 
 /// The run of one shard: the index of its first record, and the locations of its records.
 #[derive(Debug)]
-struct BufferedShardRecords {
+struct Run {
     shard: ShardId,
-    first: u64,
+    first_index: u64,
     index: SparseIndex,
 }
 
@@ -233,14 +232,18 @@ impl RecordBuffer {
             .shards
             .get(&position.shard)
             .and_then(|at| self.runs.get(*at));
-        run.is_some_and(|run| run.first <= position.index)
+        run.is_some_and(|run| run.first_index <= position.index)
     }
 
     /// Returns the payload of a record, if it is in this buffer.
     pub(crate) fn find_payload(&self, position: Position) -> Option<&[u8]> {
         let run = self.runs.get(*self.shards.get(&position.shard)?)?;
-        let place = run.index.find(position.index.checked_sub(run.first)?)?;
-        let mut rest = self.chunk(place.chunk)?.get(place.offset..)?;
+        let chunk_position = run
+            .index
+            .find(position.index.checked_sub(run.first_index)?)?;
+        let mut rest = self
+            .chunk(chunk_position.chunk)?
+            .get(chunk_position.offset..)?;
         loop {
             let header = RecordHeader::decode_unchecked(rest)?;
             if header.position == position {
@@ -253,7 +256,7 @@ impl RecordBuffer {
     /// Removes all records. Allocations are kept for reuse, except those of an unusually large
     /// burst.
     pub(crate) fn clear(&mut self) {
-        self.chunks.clear(KEPT_BYTES);
+        self.chunks.clear(RETAINED_BYTES_MAX);
         self.runs.clear();
         self.shards.clear();
         self.bytes = 0;
@@ -265,10 +268,10 @@ impl RecordBuffer {
         properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let (place, bytes) = self.chunks.push(position.index, properties, encode);
+        let (chunk_position, bytes) = self.chunks.push(position.index, properties, encode);
         let slot = self.find_or_add_run(position);
         if let Some(run) = self.runs.get_mut(slot) {
-            run.index.push(place);
+            run.index.push(chunk_position);
         }
         self.bytes += bytes;
         bytes
@@ -286,23 +289,23 @@ impl RecordBuffer {
     /// Returns the position in `runs` of the shard whose next record is `next`.
     #[inline]
     fn find_or_add_run(&mut self, next: Position) -> usize {
-        let recent = self.runs.get(self.recent);
+        let recent = self.runs.get(self.recent_slot);
         if recent.is_none_or(|run| run.shard != next.shard) {
             let runs = &mut self.runs;
-            self.recent = *self.shards.entry(next.shard).or_insert_with(|| {
-                runs.push(BufferedShardRecords {
+            self.recent_slot = *self.shards.entry(next.shard).or_insert_with(|| {
+                runs.push(Run {
                     shard: next.shard,
-                    first: next.index,
+                    first_index: next.index,
                     index: SparseIndex::default(),
                 });
                 runs.len() - 1
             });
         }
-        self.recent
+        self.recent_slot
     }
 }
 
-const KEPT_BYTES: usize = 8 << 20;
+const RETAINED_BYTES_MAX: usize = 8 << 20;
 /// The number of queued reference count changes that triggers a commit.
 const REFERENCE_CHANGES_MAX: usize = 16 << 10;
 
@@ -323,22 +326,22 @@ mod tests {
 
     fn append(
         pending: &mut PendingAppends,
-        marks: &CommitProgress,
+        progress: &CommitProgress,
         shard: u32,
         payload: &[u8],
     ) -> Position {
         let encode = |bytes: &mut Vec<u8>| bytes.extend_from_slice(payload);
-        pending.append(marks, record_properties(shard), encode).0
+        pending.append(progress, record_properties(shard), encode).0
     }
 
     #[test]
     fn records_are_found_by_position_over_many_chunks() {
         let mut pending = PendingAppends::default();
-        let marks = CommitProgress::default();
+        let progress = CommitProgress::default();
         let positions: Vec<_> = (0..100_u32)
             .map(|n| {
                 let payload = vec![u8::try_from(n).unwrap(); 9000];
-                append(&mut pending, &marks, n % 3, &payload)
+                append(&mut pending, &progress, n % 3, &payload)
             })
             .collect();
         assert!(pending.buffer.chunk(1).is_some());
@@ -360,16 +363,16 @@ mod tests {
     #[test]
     fn a_panicking_encoder_leaves_no_partial_record() {
         let mut pending = PendingAppends::default();
-        let marks = CommitProgress::default();
-        append(&mut pending, &marks, 1, b"before");
+        let progress = CommitProgress::default();
+        append(&mut pending, &progress, 1, b"before");
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            pending.append(&marks, record_properties(1), |bytes| {
+            pending.append(&progress, record_properties(1), |bytes| {
                 bytes.extend_from_slice(b"half");
                 panic!("planned");
             })
         }));
         assert!(panicked.is_err());
-        let after = append(&mut pending, &marks, 1, b"after");
+        let after = append(&mut pending, &progress, 1, b"after");
         assert_eq!(after.index, 2);
         assert_eq!(pending.buffer.find_payload(after), Some(&b"after"[..]));
     }
@@ -377,15 +380,15 @@ mod tests {
     #[test]
     fn the_writer_is_woken_only_when_its_condition_is_met() {
         let mut pending = PendingAppends::default();
-        let marks = CommitProgress::default();
-        append(&mut pending, &marks, 1, b"settled");
+        let progress = CommitProgress::default();
+        append(&mut pending, &progress, 1, b"settled");
         assert!(!pending.should_wake_writer(), "the writer is not waiting");
         pending.writer_wait = WriterWaitCondition::Idle;
         assert!(pending.should_wake_writer());
         let bytes = pending.buffer.bytes() + 1;
         pending.writer_wait = WriterWaitCondition::Lazy { bytes };
         assert!(!pending.should_wake_writer());
-        append(&mut pending, &marks, 1, b"settled");
+        append(&mut pending, &progress, 1, b"settled");
         assert!(pending.should_wake_writer(), "the byte limit is reached");
         pending.writer_wait = WriterWaitCondition::Lazy { bytes: 1 << 20 };
         pending.awaited_records = 1;
@@ -401,11 +404,11 @@ mod tests {
     #[test]
     fn clearing_removes_records_and_indexes_continue() {
         let mut pending = PendingAppends::default();
-        let marks = CommitProgress::default();
-        let first = append(&mut pending, &marks, 1, b"one");
+        let progress = CommitProgress::default();
+        let first = append(&mut pending, &progress, 1, b"one");
         pending.buffer.clear();
         assert_eq!(pending.buffer.find_payload(first), None);
-        let second = append(&mut pending, &marks, 1, b"two");
+        let second = append(&mut pending, &progress, 1, b"two");
         assert_eq!(second.index, 2);
         assert_eq!(pending.buffer.find_payload(second), Some(&b"two"[..]));
     }

@@ -1,19 +1,20 @@
-//! Tracks how many bytes can still be appended to the prepared segments.
+//! Tracks how many bytes can still be appended, so that publishers are blocked before the log runs
+//! out of space.
 //!
-//! The counters are read without locks and may be a few records out of date. The *reserve*, which
-//! is the last prepared segment, absorbs that error. Invariant: while `has_space_for` returns true,
-//! appends fit without using the reserve.
+//! The log is written to the *active* segment file, and continues in *prepared* segments, which are
+//! allocated but still empty. The last prepared segment is the *reserve*. Publishes may not use it,
+//! so that consumers can still acknowledge messages on a full disk. The counters are read without
+//! locks and may be a few records out of date, and the reserve also absorbs that error. Invariant:
+//! while `has_space_for` returns true, appends fit without using the reserve.
 //!
 //! Once the reserve is used up, the log continues in the *emergency segment*, a small file that is
-//! also allocated in advance. A checkpoint then frees the reserve segment if it has no live
-//! records, and the log returns to it.
+//! also allocated in advance. A checkpoint then frees the reserve if none of its records is still
+//! referenced, and the log returns to the reserve.
 //!
 //! ```text
 //! active: │ written │ left │   prepared: │ segment │ … │   last prepared: │ reserve │
 //!                    └─────── publishes ───────────────┘ └ acknowledgements only ──┘
 //! ```
-//!
-//! A *prepared* segment is a file that has been allocated, but has no batches yet.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -34,24 +35,24 @@ pub enum Space {
 #[derive(Debug, Default)]
 pub(crate) struct SegmentSpace {
     /// The bytes left in the active segment.
-    active: AtomicU64,
+    active_bytes_left: AtomicU64,
     /// The total length of the prepared segments, except the reserve.
-    prepared: AtomicU64,
+    prepared_bytes: AtomicU64,
     /// The length of the reserve, or 0 if no segment is prepared.
-    reserve: AtomicU64,
+    reserve_segment_bytes: AtomicU64,
     /// The bytes that are appended but not yet committed.
-    unwritten: AtomicU64,
+    unwritten_bytes: AtomicU64,
     /// The free bytes that are set aside for a [`Reservation`], or for records that a shard has
     /// encoded but not yet handed to the writer. They are unrelated to the reserve segment.
-    promised: AtomicU64,
-    full: AtomicBool,
+    reservation_bytes: AtomicU64,
+    is_disk_full: AtomicBool,
     is_emergency: AtomicBool,
     is_log_reserve_missing: AtomicBool,
 }
 
 impl SegmentSpace {
     pub(crate) fn disk_space_state(&self) -> Space {
-        if self.full.load(Ordering::Acquire) {
+        if self.is_disk_full.load(Ordering::Acquire) {
             Space::Full
         } else {
             Space::Ample
@@ -59,7 +60,8 @@ impl SegmentSpace {
     }
 
     pub(crate) fn set_disk_space_state(&self, space: Space) {
-        self.full.store(space == Space::Full, Ordering::Release);
+        self.is_disk_full
+            .store(space == Space::Full, Ordering::Release);
     }
 
     /// Sets the bytes left in the active segment. The emergency segment, used on a full disk,
@@ -67,7 +69,7 @@ impl SegmentSpace {
     pub(crate) fn set_active_segment_bytes_left(&self, bytes: u64, is_emergency: bool) {
         self.is_emergency.store(is_emergency, Ordering::Release);
         let bytes = if is_emergency { 0 } else { bytes };
-        self.active.store(bytes, Ordering::Release);
+        self.active_bytes_left.store(bytes, Ordering::Release);
     }
 
     /// Whether the log is being written to the small emergency segment, because the disk is full.
@@ -90,38 +92,40 @@ impl SegmentSpace {
     }
 
     pub(crate) fn active_segment_bytes_left(&self) -> u64 {
-        self.active.load(Ordering::Acquire)
+        self.active_bytes_left.load(Ordering::Acquire)
     }
 
     /// Sets the lengths of the prepared segments, in order. The last one is reserved for a full
     /// disk.
     pub(crate) fn set_prepared_segment_lengths(&self, lengths: impl Iterator<Item = u64>) {
-        let mut sum = 0;
-        let mut last = 0;
+        let mut bytes_before_last = 0;
+        let mut last_length = 0;
         for length in lengths {
-            sum += last;
-            last = length;
+            bytes_before_last += last_length;
+            last_length = length;
         }
-        self.prepared.store(sum, Ordering::Release);
-        self.reserve.store(last, Ordering::Release);
+        self.prepared_bytes
+            .store(bytes_before_last, Ordering::Release);
+        self.reserve_segment_bytes
+            .store(last_length, Ordering::Release);
     }
 
     pub(crate) fn add_unwritten_bytes(&self, bytes: u64) {
-        self.unwritten.fetch_add(bytes, Ordering::AcqRel);
+        self.unwritten_bytes.fetch_add(bytes, Ordering::AcqRel);
     }
 
     pub(crate) fn subtract_unwritten_bytes(&self, bytes: u64) {
-        self.unwritten.fetch_sub(bytes, Ordering::AcqRel);
+        self.unwritten_bytes.fetch_sub(bytes, Ordering::AcqRel);
     }
 
     pub(crate) fn unwritten_bytes(&self) -> u64 {
-        self.unwritten.load(Ordering::Acquire)
+        self.unwritten_bytes.load(Ordering::Acquire)
     }
 
     /// Whether payloads of this total size fit without the segment reserved for a full disk. If no
-    /// segment is prepared, the rest of the active segment is reserved instead.
+    /// segment is prepared, the rest of the active segment serves as the reserve, so nothing fits.
     pub(crate) fn has_space_for(&self, bytes: u64, segment_bytes: u64) -> bool {
-        if self.reserve.load(Ordering::Acquire) == 0 {
+        if self.reserve_segment_bytes.load(Ordering::Acquire) == 0 {
             return false;
         }
         let space_needed = disk_space_for_payload(bytes);
@@ -130,33 +134,32 @@ impl SegmentSpace {
             // An oversized record gets its own segment, which is allocated only when it is needed.
             return self.disk_space_state() == Space::Ample;
         }
-        let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
-        // Space reserved by other callers counts only on a full disk; otherwise they can allocate
-        // more.
-        let promised = if self.disk_space_state() == Space::Full {
-            self.promised_bytes()
+        let bytes_left = self.active_bytes_left.load(Ordering::Acquire)
+            + self.prepared_bytes.load(Ordering::Acquire);
+        // Reservations count only on a full disk, because otherwise more segments can be allocated.
+        let reservation_bytes = if self.disk_space_state() == Space::Full {
+            self.reservation_bytes()
         } else {
             0
         };
-        self.unwritten_bytes() + promised + space_needed <= left
+        self.unwritten_bytes() + reservation_bytes + space_needed <= bytes_left
     }
 
     /// Whether records of this total size, none longer than a segment, fit without the segment
     /// reserved for a full disk.
     pub(crate) fn fits_in_prepared_segments(&self, bytes: u64) -> bool {
-        // Add a quarter for the space wasted at the end of each segment when a record does not fit.
-        let space_needed = disk_space_for_payload(bytes.saturating_add(bytes / 4));
-        let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
-        self.reserve.load(Ordering::Acquire) > 0
-            && self.unwritten_bytes() + self.promised_bytes() + space_needed <= left
+        let space_needed = disk_space_for_payload(with_waste_allowance(bytes));
+        let bytes_left = self.active_bytes_left.load(Ordering::Acquire)
+            + self.prepared_bytes.load(Ordering::Acquire);
+        self.reserve_segment_bytes.load(Ordering::Acquire) > 0
+            && self.unwritten_bytes() + self.reservation_bytes() + space_needed <= bytes_left
     }
 
-    /// Reserves space for `bytes` in the preallocated segments, as
+    /// Reserves space for `bytes` in the prepared segments, as
     /// [`fits_in_prepared_segments`](Self::fits_in_prepared_segments) counts it, so that later
     /// callers cannot use it.
     pub(crate) fn reserve_bytes(&self, bytes: u64) -> Reservation<'_> {
-        // Add the same allowance for wasted space as `fits_in_prepared_segments` does.
-        let bytes = bytes.saturating_add(bytes / 4);
+        let bytes = with_waste_allowance(bytes);
         self.add_reservation(bytes);
         Reservation {
             space_counters: self,
@@ -166,31 +169,32 @@ impl SegmentSpace {
 
     /// Sets `bytes` of the free space aside until `release_reservation` returns them.
     pub(crate) fn add_reservation(&self, bytes: u64) {
-        self.promised.fetch_add(bytes, Ordering::AcqRel);
+        self.reservation_bytes.fetch_add(bytes, Ordering::AcqRel);
     }
 
     pub(crate) fn release_reservation(&self, bytes: u64) {
-        self.promised.fetch_sub(bytes, Ordering::AcqRel);
+        self.reservation_bytes.fetch_sub(bytes, Ordering::AcqRel);
     }
 
-    fn promised_bytes(&self) -> u64 {
-        self.promised.load(Ordering::Acquire)
+    fn reservation_bytes(&self) -> u64 {
+        self.reservation_bytes.load(Ordering::Acquire)
     }
 
     /// Returns the free bytes in the active and prepared segments, including the reserve.
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.active.load(Ordering::Acquire)
-            + self.prepared.load(Ordering::Acquire)
-            + self.reserve.load(Ordering::Acquire)
+        self.active_bytes_left.load(Ordering::Acquire)
+            + self.prepared_bytes.load(Ordering::Acquire)
+            + self.reserve_segment_bytes.load(Ordering::Acquire)
     }
 
-    /// As [`has_space_for`](Self::has_room), but also counts the segment reserved for a full disk.
+    /// As [`has_space_for`](Self::has_space_for), but also counts the segment reserved for a full
+    /// disk.
     pub(crate) fn has_room_including_reserve(&self, bytes: u64) -> bool {
         self.unwritten_bytes() + disk_space_for_payload(bytes) <= self.free_bytes()
     }
 }
 
-/// Room in the prepared segments that the holder may fill without further checks, until it is
+/// Space in the prepared segments that the holder may fill without further checks, until it is
 /// dropped.
 #[derive(Debug)]
 pub struct Reservation<'a> {
@@ -202,6 +206,11 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.space_counters.release_reservation(self.bytes);
     }
+}
+
+/// Adds a quarter for the space wasted at the end of each segment when a record does not fit.
+fn with_waste_allowance(bytes: u64) -> u64 {
+    bytes.saturating_add(bytes / 4)
 }
 
 /// Returns the maximum disk space of a payload that is alone in its batch.

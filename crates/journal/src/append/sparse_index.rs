@@ -1,23 +1,23 @@
 //! Finds one shard's records in the chunks of a buffer.
 //!
-//! The index stores the places of only some records, as *points*, and a search continues from the
-//! preceding point. Invariant: the shard's first record in each chunk has a point, so a search
-//! never leaves a chunk.
+//! A chunk is one of the buffer's byte vectors. The index has entries for only some records, and
+//! the caller scans forward from the preceding entry. Invariant: the shard's first record in each
+//! chunk has an entry, so a search never leaves a chunk.
 
 use crate::append::chunks::ChunkPosition;
 
-/// The places of some of a shard's consecutive records, which are numbered from 0.
+/// The positions of some of a shard's consecutive records, which are numbered from 0.
 #[derive(Debug, Default)]
 pub(crate) struct SparseIndex {
     records: u64,
-    points: Vec<Point>,
+    entries: Vec<Entry>,
 }
 
-/// The number and the place of one record.
+/// The number and the position of one record.
 #[derive(Debug)]
-struct Point {
+struct Entry {
     number: u64,
-    place: ChunkPosition,
+    position: ChunkPosition,
 }
 
 impl SparseIndex {
@@ -25,16 +25,17 @@ impl SparseIndex {
         self.records
     }
 
-    /// Adds a record. It gets a point unless a record shortly before it has one.
+    /// Adds a record. It gets an entry unless a record shortly before it has one.
     #[inline]
-    pub(crate) fn push(&mut self, place: ChunkPosition) {
-        let is_near = |point: &Point| {
-            point.place.chunk == place.chunk && self.records - point.number < RECORDS_PER_POINT_MAX
+    pub(crate) fn push(&mut self, position: ChunkPosition) {
+        let is_near = |entry: &Entry| {
+            entry.position.chunk == position.chunk
+                && self.records - entry.number < RECORDS_PER_ENTRY_MAX
         };
-        if !self.points.last().is_some_and(is_near) {
-            self.points.push(Point {
+        if !self.entries.last().is_some_and(is_near) {
+            self.entries.push(Entry {
                 number: self.records,
-                place,
+                position,
             });
         }
         self.records += 1;
@@ -47,37 +48,44 @@ impl SparseIndex {
         later: &Self,
         mut relocate: impl FnMut(usize) -> Option<ChunkPosition>,
     ) {
-        for points in later.points.chunk_by(|a, b| a.place.chunk == b.place.chunk) {
-            let Some(start) = points.first().and_then(|first| relocate(first.place.chunk)) else {
+        for entries in later
+            .entries
+            .chunk_by(|a, b| a.position.chunk == b.position.chunk)
+        {
+            let Some(start) = entries
+                .first()
+                .and_then(|first| relocate(first.position.chunk))
+            else {
                 continue;
             };
-            self.points.extend(points.iter().map(|point| Point {
-                number: self.records + point.number,
-                place: ChunkPosition {
+            self.entries.extend(entries.iter().map(|entry| Entry {
+                number: self.records + entry.number,
+                position: ChunkPosition {
                     chunk: start.chunk,
-                    offset: start.offset + point.place.offset,
+                    offset: start.offset + entry.position.offset,
                 },
             }));
         }
         self.records += later.records;
     }
 
-    /// The place from which to search for the record with that number, if there is such a record.
+    /// The position from which to search for the record with that number, if there is such a
+    /// record.
     pub(crate) fn find(&self, number: u64) -> Option<ChunkPosition> {
         if number >= self.records {
             return None;
         }
-        let after = self.points.partition_point(|point| point.number <= number);
-        let point = self.points.get(after.checked_sub(1)?)?;
-        Some(point.place)
+        let after = self.entries.partition_point(|entry| entry.number <= number);
+        let entry = self.entries.get(after.checked_sub(1)?)?;
+        Some(entry.position)
     }
 
     pub(crate) fn clear(&mut self) {
         self.records = 0;
-        self.points.clear();
-        self.points.shrink_to(POINTS_KEPT);
+        self.entries.clear();
+        self.entries.shrink_to(RETAINED_ENTRIES_MAX);
     }
 }
 
-const RECORDS_PER_POINT_MAX: u64 = 32;
-const POINTS_KEPT: usize = 256;
+const RECORDS_PER_ENTRY_MAX: u64 = 32;
+const RETAINED_ENTRIES_MAX: usize = 256;

@@ -1,5 +1,7 @@
 //! Records of one shard that are encoded but not yet handed over to the pending buffer.
 //!
+//! A shard encodes its records here without locking the pending buffer, which all shards share.
+//!
 //! Invariant: the records have consecutive indexes.
 
 use std::cell::Cell;
@@ -36,7 +38,7 @@ impl StagedAppends {
 
     /// Empties the buffer, and keeps it for the thread's next batch.
     pub(crate) fn recycle(mut self: Box<Self>) {
-        self.chunks.clear(KEPT_BYTES);
+        self.chunks.clear(RETAINED_BYTES_MAX);
         self.index.clear();
         self.bytes = 0;
         self.reference_changes.clear();
@@ -52,19 +54,19 @@ impl StagedAppends {
         properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) {
-        let (place, bytes) = self.chunks.push(index, properties, encode);
+        let (position, bytes) = self.chunks.push(index, properties, encode);
         if bytes >= EARLY_CHECKSUM_BYTES_MIN
-            && let Some(chunk) = self.chunks.get_mut(place.chunk)
-            && let Some(encoded) = chunk.get_mut(place.offset..)
+            && let Some(chunk) = self.chunks.get_mut(position.chunk)
+            && let Some(encoded) = chunk.get_mut(position.offset..)
         {
             record::write_payload_checksum(encoded);
         }
-        self.index.push(place);
+        self.index.push(position);
         self.bytes += bytes;
     }
 }
 
-const KEPT_BYTES: usize = 256 << 10;
+const RETAINED_BYTES_MAX: usize = 256 << 10;
 /// The record size from which the appending thread computes the payload's checksum, while the
 /// payload is in the CPU cache. With large records, the disk is the bottleneck. With small ones,
 /// the appending thread is the bottleneck, so the writer thread computes their checksums.

@@ -26,7 +26,7 @@ pub struct Chunk {
     pub name: String,
     /// The file's length.
     pub length: u64,
-    /// The place of `data` in the file.
+    /// The offset of `data` in the file.
     pub offset: u64,
     /// The contents of this part of the file, at most 1 MiB.
     pub data: Vec<u8>,

@@ -16,8 +16,8 @@ use crate::format::names::FORMAT;
 pub struct Receiver<'a, D: Disk> {
     disk: &'a D,
     /// The name and handle of the file being written.
-    current: Option<(String, D::File)>,
-    files: usize,
+    current_file: Option<(String, D::File)>,
+    file_count: usize,
     is_finished: bool,
 }
 
@@ -27,8 +27,8 @@ impl<'a, D: Disk> Receiver<'a, D> {
         Manifest::mark_backup_unfinished(disk)?;
         Ok(Self {
             disk,
-            current: None,
-            files: 0,
+            current_file: None,
+            file_count: 0,
             is_finished: false,
         })
     }
@@ -37,8 +37,10 @@ impl<'a, D: Disk> Receiver<'a, D> {
     /// number of file bytes received.
     pub fn round(&mut self, source: &mut dyn Read) -> Result<u64, BackupError> {
         let mut bytes = 0;
-        let batch = loop {
+        let last_batch = loop {
             let chunk = Chunk::read(source)?;
+            // A chunk without a name ends the round. Its length field says whether more rounds
+            // follow, and its offset field holds the number of the last complete batch.
             if chunk.name.is_empty() {
                 self.is_finished = chunk.length == FINISHED;
                 break chunk.offset;
@@ -50,8 +52,8 @@ impl<'a, D: Disk> Receiver<'a, D> {
             self.sync_current_file()?;
             self.disk.sync_folder()?;
             Manifest {
-                file_count: self.files,
-                last_batch: batch,
+                file_count: self.file_count,
+                last_batch,
             }
             .write(self.disk)?;
         }
@@ -67,12 +69,13 @@ impl<'a, D: Disk> Receiver<'a, D> {
         if chunk.offset == 0 {
             self.sync_current_file()?;
             let file = create_sparse_file(self.disk, &chunk.name, chunk.length)?;
+            // The manifest counts only data files.
             if chunk.name != FORMAT {
-                self.files += 1;
+                self.file_count += 1;
             }
-            self.current = Some((chunk.name.clone(), file));
+            self.current_file = Some((chunk.name.clone(), file));
         }
-        match &self.current {
+        match &self.current_file {
             Some((name, file)) if *name == chunk.name => {
                 Ok(file.write_at(&chunk.data, chunk.offset)?)
             }
@@ -81,7 +84,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
     }
 
     fn sync_current_file(&self) -> io::Result<()> {
-        self.current
+        self.current_file
             .as_ref()
             .map_or(Ok(()), |(_, file)| file.sync_data())
     }

@@ -1,8 +1,9 @@
 //! Restores a backup into a data directory.
 //!
-//! Damage is copied unrepaired; `verify` reports it. Invariant: the backup is only read, and the
-//! target contains a manifest, which prevents a server from starting, until everything else is
-//! durable.
+//! Damage is copied unrepaired; `verify` reports it. The backup is only read.
+//!
+//! A server refuses to start in a directory that has a backup manifest. The restore therefore
+//! writes a manifest to the target first, and removes it once all other files are durable.
 
 use std::io;
 
@@ -23,13 +24,13 @@ pub fn restore<D: Disk>(backup: &D, target: &D, until: Until) -> Result<Option<u
     restore_with(backup, target, until, &mut || Ok(()))
 }
 
-/// Restores the backup as [`restore`] does, and calls `complete` to add other files once the
+/// Restores the backup as [`restore`] does, and calls `add_other_files` to add other files once the
 /// journal is in `target`. No server can start there unless that callback succeeds.
 pub fn restore_with<D: Disk>(
     backup: &D,
     target: &D,
     until: Until,
-    complete: &mut dyn FnMut() -> io::Result<()>,
+    add_other_files: &mut dyn FnMut() -> io::Result<()>,
 ) -> Result<Option<u32>, BackupError> {
     let (listing, search) = search_restore_points(backup, until)?;
     let last_batch = search.into_restore_point()?;
@@ -55,7 +56,8 @@ pub fn restore_with<D: Disk>(
             copy(&FileName::Segment(segment_file.segment.id).to_string())?;
         }
     }
-    finish(target, complete)?;
+    finish(target, add_other_files)?;
+    // A time of 0 means that the batch has no timestamp.
     Ok(last_batch
         .map(|batch| batch.seconds)
         .filter(|seconds| *seconds > 0))
@@ -64,9 +66,9 @@ pub fn restore_with<D: Disk>(
 /// Turns the restored files into a data directory.
 pub(super) fn finish<D: Disk>(
     target: &D,
-    complete: &mut dyn FnMut() -> io::Result<()>,
+    add_other_files: &mut dyn FnMut() -> io::Result<()>,
 ) -> Result<(), BackupError> {
-    complete()?;
+    add_other_files()?;
     target.sync_folder()?;
     write_inventory(target)?;
     target.remove(MANIFEST)?;

@@ -3,9 +3,9 @@
 //!
 //! Invariant: no commit waits for a backup's reads.
 //!
-//! A *pin* prevents the reuse of the segments that a backup has not copied yet. A *floor*
-//! identifies a segment by the number of its first batch. A *cold file* holds the records that
-//! compaction has copied out of other files.
+//! A *pin* prevents the reuse of the segments that a backup has not copied yet. Segments are
+//! ordered by the number of their first batch, and a pin covers all segments from a given batch
+//! number on. A *cold file* holds the records that compaction has copied out of other files.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::layout::to_usize;
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     /// The ID of this backup's pin.
-    pin: u64,
+    pin_id: u64,
     /// The byte ranges of files that remain to be sent in this round.
     pub(super) extents: VecDeque<Extent<D::File>>,
     has_sent_format: bool,
@@ -41,19 +41,19 @@ pub struct Sender<'a, D: Disk> {
 pub enum Next {
     /// A chunk of the current round (incremental transfer); more chunks follow.
     Part(Vec<u8>),
-    /// The last bytes of a round, which complete the backup. Reading again starts a new round with
-    /// the data committed since.
+    /// The last bytes of a round, after which the backup can be restored. Reading again starts a
+    /// new round with the data committed since.
     Last(Vec<u8>),
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct LogEnd {
     /// The number of the last segment's first batch.
-    floor: u64,
+    first_batch: u64,
     /// The offset in that segment at which the next batch begins.
     offset: u64,
     /// The number of the last batch.
-    batch: u64,
+    last_batch: u64,
 }
 
 impl<D: Disk> Journal<D> {
@@ -86,11 +86,12 @@ impl<D: Disk> Journal<D> {
         let cold = locations
             .file_entries()
             .filter(|entry| entry.kind == FileKind::Cold);
-        // Cold files are sent from offset 0. Their floor is 0 too, so every segment stays pinned.
+        // Cold files are sent from offset 0. Meanwhile the pin stays at batch 0, where it covers
+        // every segment.
         extents.extend(cold.map(|entry| Extent::from_file(entry, 0, 0)));
         Ok(Sender {
             journal: self,
-            pin: locations.pins.add_pin(),
+            pin_id: locations.pins.add_pin(),
             extents,
             has_sent_format: false,
             is_in_round: false,
@@ -107,9 +108,10 @@ impl<D: Disk> Sender<'_, D> {
         }
         if !self.has_sent_format {
             self.has_sent_format = true;
-            // A floor of 0 releases nothing. The call only checks that the pin is still valid.
+            // No segment precedes batch 0, so the call only checks that the pin is still valid.
             self.unpin_segments_before(0)?;
-            // A backup has a manifest instead of the journal's list of required files.
+            // A backup has a manifest instead of an inventory (the list of required files), so it
+            // declares the format version that needs no inventory.
             let data = format_file_content(FORMAT_WITHOUT_INVENTORY).into_bytes();
             let format = Chunk {
                 name: FORMAT.to_owned(),
@@ -122,10 +124,10 @@ impl<D: Disk> Sender<'_, D> {
 
         let Some(mut extent) = self.extents.pop_front() else {
             self.is_in_round = false;
-            self.unpin_segments_before(self.end.floor)?;
+            self.unpin_segments_before(self.end.first_batch)?;
             // A chunk without a name ends the round. Its offset field holds the last batch number.
             let last = Chunk {
-                offset: self.end.batch,
+                offset: self.end.last_batch,
                 ..Chunk::default()
             };
             return Ok(Next::Last(last.encode()));
@@ -146,7 +148,7 @@ impl<D: Disk> Sender<'_, D> {
     pub fn finish(self) -> Vec<u8> {
         let last = Chunk {
             length: FINISHED,
-            offset: self.end.batch,
+            offset: self.end.last_batch,
             ..Chunk::default()
         };
         last.encode()
@@ -155,39 +157,40 @@ impl<D: Disk> Sender<'_, D> {
     fn enqueue_unsent_segment_data(&mut self) {
         self.is_in_round = true;
         let locations = read_lock(&self.journal.locations);
-        let may_have_unsent_data =
-            |entry: &&FileEntry<D::File>| pins::segment_starts_at_or_after(self.end.floor, entry);
+        let may_have_unsent_data = |entry: &&FileEntry<D::File>| {
+            pins::segment_starts_at_or_after(self.end.first_batch, entry)
+        };
         let mut segments: Vec<_> = locations
             .file_entries()
             .filter(may_have_unsent_data)
             .collect();
         segments.sort_by_key(|entry| entry.contents.first_batch);
         for entry in segments {
-            let floor = entry.contents.first_batch;
+            let first_batch = entry.contents.first_batch;
             let offset = entry.contents.end_offset;
-            let start = if floor == self.end.floor {
+            let start = if first_batch == self.end.first_batch {
                 self.end.offset
             } else {
                 0
             };
             if start < offset {
                 self.extents
-                    .push_back(Extent::from_file(entry, start, floor));
+                    .push_back(Extent::from_file(entry, start, first_batch));
             }
             self.end = LogEnd {
-                floor,
+                first_batch,
                 offset,
-                batch: entry.contents.last_batch,
+                last_batch: entry.contents.last_batch,
             };
         }
     }
 
-    /// Allows the segments before `floor` to be reused. Fails with [`BackupError::Overtaken`] if
-    /// the journal has revoked the pin to free disk space.
-    fn unpin_segments_before(&self, floor: u64) -> Result<(), BackupError> {
+    /// Allows the segments before `first_batch` to be reused. Fails with [`BackupError::Overtaken`]
+    /// if the journal has revoked the pin to free disk space.
+    fn unpin_segments_before(&self, first_batch: u64) -> Result<(), BackupError> {
         let is_valid = write_lock(&self.journal.locations)
             .pins
-            .advance_pin(self.pin, floor);
+            .advance_pin(self.pin_id, first_batch);
         if !is_valid {
             return Err(BackupError::Overtaken);
         }
@@ -197,7 +200,7 @@ impl<D: Disk> Sender<'_, D> {
 
 impl<D: Disk> Drop for Sender<'_, D> {
     fn drop(&mut self) {
-        write_lock(&self.journal.locations).pins.remove(self.pin);
+        write_lock(&self.journal.locations).pins.remove(self.pin_id);
     }
 }
 

@@ -1,6 +1,9 @@
 //! Finds the valid restore points of a backup: after all of its checkpoints, and after any gap in
 //! its log.
 //!
+//! A *restore point* is a position at which the restored log may end. A shard's checkpoint cannot
+//! be rolled back, so the log must include all records that the checkpoint covers.
+//!
 //! The search writes nothing and takes no lock, because the backup may still be growing.
 
 use std::collections::BTreeMap;
@@ -51,13 +54,13 @@ pub(super) struct RestorePointSearch {
     /// The last record index that each shard's checkpoint covers.
     checkpoints: Map<ShardId, u64>,
     /// The restore point after the last record scanned.
-    current: Option<BatchHeader>,
+    current_point: Option<BatchHeader>,
     /// The restore point after the last batch scanned.
-    last: Option<BatchHeader>,
+    last_batch: Option<BatchHeader>,
     /// The latest valid restore point, used if the next record is the one in [`Until::Before`].
     last_valid_point: Option<BatchHeader>,
     /// The restore point that `until` selects, once the scan has reached it.
-    found: Option<BatchHeader>,
+    selected_point: Option<BatchHeader>,
     /// The latest batch timestamp so far. It is a maximum because the clock may have been set back.
     seconds: u32,
     span: Span,
@@ -74,45 +77,45 @@ pub(super) fn search_restore_points<D: Disk>(
     let mut search = RestorePointSearch {
         until,
         checkpoints: listing.checkpoints.newest_index_by_shard(),
-        current: None,
-        last: None,
+        current_point: None,
+        last_batch: None,
         last_valid_point: None,
-        found: None,
+        selected_point: None,
         seconds: 0,
         span: Span::default(),
     };
-    let mut files = listing.checkpoints.newest.len() + listing.cold_files.len();
+    let mut file_count = listing.checkpoints.newest.len() + listing.cold_files.len();
     let mut bytes = Vec::new();
     let mut is_past_end = false;
+    // The batches that the manifest covers were all written completely.
+    let may_end_in_torn_write = false;
     for segment_file in listing
         .used_segments
         .iter()
         .filter(|segment_file| segment_file.first_batch <= manifest.last_batch)
     {
-        files += 1;
+        file_count += 1;
         segment_file.read_into(&mut bytes)?;
         segment_file
             .scanner(&bytes)
-            .scan(false, &mut |event| match event {
+            .scan(may_end_in_torn_write, &mut |event| match event {
                 _ if is_past_end => {}
                 ScanEvent::Batch(header) if header.number > manifest.last_batch => {
-                    is_past_end = true
+                    is_past_end = true;
                 }
                 ScanEvent::Batch(header) => search.visit_batch(header),
-                ScanEvent::Record(found) | ScanEvent::DamagedPayload(found, _) => {
-                    search.visit_record(found);
+                ScanEvent::Record(record) | ScanEvent::DamagedPayload(record, _) => {
+                    search.visit_record(record);
                 }
                 ScanEvent::Missing(_) | ScanEvent::HarmlessDamage(_) => {}
             });
     }
 
-    let batch = search.last.map_or(0, |last| last.number);
-    if manifest
-        != (Manifest {
-            file_count: files,
-            last_batch: batch,
-        })
-    {
+    let actual = Manifest {
+        file_count,
+        last_batch: search.last_batch.map_or(0, |header| header.number),
+    };
+    if manifest != actual {
         return Err(BackupError::Incomplete);
     }
     Ok((listing, search))
@@ -121,56 +124,56 @@ pub(super) fn search_restore_points<D: Disk>(
 impl RestorePointSearch {
     /// Returns the point at which the restored log ends, or `None` if the log is empty.
     pub(super) fn into_restore_point(self) -> Result<Option<BatchHeader>, BackupError> {
-        match (self.until, self.found) {
-            (Until::End, _) => Ok(self.last),
-            (_, Some(found)) => Ok(Some(found)),
+        match (self.until, self.selected_point) {
+            (Until::End, _) => Ok(self.last_batch),
+            (_, Some(point)) => Ok(Some(point)),
             (_, None) => Err(BackupError::Outside(self.span)),
         }
     }
 
     fn visit_batch(&mut self, header: &BatchHeader) {
-        if self
-            .last
-            .is_none_or(|last| last.number + 1 != header.number)
-        {
-            // This is the first batch, or the log has a gap before it.
+        let follows_last_batch = self
+            .last_batch
+            .is_some_and(|last| last.number + 1 == header.number);
+        let has_time_advanced = self.seconds > 0 && header.seconds > self.seconds;
+        if !follows_last_batch {
             self.discard_earlier_restore_points();
-        } else if self.seconds > 0 && header.seconds > self.seconds {
+        } else if has_time_advanced {
             // For any time between the two batches, the restored log ends with the earlier batch.
             let between = self.seconds + 1..=header.seconds;
             if matches!(self.until, Until::Time(time) if between.contains(&time)) {
-                self.found = self.last;
+                self.selected_point = self.last_batch;
             }
             let first = *self.span.seconds.as_ref().unwrap_or(&between).start();
             self.span.seconds = Some(first..=header.seconds);
         }
 
         self.seconds = self.seconds.max(header.seconds);
-        self.last = Some(*header);
+        self.last_batch = Some(*header);
         let length = to_u32(to_usize(batch::HEADER_BYTES));
-        self.current = Some(BatchHeader {
+        self.current_point = Some(BatchHeader {
             length,
             record_count: 0,
             ..*header
         });
     }
 
-    fn visit_record(&mut self, found: &ScannedRecord) {
-        let (Some(current), Some(last)) = (&mut self.current, self.last) else {
+    fn visit_record(&mut self, record: &ScannedRecord) {
+        let (Some(current), Some(last)) = (&mut self.current_point, self.last_batch) else {
             return;
         };
-        let length = (found.offset + found.header.size()).saturating_sub(current.offset);
+        let length = (record.offset + record.header.size()).saturating_sub(current.offset);
         if length > u64::from(last.length) {
             // The record belongs to a batch whose header is damaged.
             return;
         }
         current.length = to_u32(to_usize(length));
         current.record_count += 1;
-        if found.is_filler_record() {
+        if record.is_filler_record() {
             return;
         }
 
-        let Position { shard, index } = found.position();
+        let Position { shard, index } = record.position();
         if self
             .checkpoints
             .get(&shard)
@@ -179,13 +182,13 @@ impl RestorePointSearch {
             // The shard's checkpoint includes this record, so the log cannot end before it.
             self.discard_earlier_restore_points();
         }
-        if self.until == Until::Position(found.position()) {
-            self.found = self.current;
-        } else if self.until == Until::Before(found.position()) {
-            self.found = self.last_valid_point;
+        if self.until == Until::Position(record.position()) {
+            self.selected_point = self.current_point;
+        } else if self.until == Until::Before(record.position()) {
+            self.selected_point = self.last_valid_point;
         }
 
-        self.last_valid_point = self.current;
+        self.last_valid_point = self.current_point;
         let indexes = self.span.indexes.entry(shard).or_insert(index..=index);
         *indexes = *indexes.start()..=index;
     }
@@ -193,7 +196,7 @@ impl RestorePointSearch {
     /// Discards all restore points before the current one.
     fn discard_earlier_restore_points(&mut self) {
         self.last_valid_point = None;
-        self.found = None;
+        self.selected_point = None;
         self.span = Span::default();
     }
 }

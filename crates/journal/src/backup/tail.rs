@@ -1,13 +1,14 @@
-//! Reads a journal for a continuous backup: a [`LogTail`] follows the log, and a [`BaseBackup`] has the
-//! files of one moment.
+//! Reads a journal for a continuous backup, which consists of a base backup and the log after it.
 //!
-//! Invariant: the bytes of a segment before a [`TailPosition`] never change, so a base and the log may
-//! overlap. A tail fails if batches or records are missing after its mark, or if a shard's state
-//! was imported and so cannot be rebuilt from the log.
+//! A [`BaseBackup`], or *base*, has the files of one moment: checkpoints, segments and *cold
+//! files*, which hold the records that compaction has copied out of other files. A [`LogTail`]
+//! follows the log as it grows. Each tail has a *pin*, which prevents the reuse of the segments
+//! that it has not copied yet. Segments are ordered by the number of their first batch.
 //!
-//! A *pin* prevents the reuse of the segments that a backup has not copied yet. A *floor*
-//! identifies a segment by the number of its first batch. A *cold file* holds the records that
-//! compaction has copied out of other files.
+//! Invariant: the bytes of a segment before a [`TailPosition`] never change, so a base and the log
+//! may overlap. A tail fails if batches or records are missing after its position. It also fails if
+//! a shard was *imported*, which means that its state was installed as a checkpoint and cannot be
+//! rebuilt from the log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -27,10 +28,10 @@ use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 
 const READ_BYTES: u64 = 1 << 20;
-/// The number of bytes that a mark's checksum covers. It exceeds the padding of any batch.
+/// The number of bytes that a position's checksum covers. It exceeds the padding of any batch.
 const CHECKSUM_BYTES: u64 = 16 << 10;
 
-/// A place in the log, after a committed batch.
+/// A position in the log, after a committed batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TailPosition {
     /// The segment's number; 0 if the log is empty.
@@ -41,7 +42,8 @@ pub struct TailPosition {
     pub offset: u64,
     /// The number of the last batch.
     pub last_batch: u64,
-    /// The checksum of the bytes just before the mark. It detects diverged copies of a directory.
+    /// The checksum of the bytes just before the position. It detects diverged copies of a
+    /// directory.
     pub checksum: u32,
     /// The index of each shard's last record, by shard ID.
     pub last_indexes: BTreeMap<u32, u64>,
@@ -54,7 +56,8 @@ pub struct TailPosition {
 pub struct Extent<F> {
     /// The file's name.
     pub name: String,
-    /// The file's salt. The name and the salt identify the contents of a segment or cold file.
+    /// The random number in the file's header. The name and the salt identify the contents of a
+    /// segment or cold file.
     pub salt: u64,
     /// The file's length.
     pub length: u64,
@@ -96,25 +99,26 @@ impl<D: Disk> Journal<D> {
     pub fn tail(&self) -> LogTail<'_, D> {
         let checkpoints = lock_mutex(&self.checkpoints);
         let mut locations = write_lock(&self.locations);
-        let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
-        ends.extend(checkpoints.iter().map(|(shard, index)| (shard.0, *index)));
-        for (shard, run) in locations
+        let mut last_indexes: BTreeMap<u32, u64> = BTreeMap::new();
+        last_indexes.extend(checkpoints.iter().map(|(shard, index)| (shard.0, *index)));
+        for (shard, records) in locations
             .file_entries()
             .flat_map(|entry| &entry.contents.shards)
         {
-            let end = ends.entry(shard.0).or_default();
-            *end = run.last.max(*end);
+            let end = last_indexes.entry(shard.0).or_default();
+            *end = records.last.max(*end);
         }
 
         let last = segments_from(&locations, 0).max_by_key(|entry| entry.contents.first_batch);
-        let mark = TailPosition {
-            last_indexes: ends,
-            ..last.map(TailPosition::after).unwrap_or_default()
+        let position = TailPosition {
+            last_indexes,
+            ..last.map(TailPosition::at_end_of).unwrap_or_default()
         };
         LogTail {
             journal: self,
             pin: locations.pins.add_pin(),
-            position: mark,
+            position,
+            // A read is extended to a page boundary at both ends.
             buffer: AlignedBuffer::new(to_usize(READ_BYTES + 2 * PAGE)),
         }
     }
@@ -150,23 +154,23 @@ impl<D: Disk> LogTail<'_, D> {
         &self.position
     }
 
-    /// Moves the tail to a mark of an earlier tail. Returns false if this journal's log is shorter,
-    /// or has other contents there.
-    pub fn resume(&mut self, mark: TailPosition) -> io::Result<bool> {
+    /// Moves the tail to a position of an earlier tail. Returns false if this journal's log is
+    /// shorter, or has other contents there.
+    pub fn resume(&mut self, position: TailPosition) -> io::Result<bool> {
         let locations = read_lock(&self.journal.locations);
-        let entry = locations.file_entry(mark.segment);
-        let extent = entry.map(|entry| Extent::from_file(entry, 0, mark.first_batch));
+        let entry = locations.file_entry(position.segment);
+        let extent = entry.map(|entry| Extent::from_file(entry, 0, position.first_batch));
         drop(locations);
         let is_same_log = match extent {
             Some(extent) => {
-                mark.offset <= extent.range.end
-                    && self.checksum(&extent, mark.offset)? == mark.checksum
+                position.offset <= extent.range.end
+                    && self.checksum(&extent, position.offset)? == position.checksum
             }
             // The segment is no longer present, so only the batch numbers can be compared.
-            None => mark.last_batch <= self.journal.last_batch(),
+            None => position.last_batch <= self.journal.last_batch(),
         };
         if is_same_log {
-            self.position = mark;
+            self.position = position;
         }
         Ok(is_same_log)
     }
@@ -179,7 +183,7 @@ impl<D: Disk> LogTail<'_, D> {
         }
     }
 
-    /// Returns the size of the log after the tail's mark.
+    /// Returns the size of the log after the tail's position.
     pub fn bytes_behind(&self) -> u64 {
         let locations = read_lock(&self.journal.locations);
         let unread = segments_from(&locations, self.position.first_batch);
@@ -188,7 +192,7 @@ impl<D: Disk> LogTail<'_, D> {
                 entry
                     .contents
                     .end_offset
-                    .saturating_sub(self.position.start_in(entry))
+                    .saturating_sub(self.position.unread_offset_in(entry))
             })
             .sum()
     }
@@ -198,37 +202,41 @@ impl<D: Disk> LogTail<'_, D> {
     pub fn next_step(&mut self) -> Result<Option<TailStep<D::File>>, BackupError> {
         let locations = read_lock(&self.journal.locations);
         let Some(entry) = segments_from(&locations, self.position.first_batch)
-            .filter(|entry| self.position.start_in(entry) < entry.contents.end_offset)
+            .filter(|entry| self.position.unread_offset_in(entry) < entry.contents.end_offset)
             .min_by_key(|entry| entry.contents.first_batch)
         else {
             return Ok(None);
         };
-        let mut mark = self
+        let mut position = self
             .position
             .advanced_through(entry, &locations)
             .ok_or(BackupError::Overtaken)?;
-        let extent = Extent::from_file(entry, self.position.start_in(entry), mark.first_batch);
+        let extent = Extent::from_file(
+            entry,
+            self.position.unread_offset_in(entry),
+            position.first_batch,
+        );
         drop(locations);
-        mark.checksum = self.checksum(&extent, mark.offset)?;
+        position.checksum = self.checksum(&extent, position.offset)?;
         Ok(Some(TailStep {
             extent,
-            end_position: mark,
+            end_position: position,
         }))
     }
 
     /// Moves the tail to the end of a step that has been copied.
-    pub fn advance(&mut self, mark: TailPosition) {
+    pub fn advance(&mut self, position: TailPosition) {
         // If the pin was revoked, the next read fails.
-        let _ = self.release_before(mark.first_batch);
-        self.position = mark;
+        let _ = self.unpin_segments_before(position.first_batch);
+        self.position = position;
     }
 
-    /// Returns the time of the first batch after the mark, in seconds since 1970, or `None` at the
-    /// end of the log.
+    /// Returns the time of the first batch after the position, in seconds since 1970, or `None` at
+    /// the end of the log.
     pub fn next_batch_seconds(&mut self) -> Result<Option<u32>, BackupError> {
         let Some(TailStep {
             extent,
-            end_position: mark,
+            end_position: position,
         }) = self.next_step()?
         else {
             return Ok(None);
@@ -236,7 +244,8 @@ impl<D: Disk> LogTail<'_, D> {
         // The first sector of a segment holds the segment's header, not a batch.
         let offset = extent.range.start.max(SECTOR);
         let header = read_pages(&mut self.buffer, &extent, offset..offset + SECTOR)?;
-        let batch = BatchHeader::decode_from_slice(header, offset, mark.segment, Some(extent.salt));
+        let batch =
+            BatchHeader::decode_from_slice(header, offset, position.segment, Some(extent.salt));
         Ok(Some(batch.map_or(0, |batch| batch.seconds)))
     }
 
@@ -253,12 +262,12 @@ impl<D: Disk> LogTail<'_, D> {
             out.extend_from_slice(read_pages(&mut self.buffer, extent, part)?);
         }
         // Check after the read: if the segment is still pinned, it was not reused meanwhile.
-        self.release_before(extent.first_pinned_batch)
+        self.unpin_segments_before(extent.first_pinned_batch)
     }
 
-    fn release_before(&self, floor: u64) -> Result<(), BackupError> {
+    fn unpin_segments_before(&self, first_batch: u64) -> Result<(), BackupError> {
         let mut locations = write_lock(&self.journal.locations);
-        let is_valid = locations.pins.advance_pin(self.pin, floor);
+        let is_valid = locations.pins.advance_pin(self.pin, first_batch);
         if !is_valid {
             return Err(BackupError::Overtaken);
         }
@@ -343,8 +352,9 @@ impl<D: Disk> BaseBackup<'_, D> {
 }
 
 impl TailPosition {
-    /// Returns the mark at the end of a segment, without the checksum and the shards' ends.
-    fn after<F>(entry: &FileEntry<F>) -> Self {
+    /// Returns the position at the end of a segment, without the checksum and the shards' last
+    /// indexes.
+    fn at_end_of<F>(entry: &FileEntry<F>) -> Self {
         Self {
             segment: entry.segment.id,
             first_batch: entry.contents.first_batch,
@@ -355,8 +365,8 @@ impl TailPosition {
         }
     }
 
-    /// Returns the offset of the first unread byte, in the mark's segment or a later one.
-    fn start_in<F>(&self, entry: &FileEntry<F>) -> u64 {
+    /// Returns the offset of the first unread byte, in the position's segment or a later one.
+    fn unread_offset_in<F>(&self, entry: &FileEntry<F>) -> u64 {
         if entry.segment.id == self.segment {
             self.offset
         } else {
@@ -364,8 +374,8 @@ impl TailPosition {
         }
     }
 
-    /// Returns the mark at the end of the segment, or `None` if batches or records are missing
-    /// between this mark and that segment.
+    /// Returns the position at the end of the segment, or `None` if batches or records are missing
+    /// between this position and that segment.
     fn advanced_through<F>(
         &self,
         entry: &FileEntry<F>,
@@ -375,30 +385,31 @@ impl TailPosition {
         if !is_same_segment && entry.contents.first_batch != self.last_batch + 1 {
             return None;
         }
-        let mut ends = self.last_indexes.clone();
+        let mut last_indexes = self.last_indexes.clone();
 
-        // An import is complete only once its shard has a record. Forget the end of an imported
-        // shard, so that this record fails the check below and the backup starts a new base.
+        // An import is complete only once its shard has a record. Forget the last index of an
+        // imported shard, so that this record fails the check below and the backup starts a new
+        // base.
         for (shard, index) in &locations.pins.imports {
-            if ends.get(&shard.0) == Some(index) {
-                ends.remove(&shard.0);
+            if last_indexes.get(&shard.0) == Some(index) {
+                last_indexes.remove(&shard.0);
             }
         }
 
-        for (shard, run) in &entry.contents.shards {
-            let end = ends.insert(shard.0, run.last).unwrap_or(0);
-            let is_same_run = is_same_segment && self.shards_in_segment.contains(&shard.0);
-            if !is_same_run && run.first != end + 1 {
+        for (shard, records) in &entry.contents.shards {
+            let end = last_indexes.insert(shard.0, records.last).unwrap_or(0);
+            let was_checked_earlier = is_same_segment && self.shards_in_segment.contains(&shard.0);
+            if !was_checked_earlier && records.first != end + 1 {
                 return None;
             }
         }
         Some(Self {
-            last_indexes: ends,
-            ..Self::after(entry)
+            last_indexes,
+            ..Self::at_end_of(entry)
         })
     }
 
-    /// Moves the mark to the end of a chunk of a backup stream. Only the fields that a restore
+    /// Moves the position to the end of a chunk of a backup stream. Only the fields that a restore
     /// needs are updated, so a tail cannot resume from the result.
     pub fn advance(&mut self, chunk: &Chunk) {
         if chunk.name.is_empty() {
@@ -409,7 +420,7 @@ impl TailPosition {
         }
     }
 
-    /// Returns the file name of the mark's segment.
+    /// Returns the file name of the position's segment.
     pub(super) fn file_name(&self) -> String {
         FileName::Segment(self.segment).to_string()
     }
@@ -417,24 +428,24 @@ impl TailPosition {
 
 impl<F> Extent<F> {
     /// Returns the extent of a file from offset `start` to the end of its last batch.
-    pub(super) fn from_file(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
+    pub(super) fn from_file(entry: &FileEntry<F>, start: u64, first_batch: u64) -> Self {
         Self {
             name: file_name(entry.segment.id, entry.kind).to_string(),
             salt: entry.segment.salt,
             file: Arc::clone(&entry.segment.file),
             length: entry.segment.length,
             range: start..entry.contents.end_offset,
-            first_pinned_batch: floor,
+            first_pinned_batch: first_batch,
         }
     }
 }
 
 fn segments_from<F>(
     locations: &LocationIndex<F>,
-    floor: u64,
+    first_batch: u64,
 ) -> impl Iterator<Item = &FileEntry<F>> {
     let entries = locations.file_entries();
-    entries.filter(move |entry| pins::segment_starts_at_or_after(floor, entry))
+    entries.filter(move |entry| pins::segment_starts_at_or_after(first_batch, entry))
 }
 
 /// Reads at most [`READ_BYTES`]. The read bypasses the page cache, because the next commit would

@@ -32,14 +32,14 @@ pub fn finalize_download(backup: &OsDisk, end: &TailPosition) -> Result<(), Back
     Ok(manifest.write(backup)?)
 }
 
-/// Restores a backup that [`finalize_download`] has completed, as [`super::restore_with`] does. Complete files
-/// are hard-linked rather than copied. Delete the backup afterwards, because a server that reuses
-/// such a file also overwrites it in the backup.
+/// Restores a backup that [`finalize_download`] has completed, as [`super::restore_with`] does.
+/// Files that will not grow are hard-linked rather than copied. Delete the backup afterwards,
+/// because a server that reuses such a file also overwrites it in the backup.
 pub fn restore_downloaded(
     backup: &OsDisk,
     target: &OsDisk,
     end: &TailPosition,
-    complete: &mut dyn FnMut() -> io::Result<()>,
+    add_other_files: &mut dyn FnMut() -> io::Result<()>,
 ) -> Result<(), BackupError> {
     let listing = list_files(backup)?;
     if !listing.checkpoints.damaged.is_empty() {
@@ -67,7 +67,7 @@ pub fn restore_downloaded(
     if end.last_batch > 0 {
         copy_last_segment(backup, target, end)?;
     }
-    finish(target, complete)
+    finish(target, add_other_files)
 }
 
 /// Links a segment or cold file into `target`, with its sidecar (index file) if that is valid.

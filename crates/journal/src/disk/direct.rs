@@ -1,5 +1,8 @@
 //! Direct I/O, which keeps data that is written once and rarely read out of the page cache.
 //!
+//! The kernel does not read ahead for direct I/O, so this module has a small [`BlockCache`] for
+//! sequential readers.
+//!
 //! Invariant: a cached block is never used after that part of its file has changed. If the file
 //! system, the memory alignment or the length rules out direct I/O, buffered I/O gives the same
 //! result.
@@ -20,13 +23,13 @@ pub(crate) fn reopen_for_direct_io(file: &File) -> Option<File> {
     use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 
     let status = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
-    let memory = status.stx_dio_mem_align;
-    let offset = status.stx_dio_offset_align;
+    let memory_alignment = u64::from(status.stx_dio_mem_align);
+    let offset_alignment = u64::from(status.stx_dio_offset_align);
     // The alignments are zero if the kernel or the file system does not report support.
-    let is_supported = memory > 0
-        && offset > 0
-        && PAGE.is_multiple_of(u64::from(memory))
-        && crate::layout::SECTOR.is_multiple_of(u64::from(offset));
+    let is_supported = memory_alignment > 0
+        && offset_alignment > 0
+        && PAGE.is_multiple_of(memory_alignment)
+        && crate::layout::SECTOR.is_multiple_of(offset_alignment);
     if !is_supported {
         return None;
     }
@@ -62,13 +65,16 @@ impl ReadRegionTracker {
 
     /// Marks the regions that lie entirely between the offsets `start` and `end` as read.
     fn mark_read(&self, start: u64, end: u64) {
-        let first = to_usize(start.div_ceil(REGION_BYTES));
-        let after = to_usize(end / REGION_BYTES);
+        let first_region = to_usize(start.div_ceil(REGION_BYTES));
+        let end_region = to_usize(end / REGION_BYTES);
         let mut regions = self.lock_regions();
-        if regions.len() < after {
-            regions.resize(after, false);
+        if regions.len() < end_region {
+            regions.resize(end_region, false);
         }
-        for region in regions.get_mut(first..after).unwrap_or_default() {
+        for region in regions
+            .get_mut(first_region..end_region)
+            .unwrap_or_default()
+        {
             *region = true;
         }
     }
@@ -130,7 +136,7 @@ pub(crate) struct DirectReadSource<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct BlockCache {
     /// The blocks, from the least to the most recently used.
-    cached: Mutex<Vec<CachedBlock>>,
+    blocks: Mutex<Vec<CachedBlock>>,
 }
 
 #[derive(Debug)]
@@ -157,9 +163,10 @@ impl BlockCache {
             let mut block = self.take_block(version, offset);
             if !block.contains(version, offset) {
                 // Test the middle of the range, because regions at its edges may be only partly
-                // read. If this is a repeated read, return the unused block as the first to be
-                // evicted.
-                if source.history.was_read(offset + rest.len() as u64 / 2) {
+                // read.
+                let is_repeated_read = source.history.was_read(offset + rest.len() as u64 / 2);
+                if is_repeated_read {
+                    // Put the unused block back, as the first to be evicted.
                     self.lock_blocks().insert(0, block);
                     return Ok(false);
                 }
@@ -167,11 +174,15 @@ impl BlockCache {
                 // block.
                 let is_sequential = block.ends_at(version, offset);
                 let start = offset - offset % PAGE;
-                let wanted = to_usize(offset - start).saturating_add(rest.len());
+                let read_bytes = to_usize(offset - start).saturating_add(rest.len());
                 block.load_from_file(
                     source,
                     start,
-                    if is_sequential { BLOCK_BYTES } else { wanted },
+                    if is_sequential {
+                        BLOCK_BYTES
+                    } else {
+                        read_bytes
+                    },
                 )?;
             }
             let available = block.bytes_from(offset);
@@ -192,19 +203,21 @@ impl BlockCache {
     /// Loads the next block if a sequential reader at `offset` is near the end of a cached one.
     pub(crate) fn read_ahead(&self, source: DirectReadSource<'_>, offset: u64) {
         let version = source.version;
-        let cached = self.lock_blocks();
-        let current = cached
+        let blocks = self.lock_blocks();
+        let current = blocks
             .iter()
             .find(|block| block.contains_or_ends_at(version, offset));
         let Some(next) = current.map(CachedBlock::end) else {
             return;
         };
-        let is_cached = cached.iter().any(|block| block.contains(version, next));
+        let is_cached = blocks.iter().any(|block| block.contains(version, next));
         let is_near_end = next - offset <= BLOCK_BYTES as u64 / 2;
-        if is_cached || !is_near_end || !next.is_multiple_of(PAGE) || next >= source.append_offset {
+        let can_load = next.is_multiple_of(PAGE) && next < source.append_offset;
+        let is_needed = is_near_end && !is_cached;
+        if !(is_needed && can_load) {
             return;
         }
-        drop(cached);
+        drop(blocks);
         // Data that was read before will be read through the page cache, so do not load it.
         if source.history.was_read(next + REGION_BYTES) {
             return;
@@ -220,26 +233,26 @@ impl BlockCache {
     /// Takes the block that contains `offset` out of the cache. Failing that, takes a block to
     /// reuse: one that ends at `offset`, or the oldest.
     fn take_block(&self, version: FileVersion, offset: u64) -> CachedBlock {
-        let mut cached = self.lock_blocks();
-        let position = cached
+        let mut blocks = self.lock_blocks();
+        let position = blocks
             .iter()
             .position(|block| block.contains(version, offset))
             .or_else(|| {
-                cached
+                blocks
                     .iter()
                     .position(|block| block.ends_at(version, offset))
             });
         if let Some(at) = position {
-            return cached.remove(at);
+            return blocks.remove(at);
         }
-        drop(cached);
+        drop(blocks);
         self.allocate_or_evict_block(version)
     }
 
     fn allocate_or_evict_block(&self, version: FileVersion) -> CachedBlock {
-        let mut cached = self.lock_blocks();
-        if cached.len() >= BLOCKS_MAX {
-            return cached.remove(0);
+        let mut blocks = self.lock_blocks();
+        if blocks.len() >= BLOCKS_MAX {
+            return blocks.remove(0);
         }
         CachedBlock {
             version,
@@ -250,7 +263,7 @@ impl BlockCache {
     }
 
     fn lock_blocks(&self) -> MutexGuard<'_, Vec<CachedBlock>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -271,9 +284,9 @@ impl CachedBlock {
         self.contains(version, offset) || self.ends_at(version, offset)
     }
 
-    /// Discards the cached bytes from offset `stable` on, which may have changed on disk.
-    fn truncate_at(&mut self, stable: u64) {
-        let length = to_usize(stable.saturating_sub(self.start));
+    /// Discards the cached bytes from `append_offset` on, which may have changed on disk.
+    fn truncate_at(&mut self, append_offset: u64) {
+        let length = to_usize(append_offset.saturating_sub(self.start));
         self.length = self.length.min(length);
     }
 
@@ -286,16 +299,16 @@ impl CachedBlock {
         &mut self,
         source: DirectReadSource<'_>,
         start: u64,
-        wanted: usize,
+        read_bytes: usize,
     ) -> io::Result<()> {
-        let wanted = wanted.next_multiple_of(to_usize(PAGE)).min(BLOCK_BYTES);
+        let read_bytes = read_bytes.next_multiple_of(to_usize(PAGE)).min(BLOCK_BYTES);
         self.length = 0;
         self.version = source.version;
         self.start = start;
         let memory = self
             .memory
             .bytes_mut()
-            .get_mut(..wanted)
+            .get_mut(..read_bytes)
             .unwrap_or_default();
         self.length = loop {
             match source.direct.read_at(memory, start) {

@@ -3,11 +3,8 @@
 //! Invariant: it is deterministic. The same calls with the same choices give the same bytes, names
 //! and errors.
 //!
-//! ```text
-//! inode: durable ─── survives a crash           names: durable ─── survives a crash
-//!        current ─── visible to reads                  current ─── visible to reads
-//!        dirty   ─── sectors that differ               changes ─── in order, not yet durable
-//! ```
+//! Each file, and the directory itself, has a *current* state that reads see and a *durable* state
+//! that survives a crash. A sync makes the current state durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IoSlice};
@@ -41,19 +38,22 @@ impl MemoryDisk {
     pub fn crash(&self, choose: &mut dyn FnMut(u64) -> u64) {
         let mut state = self.lock_state();
         // File systems that order directory changes keep a prefix; others keep any subset.
-        let ordered = choose(2) == 0;
-        let prefix_length = to_usize(choose(state.changes.len() as u64 + 1));
-        for (at, change) in std::mem::take(&mut state.changes).into_iter().enumerate() {
-            let survives = if ordered {
+        let is_ordered = choose(2) == 0;
+        let prefix_length = to_usize(choose(state.unsynced_changes.len() as u64 + 1));
+        for (at, change) in std::mem::take(&mut state.unsynced_changes)
+            .into_iter()
+            .enumerate()
+        {
+            let survives = if is_ordered {
                 at < prefix_length
             } else {
                 choose(2) == 0
             };
             if survives {
-                change.apply(&mut state.durable);
+                change.apply(&mut state.durable_names);
             }
         }
-        state.names = state.durable.clone();
+        state.names = state.durable_names.clone();
         for inode in state.inodes.values_mut() {
             inode.simulate_crash(choose);
         }
@@ -118,7 +118,7 @@ impl MemoryDisk {
         let id = state.names.get(name).copied().unwrap_or_else(|| {
             let id = state.new_inode();
             state.names.insert(name.to_owned(), id);
-            state.durable.insert(name.to_owned(), id);
+            state.durable_names.insert(name.to_owned(), id);
             id
         });
         let inode = Inode {
@@ -206,8 +206,8 @@ impl Disk for MemoryDisk {
     fn sync_folder(&self) -> io::Result<()> {
         let mut state = self.lock_state();
         state.count_down_to_power_failure()?;
-        state.changes.clear();
-        state.durable = state.names.clone();
+        state.unsynced_changes.clear();
+        state.durable_names = state.names.clone();
         Ok(())
     }
 
@@ -312,11 +312,11 @@ impl DiskFile for MemoryFile {
         let mut state = self.lock_state()?;
         state.count_down_to_power_failure()?;
         // If the disk fills up, zero the part that was allocated before returning the error.
-        let grown = state.grow_file(self.inode, length);
+        let grow_result = state.grow_file(self.inode, length);
         let inode = state.inode(self.inode)?;
         let zeros = vec![0; inode.current.len().min(to_usize(length))];
         inode.write(&zeros, 0);
-        grown
+        grow_result
     }
 }
 
@@ -343,9 +343,9 @@ struct MemoryDiskState {
     /// The directory as reads see it, from file name to inode number.
     names: BTreeMap<String, u64>,
     /// The directory as of its last sync.
-    durable: BTreeMap<String, u64>,
-    changes: Vec<DirectoryChange>,
-    inodes_made: u64,
+    durable_names: BTreeMap<String, u64>,
+    unsynced_changes: Vec<DirectoryChange>,
+    last_inode_id: u64,
     locks: BTreeSet<String>,
     /// The number of restarts. Handles and locks from an earlier generation are invalid.
     generation: u64,
@@ -372,9 +372,9 @@ impl MemoryDiskState {
 
     /// Removes the inodes that have no name. Their handles are already invalid.
     fn remove_unlinked_inodes(&mut self) {
-        let mut known: BTreeSet<u64> = self.names.values().copied().collect();
-        known.extend(self.durable.values());
-        self.inodes.retain(|inode, _| known.contains(inode));
+        let mut linked_inodes: BTreeSet<u64> = self.names.values().copied().collect();
+        linked_inodes.extend(self.durable_names.values());
+        self.inodes.retain(|inode, _| linked_inodes.contains(inode));
     }
 
     fn fail_if_powered_off(&self) -> io::Result<()> {
@@ -389,9 +389,9 @@ impl MemoryDiskState {
     }
 
     fn new_inode(&mut self) -> u64 {
-        self.inodes_made += 1;
-        self.inodes.insert(self.inodes_made, Inode::default());
-        self.inodes_made
+        self.last_inode_id += 1;
+        self.inodes.insert(self.last_inode_id, Inode::default());
+        self.last_inode_id
     }
 
     fn inode(&mut self, id: u64) -> io::Result<&mut Inode> {
@@ -402,7 +402,7 @@ impl MemoryDiskState {
 
     fn apply_directory_change(&mut self, change: DirectoryChange) {
         change.apply(&mut self.names);
-        self.changes.push(change);
+        self.unsynced_changes.push(change);
     }
 
     fn used_bytes(&self) -> u64 {
@@ -420,12 +420,12 @@ impl MemoryDiskState {
             .capacity
             .map_or(u64::MAX, |capacity| capacity.saturating_sub(used));
         let inode = self.inode(id)?;
-        let missing = length.saturating_sub(inode.current.len() as u64);
-        let given = missing.min(free);
+        let missing_bytes = length.saturating_sub(inode.current.len() as u64);
+        let added_bytes = missing_bytes.min(free);
         inode
             .current
-            .resize(inode.current.len() + to_usize(given), 0);
-        if given < missing {
+            .resize(inode.current.len() + to_usize(added_bytes), 0);
+        if added_bytes < missing_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(())
@@ -481,7 +481,7 @@ impl DirectoryChange {
 struct Inode {
     durable: Vec<u8>,
     current: Vec<u8>,
-    dirty: BTreeSet<u64>,
+    dirty_sectors: BTreeSet<u64>,
 }
 
 impl Inode {
@@ -492,14 +492,14 @@ impl Inode {
             target.copy_from_slice(bytes);
         }
         if !bytes.is_empty() {
-            self.dirty
+            self.dirty_sectors
                 .extend(offset / SECTOR..(end as u64).div_ceil(SECTOR));
         }
     }
 
     fn sync(&mut self) {
         self.durable.resize(self.current.len(), 0);
-        for sector in std::mem::take(&mut self.dirty) {
+        for sector in std::mem::take(&mut self.dirty_sectors) {
             self.persist_sector(sector);
         }
     }
@@ -508,7 +508,7 @@ impl Inode {
         if self.current.len() != self.durable.len() && choose(2) == 0 {
             self.durable.resize(self.current.len(), 0);
         }
-        for sector in std::mem::take(&mut self.dirty) {
+        for sector in std::mem::take(&mut self.dirty_sectors) {
             if choose(2) == 0 {
                 self.persist_sector(sector);
             }

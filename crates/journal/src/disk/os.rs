@@ -81,10 +81,10 @@ impl OsDisk {
         OsFile {
             file,
             number: self.shared.next_file_number.fetch_add(1, Ordering::Relaxed),
-            changes: AtomicU64::new(0),
-            end: AtomicU64::new(u64::MAX),
+            modification_count: AtomicU64::new(0),
+            append_offset: AtomicU64::new(UNKNOWN_OFFSET),
             direct: OnceLock::new(),
-            replayed_below: AtomicU64::new(0),
+            page_cache_read_end: AtomicU64::new(0),
             history: ReadRegionTracker::default(),
             shared: Arc::clone(&self.shared),
         }
@@ -179,14 +179,14 @@ pub struct OsFile {
     number: u64,
     /// A modification count that invalidates cached blocks. It is incremented before and after each
     /// write that is not an append.
-    changes: AtomicU64,
-    /// The offset at which the next append starts, or `u64::MAX` before the first append.
-    end: AtomicU64,
+    modification_count: AtomicU64,
+    /// The offset at which the next append starts, or [`UNKNOWN_OFFSET`] before the first append.
+    append_offset: AtomicU64,
     /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
     /// Reads below this offset use the page cache; see [`DiskFile::expect_replays`]. A segment that
     /// is reused gets a new handle.
-    replayed_below: AtomicU64,
+    page_cache_read_end: AtomicU64,
     history: ReadRegionTracker,
     shared: Arc<SharedBuffers>,
 }
@@ -199,21 +199,21 @@ impl OsFile {
         direct.as_ref()
     }
 
-    /// Returns the state that decides which blocks a read may cache, or `None` if a read at
+    /// Returns the handle and the file state for a direct read, or `None` if a read at
     /// `offset` uses the page cache.
     fn direct_read_source(&self, offset: u64) -> Option<DirectReadSource<'_>> {
-        if offset < self.replayed_below.load(Ordering::Relaxed) {
+        if offset < self.page_cache_read_end.load(Ordering::Relaxed) {
             return None;
         }
         let direct = self.direct.get()?.as_ref()?;
-        let changes = self.changes.load(Ordering::SeqCst);
+        let modification_count = self.modification_count.load(Ordering::SeqCst);
         Some(DirectReadSource {
             direct,
             version: FileVersion {
                 file: self.number,
-                modification_count: changes,
+                modification_count,
             },
-            append_offset: self.end.load(Ordering::SeqCst),
+            append_offset: self.append_offset.load(Ordering::SeqCst),
             history: &self.history,
         })
     }
@@ -224,9 +224,9 @@ impl OsFile {
         &self,
         write: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
-        self.changes.fetch_add(1, Ordering::SeqCst);
+        self.modification_count.fetch_add(1, Ordering::SeqCst);
         let result = write();
-        self.changes.fetch_add(1, Ordering::SeqCst);
+        self.modification_count.fetch_add(1, Ordering::SeqCst);
         result
     }
 
@@ -239,17 +239,17 @@ impl OsFile {
         length: u64,
         write: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        if offset < self.end.load(Ordering::SeqCst) {
+        if offset < self.append_offset.load(Ordering::SeqCst) {
             // This write may change cached bytes, so invalidate them. The first write to a file
-            // also takes this branch, because `end` starts at `u64::MAX`.
+            // also takes this branch, because `UNKNOWN_OFFSET` is above every offset.
             self.overwrite_invalidating_cache(|| {
-                self.end.store(offset, Ordering::SeqCst);
+                self.append_offset.store(offset, Ordering::SeqCst);
                 write()
             })?;
         } else {
             write()?;
         }
-        self.end.store(offset + length, Ordering::SeqCst);
+        self.append_offset.store(offset + length, Ordering::SeqCst);
         Ok(())
     }
 
@@ -347,16 +347,19 @@ impl DiskFile for OsFile {
 
     fn write_sectors_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let length: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
-        let are_sectors = offset.is_multiple_of(SECTOR) && length.is_multiple_of(SECTOR);
-        self.append_preserving_cache(offset, length, || match self.direct_io_handle() {
-            Some(direct) if are_sectors => match self.write_direct(direct, slices, offset) {
-                // The direct write was rejected and wrote nothing, so fall back to buffered I/O.
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    self.write_buffered(slices, offset)
+        let is_sector_aligned = offset.is_multiple_of(SECTOR) && length.is_multiple_of(SECTOR);
+        self.append_preserving_cache(offset, length, || {
+            if let Some(direct) = self.direct_io_handle()
+                && is_sector_aligned
+            {
+                match self.write_direct(direct, slices, offset) {
+                    // The direct write was rejected and wrote nothing, so fall back to buffered
+                    // I/O.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                    result => return result,
                 }
-                result => result,
-            },
-            _ => self.write_buffered(slices, offset),
+            }
+            self.write_buffered(slices, offset)
         })
     }
 
@@ -371,7 +374,7 @@ impl DiskFile for OsFile {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         // Use the page cache for short reads, and for files that were never accessed with direct
         // I/O, which may be fully cached.
-        if bytes.len() >= DIRECT_READ_BYTES
+        if bytes.len() >= DIRECT_READ_BYTES_MIN
             && let Some(source) = self.direct_read_source(offset)
             && self.shared.blocks.read(source, bytes, offset)?
         {
@@ -401,18 +404,21 @@ impl DiskFile for OsFile {
     /// blocking a thread, and its copy serves all readers.
     ///
     /// Cached pages do not outlive their contents: the kernel invalidates those that a direct write
-    /// covers, and a segment is evicted before it is reused. A reused segment also has a new salt,
-    /// so its old records would fail their checksums.
+    /// covers, and a segment is evicted before it is reused. A reused segment also has a new salt
+    /// (the random number that its checksums cover), so its old records would fail their checksums.
     #[cfg(target_os = "linux")]
     fn expect_replays(&self, is_complete: bool) {
-        let below = match self.end.load(Ordering::SeqCst) {
+        let read_end = match self.append_offset.load(Ordering::SeqCst) {
             _ if is_complete => u64::MAX,
             // The end of the log is unknown until the first append through this handle.
-            u64::MAX => 0,
+            UNKNOWN_OFFSET => 0,
             end => end.saturating_sub(APPEND_DISTANCE_BYTES),
         };
-        let previous = self.replayed_below.fetch_max(below, Ordering::Relaxed);
-        if previous == 0 && below > 0 {
+        let previous = self
+            .page_cache_read_end
+            .fetch_max(read_end, Ordering::Relaxed);
+        let is_first_replay = previous == 0 && read_end > 0;
+        if is_first_replay {
             // Doubles the kernel's read-ahead. A failure affects only performance.
             let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Sequential);
         }
@@ -490,12 +496,13 @@ impl DiskFile for OsFile {
     }
 }
 
+const UNKNOWN_OFFSET: u64 = u64::MAX;
 /// The maximum number of buffers that Linux accepts in one `pwritev` call.
 const SLICES_MAX: usize = 1024;
 const ZEROS_BYTES: u64 = 1 << 20;
 const DIRECT_WRITE_BUFFER_BYTES: usize = 512 << 10;
 /// The minimum length of a read with direct I/O. Shorter reads go through the page cache.
-const DIRECT_READ_BYTES: usize = 8 << 10;
+const DIRECT_READ_BYTES_MIN: usize = 8 << 10;
 /// A replay this close to the end of the log reads directly. The kernel would read ahead beyond the
 /// end, and each append would have to invalidate those pages.
 #[cfg(target_os = "linux")]

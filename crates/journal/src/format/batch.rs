@@ -10,7 +10,7 @@
 //! └───────┴────┴────┴────────┴─────────┴─────────┴──────────┴───────┴───────┴────────┴───┴───┘
 //! then `record_count` records up to `length`, then zeros to the end of the sector
 //! ver.      1, or 2 if the zeros continue to the end of the page
-//! cls.      one bit for each class present
+//! cls.      one bit for each class of record (message, session or topology) in the batch
 //! number    the sequence number of the batch in the journal
 //! previous  the segment that holds batch number-1, 0 for none
 //! sec       the time of the write, in seconds since 1970; 0 if unknown
@@ -27,7 +27,7 @@ use crate::layout::{
 
 /// The size of a batch header.
 pub(crate) const HEADER_BYTES: u64 = 64;
-const HEADER: usize = 64;
+const HEADER_ARRAY_LENGTH: usize = 64;
 /// The length from which a batch is padded to a page boundary, because a write that starts inside a
 /// page and continues in new blocks takes up to twice as long.
 pub(crate) const PAGE_PADDED_BYTES_MIN: u64 = 32 << 10;
@@ -50,8 +50,8 @@ pub(crate) struct BatchHeader {
 }
 
 impl BatchHeader {
-    pub(crate) fn encode(&self) -> [u8; HEADER] {
-        let mut bytes = [0; HEADER];
+    pub(crate) fn encode(&self) -> [u8; HEADER_ARRAY_LENGTH] {
+        let mut bytes = [0; HEADER_ARRAY_LENGTH];
         write_field(&mut bytes, 0, &MAGIC);
         let version = if self.is_page_padded {
             VERSION_PAGE_PADDED
@@ -104,7 +104,10 @@ impl BatchHeader {
         segment: u64,
         salt: Option<u64>,
     ) -> Option<Self> {
-        if header.get(..4)? != MAGIC || salt.is_some_and(|salt| u64_at(header, 8) != Some(salt)) {
+        if !starts_with_magic(header) {
+            return None;
+        }
+        if salt.is_some_and(|salt| u64_at(header, 8) != Some(salt)) {
             return None;
         }
         let crc = checksum(header.get(..CRC_OFFSET)?);
@@ -173,9 +176,9 @@ impl RecordClassSet {
         self.0 & (1 << (class as u8)) != 0
     }
 
-    /// Guesses the class of a lost record from the classes in its batch. Topology takes precedence,
-    /// because its loss is the most serious. Otherwise `hint`, the class in the damaged header, is
-    /// used if the batch has that class.
+    /// Guesses the class of a lost record from the classes in its batch. Topology (definitions such
+    /// as queues and bindings) takes precedence, because its loss is the most serious. Otherwise
+    /// `hint`, the class in the damaged header, is used if the batch has that class.
     pub(crate) fn guess_class_of_lost_record(self, hint: Option<Class>) -> Class {
         if self.contains(Class::Topology) {
             return Class::Topology;

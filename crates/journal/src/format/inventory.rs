@@ -28,17 +28,17 @@ use crate::layout::{PAGE, SECTOR, checksum, to_u32, to_usize, u32_at, u64_at, wr
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileInventory {
     /// The names of the required files, or `None` if neither copy of the inventory can be read.
-    listed: Option<BTreeSet<FileName>>,
+    required_files: Option<BTreeSet<FileName>>,
     /// The version number of the list, which increases with every write.
     generation: u64,
-    files: [InventoryFileState; 2],
+    copies: [CopyState; 2],
     /// Whether the `format` file says that the directory has a list of required files.
     is_required: bool,
 }
 
 /// The state of one copy of the inventory, ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum InventoryFileState {
+enum CopyState {
     #[default]
     Absent,
     Damaged,
@@ -56,26 +56,24 @@ impl FileInventory {
             ..Self::default()
         };
         let mut permission_error = None;
-        for (name, state) in INVENTORIES.into_iter().zip(&mut inventory.files) {
+        for (name, state) in INVENTORIES.into_iter().zip(&mut inventory.copies) {
             let decoded = match disk.open(name).and_then(|file| read_all(&file)) {
                 Ok(bytes) => decode(&bytes),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    Err(InventoryFileState::Absent)
-                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(CopyState::Absent),
                 Err(error) => {
                     if error.kind() == io::ErrorKind::PermissionDenied {
                         permission_error = Some(error);
                     }
-                    Err(InventoryFileState::Damaged)
+                    Err(CopyState::Damaged)
                 }
             };
             *state = match decoded {
                 Ok((generation, names)) => {
                     if generation >= inventory.generation {
                         inventory.generation = generation;
-                        inventory.listed = Some(names);
+                        inventory.required_files = Some(names);
                     }
-                    InventoryFileState::Intact(generation)
+                    CopyState::Intact(generation)
                 }
                 Err(state) => state,
             };
@@ -83,34 +81,33 @@ impl FileInventory {
 
         // If no copy was readable, report a permission error as such rather than as damage.
         match permission_error {
-            Some(error) if inventory.listed.is_none() => Err(error),
+            Some(error) if inventory.required_files.is_none() => Err(error),
             Some(_) | None => Ok(inventory),
         }
     }
 
     /// The files that the directory must have, if that is known.
     pub(crate) fn required_files(&self) -> Option<&BTreeSet<FileName>> {
-        self.listed.as_ref()
+        self.required_files.as_ref()
     }
 
     /// Whether the directory had a list of required files that cannot be read any more.
     pub(crate) fn is_unreadable(&self) -> bool {
-        self.listed.is_none() && (self.is_required || self.files != [InventoryFileState::Absent; 2])
+        let had_inventory = self.is_required || self.copies != [CopyState::Absent; 2];
+        had_inventory && self.required_files.is_none()
     }
 
     /// Returns an error message for each copy of the inventory that is missing or damaged.
     pub(crate) fn problem_descriptions(&self) -> Vec<String> {
-        let problem = |(name, state): (&str, InventoryFileState)| match state {
-            InventoryFileState::Absent if self.is_required => Some(format!("{name} is missing")),
-            InventoryFileState::Damaged => Some(format!("{name} is damaged")),
-            InventoryFileState::Torn if self.listed.is_none() => Some(format!("{name} is damaged")),
-            InventoryFileState::Absent
-            | InventoryFileState::Torn
-            | InventoryFileState::Intact(_) => None,
+        let problem = |(name, state): (&str, CopyState)| match state {
+            CopyState::Absent if self.is_required => Some(format!("{name} is missing")),
+            CopyState::Damaged => Some(format!("{name} is damaged")),
+            CopyState::Torn if self.required_files.is_none() => Some(format!("{name} is damaged")),
+            CopyState::Absent | CopyState::Torn | CopyState::Intact(_) => None,
         };
         INVENTORIES
             .into_iter()
-            .zip(self.files)
+            .zip(self.copies)
             .filter_map(problem)
             .collect()
     }
@@ -124,8 +121,8 @@ impl FileInventory {
     ) -> io::Result<()> {
         // Sync both copies first: a killed process may have left one unsynced, and a crash during
         // the update could then corrupt both.
-        for (name, state) in INVENTORIES.into_iter().zip(self.files) {
-            if matches!(state, InventoryFileState::Intact(_)) {
+        for (name, state) in INVENTORIES.into_iter().zip(self.copies) {
+            if matches!(state, CopyState::Intact(_)) {
                 disk.open(name)?.sync_data()?;
             }
         }
@@ -139,17 +136,21 @@ impl FileInventory {
         disk: &D,
         change: impl FnOnce(&mut BTreeSet<FileName>),
     ) -> io::Result<()> {
-        let mut names = self.listed.clone().unwrap_or_default();
+        let mut names = self.required_files.clone().unwrap_or_default();
         change(&mut names);
-        let is_stored = self.files == [InventoryFileState::Intact(self.generation); 2];
-        if is_stored && self.required_files() == Some(&names) {
+        if self.are_both_copies_current() && self.required_files() == Some(&names) {
             return Ok(());
         }
         self.write_both_copies(disk, names)
     }
 
-    /// Writes both copies of the inventory, starting with a missing, damaged or older one. If there
-    /// is no space to create a file, the next update tries again.
+    fn are_both_copies_current(&self) -> bool {
+        self.copies == [CopyState::Intact(self.generation); 2]
+    }
+
+    /// Writes both copies of the inventory, starting with a missing, damaged or older one, so that
+    /// a crash cannot destroy the only good copy. If there is no space to create a file, the next
+    /// update tries again.
     fn write_both_copies<D: Disk>(
         &mut self,
         disk: &D,
@@ -157,14 +158,14 @@ impl FileInventory {
     ) -> io::Result<()> {
         self.generation += 1;
         let bytes = encode(self.generation, &names);
-        self.listed = Some(names);
-        let mut files: Vec<_> = INVENTORIES.into_iter().zip(&mut self.files).collect();
-        files.sort_by_key(|(_, state)| **state);
-        for (name, state) in files {
+        self.required_files = Some(names);
+        let mut copies: Vec<_> = INVENTORIES.into_iter().zip(&mut self.copies).collect();
+        copies.sort_by_key(|(_, state)| **state);
+        for (name, state) in copies {
             // A torn or intact file is overwritten in place, and counts as torn until that
             // succeeds. A missing or damaged file is created again.
-            if *state > InventoryFileState::Damaged {
-                *state = InventoryFileState::Torn;
+            if matches!(state, CopyState::Torn | CopyState::Intact(_)) {
+                *state = CopyState::Torn;
                 overwrite(&disk.open(name)?, &bytes)?;
             } else {
                 let headroom = vec![0; to_usize(preallocated_file_length(&bytes)) - bytes.len()];
@@ -173,11 +174,11 @@ impl FileInventory {
                     created => created?,
                 }
             }
-            *state = InventoryFileState::Intact(self.generation);
+            *state = CopyState::Intact(self.generation);
         }
-        if !self.is_required && self.files == [InventoryFileState::Intact(self.generation); 2] {
-            // Raise the format version. Only one byte changes, so the write is atomic and needs no
-            // space.
+        if !self.is_required && self.are_both_copies_current() {
+            // Raise the format version to the one that requires an inventory. Only one byte
+            // changes, so the write is atomic and needs no space.
             let format = disk.open(FORMAT)?;
             format.write_at(format_file_content(FORMAT_VERSION).as_bytes(), 0)?;
             format.sync_data()?;
@@ -191,9 +192,9 @@ impl FileInventory {
 /// growth.
 fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
     let length = file.len()?;
-    let wanted = preallocated_file_length(bytes);
-    if length < wanted {
-        match file.write_at(&vec![0; to_usize(wanted - length)], length) {
+    let target_length = preallocated_file_length(bytes);
+    if length < target_length {
+        match file.write_at(&vec![0; to_usize(target_length - length)], length) {
             Err(error) if is_disk_full(&error) && bytes.len() as u64 <= length => {}
             extended => extended?,
         }
@@ -227,26 +228,27 @@ fn encode(generation: u64, names: &BTreeSet<FileName>) -> Vec<u8> {
 }
 
 /// Decodes an inventory file into its generation and its list of names.
-fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), InventoryFileState> {
+fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), CopyState> {
     // Verify the first sector before trusting the header fields in it.
-    verified_sector_data(bytes).ok_or(InventoryFileState::Damaged)?;
-    let generation = u64_at(bytes, 0).ok_or(InventoryFileState::Damaged)?;
-    let length = u32_at(bytes, 8).ok_or(InventoryFileState::Damaged)?;
-    let crc = u32_at(bytes, 12).ok_or(InventoryFileState::Damaged)?;
+    verified_sector_data(bytes).ok_or(CopyState::Damaged)?;
+    let generation = u64_at(bytes, 0).ok_or(CopyState::Damaged)?;
+    let length = u32_at(bytes, 8).ok_or(CopyState::Damaged)?;
+    let crc = u32_at(bytes, 12).ok_or(CopyState::Damaged)?;
 
     let mut list = Vec::new();
     let mut sectors = bytes.chunks(to_usize(SECTOR));
     for _ in 0..sector_count(length as usize) {
-        let sector = sectors.next().ok_or(InventoryFileState::Damaged)?;
+        let sector = sectors.next().ok_or(CopyState::Damaged)?;
+        // A sector of zeros was preallocated, and the update did not reach it.
         if sector.iter().all(|byte| *byte == 0) {
-            return Err(InventoryFileState::Torn);
+            return Err(CopyState::Torn);
         }
-        list.extend_from_slice(verified_sector_data(sector).ok_or(InventoryFileState::Damaged)?);
+        list.extend_from_slice(verified_sector_data(sector).ok_or(CopyState::Damaged)?);
     }
     list.truncate(length as usize);
     // Every sector is intact, so a mismatch means that they come from different updates.
     if checksum(&list) != crc {
-        return Err(InventoryFileState::Torn);
+        return Err(CopyState::Torn);
     }
     let names = String::from_utf8_lossy(&list);
     Ok((generation, names.lines().map(FileName::parse).collect()))
@@ -286,11 +288,7 @@ mod tests {
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert_eq!(
-                decode(&damaged),
-                Err(InventoryFileState::Damaged),
-                "byte {at}"
-            );
+            assert_eq!(decode(&damaged), Err(CopyState::Damaged), "byte {at}");
         }
     }
 
@@ -306,7 +304,7 @@ mod tests {
             };
             let found = decode(&[sector(0), sector(1), sector(2)].concat());
             assert!(
-                found == Err(InventoryFileState::Torn) || found == Ok((7, segment_names(0..40))),
+                found == Err(CopyState::Torn) || found == Ok((7, segment_names(0..40))),
                 "{written:03b}"
             );
         }

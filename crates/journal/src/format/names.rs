@@ -28,9 +28,10 @@ pub(crate) enum FileName {
 
 impl FileName {
     pub(crate) fn parse(name: &str) -> Self {
-        if let Some(finished) = name.strip_suffix(TEMPORARY) {
-            let is_journal_file = !finished.ends_with(TEMPORARY) && is_own_name(finished);
-            return if is_journal_file || finished == MANIFEST {
+        if let Some(final_name) = name.strip_suffix(TEMPORARY_SUFFIX) {
+            let is_journal_file =
+                !final_name.ends_with(TEMPORARY_SUFFIX) && is_own_name(final_name);
+            return if is_journal_file || final_name == MANIFEST {
                 Self::Temporary
             } else {
                 Self::Other
@@ -43,13 +44,7 @@ impl FileName {
             Some(("cold", rest)) => number(rest).map(Self::Cold),
             Some(("directory", rest)) => number(rest).map(Self::Sidecar),
             Some(("spare", rest)) => number(rest).map(Self::Spare),
-            Some(("checkpoint", rest)) => rest.split_once('-').and_then(|(shard, index)| {
-                let shard = ShardId(shard.parse().ok()?);
-                Some(match index.strip_suffix(COPY) {
-                    Some(index) => Self::CheckpointCopy(shard, number(index)?),
-                    None => Self::Checkpoint(shard, number(index)?),
-                })
-            }),
+            Some(("checkpoint", rest)) => Self::parse_checkpoint(rest),
             _ => None,
         };
 
@@ -57,6 +52,16 @@ impl FileName {
         parsed
             .filter(|parsed| parsed.to_string() == name)
             .unwrap_or(Self::Other)
+    }
+
+    /// Parses the part of a file name after `checkpoint-`.
+    fn parse_checkpoint(text: &str) -> Option<Self> {
+        let (shard, index) = text.split_once('-')?;
+        let shard = ShardId(shard.parse().ok()?);
+        Some(match index.strip_suffix(COPY_SUFFIX) {
+            Some(index) => Self::CheckpointCopy(shard, index.parse().ok()?),
+            None => Self::Checkpoint(shard, index.parse().ok()?),
+        })
     }
 
     /// Returns the names of the two copies of a checkpoint.
@@ -84,8 +89,10 @@ impl std::fmt::Display for FileName {
             Self::Sidecar(id) => write!(f, "directory-{id:010}"),
             Self::Spare(id) => write!(f, "spare-{id:010}"),
             Self::Checkpoint(shard, index) => write!(f, "checkpoint-{shard}-{index}"),
-            Self::CheckpointCopy(shard, index) => write!(f, "checkpoint-{shard}-{index}{COPY}"),
-            Self::Temporary => f.write_str(TEMPORARY),
+            Self::CheckpointCopy(shard, index) => {
+                write!(f, "checkpoint-{shard}-{index}{COPY_SUFFIX}")
+            }
+            Self::Temporary => f.write_str(TEMPORARY_SUFFIX),
             Self::Other => f.write_str("other"),
         }
     }
@@ -99,7 +106,7 @@ pub fn is_own_name(name: &str) -> bool {
         || CHECKPOINT_RESERVES.contains(&name)
         || INVENTORIES.contains(&name)
         || name
-            .strip_prefix(QUARANTINE)
+            .strip_prefix(QUARANTINE_PREFIX)
             .is_some_and(is_quarantine_suffix)
 }
 
@@ -118,11 +125,11 @@ fn is_quarantine_suffix(rest: &str) -> bool {
 /// Returns an unused name under which to quarantine a file. A directory may be repaired many times.
 pub(crate) fn quarantine_name<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
     let names = disk.list()?;
-    let mut candidate = format!("{QUARANTINE}{name}");
+    let mut candidate = format!("{QUARANTINE_PREFIX}{name}");
     let mut number = 1_u64;
     while names.contains(&candidate) {
         number += 1;
-        candidate = format!("{QUARANTINE}{name}-{number}");
+        candidate = format!("{QUARANTINE_PREFIX}{name}-{number}");
     }
     Ok(candidate)
 }
@@ -155,11 +162,12 @@ pub(crate) fn write_and_sync(file: &impl DiskFile, parts: &[&[u8]]) -> io::Resul
 
 /// Returns the temporary name that a file has until it is complete.
 pub(crate) fn temporary_name(name: &str) -> String {
-    format!("{name}{TEMPORARY}")
+    format!("{name}{TEMPORARY_SUFFIX}")
 }
 
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const FORMAT: &str = "format";
+/// The file that indexes the start of the last segment, so that recovery need not scan that part.
 pub(crate) const RESUME: &str = "resume";
 /// The name of a backup's manifest. A directory that contains it is a backup or an unfinished
 /// restore, and cannot be opened as a data directory.
@@ -171,17 +179,18 @@ pub(crate) const RECLAMATION_RESERVE: &str = "evacuation-reserve";
 /// The file that reserves space for the emergency segment: on a full disk, the log continues there
 /// while a checkpoint frees the previous segment.
 pub(crate) const LOG_RESERVE: &str = "log-reserve";
-/// The files that reserve space for checkpoints on a full disk. The journal keeps one more than it
-/// has shards, up to three: a checkpoint may free nothing, and the next one still needs space.
+/// The files that reserve space for checkpoints on a full disk. The journal keeps one file for each
+/// shard and one extra file, but at most three. The extra file exists because a checkpoint may free
+/// nothing, and the next one still needs space.
 pub(crate) const CHECKPOINT_RESERVES: [&str; 3] = [
     "checkpoint-reserve",
     "checkpoint-reserve-2",
     "checkpoint-reserve-3",
 ];
-const COPY: &str = ".copy";
-const TEMPORARY: &str = ".tmp";
+const COPY_SUFFIX: &str = ".copy";
+const TEMPORARY_SUFFIX: &str = ".tmp";
 /// The name prefix of files that a repair or recovery has quarantined.
-const QUARANTINE: &str = "quarantine-";
+const QUARANTINE_PREFIX: &str = "quarantine-";
 
 #[cfg(test)]
 mod tests {

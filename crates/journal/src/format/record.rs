@@ -1,8 +1,8 @@
 //! The format of a record: a header with its position, and an opaque payload.
 //!
-//! Invariant: the header's checksum covers the segment's salt and the record's offset. Neither a
-//! stale record in a recycled segment nor a copy of a record inside a payload can therefore be
-//! accepted as valid.
+//! Invariant: the header's checksum covers the segment's salt and the record's offset. The *salt*
+//! is a random number that changes whenever the file is reused. Therefore neither a stale record in
+//! a reused segment nor a copy of a record inside a payload is accepted as valid.
 //!
 //! ```text
 //!  0        4     5     6       8       12       16       20      24              32
@@ -14,9 +14,6 @@
 //!
 //! Until a record is sealed (its checksums computed), the header checksum field holds its reference
 //! count.
-//!
-//! A file's *salt* is a random number that distinguishes its data from that of an earlier use of
-//! the file.
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -24,6 +21,7 @@ use crate::layout::{align_to_8, byte_range, checksum, to_usize, u32_at, u64_at, 
 
 /// The size of a record header.
 pub(crate) const HEADER_BYTES: u64 = 32;
+/// [`HEADER_BYTES`] as a `usize`, for array lengths and slicing.
 pub(crate) const HEADER: usize = 32;
 /// Records start at multiples of this many bytes.
 pub(crate) const ALIGNMENT: u64 = 8;
@@ -43,6 +41,7 @@ pub(crate) struct RecordHeader {
     pub(crate) position: Position,
     pub(crate) class: Class,
     pub(crate) flags: u8,
+    /// A reserved field. Appends set it to 0.
     pub(crate) term: u32,
     /// The length of the payload.
     pub(crate) length: u32,
@@ -226,14 +225,21 @@ pub(crate) fn covered_index_count(header: &RecordHeader, payload: &[u8]) -> u64 
 }
 
 fn header_crc(header: &[u8; HEADER], offset: u64, salt: u64) -> u32 {
-    let mut bytes = [0; HEADER + 16];
+    // The salt and the offset precede the header.
+    const PREFIX_BYTES: usize = 16;
+
+    let mut bytes = [0; PREFIX_BYTES + HEADER];
     write_field(&mut bytes, 0, &salt.to_le_bytes());
     write_field(&mut bytes, 8, &offset.to_le_bytes());
-    write_field(&mut bytes, 16, header);
-    // Clear the field as part of a whole word: the checksum reads words, and would stall on one
-    // that was written in two parts.
+    write_field(&mut bytes, PREFIX_BYTES, header);
+    // Clear the 4-byte checksum field with an 8-byte write. The CRC code reads 8-byte words, and
+    // the processor stalls when it reads a word that was just written in two parts.
     let cleared = u64_at(header, HEADER_CRC_OFFSET).unwrap_or(0) & !u64::from(u32::MAX);
-    write_field(&mut bytes, 16 + HEADER_CRC_OFFSET, &cleared.to_le_bytes());
+    write_field(
+        &mut bytes,
+        PREFIX_BYTES + HEADER_CRC_OFFSET,
+        &cleared.to_le_bytes(),
+    );
     checksum(&bytes)
 }
 

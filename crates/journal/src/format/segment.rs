@@ -62,7 +62,7 @@ impl SegmentHeader {
         write_field(&mut bytes, 4, &VERSION.to_le_bytes());
         let mut flags = 0_u16;
         if self.is_newly_allocated {
-            flags |= FLAG_FRESH;
+            flags |= FLAG_NEWLY_ALLOCATED;
         }
         if self.is_cold {
             flags |= FLAG_COLD;
@@ -79,12 +79,17 @@ impl SegmentHeader {
     /// Whether `bytes` look like a slightly damaged segment header: at least two of the magic
     /// number, id and length have the expected values.
     pub(crate) fn looks_like_header(bytes: &[u8], id: u64, length: u64) -> bool {
-        let fields = [
+        let field_matches = [
             bytes.starts_with(&MAGIC),
             u64_at(bytes, 8) == Some(id),
             u64_at(bytes, 24) == Some(length),
         ];
-        length > HEADER_BYTES && fields.into_iter().filter(|is_right| *is_right).count() >= 2
+        length > HEADER_BYTES
+            && field_matches
+                .into_iter()
+                .filter(|is_right| *is_right)
+                .count()
+                >= 2
     }
 
     /// Decodes the header of segment `id`. Returns `None` if it is damaged or belongs to another
@@ -102,13 +107,13 @@ impl SegmentHeader {
             id,
             salt: u64_at(bytes, 16)?,
             length: u64_at(bytes, 24)?,
-            is_newly_allocated: flags & FLAG_FRESH != 0,
+            is_newly_allocated: flags & FLAG_NEWLY_ALLOCATED != 0,
             is_cold: flags & FLAG_COLD != 0,
         })
     }
 }
 
-const FLAG_FRESH: u16 = 1;
+const FLAG_NEWLY_ALLOCATED: u16 = 1;
 const FLAG_COLD: u16 = 2;
 const CRC_OFFSET: usize = 60;
 const MAGIC: [u8; 4] = *b"mSeg";

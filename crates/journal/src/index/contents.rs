@@ -1,16 +1,16 @@
 //! The sparse index of one segment or cold (compacted) file: each shard's record locations and
 //! reference counts.
 //!
-//! A *run* is the records of one shard in the file, a record's *rank* is its ordinal in the run,
-//! and an *index point* is an entry of the sparse index. Invariant: the index points of a run
-//! ascend in index, offset and rank. Every record either has an index point or starts less than
-//! [`INDEX_INTERVAL_BYTES_MAX`] bytes after the previous one.
+//! A *run* is the records of one shard in the file. A record's *index* is its number in its shard,
+//! and its *ordinal* is its position in the run. To save memory, only some records have an *entry*
+//! with their offset. An entry *covers* its own record and those up to the next entry.
 //!
-//! ```text
-//! run:   first ── 64 records ── point ── 64 records ── point …    (offset, index, rank, bytes)
-//! log:   indexes after a point are consecutive                     deltas: none
-//! cold:  indexes ascend, and each difference is stored             deltas: one byte each
-//! ```
+//! In a segment, the records that an entry covers have consecutive indexes. A cold file holds only
+//! the records that compaction has copied, so it also stores the difference between successive
+//! indexes, in one byte for each record.
+//!
+//! Invariant: the entries of a run ascend in index, offset and ordinal. Every record starts less
+//! than [`INDEX_INTERVAL_BYTES_MAX`] bytes after the entry that covers it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -97,7 +97,7 @@ impl FileIndex {
         self.shards
             .values()
             .flat_map(|run| &run.sparse_index)
-            .map(|point| u64::from(point.bytes))
+            .map(|entry| u64::from(entry.bytes))
             .sum()
     }
 
@@ -111,14 +111,20 @@ impl FileIndex {
 impl ShardRecords {
     /// Whether there are no records, not even placeholders for records that a repair dropped.
     pub(crate) fn is_empty(&self) -> bool {
+        // Record indexes start at 1.
         self.last == 0
+    }
+
+    /// Whether the records are in a log segment rather than a cold file.
+    fn is_in_segment(&self) -> bool {
+        self.index_deltas.is_empty()
     }
 
     /// Whether a repair dropped any of the shard's records from this segment. Always false for a
     /// cold (compacted) file.
     pub(crate) fn has_dropped_records(&self) -> bool {
         let indexes = self.last.saturating_sub(self.first).saturating_add(1);
-        self.index_deltas.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
+        self.is_in_segment() && !self.is_empty() && u64::from(self.records) != indexes
     }
 
     /// Adds the shard's next record in a log segment.
@@ -129,8 +135,8 @@ impl ShardRecords {
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         match self.sparse_index.last_mut() {
-            Some(point) if point.can_include_next_record(index, self.records, offset, size) => {
-                point.bytes = point.bytes.saturating_add(size);
+            Some(entry) if entry.can_include_next_record(index, self.records, offset, size) => {
+                entry.bytes = entry.bytes.saturating_add(size);
             }
             _ => self.sparse_index.push(SparseIndexEntry {
                 index,
@@ -159,8 +165,8 @@ impl ShardRecords {
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let delta = u8::try_from(index.saturating_sub(self.last)).ok();
         match (self.sparse_index.last_mut(), delta) {
-            (Some(point), Some(delta)) if point.can_include_record(self.records, offset, size) => {
-                point.bytes = point.bytes.saturating_add(size);
+            (Some(entry), Some(delta)) if entry.can_include_record(self.records, offset, size) => {
+                entry.bytes = entry.bytes.saturating_add(size);
                 self.index_deltas.push(delta);
             }
             _ => {
@@ -179,34 +185,33 @@ impl ShardRecords {
         self.references.push(references);
     }
 
-    /// Appends the records of the next batch. Each index point of the batch is merged into the
-    /// preceding point if that can cover its records, so that small batches do not enlarge the
+    /// Appends the records of the next batch. Each entry of the batch is merged into the
+    /// preceding entry if that can cover its records, so that small batches do not enlarge the
     /// index.
     pub(crate) fn extend(&mut self, batch: &Self) {
         if self.is_empty() {
             self.first = batch.first;
         }
-        let mut end = self.last + 1;
-        for point in &batch.sparse_index {
-            let rank = self.records + point.ordinal;
+        let mut next_index = self.last + 1;
+        for entry in &batch.sparse_index {
+            let ordinal = self.records + entry.ordinal;
             match self.sparse_index.last_mut() {
                 Some(last)
-                    if point.index == end
+                    if entry.index == next_index
                         && last.can_include_next_record(
-                            point.index,
-                            rank,
-                            point.offset,
-                            point.bytes,
+                            entry.index,
+                            ordinal,
+                            entry.offset,
+                            entry.bytes,
                         ) =>
                 {
-                    last.bytes = last.bytes.saturating_add(point.bytes);
+                    last.bytes = last.bytes.saturating_add(entry.bytes);
                 }
-                _ => self.sparse_index.push(SparseIndexEntry {
-                    ordinal: rank,
-                    ..*point
-                }),
+                _ => self
+                    .sparse_index
+                    .push(SparseIndexEntry { ordinal, ..*entry }),
             }
-            end = point.index + u64::from(batch.point_record_count(point));
+            next_index = entry.index + u64::from(batch.entry_record_count(entry));
         }
 
         self.last = batch.last;
@@ -214,16 +219,16 @@ impl ShardRecords {
         self.references.extend(&batch.references);
     }
 
-    /// Removes all records, and keeps the allocations of the index points and reference counts.
+    /// Removes all records, and keeps the allocations of the sparse index and reference counts.
     pub(crate) fn clear(&mut self) {
         let Self {
-            sparse_index: mut points,
+            sparse_index: mut entries,
             mut references,
             ..
         } = std::mem::take(self);
-        points.clear();
+        entries.clear();
         references.clear();
-        self.sparse_index = points;
+        self.sparse_index = entries;
         self.references = references;
     }
 
@@ -245,41 +250,41 @@ impl ShardRecords {
     /// Returns the record's ordinal among the shard's records in this file, or `None` if it is
     /// absent.
     pub(crate) fn ordinal_in_file(&self, index: u64) -> Option<u32> {
-        let at = self.point_at_or_before(index)?;
-        let point = self.sparse_index.get(at)?;
-        let end = self.end_rank_of_point(at);
-        if self.index_deltas.is_empty() {
-            let rank = u64::from(point.ordinal) + (index - point.index);
-            return u32::try_from(rank).ok().filter(|rank| *rank < end);
+        let slot = self.slot_at_or_before(index)?;
+        let entry = self.sparse_index.get(slot)?;
+        let end = self.end_ordinal_of_entry(slot);
+        if self.is_in_segment() {
+            let ordinal = u64::from(entry.ordinal) + (index - entry.index);
+            return u32::try_from(ordinal).ok().filter(|ordinal| *ordinal < end);
         }
         let deltas = self
             .index_deltas
-            .get(point.ordinal as usize + 1..end as usize)?;
-        let mut rank = point.ordinal;
-        let mut current = point.index;
+            .get(entry.ordinal as usize + 1..end as usize)?;
+        let mut ordinal = entry.ordinal;
+        let mut current = entry.index;
         for delta in deltas {
             if current >= index {
                 break;
             }
             current += u64::from(*delta);
-            rank += 1;
+            ordinal += 1;
         }
-        (current == index).then_some(rank)
+        (current == index).then_some(ordinal)
     }
 
     /// Returns the byte range of the file that contains the record, and the index of the last
     /// record known to be in that range. `end` is the offset at which the file's data ends.
     pub(crate) fn byte_range_of(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
-        let rank = self.ordinal_in_file(index)?;
-        let at = self.point_at_or_before(index)?;
-        let next = self.sparse_index.get(at + 1);
+        let ordinal = self.ordinal_in_file(index)?;
+        let slot = self.slot_at_or_before(index)?;
+        let next = self.sparse_index.get(slot + 1);
         let end = next.map_or(end, |next| u64::from(next.offset));
-        let last = if self.index_deltas.is_empty() {
-            index + u64::from(self.end_rank_of_point(at) - rank - 1)
+        let last = if self.is_in_segment() {
+            index + u64::from(self.end_ordinal_of_entry(slot) - ordinal - 1)
         } else {
             index
         };
-        Some((u64::from(self.sparse_index.get(at)?.offset)..end, last))
+        Some((u64::from(self.sparse_index.get(slot)?.offset)..end, last))
     }
 
     /// Iterates over the journal index and the ordinal in this file of each record from `first` to
@@ -289,49 +294,53 @@ impl ShardRecords {
         first: u64,
         last: u64,
     ) -> impl Iterator<Item = (u64, u32)> + '_ {
-        let from = self.point_at_or_before(first).unwrap_or(0);
-        let points = self.sparse_index.get(from..).unwrap_or_default();
+        let from = self.slot_at_or_before(first).unwrap_or(0);
+        let entries = self.sparse_index.get(from..).unwrap_or_default();
         (from..)
-            .zip(points)
-            .take_while(move |(_, point)| point.index <= last)
-            .flat_map(move |(at, point)| self.records_of_point(at, point))
+            .zip(entries)
+            .take_while(move |(_, entry)| entry.index <= last)
+            .flat_map(move |(slot, entry)| self.records_of_entry(slot, entry))
             .filter(move |(index, _)| (first..=last).contains(index))
     }
 
-    /// Iterates over the index and ordinal of each record that `point` covers. `at` is its position
-    /// in the sparse index.
-    fn records_of_point(
+    /// Iterates over the index and ordinal of each record that `entry` covers. `slot` is its
+    /// position in the sparse index.
+    fn records_of_entry(
         &self,
-        at: usize,
-        point: &SparseIndexEntry,
+        slot: usize,
+        entry: &SparseIndexEntry,
     ) -> impl Iterator<Item = (u64, u32)> {
-        let mut index = point.index;
-        (point.ordinal..self.end_rank_of_point(at)).map(move |rank| {
-            if rank > point.ordinal {
+        let mut index = entry.index;
+        (entry.ordinal..self.end_ordinal_of_entry(slot)).map(move |ordinal| {
+            if ordinal > entry.ordinal {
                 // A log segment stores no deltas, because its indexes are consecutive.
-                let delta = self.index_deltas.get(rank as usize).copied().unwrap_or(1);
+                let delta = self
+                    .index_deltas
+                    .get(ordinal as usize)
+                    .copied()
+                    .unwrap_or(1);
                 index += u64::from(delta);
             }
-            (index, rank)
+            (index, ordinal)
         })
     }
 
     /// Removes `count` references from each record from `first` to `last`. If a record has fewer,
-    /// calls `missed` with its index and the number not removed.
+    /// calls `on_unapplied` with its index and the number not removed.
     pub(crate) fn release_references(
         &mut self,
         first: u64,
         last: u64,
         count: u32,
-        missed: &mut dyn FnMut(u64, u32),
+        on_unapplied: &mut dyn FnMut(u64, u32),
     ) {
         let mut released_bytes = 0;
-        self.for_each_record_index(first, last, |references, index, rank, average_bytes| {
-            let taken = rank.map_or(0, |rank| references.subtract(rank, count));
-            if taken < count {
-                missed(index, count - taken);
+        self.for_each_record_index(first, last, |references, index, ordinal, average_bytes| {
+            let removed = ordinal.map_or(0, |ordinal| references.subtract(ordinal, count));
+            if removed < count {
+                on_unapplied(index, count - removed);
             }
-            if taken > 0 && rank.is_some_and(|rank| references.count_of(rank) == 0) {
+            if removed > 0 && ordinal.is_some_and(|ordinal| references.count_of(ordinal) == 0) {
                 released_bytes += average_bytes;
             }
         });
@@ -341,69 +350,69 @@ impl ShardRecords {
     }
 
     /// Adds `count` references to each record from `first` to `last` that already has some, and
-    /// calls `missed` for the other indexes.
+    /// calls `on_unapplied` for the other indexes.
     pub(crate) fn add_references_if_live(
         &mut self,
         first: u64,
         last: u64,
         count: u32,
-        missed: &mut dyn FnMut(u64, u32),
+        on_unapplied: &mut dyn FnMut(u64, u32),
     ) {
         let records = self.records;
-        self.for_each_record_index(first, last, |references, index, rank, _| {
-            match rank.filter(|rank| references.count_of(*rank) > 0) {
-                Some(rank) => references.add(rank, count, records),
-                None => missed(index, count),
+        self.for_each_record_index(first, last, |references, index, ordinal, _| {
+            match ordinal.filter(|ordinal| references.count_of(*ordinal) > 0) {
+                Some(ordinal) => references.add(ordinal, count, records),
+                None => on_unapplied(index, count),
             }
         });
     }
 
     /// Removes up to `count` references from one record. Returns the number removed.
-    pub(crate) fn remove_record_references(&mut self, index: u64, rank: u32, count: u32) -> u32 {
-        let taken = self.references.subtract(rank, count);
-        if taken > 0 && self.references.count_of(rank) == 0 {
+    pub(crate) fn remove_record_references(&mut self, index: u64, ordinal: u32, count: u32) -> u32 {
+        let removed = self.references.subtract(ordinal, count);
+        if removed > 0 && self.references.count_of(ordinal) == 0 {
             let average_bytes =
-                self.average_record_bytes(self.point_at_or_before(index).unwrap_or(0));
+                self.average_record_bytes(self.slot_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes = bytes.saturating_sub(average_bytes);
             }
         }
-        taken
+        removed
     }
 
     /// Adds `count` references to one record.
-    pub(crate) fn add_record_references(&mut self, index: u64, rank: u32, count: u32) {
-        if self.references.count_of(rank) == 0 {
+    pub(crate) fn add_record_references(&mut self, index: u64, ordinal: u32, count: u32) {
+        if self.references.count_of(ordinal) == 0 {
             let average_bytes =
-                self.average_record_bytes(self.point_at_or_before(index).unwrap_or(0));
+                self.average_record_bytes(self.slot_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes += average_bytes;
             }
         }
-        self.references.add(rank, count, self.records);
+        self.references.add(ordinal, count, self.records);
     }
 
     /// Adds references to the records from `first` to `last` in a segment. Returns the number of
-    /// records found, and calls `missed` for the other indexes.
+    /// records found, and calls `on_unapplied` for the other indexes.
     pub(crate) fn add_segment_references(
         &mut self,
         first: u64,
         last: u64,
         count: u32,
-        missed: &mut dyn FnMut(u64),
+        on_unapplied: &mut dyn FnMut(u64),
     ) -> u64 {
         let mut found = 0;
         let mut added_bytes = 0;
         let records = self.records;
-        self.for_each_record_index(first, last, |references, index, rank, average_bytes| {
-            let Some(rank) = rank else {
-                missed(index);
+        self.for_each_record_index(first, last, |references, index, ordinal, average_bytes| {
+            let Some(ordinal) = ordinal else {
+                on_unapplied(index);
                 return;
             };
-            if references.count_of(rank) == 0 {
+            if references.count_of(ordinal) == 0 {
                 added_bytes += average_bytes;
             }
-            references.add(rank, count, records);
+            references.add(ordinal, count, records);
             found += 1;
         });
         if let Some(bytes) = &mut self.sealed_live_bytes {
@@ -422,9 +431,12 @@ impl ShardRecords {
         is_excluded: &dyn Fn(u64) -> bool,
     ) -> u64 {
         let mut found = 0;
-        let ranks: Vec<(u64, u32)> = self.record_indexes_and_ordinals(first, last).collect();
-        for (index, rank) in ranks.into_iter().filter(|(index, _)| !is_excluded(*index)) {
-            self.add_record_references(index, rank, count);
+        let ordinals: Vec<(u64, u32)> = self.record_indexes_and_ordinals(first, last).collect();
+        for (index, ordinal) in ordinals
+            .into_iter()
+            .filter(|(index, _)| !is_excluded(*index))
+        {
+            self.add_record_references(index, ordinal, count);
             found += 1;
         }
         found
@@ -440,25 +452,25 @@ impl ShardRecords {
     ) {
         let mut index = first;
         while index <= last {
-            let Some(rank) = self.ordinal_in_file(index) else {
+            let Some(ordinal) = self.ordinal_in_file(index) else {
                 visit(&mut self.references, index, None, 0);
                 index += 1;
                 continue;
             };
-            let at = self.point_at_or_before(index).unwrap_or(0);
+            let slot = self.slot_at_or_before(index).unwrap_or(0);
             // In a log segment, the records up to the next entry of the sparse index have
             // consecutive indexes, so one lookup serves them all.
-            let end = if self.index_deltas.is_empty() {
-                self.end_rank_of_point(at)
+            let end = if self.is_in_segment() {
+                self.end_ordinal_of_entry(slot)
             } else {
-                rank + 1
+                ordinal + 1
             };
-            let average_bytes = self.average_record_bytes(at);
-            for rank in rank..end {
+            let average_bytes = self.average_record_bytes(slot);
+            for ordinal in ordinal..end {
                 if index > last {
                     break;
                 }
-                visit(&mut self.references, index, Some(rank), average_bytes);
+                visit(&mut self.references, index, Some(ordinal), average_bytes);
                 index += 1;
             }
         }
@@ -475,47 +487,49 @@ impl ShardRecords {
             return 0;
         }
         let mut bytes = 0;
-        for (at, point) in self.sparse_index.iter().enumerate() {
-            let ranks = point.ordinal..self.end_rank_of_point(at);
-            bytes +=
-                self.average_record_bytes(at) * self.references.count_referenced_in_range(ranks);
+        for (slot, entry) in self.sparse_index.iter().enumerate() {
+            let ordinals = entry.ordinal..self.end_ordinal_of_entry(slot);
+            bytes += self.average_record_bytes(slot)
+                * self.references.count_referenced_in_range(ordinals);
         }
         bytes
     }
 
     /// Returns the average size of the records that one entry of the sparse index covers.
-    fn average_record_bytes(&self, point: usize) -> u64 {
-        let Some(first) = self.sparse_index.get(point) else {
+    fn average_record_bytes(&self, slot: usize) -> u64 {
+        let Some(entry) = self.sparse_index.get(slot) else {
             return 0;
         };
-        u64::from(first.bytes) / u64::from(self.end_rank_of_point(point) - first.ordinal).max(1)
+        let record_count = self.end_ordinal_of_entry(slot) - entry.ordinal;
+        u64::from(entry.bytes) / u64::from(record_count).max(1)
     }
 
-    fn point_at_or_before(&self, index: u64) -> Option<usize> {
+    /// Returns the slot in `sparse_index` of the last entry at or before the record index.
+    fn slot_at_or_before(&self, index: u64) -> Option<usize> {
         if index > self.last {
             return None;
         }
         self.sparse_index
-            .partition_point(|point| point.index <= index)
+            .partition_point(|entry| entry.index <= index)
             .checked_sub(1)
     }
 
-    /// Returns the rank after the last record that the index point at position `point` covers.
-    fn end_rank_of_point(&self, point: usize) -> u32 {
+    /// Returns the ordinal after the last record that the entry at `slot` covers.
+    fn end_ordinal_of_entry(&self, slot: usize) -> u32 {
         self.sparse_index
-            .get(point + 1)
+            .get(slot + 1)
             .map_or(self.records, |next| next.ordinal)
     }
 
-    fn point_record_count(&self, point: &SparseIndexEntry) -> u32 {
+    fn entry_record_count(&self, entry: &SparseIndexEntry) -> u32 {
         let next = self
             .sparse_index
-            .partition_point(|other| other.ordinal <= point.ordinal);
+            .partition_point(|other| other.ordinal <= entry.ordinal);
         let end = self
             .sparse_index
             .get(next)
             .map_or(self.records, |next| next.ordinal);
-        end - point.ordinal
+        end - entry.ordinal
     }
 }
 
@@ -523,23 +537,24 @@ impl SparseIndexEntry {
     /// Whether this entry of the sparse index can also cover the given record: it is near enough,
     /// and no record index in between is missing.
     #[inline]
-    fn can_include_next_record(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
-        self.index + u64::from(rank - self.ordinal) == index
-            && self.can_include_record(rank, offset, bytes)
+    fn can_include_next_record(&self, index: u64, ordinal: u32, offset: u32, bytes: u32) -> bool {
+        self.index + u64::from(ordinal - self.ordinal) == index
+            && self.can_include_record(ordinal, offset, bytes)
     }
 
     /// Whether a record is near and small enough to share this entry of the sparse index.
     #[inline]
-    fn can_include_record(&self, rank: u32, offset: u32, bytes: u32) -> bool {
-        let records = rank - self.ordinal;
-        // A large record shares its point neither with earlier records nor with later ones.
-        let is_large = bytes >= OWN_POINT_BYTES || (records == 1 && self.bytes >= OWN_POINT_BYTES);
-        records < POINT_RECORDS_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
+    fn can_include_record(&self, ordinal: u32, offset: u32, bytes: u32) -> bool {
+        let records = ordinal - self.ordinal;
+        // A large record shares its entry neither with earlier records nor with later ones.
+        let is_large = bytes >= LARGE_RECORD_BYTES_MIN
+            || (records == 1 && self.bytes >= LARGE_RECORD_BYTES_MIN);
+        records < RECORDS_PER_ENTRY_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
     }
 }
 
 /// The maximum number of records that one entry of the sparse index covers.
-const POINT_RECORDS_MAX: u32 = 64;
+const RECORDS_PER_ENTRY_MAX: u32 = 64;
 /// The maximum distance in bytes of a record from its sparse index entry, within one batch. A batch
 /// may also share the last entry of the previous batch.
 const BATCH_DISTANCE_MAX: u32 = 16 << 10;
@@ -547,7 +562,7 @@ const BATCH_DISTANCE_MAX: u32 = 16 << 10;
 pub(crate) const INDEX_INTERVAL_BYTES_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
 /// A record of at least this size gets its own entry in the sparse index, so that its size is
 /// counted exactly.
-const OWN_POINT_BYTES: u32 = 4 << 10;
+const LARGE_RECORD_BYTES_MIN: u32 = 4 << 10;
 
 /// Returns the maximum number of sparse index entries that a shard can have in a file of this size.
 pub(crate) fn max_sparse_index_entries(file_bytes: u64) -> u32 {
@@ -572,21 +587,21 @@ mod tests {
         let end = u64::from(offset);
         let stored: Vec<u64> = indexes.collect();
         for index in 0..700 {
-            let rank = stored.iter().position(|other| *other == index);
+            let ordinal = stored.iter().position(|other| *other == index);
             assert_eq!(
-                run.ordinal_in_file(index).map(|rank| rank as usize),
-                rank,
+                run.ordinal_in_file(index).map(|ordinal| ordinal as usize),
+                ordinal,
                 "{index}"
             );
-            assert_eq!(run.byte_range_of(index, end).is_some(), rank.is_some());
+            assert_eq!(run.byte_range_of(index, end).is_some(), ordinal.is_some());
         }
 
-        let ranks: Vec<u64> = run
+        let ordinals: Vec<u64> = run
             .record_indexes_and_ordinals(190, 312)
             .map(|(index, _)| index)
             .collect();
         let expected: Vec<u64> = (190..200).chain(300..310).chain(311..313).collect();
-        assert_eq!(ranks, expected);
+        assert_eq!(ordinals, expected);
         assert_eq!(
             run.references.live_record_count(),
             stored.iter().filter(|i| *i % 3 == 0).count() as u64
@@ -615,25 +630,25 @@ mod tests {
         run.extend(&batch);
         let stored: Vec<u64> = present.into_iter().chain([25, 26]).collect();
         for index in 0..40 {
-            let rank = stored.iter().position(|other| *other == index);
+            let ordinal = stored.iter().position(|other| *other == index);
             assert_eq!(
-                run.ordinal_in_file(index).map(|rank| rank as usize),
-                rank,
+                run.ordinal_in_file(index).map(|ordinal| ordinal as usize),
+                ordinal,
                 "{index}"
             );
         }
 
-        let ranks: Vec<u64> = run
+        let ordinals: Vec<u64> = run
             .record_indexes_and_ordinals(0, 40)
             .map(|(index, _)| index)
             .collect();
-        assert_eq!(ranks, stored);
+        assert_eq!(ordinals, stored);
         assert!(run.has_dropped_records());
-        let mut missed = Vec::new();
-        let found = run.add_segment_references(5, 26, 2, &mut |index| missed.push(index));
+        let mut unapplied = Vec::new();
+        let found = run.add_segment_references(5, 26, 2, &mut |index| unapplied.push(index));
         assert_eq!((found, run.references.live_record_count()), (7, 7));
         assert_eq!(
-            missed,
+            unapplied,
             [5, 6, 9, 10, 11, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24]
         );
     }
@@ -672,10 +687,10 @@ mod tests {
             run.push_nonconsecutive_record(*index, 512 + n * 64, 64, 1);
         }
         for index in 0..2000 {
-            let rank = indexes.iter().position(|other| *other == index);
+            let ordinal = indexes.iter().position(|other| *other == index);
             assert_eq!(
-                run.ordinal_in_file(index).map(|rank| rank as usize),
-                rank,
+                run.ordinal_in_file(index).map(|ordinal| ordinal as usize),
+                ordinal,
                 "{index}"
             );
         }

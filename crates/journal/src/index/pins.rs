@@ -18,7 +18,7 @@ pub(crate) struct BackupSegmentPins {
     pub(crate) imports: BTreeMap<ShardId, u64>,
 }
 
-/// The segments that one backup needs: those whose first batch has a number from `floor` to
+/// The segments that one backup needs: those whose first batch has a number from `first_batch` to
 /// `last_batch`, inclusive.
 #[derive(Debug)]
 pub(crate) struct Pin {
@@ -46,13 +46,13 @@ impl BackupSegmentPins {
         self.pins.get_mut(&pin)
     }
 
-    /// Lets the segments before batch number `floor` be reused, because the backup has copied them.
-    /// Returns false if the pin was revoked.
-    pub(crate) fn advance_pin(&mut self, pin: u64, floor: u64) -> bool {
+    /// Lets the segments before batch number `first_batch` be reused, because the backup has copied
+    /// them. Returns false if the pin was revoked.
+    pub(crate) fn advance_pin(&mut self, pin: u64, first_batch: u64) -> bool {
         let Some(pin) = self.get_mut(pin) else {
             return false;
         };
-        pin.first_batch = floor;
+        pin.first_batch = first_batch;
         true
     }
 
@@ -71,8 +71,8 @@ impl BackupSegmentPins {
     /// Revokes each pin that protects more than its `bytes_max` of the files that no shard needs.
     pub(crate) fn revoke_pins_above_limit<F>(&mut self, unneeded: &[&FileEntry<F>]) {
         self.pins.retain(|_, pin| {
-            let kept = unneeded.iter().filter(|entry| pin.covers(entry));
-            kept.map(|entry| entry.segment.length).sum::<u64>() <= pin.bytes_max
+            let pinned_files = unneeded.iter().filter(|entry| pin.covers(entry));
+            pinned_files.map(|entry| entry.segment.length).sum::<u64>() <= pin.bytes_max
         });
     }
 }
@@ -84,6 +84,6 @@ impl Pin {
     }
 }
 
-pub(crate) fn segment_starts_at_or_after<F>(floor: u64, entry: &FileEntry<F>) -> bool {
-    entry.kind != FileKind::Cold && entry.contents.first_batch >= floor
+pub(crate) fn segment_starts_at_or_after<F>(first_batch: u64, entry: &FileEntry<F>) -> bool {
+    entry.kind != FileKind::Cold && entry.contents.first_batch >= first_batch
 }

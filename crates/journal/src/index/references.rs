@@ -1,8 +1,8 @@
 //! Reference counts for one shard's records in one file, in one byte per record.
 //!
-//! Records are identified by their *rank*: their ordinal among the shard's records in the file.
-//! Invariant: `live` is the number of records with a count above zero. If it is zero when the file
-//! is complete, no memory is allocated for the counts.
+//! Records are identified by their *ordinal*, which is their position among the shard's records in
+//! the file. Invariant: `live_records` is the number of records with a count above zero. If it is
+//! zero when the file is complete, no memory is allocated for the counts.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,20 @@ use crate::layout::to_u32;
 pub(crate) struct ReferenceCounts {
     bytes: Vec<u8>,
     /// The counts that do not fit in a byte, keyed by the record's position in `bytes`.
-    large: BTreeMap<u32, u32>,
-    live: u32,
+    large_counts: BTreeMap<u32, u32>,
+    live_records: u32,
 }
 
 impl ReferenceCounts {
     pub(crate) fn live_record_count(&self) -> u64 {
-        u64::from(self.live)
+        u64::from(self.live_records)
     }
 
     pub(crate) fn push(&mut self, count: u32) {
-        let rank = to_u32(self.bytes.len());
+        let ordinal = to_u32(self.bytes.len());
         self.bytes.push(0);
         if count > 0 {
-            self.set(rank, count);
+            self.set(ordinal, count);
         }
     }
 
@@ -38,17 +38,17 @@ impl ReferenceCounts {
     pub(crate) fn extend(&mut self, other: &Self) {
         let base = to_u32(self.bytes.len());
         self.bytes.extend_from_slice(&other.bytes);
-        for (rank, count) in &other.large {
-            self.large.insert(base + rank, *count);
+        for (ordinal, count) in &other.large_counts {
+            self.large_counts.insert(base + ordinal, *count);
         }
-        self.live += other.live;
+        self.live_records += other.live_records;
     }
 
-    pub(crate) fn count_of(&self, rank: u32) -> u32 {
-        match self.bytes.get(rank as usize) {
+    pub(crate) fn count_of(&self, ordinal: u32) -> u32 {
+        match self.bytes.get(ordinal as usize) {
             Some(&LARGE) => self
-                .large
-                .get(&rank)
+                .large_counts
+                .get(&ordinal)
                 .copied()
                 .unwrap_or_else(|| LARGE.into()),
             byte => byte.copied().map_or(0, u32::from),
@@ -57,28 +57,28 @@ impl ReferenceCounts {
 
     /// Adds `count` references to one record. `records` is the number of the shard's records in the
     /// file.
-    pub(crate) fn add(&mut self, rank: u32, count: u32, records: u32) {
+    pub(crate) fn add(&mut self, ordinal: u32, count: u32, records: u32) {
         // `shrink_to_fit` frees the counts while all of them are zero, so allocate them again.
         if self.bytes.len() < records as usize {
             self.resize(records);
         }
-        let count = self.count_of(rank).saturating_add(count);
-        self.set(rank, count);
+        let count = self.count_of(ordinal).saturating_add(count);
+        self.set(ordinal, count);
     }
 
     /// Removes up to `count` references, and returns the number removed.
-    pub(crate) fn subtract(&mut self, rank: u32, count: u32) -> u32 {
-        let before = self.count_of(rank);
-        let taken = before.min(count);
-        if taken > 0 {
-            self.set(rank, before - taken);
+    pub(crate) fn subtract(&mut self, ordinal: u32, count: u32) -> u32 {
+        let before = self.count_of(ordinal);
+        let removed = before.min(count);
+        if removed > 0 {
+            self.set(ordinal, before - removed);
         }
-        taken
+        removed
     }
 
     /// Releases unused memory once no more records will be added.
     pub(crate) fn shrink_to_fit(&mut self) {
-        if self.live == 0 {
+        if self.live_records == 0 {
             self.bytes = Vec::new();
         } else {
             self.bytes.shrink_to_fit();
@@ -87,54 +87,57 @@ impl ReferenceCounts {
 
     pub(crate) fn reset_counts(&mut self) {
         self.bytes.fill(0);
-        self.large.clear();
-        self.live = 0;
+        self.large_counts.clear();
+        self.live_records = 0;
     }
 
     /// Removes all counts, and keeps the allocation.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
-        self.large.clear();
-        self.live = 0;
+        self.large_counts.clear();
+        self.live_records = 0;
     }
 
     /// Returns how many records in this range of ordinals in the file have references.
-    pub(crate) fn count_referenced_in_range(&self, ranks: std::ops::Range<u32>) -> u64 {
-        if self.live == 0 {
+    pub(crate) fn count_referenced_in_range(&self, ordinals: std::ops::Range<u32>) -> u64 {
+        if self.live_records == 0 {
             return 0;
         }
-        let bytes = self.bytes.get(ranks.start as usize..).unwrap_or_default();
-        let ranks = bytes.iter().take((ranks.end - ranks.start) as usize);
-        ranks.filter(|byte| **byte > 0).count() as u64
+        let bytes = self
+            .bytes
+            .get(ordinals.start as usize..)
+            .unwrap_or_default();
+        let counts = bytes.iter().take((ordinals.end - ordinals.start) as usize);
+        counts.filter(|byte| **byte > 0).count() as u64
     }
 
     /// Returns the memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.bytes.capacity() as u64 + self.large.len() as u64 * LARGE_ENTRY_BYTES
+        self.bytes.capacity() as u64 + self.large_counts.len() as u64 * LARGE_ENTRY_BYTES
     }
 
-    fn set(&mut self, rank: u32, count: u32) {
-        let Some(byte) = self.bytes.get_mut(rank as usize) else {
+    fn set(&mut self, ordinal: u32, count: u32) {
+        let Some(byte) = self.bytes.get_mut(ordinal as usize) else {
             return;
         };
         match (*byte > 0, count > 0) {
-            (false, true) => self.live += 1,
-            (true, false) => self.live -= 1,
+            (false, true) => self.live_records += 1,
+            (true, false) => self.live_records -= 1,
             _ => {}
         }
         if *byte == LARGE {
-            self.large.remove(&rank);
+            self.large_counts.remove(&ordinal);
         }
         *byte = u8::try_from(count).unwrap_or(LARGE);
         if *byte == LARGE {
-            self.large.insert(rank, count);
+            self.large_counts.insert(ordinal, count);
         }
     }
 }
 
-/// The value in `bytes` which says that the count is stored in `large`.
+/// The value in `bytes` which says that the count is stored in `large_counts`.
 const LARGE: u8 = u8::MAX;
-/// The approximate memory use of one entry of `large`.
+/// The approximate memory use of one entry of `large_counts`.
 const LARGE_ENTRY_BYTES: u64 = 16;
 
 #[cfg(test)]
@@ -151,17 +154,23 @@ mod tests {
         assert_eq!(references.live_record_count(), 5);
         let mut twice = references.clone();
         twice.extend(&references);
-        for (rank, count) in (0..).zip(counts.iter().chain(&counts)) {
-            assert_eq!(twice.count_of(rank), *count, "rank {rank}");
+        for (ordinal, count) in (0..).zip(counts.iter().chain(&counts)) {
+            assert_eq!(twice.count_of(ordinal), *count, "rank {ordinal}");
         }
         assert_eq!(twice.count_referenced_in_range(3..8), 4);
-        for (rank, count) in (0..6).zip(counts) {
-            assert_eq!(references.subtract(rank, 1), count.min(1));
-            assert_eq!(references.count_of(rank), count.saturating_sub(1));
-            assert_eq!(references.subtract(rank, u32::MAX), count.saturating_sub(1));
+        for (ordinal, count) in (0..6).zip(counts) {
+            assert_eq!(references.subtract(ordinal, 1), count.min(1));
+            assert_eq!(references.count_of(ordinal), count.saturating_sub(1));
+            assert_eq!(
+                references.subtract(ordinal, u32::MAX),
+                count.saturating_sub(1)
+            );
         }
         assert_eq!(
-            (references.live_record_count(), references.large.len()),
+            (
+                references.live_record_count(),
+                references.large_counts.len()
+            ),
             (0, 0)
         );
         references.shrink_to_fit();

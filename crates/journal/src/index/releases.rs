@@ -1,8 +1,8 @@
 //! Reference count changes, queued with the appends and applied with the next commit.
 //!
 //! Invariants: a change is queued after its record was appended, so the record is in the location
-//! index when the change is applied. Changes to one record are applied in order, so a record that
-//! is retained and then released never reaches zero in between.
+//! index when the change is applied. Changes to one record are applied in order, so its count does
+//! not reach zero if one reference is added before another is removed.
 
 use menzil_model::ShardId;
 
@@ -32,14 +32,14 @@ impl ReferenceChange {
 
     /// Splits the change in two: for the records up to index `committed`, and for those after it.
     pub(crate) fn split_at_committed_index(self, committed: u64) -> (Option<Self>, Option<Self>) {
-        let within = (committed + 1).saturating_sub(self.first).min(self.records);
+        let committed_records = (committed + 1).saturating_sub(self.first).min(self.records);
         let before = Self {
-            records: within,
+            records: committed_records,
             ..self
         };
         let after = Self {
-            first: self.first + within,
-            records: self.records - within,
+            first: self.first + committed_records,
+            records: self.records - committed_records,
             ..self
         };
         let non_empty = |part: Self| (part.records > 0).then_some(part);
@@ -68,11 +68,13 @@ impl ReferenceChangeQueue {
             && last.shard == change.shard
             && last.direction == change.direction
         {
-            if last.count == count && last.first + last.records == first {
+            let extends_range = last.count == count && last.first + last.records == first;
+            if extends_range {
                 last.records += records;
                 return;
             }
-            if last.first == first && last.records == records {
+            let is_same_range = last.first == first && last.records == records;
+            if is_same_range {
                 last.count = last.count.saturating_add(count);
                 return;
             }
@@ -92,7 +94,7 @@ impl ReferenceChangeQueue {
     /// Removes all changes, and keeps memory for those of a usual batch.
     pub(crate) fn clear(&mut self) {
         self.changes.clear();
-        self.changes.shrink_to(CHANGES_KEPT);
+        self.changes.shrink_to(RETAINED_CAPACITY);
     }
 
     /// Puts reference count changes that could not be applied yet back in the queue.
@@ -115,7 +117,7 @@ impl ReferenceChangeQueue {
     }
 }
 
-const CHANGES_KEPT: usize = 1024;
+const RETAINED_CAPACITY: usize = 1024;
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,8 @@ use super::LocationIndex;
 use crate::index::contents::ShardRecords;
 
 impl<F> LocationIndex<F> {
-    /// Protects the shard's records from index `first` on. `u64::MAX` removes the protection.
+    /// Protects the shard's records from index `first` on against being freed, because other
+    /// replicas may need them. `u64::MAX` removes the protection.
     pub(crate) fn keep_records_from_index(&mut self, shard: ShardId, first: u64) {
         if first == u64::MAX {
             self.kept_from.remove(&shard);
@@ -43,7 +44,7 @@ impl<F> LocationIndex<F> {
                     stored_bytes += run
                         .sparse_index
                         .iter()
-                        .map(|point| u64::from(point.bytes))
+                        .map(|index_entry| u64::from(index_entry.bytes))
                         .sum::<u64>();
                 }
                 live_bytes += run.live_bytes();

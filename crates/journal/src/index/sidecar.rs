@@ -2,18 +2,19 @@
 //! (compacted) file, so that recovery need not read that file.
 //!
 //! A missing or damaged sidecar is rebuilt by scanning. Invariant: a sidecar is accepted only if
-//! its salt matches the segment's. If a repair left holes in the segment, the sidecar must also
-//! have version 3, because version 2 locates the records after a hole incorrectly.
+//! it has the segment's *salt*, a random number that changes whenever the file is reused. If a
+//! repair dropped records from the segment, the sidecar must also have version 3, because version 2
+//! locates the following records incorrectly.
 //!
 //! ```text
 //! magic 4 │ version 4 │ segment 8 │ salt 8 │ end 8 │ first, last batch number 8+8 │ previous 8 │
-//! shards 8 │ for each: shard 4 │ points 4 │ records 4 │ deltas 4 │ first, last index 8+8 │
-//!            points × (index 8 │ offset 4 │ rank 4 │ bytes 4) │ deltas × 1 │ … │ crc 4
+//! shards 8 │ for each: shard 4 │ entries 4 │ records 4 │ deltas 4 │ first, last index 8+8 │
+//!            entries × (index 8 │ offset 4 │ ordinal 4 │ bytes 4) │ deltas × 1 │ … │ crc 4
 //! ```
 //!
-//! In the layout below, sizes are in bytes. A *run* is the records of one shard in the file, a
-//! *point* is an entry of its sparse index, and a *rank* is a record's ordinal in the run. *Deltas*
-//! are the differences between successive record indexes, which only cold files store.
+//! In the layout above, sizes are in bytes. A *run* is the records of one shard in the file. Each
+//! *entry* of its sparse index locates one record, whose *ordinal* is its position in the run.
+//! *Deltas* are the differences between successive record indexes, which only cold files store.
 
 use menzil_model::ShardId;
 
@@ -38,17 +39,17 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &FileIndex) -> Vec<u8> {
     }
 
     for (shard, run) in &contents.shards {
-        let points = to_u32(run.sparse_index.len());
-        let deltas = to_u32(run.index_deltas.len());
-        for field in [shard.0, points, run.records, deltas] {
+        let entry_count = to_u32(run.sparse_index.len());
+        let delta_count = to_u32(run.index_deltas.len());
+        for field in [shard.0, entry_count, run.records, delta_count] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
         for field in [run.first, run.last] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
-        for point in &run.sparse_index {
-            bytes.extend_from_slice(&point.index.to_le_bytes());
-            for field in [point.offset, point.ordinal, point.bytes] {
+        for entry in &run.sparse_index {
+            bytes.extend_from_slice(&entry.index.to_le_bytes());
+            for field in [entry.offset, entry.ordinal, entry.bytes] {
                 bytes.extend_from_slice(&field.to_le_bytes());
             }
         }
@@ -82,15 +83,15 @@ pub(crate) fn decode(
         previous_segment: u64_at(bytes, 48)?,
         ..FileIndex::default()
     };
-    let mut at = HEADER_BYTES;
+    let mut offset = HEADER_BYTES;
     let shard_count = u64_at(bytes, 56)?;
     for _ in 0..shard_count {
         let (shard, run) =
-            decode_shard_records(bytes, &mut at, max_sparse_index_entries(segment_bytes))?;
+            decode_shard_records(bytes, &mut offset, max_sparse_index_entries(segment_bytes))?;
         contents.shards.insert(shard, run);
     }
     let version = u32_at(bytes, 4)?;
-    (at == crc_offset as u64 && version == format_version_for(&contents)).then_some(contents)
+    (offset == crc_offset as u64 && version == format_version_for(&contents)).then_some(contents)
 }
 
 /// Decodes the sidecar (index file) of a missing segment or cold file. Returns that file's name and
@@ -116,7 +117,7 @@ fn format_version_for(contents: &FileIndex) -> u32 {
         .values()
         .any(ShardRecords::has_dropped_records)
     {
-        VERSION_WITH_HOLES
+        VERSION_WITH_DROPPED_RECORDS
     } else {
         VERSION
     }
@@ -126,25 +127,25 @@ fn format_version_for(contents: &FileIndex) -> u32 {
 fn decode_shard_records(
     bytes: &[u8],
     offset: &mut u64,
-    points_max: u32,
+    entries_max: u32,
 ) -> Option<(ShardId, ShardRecords)> {
-    let points_start = *offset + RUN_HEADER_BYTES;
-    let header = byte_range(bytes, *offset, points_start)?;
-    let point_count = u32_at(header, 4)?;
+    let entries_start = *offset + RUN_HEADER_BYTES;
+    let header = byte_range(bytes, *offset, entries_start)?;
+    let entry_count = u32_at(header, 4)?;
     let delta_count = u32_at(header, 12)?;
-    if point_count > points_max || delta_count > points_max {
+    if entry_count > entries_max || delta_count > entries_max {
         return None;
     }
 
-    let deltas_start = points_start + u64::from(point_count) * POINT_BYTES as u64;
+    let deltas_start = entries_start + u64::from(entry_count) * ENTRY_BYTES as u64;
     let end = deltas_start + u64::from(delta_count);
     let run = ShardRecords {
         first: u64_at(header, 16)?,
         last: u64_at(header, 24)?,
         records: u32_at(header, 8)?,
-        sparse_index: byte_range(bytes, points_start, deltas_start)?
-            .chunks_exact(POINT_BYTES)
-            .map(decode_point)
+        sparse_index: byte_range(bytes, entries_start, deltas_start)?
+            .chunks_exact(ENTRY_BYTES)
+            .map(decode_entry)
             .collect::<Option<_>>()?,
         index_deltas: byte_range(bytes, deltas_start, end)?.to_vec(),
         ..ShardRecords::default()
@@ -153,7 +154,7 @@ fn decode_shard_records(
     Some((ShardId(u32_at(header, 0)?), run))
 }
 
-fn decode_point(bytes: &[u8]) -> Option<SparseIndexEntry> {
+fn decode_entry(bytes: &[u8]) -> Option<SparseIndexEntry> {
     Some(SparseIndexEntry {
         index: u64_at(bytes, 0)?,
         offset: u32_at(bytes, 8)?,
@@ -164,10 +165,10 @@ fn decode_point(bytes: &[u8]) -> Option<SparseIndexEntry> {
 
 const HEADER_BYTES: u64 = 64;
 const RUN_HEADER_BYTES: u64 = 32;
-const POINT_BYTES: usize = 20;
+const ENTRY_BYTES: usize = 20;
 const MAGIC: [u8; 4] = *b"mDir";
 const VERSION: u32 = 2;
-const VERSION_WITH_HOLES: u32 = 3;
+const VERSION_WITH_DROPPED_RECORDS: u32 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -202,10 +203,10 @@ mod tests {
         let bytes = encode(4, 77, &contents);
         assert_eq!(decode(&bytes, 4, 77, 1 << 16).as_ref(), Some(&contents));
         assert_eq!(decode(&bytes, 4, 78, 1 << 16), None);
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut damaged = bytes.clone();
-            damaged[at] ^= 0x10;
-            assert_eq!(decode(&damaged, 4, 77, 1 << 16), None, "byte {at}");
+            damaged[offset] ^= 0x10;
+            assert_eq!(decode(&damaged, 4, 77, 1 << 16), None, "byte {offset}");
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::index::releases::{ReferenceChange, ReferenceDirection};
 
 const SHARD: ShardId = ShardId(1);
 

@@ -1,9 +1,12 @@
 //! Checkpoints: the state of a shard after one of its records.
 //!
+//! A checkpoint takes two steps. [`Journal::freeze`] notes the shard's last record while the shard
+//! is locked, and [`Journal::install_checkpoint`] stores the state later.
+//!
 //! The payload is opaque to the journal. Invariant: a checkpoint becomes current only after its
 //! record is committed and its file and name are durable. Only then is the previous checkpoint
-//! removed, and after that the segments that neither needs. Each checkpoint is written twice,
-//! except on a full disk.
+//! removed, and after that the segments that are no longer needed. Each checkpoint is written
+//! twice, except on a full disk.
 //!
 //! The *inventory* lists the files that the data directory must have.
 
@@ -99,9 +102,9 @@ impl<D: Disk> Journal<D> {
     /// [`install_checkpoint`](Self::install_checkpoint).
     pub fn freeze(&self, shard: ShardId) -> Freeze {
         let index = self.appended(shard);
-        self.apply_committed_ref_changes();
+        self.apply_committed_reference_changes();
         // Until the caller has restored the reference counts, every file would appear unneeded.
-        let unneeded = if self.finish_restoring_references.load(Ordering::Acquire) {
+        let unneeded_files = if self.are_references_restored.load(Ordering::Acquire) {
             read_lock(&self.locations).unneeded_files(shard, index)
         } else {
             Vec::new()
@@ -109,7 +112,7 @@ impl<D: Disk> Journal<D> {
         Freeze {
             shard,
             index,
-            unneeded_files: unneeded,
+            unneeded_files,
         }
     }
 
@@ -124,7 +127,7 @@ impl<D: Disk> Journal<D> {
         let Freeze {
             shard,
             index,
-            unneeded_files: unneeded,
+            unneeded_files,
         } = freeze;
         match self.check_not_failed() {
             Ok(()) | Err(StorageError::Closed) => {}
@@ -151,8 +154,18 @@ impl<D: Disk> Journal<D> {
         // The checkpoint may have used one of the files that reserve space for a full disk.
         self.schedule_reserve_file_check();
         self.wake_reclamation_thread();
+        self.free_superseded_files(shard, index, &unneeded_files)
+    }
+
+    /// Frees the older checkpoints and the record files that the checkpoint at `index` supersedes.
+    fn free_superseded_files(
+        &self,
+        shard: ShardId,
+        index: u64,
+        unneeded_files: &[u64],
+    ) -> Result<(), CheckpointError> {
         let mut locations = write_lock(&self.locations);
-        locations.mark_files_unneeded(shard, &unneeded);
+        locations.mark_files_unneeded(shard, unneeded_files);
         if self.space() == Space::Full {
             locations.abort_blocking_backups();
         }
@@ -203,7 +216,7 @@ impl<D: Disk> Journal<D> {
 
     /// Returns the total size of the files that the next checkpoints would free.
     pub fn unneeded_bytes(&self) -> u64 {
-        if !self.finish_restoring_references.load(Ordering::Acquire) {
+        if !self.are_references_restored.load(Ordering::Acquire) {
             return 0;
         }
         read_lock(&self.locations).unneeded_bytes(|shard| self.committed(shard))
@@ -211,7 +224,7 @@ impl<D: Disk> Journal<D> {
 
     /// Applies the queued reference count changes of committed records, so that the next checkpoint
     /// can free their files.
-    fn apply_committed_ref_changes(&self) {
+    fn apply_committed_reference_changes(&self) {
         let mut in_flight = lock_mutex(&self.in_flight_changes);
         let mut pending = lock_mutex(&self.pending);
 
@@ -289,9 +302,9 @@ impl<D: Disk> Journal<D> {
         payload: &[&[u8]],
     ) -> io::Result<bool> {
         let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
-        let wanted = bytes + self.checkpoint_reserved_bytes.load(Ordering::Relaxed);
-        let lacks_space =
-            self.space() == Space::Full && self.free_bytes().is_none_or(|free| free < wanted);
+        let required_bytes = bytes + self.checkpoint_reserved_bytes.load(Ordering::Relaxed);
+        let lacks_space = self.space() == Space::Full
+            && self.free_bytes().is_none_or(|free| free < required_bytes);
         if lacks_space {
             return Ok(false);
         }

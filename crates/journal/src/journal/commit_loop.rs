@@ -1,14 +1,15 @@
 //! The main loop of the writer thread, and the timing of group commits.
 //!
-//! If callers are waiting for only a few records, a commit starts at once, and a batch is whatever
-//! arrived during the previous sync. With many, the writer waits briefly so that they share one
-//! sync (ADR 0007). Invariant: this delay is at most half the duration of the previous commit.
+//! A record is *awaited* if a caller is waiting for its commit. If only a few records are awaited,
+//! a commit starts at once, and a batch is whatever arrived during the previous sync. With many,
+//! the writer waits briefly so that they share one sync (ADR 0007). Invariant: this delay is at
+//! most half the duration of the previous commit.
 
-use std::sync::PoisonError;
+use std::sync::{MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::append::pending::WriterWaitCondition;
+use crate::append::pending::{PendingAppends, WriterWaitCondition};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::writer::Commit;
@@ -31,17 +32,17 @@ struct GroupCommit {
 }
 
 impl GroupCommit {
-    /// Plans the next group commit, or returns `None` if it should not be delayed. `waiting` is the
-    /// number of pending records that callers already wait for, and `duration` is the time that
-    /// `commit` took. Publishers that were just confirmed are likely to send as much again, and a
-    /// short delay lets their records share a sync with the pending ones.
+    /// Plans the next group commit, or returns `None` if it should not be delayed.
+    /// `pending_awaited` is the number of pending records that callers already wait for, and
+    /// `duration` is the time that `commit` took. Publishers that were just confirmed are likely to
+    /// send as much again, and a short delay lets their records share a sync with the pending ones.
     fn predict_next_commit(
         commit: &Commit,
-        waiting: u64,
+        pending_awaited: u64,
         duration: Duration,
         now: Instant,
     ) -> Option<Self> {
-        let awaited = commit.awaited + waiting;
+        let awaited = commit.awaited + pending_awaited;
         if awaited < GROUP_RECORDS_MIN || commit.bytes > GROUP_BYTES_MAX {
             return None;
         }
@@ -78,10 +79,10 @@ impl<D: Disk> Journal<D> {
                 has_more = is_partial;
                 if commit.records > 0 {
                     on_commit(&commit);
-                    let waiting = lock_mutex(&self.pending).awaited_records;
+                    let pending_awaited = lock_mutex(&self.pending).awaited_records;
                     group = GroupCommit::predict_next_commit(
                         &commit,
-                        waiting,
+                        pending_awaited,
                         duration,
                         Instant::now(),
                     );
@@ -107,7 +108,7 @@ impl<D: Disk> Journal<D> {
     fn wait_for_work(&self, deadline: Option<Instant>, group: Option<GroupCommit>) -> WakeReason {
         let mut pending = lock_mutex(&self.pending);
         // This is the time by which records that no caller waits for must be committed.
-        let mut lazy_until: Option<Instant> = None;
+        let mut lazy_deadline: Option<Instant> = None;
         loop {
             if pending.commit_requested || self.failure.get().is_some() {
                 return WakeReason::Work;
@@ -125,7 +126,7 @@ impl<D: Disk> Journal<D> {
                 return WakeReason::Closed;
             }
             if !pending.buffer.is_empty() {
-                let until = *lazy_until.get_or_insert_with(|| now + self.options.lazy_delay);
+                let until = *lazy_deadline.get_or_insert_with(|| now + self.options.lazy_delay);
                 if until <= now || pending.buffer.bytes() >= self.options.lazy_bytes_max {
                     return WakeReason::Work;
                 }
@@ -133,7 +134,7 @@ impl<D: Disk> Journal<D> {
             if deadline.is_some_and(|deadline| deadline <= now) {
                 return WakeReason::TimedOut;
             }
-            pending.writer_wait = match (group, lazy_until) {
+            pending.writer_wait = match (group, lazy_deadline) {
                 (Some(GroupCommit { awaited, .. }), _) => {
                     WriterWaitCondition::GroupCommit { awaited }
                 }
@@ -143,22 +144,33 @@ impl<D: Disk> Journal<D> {
                 (None, None) => WriterWaitCondition::Idle,
             };
             let group_deadline = group.map(|group| group.until);
-            let deadlines = [group_deadline, lazy_until, deadline];
-            pending = match deadlines.into_iter().flatten().min() {
-                None => self
-                    .writer_wakeup
-                    .wait(pending)
-                    .unwrap_or_else(PoisonError::into_inner),
-                Some(until) => {
-                    let (guard, _) = self
-                        .writer_wakeup
-                        .wait_timeout(pending, until - now)
-                        .unwrap_or_else(PoisonError::into_inner);
-                    guard
-                }
-            };
+            let deadlines = [group_deadline, lazy_deadline, deadline];
+            let timeout = deadlines
+                .into_iter()
+                .flatten()
+                .min()
+                .map(|until| until - now);
+            pending = self.wait_for_wakeup(pending, timeout);
             pending.writer_wait = WriterWaitCondition::NotWaiting;
         }
+    }
+
+    fn wait_for_wakeup<'a>(
+        &self,
+        pending: MutexGuard<'a, PendingAppends>,
+        timeout: Option<Duration>,
+    ) -> MutexGuard<'a, PendingAppends> {
+        let Some(timeout) = timeout else {
+            return self
+                .writer_wakeup
+                .wait(pending)
+                .unwrap_or_else(PoisonError::into_inner);
+        };
+        let (pending, _) = self
+            .writer_wakeup
+            .wait_timeout(pending, timeout)
+            .unwrap_or_else(PoisonError::into_inner);
+        pending
     }
 }
 
@@ -199,10 +211,10 @@ mod tests {
     fn a_commit_is_delayed_only_for_many_small_awaited_records() {
         let duration = Duration::from_micros(200);
         let now = Instant::now();
-        let expected = |awaited, waiting, bytes| {
+        let expected = |awaited, pending_awaited, bytes| {
             let group = GroupCommit::predict_next_commit(
                 &commit_result(awaited, bytes),
-                waiting,
+                pending_awaited,
                 duration,
                 now,
             );

@@ -1,23 +1,22 @@
-//! Opens a data directory: replays the checkpoints and the records after them, and truncates a torn
-//! tail.
+//! Opens a data directory: replays the checkpoints and the records after them.
 //!
 //! Corruption prevents the start and is reported; `repair` fixes it. Invariant: nothing in the
 //! directory changes until everything has been read and found consistent. Recovered data is synced
 //! before it counts as committed, because a killed process may not have synced it.
 //!
-//! ```text
-//! read:  format, lock → listing → required files → checkpoints → walk
-//! write: truncate the torn tail → inventory → clean up → prepare → end marker → second copies
-//! ```
+//! Recovery first checks the files against the *inventory* (the list of required files), replays
+//! the checkpoints, and scans the log. It then zeroes the *torn tail*, which is a last batch that a
+//! crash left incomplete. Finally it updates the inventory, removes obsolete files, and prepares
+//! the log for writing.
 //!
-//! A *torn tail* is a last batch that a crash left incomplete. The *walk* is the pass over the
-//! whole log, the *inventory* lists the required files, and the *end marker* is an empty batch. A
-//! *cold file* holds the records that compaction has copied out of other files.
+//! A *cold file* holds the records that compaction has copied out of other files.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Condvar, Mutex, OnceLock, RwLock};
+
+use menzil_model::{Map, ShardId};
 
 use crate::append::batch_builder::BatchBuilder;
 use crate::append::marks::CommitProgress;
@@ -26,6 +25,7 @@ use crate::append::space::{SegmentSpace, Space};
 use crate::counters::AtomicCounters;
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
+use crate::format::inventory::FileInventory;
 use crate::format::names::{FileName, LOG_RESERVE, quarantine_name};
 use crate::format::segment::{self, Segment};
 use crate::index::{FileKind, LocationIndex};
@@ -46,6 +46,18 @@ use crate::recovery::segment_checks::damaged_unused_segments;
 use crate::recovery::walk::FullLogScan;
 use crate::report::{OpenReport, TornTail};
 
+/// The parts of a [`Journal`] that recovery builds from the data directory.
+struct RecoveredState<D: Disk> {
+    writer: Writer<D::File>,
+    locations: LocationIndex<D::File>,
+    preparer: SegmentPreparer<D::File>,
+    checkpoints: Map<ShardId, u64>,
+    inventory: FileInventory,
+    commit_progress: CommitProgress,
+    report: OpenReport,
+    warnings: Vec<String>,
+}
+
 impl<D: Disk> Journal<D> {
     /// Opens the data directory, creates any missing files, and replays its contents.
     pub fn open(disk: D, options: Options, replay: &mut dyn Replay) -> Result<Self, OpenError> {
@@ -56,73 +68,70 @@ impl<D: Disk> Journal<D> {
         disk.sync_folder()
             .map_err(OpenError::io("syncing the data directory"))?;
         let mut listing = list_files(&disk)?;
-        let (walk, cold) = check_and_replay(&listing, replay)?;
+        let (log_scan, cold_files) = check_and_replay(&listing, replay)?;
 
         // A directory without a lock file was read unlocked. Lock it before the first change.
         let lock = ensure_locked(&disk, lock)?;
-        let last = listing.used_segments.last();
-        if let Some(segment_file) = last {
+        if let Some(segment_file) = listing.used_segments.last() {
             let name = FileName::Segment(segment_file.segment.id).to_string();
-            truncate_torn_tail(segment_file, walk.report.torn).map_err(OpenError::io(name))?;
+            truncate_torn_tail(segment_file, log_scan.report.torn).map_err(OpenError::io(name))?;
         }
 
-        let mut report = build_open_report(&listing, &walk);
-        let warnings = missing::recovery_warnings(&listing, &walk);
+        let mut report = build_open_report(&listing, &log_scan);
+        let warnings = missing::recovery_warnings(&listing, &log_scan);
         for name in &listing.temporaries {
             disk.remove(name).map_err(OpenError::io(name))?;
         }
 
-        let required = listing.required_files(|unused| is_reusable_segment(unused, &options));
-        let mut inventory = std::mem::take(&mut listing.inventory);
-        inventory
-            .write_initial_list(&disk, required)
-            .map_err(OpenError::io("writing the inventory"))?;
+        let inventory = write_inventory(&disk, &mut listing, &options)?;
         let (ready, spares) = remove_obsolete_files(&disk, &listing, &options, &mut report)
             .map_err(OpenError::io("cleaning up the data directory"))?;
 
-        let marks = CommitProgress::default();
-        for (shard, index) in walk.last_record_indexes() {
-            marks.set_recovered_index(shard, index);
+        let commit_progress = CommitProgress::default();
+        for (shard, index) in log_scan.last_record_indexes() {
+            commit_progress.set_recovered_index(shard, index);
         }
-        let active = match (last, walk.contents.last()) {
-            (Some(file), Some(contents)) => Some(ActiveSegment::new(
-                file.segment.clone(),
-                contents.end_offset,
-            )),
-            _ => None,
-        };
-        let writer = Writer {
-            previous_segment: last_nonempty_segment(&listing, &walk),
-            active,
-            next_batch: walk.last_batch + 1,
-            builder: BatchBuilder::default(),
-            average_batch_bytes: crate::layout::SECTOR,
-            progress: None,
-        };
+        let writer = writer_at_end_of_log(&listing, &log_scan);
         let next_id = listing.next_id;
-        let found = std::mem::take(&mut listing.checkpoints);
-        let (mut locations, mut needs_sidecar) = build_location_index(listing, walk);
-        for file in cold {
-            if file.is_rebuilt {
-                needs_sidecar.push(file.segment.id);
-            }
-            locations.add_file(file.segment, file.contents, FileKind::Cold);
-        }
+        let checkpoints = std::mem::take(&mut listing.checkpoints);
+        let (locations, needs_sidecar) = build_location_index(listing, log_scan, cold_files);
 
-        let journal = Self {
+        let recovered = RecoveredState {
+            writer,
+            locations,
+            preparer: SegmentPreparer::new(ready, spares, needs_sidecar, next_id),
+            checkpoints: checkpoints.newest_index_by_shard(),
+            inventory,
+            commit_progress,
+            report,
+            warnings,
+        };
+        let journal = Self::from_recovered_state(disk, options, lock, recovered);
+        journal.prepare_for_writing(&checkpoints.older)?;
+        journal.restore_checkpoint_copies(&checkpoints)?;
+        Ok(journal)
+    }
+
+    fn from_recovered_state(
+        disk: D,
+        options: Options,
+        lock: D::Lock,
+        recovered: RecoveredState<D>,
+    ) -> Self {
+        Self {
             disk,
             options,
             pending: Mutex::new(PendingAppends::default()),
             writer_wakeup: Condvar::new(),
             in_flight: RwLock::new(RecordBuffer::default()),
             in_flight_changes: Mutex::default(),
-            writer: Mutex::new(writer),
-            locations: RwLock::new(locations),
-            preparer: SegmentPreparer::new(ready, spares, needs_sidecar, next_id),
-            checkpoints: Mutex::new(found.newest_index_by_shard()),
-            inventory: Mutex::new(inventory),
-            finish_restoring_references: AtomicBool::new(false),
-            marks,
+            writer: Mutex::new(recovered.writer),
+            locations: RwLock::new(recovered.locations),
+            preparer: recovered.preparer,
+            checkpoints: Mutex::new(recovered.checkpoints),
+            inventory: Mutex::new(recovered.inventory),
+            are_references_restored: AtomicBool::new(false),
+            commit_progress: recovered.commit_progress,
             segment_space: SegmentSpace::default(),
             counters: AtomicCounters::default(),
             offset_cache: crate::journal::sparse::RecordOffsetCache::default(),
@@ -137,21 +146,18 @@ impl<D: Disk> Journal<D> {
             checkpoint_record_bytes: AtomicU64::new(0),
             bytes_at_resume_point: AtomicU64::new(0),
             failure: OnceLock::new(),
-            report,
-            warnings,
+            report: recovered.report,
+            warnings: recovered.warnings,
             _lock: lock,
-        };
-        journal.prepare_for_writing(&found.older)?;
-        journal.restore_checkpoint_copies(&found)?;
-        Ok(journal)
+        }
     }
 
     /// Writes the checkpoint files that are absent or damaged from their intact copies.
-    fn restore_checkpoint_copies(&self, found: &FoundCheckpoints) -> Result<(), OpenError> {
+    fn restore_checkpoint_copies(&self, checkpoints: &FoundCheckpoints) -> Result<(), OpenError> {
         let mut written = Vec::new();
-        for checkpoint in &found.newest {
+        for checkpoint in &checkpoints.newest {
             for name in checkpoint.file_names() {
-                if !found.bad_copies.contains(&name) {
+                if !checkpoints.bad_copies.contains(&name) {
                     continue;
                 }
                 let is_written = self
@@ -204,21 +210,57 @@ fn check_and_replay<F: DiskFile>(
     listing: &DirectoryListing<F>,
     replay: &mut dyn Replay,
 ) -> Result<(FullLogScan, Vec<RecoveredCompactedFile<F>>), OpenError> {
-    let mut walk = FullLogScan::strict(listing);
-    walk.fail_on_file_problems(missing::required_file_problems(listing)?)?;
-    walk.replay_checkpoints(listing, replay)?;
+    let mut log_scan = FullLogScan::strict(listing);
+    log_scan.fail_on_file_problems(missing::required_file_problems(listing)?)?;
+    log_scan.replay_checkpoints(listing, replay)?;
 
     let mut visitor = replay;
-    walk.run(listing, &mut visitor)
+    log_scan
+        .run(listing, &mut visitor)
         .map_err(|error| missing::identify_missing_file(listing, error))?;
-    walk.check_last_segment(listing)?;
+    log_scan.check_last_segment(listing)?;
 
-    let cold = cold_scan::load_compacted_files(listing, &mut visitor, &mut walk.report)?;
-    let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
-    walk.fail_on_file_problems(missing::infer_missing_files(
-        listing, &walk, &contents, visitor,
+    let cold_files = cold_scan::load_compacted_files(listing, &mut visitor, &mut log_scan.report)?;
+    let contents: Vec<_> = cold_files.iter().map(|file| &file.contents).collect();
+    log_scan.fail_on_file_problems(missing::infer_missing_files(
+        listing, &log_scan, &contents, visitor,
     ))?;
-    Ok((walk, cold))
+    Ok((log_scan, cold_files))
+}
+
+/// Writes the list of the files that remain after recovery.
+fn write_inventory<D: Disk>(
+    disk: &D,
+    listing: &mut DirectoryListing<D::File>,
+    options: &Options,
+) -> Result<FileInventory, OpenError> {
+    let required = listing.required_files(|unused| is_reusable_segment(unused, options));
+    let mut inventory = std::mem::take(&mut listing.inventory);
+    inventory
+        .write_initial_list(disk, required)
+        .map_err(OpenError::io("writing the inventory"))?;
+    Ok(inventory)
+}
+
+fn writer_at_end_of_log<F: DiskFile>(
+    listing: &DirectoryListing<F>,
+    log_scan: &FullLogScan,
+) -> Writer<F> {
+    let active = match (listing.used_segments.last(), log_scan.contents.last()) {
+        (Some(file), Some(contents)) => Some(ActiveSegment::new(
+            file.segment.clone(),
+            contents.end_offset,
+        )),
+        _ => None,
+    };
+    Writer {
+        previous_segment: last_nonempty_segment(listing, log_scan),
+        active,
+        next_batch: log_scan.last_batch + 1,
+        builder: BatchBuilder::default(),
+        average_batch_bytes: crate::layout::SECTOR,
+        progress: None,
+    }
 }
 
 /// Zeroes an incompletely written batch at the end of the log, and syncs the last segment.
@@ -236,20 +278,23 @@ fn truncate_torn_tail<F: DiskFile>(
     file.sync_data()
 }
 
-fn build_open_report<F: DiskFile>(listing: &DirectoryListing<F>, walk: &FullLogScan) -> OpenReport {
-    let found = walk.report.clone();
-    let mut harmless = found.harmless;
+fn build_open_report<F: DiskFile>(
+    listing: &DirectoryListing<F>,
+    log_scan: &FullLogScan,
+) -> OpenReport {
+    let report = log_scan.report.clone();
+    let mut harmless = report.harmless;
     harmless.extend(damaged_unused_segments(listing));
     OpenReport {
-        segments: found.segments,
-        segments_read: walk.segments_read,
-        checkpoints: found.checkpoints,
-        checkpoints_damaged: found.checkpoints_damaged,
-        records: walk.replayed,
-        bytes: walk.replayed_bytes,
-        last_seconds: walk.last_seconds,
-        torn: found.torn,
-        quarantined: found.quarantined,
+        segments: report.segments,
+        segments_read: log_scan.segments_read,
+        checkpoints: report.checkpoints,
+        checkpoints_damaged: report.checkpoints_damaged,
+        records: log_scan.replayed,
+        bytes: log_scan.replayed_bytes,
+        last_seconds: log_scan.last_seconds,
+        torn: report.torn,
+        quarantined: report.quarantined,
         harmless,
     }
 }
@@ -274,17 +319,7 @@ fn remove_obsolete_files<D: Disk>(
         let name = name.to_string();
         disk.rename(&name, &quarantine_name(disk, &name)?)?;
     }
-    // The last segment will be written again, so its sidecar (index file) would become stale.
-    let sealed = listing
-        .used_segments
-        .split_last()
-        .map_or(&[][..], |(_, sealed)| sealed);
-    for id in &listing.sidecars {
-        let has_id = |segment_file: &SegmentFile<D::File>| segment_file.segment.id == *id;
-        if !sealed.iter().any(has_id) && !listing.cold_files.iter().any(has_id) {
-            disk.remove(&FileName::Sidecar(*id).to_string())?;
-        }
-    }
+    remove_obsolete_sidecars(disk, listing)?;
 
     // The removal of the last segment's sidecar (index file) must be durable before unused segments
     // are removed. Otherwise `segment_with_missing_successor` would report a missing segment after
@@ -299,7 +334,8 @@ fn remove_obsolete_files<D: Disk>(
         } else if is_reusable_segment(segment_file, options) {
             ready.push_back(segment_file.segment.clone());
         } else if length == options.log_reserve_bytes {
-            // This is an unused emergency segment, so it becomes the reserve file again.
+            // This is an emergency segment for a full disk that was never written, so reserve its
+            // space again.
             disk.rename(&name, LOG_RESERVE)?;
         } else {
             disk.remove(&name)?;
@@ -323,44 +359,72 @@ fn remove_obsolete_files<D: Disk>(
     Ok((ready, spares))
 }
 
+fn remove_obsolete_sidecars<D: Disk>(
+    disk: &D,
+    listing: &DirectoryListing<D::File>,
+) -> io::Result<()> {
+    // The last segment will be written again, so its sidecar (index file) would become stale.
+    let sealed = listing
+        .used_segments
+        .split_last()
+        .map_or(&[][..], |(_, sealed)| sealed);
+    for id in &listing.sidecars {
+        let has_id = |segment_file: &SegmentFile<D::File>| segment_file.segment.id == *id;
+        if !sealed.iter().any(has_id) && !listing.cold_files.iter().any(has_id) {
+            disk.remove(&FileName::Sidecar(*id).to_string())?;
+        }
+    }
+
+    Ok(())
+}
+
 /// Returns the number of the last segment that has a batch, or 0 if none. A segment is empty if a
 /// crash interrupted its first batch.
-fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &FullLogScan) -> u64 {
+fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, log_scan: &FullLogScan) -> u64 {
     listing
         .used_segments
         .iter()
-        .zip(&walk.contents)
+        .zip(&log_scan.contents)
         .rfind(|(_, contents)| contents.end_offset > segment::HEADER_BYTES)
         .map_or(0, |(segment_file, _)| segment_file.segment.id)
 }
 
-/// Builds the index of record locations from the segments, and lists those that still need a
-/// sidecar (index file).
+/// Builds the index of record locations from the segments and cold files, and lists the files that
+/// still need a sidecar (index file).
 fn build_location_index<F>(
     listing: DirectoryListing<F>,
-    walk: FullLogScan,
+    log_scan: FullLogScan,
+    cold_files: Vec<RecoveredCompactedFile<F>>,
 ) -> (LocationIndex<F>, Vec<u64>) {
     let mut locations = LocationIndex::default();
     let mut needs_sidecar = Vec::new();
     let mut used = listing
         .used_segments
         .into_iter()
-        .zip(walk.contents)
+        .zip(log_scan.contents)
         .peekable();
     while let Some((segment_file, contents)) = used.next() {
-        let last = used.peek().is_none();
+        let is_last = used.peek().is_none();
         if contents.end_offset <= segment::HEADER_BYTES {
             continue;
         }
-        if !last && segment_file.contents.is_none() {
+        if !is_last && segment_file.contents.is_none() {
             needs_sidecar.push(segment_file.segment.id);
         }
-        let kind = if last {
+        let kind = if is_last {
             FileKind::Open
         } else {
             FileKind::Sealed
         };
         locations.add_file(segment_file.segment, contents, kind);
     }
+
+    for file in cold_files {
+        if file.is_rebuilt {
+            needs_sidecar.push(file.segment.id);
+        }
+        locations.add_file(file.segment, file.contents, FileKind::Cold);
+    }
+
     (locations, needs_sidecar)
 }

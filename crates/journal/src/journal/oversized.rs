@@ -23,7 +23,7 @@ pub(crate) struct OversizedSegment<F> {
     shard: ShardId,
     /// The shard's last record index when the segment was prepared. The oversized record comes
     /// after it.
-    after: u64,
+    preceding_index: u64,
 }
 
 impl<D: Disk> Journal<D> {
@@ -36,7 +36,7 @@ impl<D: Disk> Journal<D> {
             return true;
         }
         // This lock keeps the preparer thread from creating files at the same time.
-        let _busy = lock_mutex(&self.preparer.allocation_lock);
+        let _allocation_guard = lock_mutex(&self.preparer.allocation_lock);
         let created = self.remove_unused_large_segments().and_then(|()| {
             let length = segment_length_for_payload(bytes);
             // Delete the freed segments that are kept for reuse until the new segment fits.
@@ -49,11 +49,11 @@ impl<D: Disk> Journal<D> {
         });
         match created {
             Ok(segment) => {
-                let after = self.appended(shard);
+                let preceding_index = self.appended(shard);
                 lock_mutex(&self.preparer.oversized).push(OversizedSegment {
                     segment,
                     shard,
-                    after,
+                    preceding_index,
                 });
                 true
             }
@@ -78,12 +78,12 @@ impl<D: Disk> Journal<D> {
             return None;
         }
         let mut prepared = lock_mutex(&self.preparer.oversized);
-        let (at, _) = prepared
+        let (slot, _) = prepared
             .iter()
             .enumerate()
             .filter(|(_, oversized)| oversized.segment.length >= length)
             .min_by_key(|(_, oversized)| oversized.segment.length)?;
-        Some(prepared.swap_remove(at).segment)
+        Some(prepared.swap_remove(slot).segment)
     }
 
     /// Removes the oversized segments whose records fitted into a regular segment after all: the
@@ -91,7 +91,7 @@ impl<D: Disk> Journal<D> {
     pub(crate) fn remove_unused_large_segments(&self) -> io::Result<()> {
         let mut prepared = lock_mutex(&self.preparer.oversized);
         let is_unused = |oversized: &mut OversizedSegment<D::File>| {
-            oversized.after < self.committed(oversized.shard)
+            oversized.preceding_index < self.committed(oversized.shard)
                 && !self.is_longer_than_segment(self.segment_space.unwritten_bytes())
         };
         let unused: Vec<FileName> = prepared

@@ -1,18 +1,13 @@
 //! Prepares segments before they are needed, by allocating new files or recycling dead ones.
 //!
 //! This runs alongside the commit path. Invariant: a segment is used only after its bytes and name
-//! are durable and the inventory lists it, so a commit never extends a file or syncs the directory.
+//! are durable and the inventory (the list of required files) includes it, so a commit never
+//! extends a file or syncs the directory.
 //!
-//! ```text
-//! (new)  x.tmp ── space, header, sync ──┐
-//!                                       ├─ rename, sync dir ────► segment-N ─► prepared ─► active
-//! spare-M ─────── header, sync ─────────┘                                                   │
-//!    ▲                                                                                   sealed
-//!    └───────────────── rename, sync dir ◄──────── dead ◄──── checkpoint ◄────────────────┘
-//! ```
+//! A *prepared* segment is allocated but empty. It is *active* while the log is written to it, and
+//! *dead* once checkpoints no longer need it. A *spare* is a dead segment that is kept for reuse.
 //!
-//! A *sealed* segment is no longer written, a *dead* one is no longer needed, and a *spare* is a
-//! dead segment kept for reuse. *Reserve files* hold the space that the journal needs to make
+//! *Reserve files* hold the space that the journal needs to make
 //! progress on a full disk. One of them becomes the *emergency segment*, in which the log continues
 //! when no other segment is available.
 
@@ -22,14 +17,14 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use crate::append::space::{Reservation, Space};
-use crate::disk::{Disk, DiskFile, is_disk_full};
+use crate::disk::{Disk, is_disk_full};
 use crate::error::StorageError;
-use crate::format::names::{FileName, LOG_RESERVE, temporary_name, write_atomic};
+use crate::format::names::{FileName, LOG_RESERVE, write_atomic};
 use crate::format::segment::{HEADER_BYTES, Segment, SegmentHeader};
 use crate::index::sidecar;
 use crate::index::{FileEntry, FileKind};
 use crate::journal::oversized::OversizedSegment;
-use crate::journal::reserve;
+use crate::journal::reserve::{self, ExcessSpace};
 use crate::journal::writer::ActiveSegment;
 use crate::journal::{Journal, lock_mutex, read_lock};
 use crate::layout::PAGE;
@@ -38,7 +33,7 @@ use crate::layout::PAGE;
 #[derive(Debug)]
 pub(crate) struct SegmentPreparer<F> {
     state: Mutex<PreparerState<F>>,
-    wake: Condvar,
+    wakeup: Condvar,
     /// Locked while a segment, or a file that reserves space for a full disk, is being created.
     pub(crate) allocation_lock: Mutex<()>,
     /// Segments prepared for records longer than a regular segment.
@@ -46,47 +41,47 @@ pub(crate) struct SegmentPreparer<F> {
     /// Whether the preparer thread is running.
     pub(crate) is_thread_running: AtomicBool,
     /// The number of times that the writer may still retry on a full disk.
-    waits_left: AtomicI64,
+    retries_left: AtomicI64,
 }
 
 #[derive(Debug)]
 struct PreparerState<F> {
-    ready: VecDeque<Segment<F>>,
+    prepared: VecDeque<Segment<F>>,
     /// The file numbers of the freed segments kept for reuse.
     spares: Vec<u64>,
     /// The number of segments that the writer has used since spare files were last trimmed.
     segments_used: usize,
     /// The numbers of the completed segments whose sidecar (index file) is not written yet.
-    sealed: Vec<u64>,
+    needs_sidecar: Vec<u64>,
     next_id: u64,
     /// Whether the files that reserve space for a full disk may need to be created or enlarged.
-    reserve_due: bool,
-    stop: bool,
+    should_check_reserve_files: bool,
+    should_stop: bool,
 }
 
 impl<F> SegmentPreparer<F> {
     pub(crate) fn new(
-        ready: VecDeque<Segment<F>>,
+        prepared: VecDeque<Segment<F>>,
         spares: Vec<u64>,
-        sealed: Vec<u64>,
+        needs_sidecar: Vec<u64>,
         next_id: u64,
     ) -> Self {
         let state = PreparerState {
-            ready,
+            prepared,
             spares,
             segments_used: 0,
-            sealed,
+            needs_sidecar,
             next_id,
-            reserve_due: true,
-            stop: false,
+            should_check_reserve_files: true,
+            should_stop: false,
         };
         Self {
             state: Mutex::new(state),
-            wake: Condvar::new(),
+            wakeup: Condvar::new(),
             allocation_lock: Mutex::new(()),
             oversized: Mutex::new(Vec::new()),
             is_thread_running: AtomicBool::new(false),
-            waits_left: AtomicI64::new(i64::MAX),
+            retries_left: AtomicI64::new(i64::MAX),
         }
     }
 }
@@ -99,26 +94,27 @@ impl<D: Disk> Journal<D> {
     }
 
     pub(crate) fn prepare_segments_up_to(&self, count: usize) -> Result<Space, StorageError> {
-        let _busy = lock_mutex(&self.preparer.allocation_lock);
+        let _allocation_guard = lock_mutex(&self.preparer.allocation_lock);
         self.check_not_failed()?;
-        self.write_index_files();
-        if lock_mutex(&self.preparer.state).reserve_due {
-            // Allocate the `log-reserve` file before the segments, because it is small. A failure
-            // is handled below.
+        self.write_sidecars();
+        if lock_mutex(&self.preparer.state).should_check_reserve_files {
+            // Allocate the `log-reserve` file before the segments, because it is small. If that
+            // fails, `allocate_reserve_files` tries again.
             drop(reserve::ensure_log_reserve_file(self));
         }
 
         let mut space = self.add_prepared_segments(count)?;
-        if space == Space::Ample && lock_mutex(&self.preparer.state).reserve_due {
+        if space == Space::Ample && lock_mutex(&self.preparer.state).should_check_reserve_files {
             space = self.allocate_reserve_files()?;
         }
         self.segment_space.set_disk_space_state(space);
         Ok(space)
     }
 
-    /// Creates segments until `count` are ready or the disk is full. The caller holds `busy`.
+    /// Creates segments until `count` are ready or the disk is full. The caller holds
+    /// `allocation_lock`.
     fn add_prepared_segments(&self, count: usize) -> Result<Space, StorageError> {
-        while lock_mutex(&self.preparer.state).ready.len() < count {
+        while lock_mutex(&self.preparer.state).prepared.len() < count {
             // First reserve the checkpoint space that the new segment's records will need, because
             // a small disk may fill before the caller next estimates the checkpoint size. The
             // segment reserved for a full disk is exempt: it holds no messages.
@@ -140,8 +136,8 @@ impl<D: Disk> Journal<D> {
 
     fn push_prepared_segment(&self, segment: Segment<D::File>) {
         let mut state = lock_mutex(&self.preparer.state);
-        state.ready.push_back(segment);
-        self.update_preallocated_space(&state);
+        state.prepared.push_back(segment);
+        self.update_prepared_space(&state);
         drop(state);
 
         self.notify_space_available();
@@ -153,7 +149,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Creates or enlarges the files that reserve space for a full disk. The caller holds `busy`.
+    /// Creates or enlarges the files that reserve space for a full disk. The caller holds
+    /// `allocation_lock`.
     fn allocate_reserve_files(&self) -> Result<Space, StorageError> {
         if self.grow_checkpoint_reserve_files() == Space::Full {
             return Ok(Space::Full);
@@ -172,16 +169,16 @@ impl<D: Disk> Journal<D> {
             // A missing reserve counts as a full disk only if the caller has estimated the size of
             // its checkpoints. The next call then tries again.
             if self.expected_checkpoint_bytes() > 0 {
-                lock_mutex(&self.preparer.state).reserve_due = true;
+                lock_mutex(&self.preparer.state).should_check_reserve_files = true;
                 return Ok(Space::Full);
             }
             break;
         }
-        lock_mutex(&self.preparer.state).reserve_due = false;
+        lock_mutex(&self.preparer.state).should_check_reserve_files = false;
         Ok(Space::Ample)
     }
 
-    /// Returns the number of segments to have preallocated. The last one is deferred until half of
+    /// Returns the number of segments to have prepared. The last one is deferred until half of
     /// the active segment is used: by then a freed segment may be available for reuse, whose blocks
     /// are cheaper to write.
     fn target_prepared_segment_count(&self) -> usize {
@@ -194,16 +191,20 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Records the space left in the active segment, and wakes the preparer if it has just fallen
-    /// to half. `before` is the previous value.
-    pub(crate) fn update_active_segment_space(&self, active: &ActiveSegment<D::File>, before: u64) {
+    /// to half. `previous_bytes` is the previous value.
+    pub(crate) fn update_active_segment_space(
+        &self,
+        active: &ActiveSegment<D::File>,
+        previous_bytes: u64,
+    ) {
         let left = active.bytes_left();
         self.segment_space
             .set_active_segment_bytes_left(left, active.is_below_configured_size(&self.options));
         let half = self.options.segment_bytes / 2;
-        if left <= half && half < before {
+        if left <= half && half < previous_bytes {
             // Take the lock, or a thread that is about to wait could miss the notification.
             drop(lock_mutex(&self.preparer.state));
-            self.preparer.wake.notify_one();
+            self.preparer.wakeup.notify_one();
         }
     }
 
@@ -222,27 +223,30 @@ impl<D: Disk> Journal<D> {
     /// the last call, so that their number follows the traffic. Also shrinks the space reserved for
     /// checkpoints if it is too large.
     pub fn trim_spares(&self) -> Result<(), StorageError> {
-        let used = {
+        let spares_max = {
             let mut state = lock_mutex(&self.preparer.state);
             // If no segment is prepared, keep one spare file to replace the segment reserved for a
             // full disk.
             let segments_used = std::mem::take(&mut state.segments_used);
-            if state.ready.is_empty() {
+            if state.prepared.is_empty() {
                 segments_used.max(1)
             } else {
                 segments_used
             }
         };
-        let busy = lock_mutex(&self.preparer.allocation_lock);
+        let allocation_guard = lock_mutex(&self.preparer.allocation_lock);
 
-        // Passing `true` allows the reserve files to shrink. Ignore a failure: if there is no space
+        // Ignore a failure: if there is no space
         // to create a smaller file, the existing one stays.
-        drop(reserve::ensure_checkpoint_reserve_files(self, true));
-        drop(busy);
+        drop(reserve::ensure_checkpoint_reserve_files(
+            self,
+            ExcessSpace::Release,
+        ));
+        drop(allocation_guard);
         self.remove_unused_large_segments()
             .map_err(|error| self.mark_failed(directory_error("removing a segment", error)))?;
         let mut removed = false;
-        while lock_mutex(&self.preparer.state).spares.len() > used {
+        while lock_mutex(&self.preparer.state).spares.len() > spares_max {
             removed |= self.remove_spare_segment();
         }
         if removed {
@@ -282,22 +286,22 @@ impl<D: Disk> Journal<D> {
     /// [`StorageError::Full`]. Call it before a shutdown.
     pub fn limit_waiting(&self, tries: u32) {
         self.preparer
-            .waits_left
+            .retries_left
             .store(tries.into(), Ordering::Relaxed);
     }
 
-    /// Whether the writer may retry on a full disk. Each retry counts against `waits_left`.
+    /// Whether the writer may retry on a full disk. Each retry counts against `retries_left`.
     fn may_wait_for_space(&self) -> bool {
         self.preparer.is_thread_running.load(Ordering::Acquire)
             && !lock_mutex(&self.pending).closed
-            && self.preparer.waits_left.fetch_sub(1, Ordering::Relaxed) > 0
+            && self.preparer.retries_left.fetch_sub(1, Ordering::Relaxed) > 0
     }
 
     fn try_take_prepared_segment(&self, length: u64) -> Result<Segment<D::File>, StorageError> {
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
-        let _busy = lock_mutex(&self.preparer.allocation_lock);
+        let _allocation_guard = lock_mutex(&self.preparer.allocation_lock);
         // The preparer thread may have finished a segment while this thread waited for the lock.
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
@@ -326,12 +330,12 @@ impl<D: Disk> Journal<D> {
     /// segments.
     pub(crate) fn return_unused_segment(&self, segment: Segment<D::File>) {
         let mut state = lock_mutex(&self.preparer.state);
-        state.ready.push_front(segment);
-        self.update_preallocated_space(&state);
+        state.prepared.push_front(segment);
+        self.update_prepared_space(&state);
     }
 
     /// Prepares enough segments for payloads of this total size, on the calling thread. Returns
-    /// false if the disk has no room for them. The caller must not hold a [`Batch`](crate::Batch).
+    /// false if the disk has no space for them. The caller must not hold a [`Batch`](crate::Batch).
     pub fn make_room(&self, bytes: u64) -> bool {
         loop {
             // Hold the lock, or a segment that the writer is just taking could count as neither
@@ -340,16 +344,16 @@ impl<D: Disk> Journal<D> {
             if self.segment_space.fits_in_prepared_segments(bytes) {
                 return true;
             }
-            let ready = state.ready.len();
+            let prepared = state.prepared.len();
             drop(state);
-            if !matches!(self.prepare_segments_up_to(ready + 1), Ok(Space::Ample)) {
+            if !matches!(self.prepare_segments_up_to(prepared + 1), Ok(Space::Ample)) {
                 return false;
             }
         }
     }
 
-    /// As [`make_room`](Self::make_room), and reserves the room for the caller. Returns `None` if
-    /// the disk has no room.
+    /// As [`make_room`](Self::make_room), and reserves the space for the caller. Returns `None` if
+    /// the disk has no space.
     pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
         // Allocate the disk space before setting it aside, so that a failed attempt does not block
         // other callers.
@@ -365,8 +369,7 @@ impl<D: Disk> Journal<D> {
     /// Enlarges the files that reserve space for checkpoints, if necessary. Without space for a
     /// checkpoint, a full disk could never be freed.
     fn grow_checkpoint_reserve_files(&self) -> Space {
-        // Passing `false` keeps reserve files that are larger than necessary.
-        match reserve::ensure_checkpoint_reserve_files(self, false) {
+        match reserve::ensure_checkpoint_reserve_files(self, ExcessSpace::Keep) {
             Err(error) if is_disk_full(&error) && self.expected_checkpoint_bytes() > 0 => {
                 Space::Full
             }
@@ -374,90 +377,42 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Sets the estimated total size of the next checkpoints of all shards, so that they fit even
-    /// on a full disk. Between estimates the journal extrapolates from the number of appended
-    /// records. It learns the growth per record from successive estimates, because a record that is
-    /// routed to many queues adds more.
-    pub fn expect_checkpoint_bytes(&self, bytes: u64) {
-        let records = self.counters.snapshot().records;
-        let records_at_estimate = self.records_at_estimate.swap(records, Ordering::Relaxed);
-        let estimate = self.checkpoint_estimate.swap(bytes, Ordering::Relaxed);
-        self.checkpoint_added_bytes.store(0, Ordering::Relaxed);
-        let new_records = records.saturating_sub(records_at_estimate);
-        if new_records >= SAMPLE_RECORDS_MIN {
-            let growth_per_record = bytes.saturating_sub(estimate).div_ceil(new_records);
-            let known = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-            // Queues that are being drained shrink the checkpoint and so hide its growth per
-            // record; lower that estimate only slowly.
-            let decayed = known - known / GROWTH_DECAY_DIVISOR;
-            self.checkpoint_record_bytes
-                .store(growth_per_record.max(decayed), Ordering::Relaxed);
-        }
-
-        let before = self.checkpoint_bytes.load(Ordering::Relaxed);
-        // Ignore a decrease of the estimate that is small, either in proportion or compared with a
-        // segment.
-        let negligible = (self.options.segment_bytes / 16).min(1 << 20);
-        if bytes <= before && before <= bytes.saturating_mul(4).max(negligible) {
-            return;
-        }
-        // Store at least 1, because 0 means that there is no estimate.
-        self.checkpoint_bytes.store(bytes.max(1), Ordering::Relaxed);
-        self.schedule_reserve_file_check();
-    }
-
-    /// Returns the expected size of the next checkpoints once all prepared segments are filled, or
-    /// 0 if the caller has given no estimate.
-    pub(crate) fn expected_checkpoint_bytes(&self) -> u64 {
-        let estimate = self.checkpoint_bytes.load(Ordering::Relaxed);
-        if estimate == 0 {
-            return 0;
-        }
-        let counters = self.counters.snapshot();
-        let records_at_estimate = self.records_at_estimate.load(Ordering::Relaxed);
-        let record_bytes = (counters.bytes / counters.records.max(1)).max(AVERAGE_RECORD_BYTES_MIN);
-        let records = counters.records.saturating_sub(records_at_estimate)
-            + self.segment_space.free_bytes() / record_bytes;
-        let growth_per_record = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-        let known = estimate + self.checkpoint_added_bytes.load(Ordering::Relaxed);
-        known.saturating_add(
-            records.saturating_mul(growth_per_record.max(CHECKPOINT_RECORD_BYTES_MIN)),
-        )
-    }
-
     /// Asks the preparer thread to check the files that reserve space for a full disk, because one
     /// was used or must grow.
     pub(crate) fn schedule_reserve_file_check(&self) {
-        lock_mutex(&self.preparer.state).reserve_due = true;
-        self.preparer.wake.notify_one();
+        lock_mutex(&self.preparer.state).should_check_reserve_files = true;
+        self.preparer.wakeup.notify_one();
     }
 
     /// Asks the preparer thread to write the sidecar (index file) of a segment.
     pub(crate) fn schedule_index_file_write(&self, segment: u64) {
-        lock_mutex(&self.preparer.state).sealed.push(segment);
-        self.preparer.wake.notify_one();
+        lock_mutex(&self.preparer.state).needs_sidecar.push(segment);
+        self.preparer.wakeup.notify_one();
     }
 
     /// Removes or recycles files that have been taken out of the location index.
-    pub(crate) fn recycle_files(&self, dead: Vec<FileEntry<D::File>>) -> io::Result<()> {
-        if dead.is_empty() {
+    pub(crate) fn recycle_files(&self, dead_files: Vec<FileEntry<D::File>>) -> io::Result<()> {
+        if dead_files.is_empty() {
             return Ok(());
         }
         self.update_file_inventory(|names| {
-            for entry in &dead {
+            for entry in &dead_files {
                 names.remove(&file_name(entry.segment.id, entry.kind));
             }
         })?;
         let mut spares = Vec::new();
         let existing_spares = lock_mutex(&self.preparer.state).spares.len();
-        for FileEntry { segment, kind, .. } in dead {
+        for FileEntry { segment, kind, .. } in dead_files {
             let Segment { id, length, .. } = segment;
             let name = file_name(id, kind).to_string();
             let wants_spare = existing_spares + spares.len() < self.options.spare_segments_max;
-            if wants_spare && length == self.options.segment_bytes && kind != FileKind::Cold {
+            let is_segment = kind != FileKind::Cold;
+            let is_regular_segment = is_segment && length == self.options.segment_bytes;
+            let is_emergency_segment = is_segment && length == self.options.log_reserve_bytes;
+            if is_regular_segment && wants_spare {
                 self.disk.rename(&name, &FileName::Spare(id).to_string())?;
                 spares.push(id);
-            } else if length == self.options.log_reserve_bytes && kind != FileKind::Cold {
+            } else if is_emergency_segment {
                 // Rename the file: if it were removed, another process could take the space first.
                 self.disk.rename(&name, LOG_RESERVE)?;
                 self.schedule_reserve_file_check();
@@ -467,8 +422,8 @@ impl<D: Disk> Journal<D> {
             // Ignore a failure: the next `Journal::open` removes index files that have no segment.
             drop(self.disk.remove(&FileName::Sidecar(id).to_string()));
             lock_mutex(&self.preparer.state)
-                .sealed
-                .retain(|sealed| *sealed != id);
+                .needs_sidecar
+                .retain(|segment| *segment != id);
             self.counters.count_recycled_segment();
         }
 
@@ -476,7 +431,7 @@ impl<D: Disk> Journal<D> {
         // old name with new contents.
         self.disk.sync_folder()?;
         lock_mutex(&self.preparer.state).spares.extend(spares);
-        self.preparer.wake.notify_one();
+        self.preparer.wakeup.notify_one();
         Ok(())
     }
 
@@ -489,43 +444,43 @@ impl<D: Disk> Journal<D> {
             };
             let state = lock_mutex(&self.preparer.state);
             let is_idle = |state: &mut PreparerState<D::File>| {
-                !state.stop
-                    && state.ready.len() >= self.target_prepared_segment_count()
-                    && state.sealed.is_empty()
-                    && !state.reserve_due
+                !state.should_stop
+                    && state.prepared.len() >= self.target_prepared_segment_count()
+                    && state.needs_sidecar.is_empty()
+                    && !state.should_check_reserve_files
             };
-            let state = if space == Space::Full && !state.stop {
+            let state = if space == Space::Full && !state.should_stop {
                 let (guard, _) = self
                     .preparer
-                    .wake
+                    .wakeup
                     .wait_timeout(state, self.options.full_retry)
                     .unwrap_or_else(PoisonError::into_inner);
                 guard
             } else {
                 self.preparer
-                    .wake
+                    .wakeup
                     .wait_while(state, is_idle)
                     .unwrap_or_else(PoisonError::into_inner)
             };
-            if state.stop {
+            if state.should_stop {
                 return;
             }
         }
     }
 
     pub(crate) fn start_segment_preparer(&self) {
-        lock_mutex(&self.preparer.state).stop = false;
+        lock_mutex(&self.preparer.state).should_stop = false;
         self.preparer
             .is_thread_running
             .store(true, Ordering::Release);
     }
 
     pub(crate) fn stop_segment_preparer(&self) {
-        lock_mutex(&self.preparer.state).stop = true;
+        lock_mutex(&self.preparer.state).should_stop = true;
         self.preparer
             .is_thread_running
             .store(false, Ordering::Release);
-        self.preparer.wake.notify_all();
+        self.preparer.wakeup.notify_all();
     }
 
     fn pop_prepared_segment(&self, length: u64) -> Option<Segment<D::File>> {
@@ -534,36 +489,36 @@ impl<D: Disk> Journal<D> {
             oversized
         } else {
             let fits = |segment: &Segment<D::File>| segment.length >= length;
-            let at = state.ready.iter().position(fits)?;
-            state.ready.remove(at)?
+            let at = state.prepared.iter().position(fits)?;
+            state.prepared.remove(at)?
         };
         state.segments_used += 1;
-        self.update_preallocated_space(&state);
+        self.update_prepared_space(&state);
         let left = segment.length.saturating_sub(HEADER_BYTES);
         self.segment_space
             .set_active_segment_bytes_left(left, segment.length < self.options.segment_bytes);
-        self.preparer.wake.notify_one();
+        self.preparer.wakeup.notify_one();
         Some(segment)
     }
 
     pub(crate) fn has_prepared_segment(&self) -> bool {
-        !lock_mutex(&self.preparer.state).ready.is_empty()
+        !lock_mutex(&self.preparer.state).prepared.is_empty()
     }
 
-    /// Adds the preallocated segments that recovery found to the journal's free space.
+    /// Adds the prepared segments that recovery found to the journal's free space.
     pub(crate) fn recount_preallocated_space(&self) {
-        self.update_preallocated_space(&lock_mutex(&self.preparer.state));
+        self.update_prepared_space(&lock_mutex(&self.preparer.state));
     }
 
-    fn update_preallocated_space(&self, state: &PreparerState<D::File>) {
+    fn update_prepared_space(&self, state: &PreparerState<D::File>) {
         self.segment_space
-            .set_prepared_segment_lengths(state.ready.iter().map(|segment| segment.length));
+            .set_prepared_segment_lengths(state.prepared.iter().map(|segment| segment.length));
     }
 
     /// Writes the outstanding sidecars (index files). If a write fails, the next `Journal::open`
     /// rebuilds that sidecar.
-    fn write_index_files(&self) {
-        for id in std::mem::take(&mut lock_mutex(&self.preparer.state).sealed) {
+    fn write_sidecars(&self) {
+        for id in std::mem::take(&mut lock_mutex(&self.preparer.state).needs_sidecar) {
             let encoded = read_lock(&self.locations)
                 .file_entry(id)
                 .map(|entry| sidecar::encode(id, entry.segment.salt, &entry.contents));
@@ -615,76 +570,6 @@ impl<D: Disk> Journal<D> {
             file,
         })
     }
-
-    /// Turns the `log-reserve` file into a small emergency segment for a full disk. Returns `None`
-    /// if the file is missing or too small.
-    fn make_segment_from_reserve_file(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
-        let reserve_length = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            reserve_length => reserve_length?,
-        };
-        if reserve_length < length {
-            return Ok(None);
-        }
-
-        let header = SegmentHeader {
-            id: self.next_file_id(),
-            salt: self.disk.entropy(),
-            length: reserve_length,
-            is_newly_allocated: false,
-            is_cold: false,
-        };
-        let file = Arc::new(self.reuse_segment_file(LOG_RESERVE, header)?);
-        self.segment_space.set_log_reserve_file_missing(true);
-        self.counters.count_prepared_segment();
-        self.schedule_reserve_file_check();
-        Ok(Some(Segment {
-            id: header.id,
-            salt: header.salt,
-            length: reserve_length,
-            file,
-        }))
-    }
-
-    fn allocate_segment_file(&self, header: SegmentHeader) -> io::Result<D::File> {
-        let temporary = temporary_name(&FileName::Segment(header.id).to_string());
-        let created = self.disk.create(&temporary).and_then(|file| {
-            self.counters
-                .count_zeroed_bytes(file.allocate(header.length)?);
-            self.install_segment_file(file, &temporary, header)
-        });
-        if created.is_err() {
-            // Free the space again. If that fails, the next open removes the file.
-            drop(self.disk.remove(&temporary));
-        }
-        created
-    }
-
-    fn reuse_segment_file(&self, spare: &str, header: SegmentHeader) -> io::Result<D::File> {
-        let file = self.disk.open(spare)?;
-        self.install_segment_file(file, spare, header)
-    }
-
-    fn install_segment_file(
-        &self,
-        file: D::File,
-        source: &str,
-        header: SegmentHeader,
-    ) -> io::Result<D::File> {
-        // A second copy of the header tells recovery that a reused file has no batches, without a
-        // scan.
-        let copies = if header.is_newly_allocated { 1 } else { 2 };
-        file.write_at(&header.encode().repeat(copies), 0)?;
-        file.sync_data()?;
-        // Evict the file from the page cache, except for the header's page, which the first batch
-        // also uses.
-        file.forget(PAGE);
-        self.disk
-            .rename(source, &FileName::Segment(header.id).to_string())?;
-        self.disk.sync_folder()?;
-        self.add_to_file_inventory(FileName::Segment(header.id))?;
-        Ok(file)
-    }
 }
 
 /// Returns the name of a segment or cold (compacted) file.
@@ -694,17 +579,6 @@ pub(crate) fn file_name(id: u64, kind: FileKind) -> FileName {
         FileKind::Cold => FileName::Cold(id),
     }
 }
-
-/// The minimum checkpoint growth assumed per appended record, in bytes. Similar queue entries take
-/// one or two bytes each in their compact encoding.
-const CHECKPOINT_RECORD_BYTES_MIN: u64 = 4;
-/// The minimum number of records over which to measure the checkpoint growth per record. With
-/// fewer, their queue entries may not be in the compact encoding yet.
-const SAMPLE_RECORDS_MIN: u64 = 16 << 10;
-/// Each estimate lowers the assumed checkpoint growth per record by at most one part in this many.
-const GROWTH_DECAY_DIVISOR: u64 = 64;
-/// The minimum average record size assumed. Few records are shorter.
-const AVERAGE_RECORD_BYTES_MIN: u64 = 128;
 
 pub(crate) fn directory_error(what: &'static str, error: io::Error) -> StorageError {
     StorageError::Folder {

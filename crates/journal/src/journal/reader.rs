@@ -1,9 +1,10 @@
 //! Reads records by position, combining adjacent records into one read.
 //!
-//! Records that are far apart are first requested from the `sparse` module. Invariant: a returned
-//! record has the requested position and valid checksums. Header checksums include the segment's
-//! *salt*, a random number that changes when the file is reused. If that happens during a read, the
-//! checksum fails and the record is looked up again.
+//! Records that are far apart are read individually by the `sparse` module, and only those that it
+//! cannot read are read here. Invariant: a returned record has the requested position and valid
+//! checksums. Header checksums include the segment's *salt*, a random number that changes when the
+//! file is reused. If that happens during a read, the checksum fails and the record is looked up
+//! again.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -31,7 +32,7 @@ pub(crate) type RecordCallback<'a> =
     dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
 
 thread_local! {
-    /// The thread's read buffer, of at most [`GROUP_BYTES_MAX`] bytes. It is reused because a new
+    /// The thread's read buffer, of at most [`READ_BYTES_MAX`] bytes. It is reused because a new
     /// buffer would have to be zeroed for each read.
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
@@ -58,26 +59,26 @@ impl<D: Disk> Journal<D> {
         records: impl IntoIterator<Item = RecordIndex>,
     ) -> Vec<Result<Vec<u8>, ReadError>> {
         let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
-        let mut read: Vec<_> = record_not_found_errors(shard, &indexes).collect();
-        self.visit_payloads_by_index(shard, &indexes, &mut |at, payload| {
-            if let Some(read) = read.get_mut(at) {
-                *read = payload.map(<[u8]>::to_vec);
+        let mut results: Vec<_> = record_not_found_errors(shard, &indexes).collect();
+        self.visit_payloads_by_index(shard, &indexes, &mut |request_offset, payload| {
+            if let Some(result) = results.get_mut(request_offset) {
+                *result = payload.map(<[u8]>::to_vec);
             }
         });
-        read
+        results
     }
 
-    /// As [`payloads`](Self::payloads), without copying: calls `each` once for every record, with
+    /// As [`payloads`](Self::payloads), without copying: calls `visit` once for every record, with
     /// its offset in `records`. Failures may be reported last.
     #[doc(hidden)]
     pub fn visit_payloads(
         &self,
         shard: ShardId,
         records: impl IntoIterator<Item = RecordIndex>,
-        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+        visit: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
         let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
-        self.visit_payloads_by_index(shard, &indexes, each);
+        self.visit_payloads_by_index(shard, &indexes, visit);
     }
 
     /// Prefetches the data that follows a record, on the calling thread.
@@ -103,7 +104,8 @@ impl<D: Disk> Journal<D> {
             segment, extent, ..
         }) = location
         {
-            segment.file.expect_replays(Some(segment.id) != active);
+            let is_complete = Some(segment.id) != active;
+            segment.file.expect_replays(is_complete);
             segment.file.read_ahead(extent.end);
         }
     }
@@ -120,7 +122,7 @@ impl<D: Disk> Journal<D> {
         self.payloads(shard, indexes.iter().copied().map(RecordIndex))
     }
 
-    /// Calls `each` once for every record, with its offset in `indexes`, which must be ascending.
+    /// Calls `visit` once for every record, with its offset in `indexes`, which must be ascending.
     #[deprecated(
         note = "use `visit_payloads`: its typed index keeps record and fact indexes apart"
     )]
@@ -128,9 +130,9 @@ impl<D: Disk> Journal<D> {
         &self,
         shard: ShardId,
         indexes: &[u64],
-        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+        visit: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
-        self.visit_payloads_by_index(shard, indexes, each);
+        self.visit_payloads_by_index(shard, indexes, visit);
     }
 
     /// Prefetches the data that follows a record.
@@ -145,59 +147,60 @@ impl<D: Disk> Journal<D> {
         &self,
         shard: ShardId,
         indexes: &[u64],
-        each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
+        visit: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
         let committed = self.committed(shard);
         let committed_count = indexes.partition_point(|index| *index <= committed);
         let (on_disk, rest) = indexes.split_at(committed_count);
-        self.visit_records(shard, on_disk, &mut |at, record| {
-            each(at, record.map(|(_, payload)| payload));
+        self.visit_records(shard, on_disk, &mut |request_offset, record| {
+            visit(request_offset, record.map(|(_, payload)| payload));
         });
-        for (at, &index) in (on_disk.len()..).zip(rest) {
+        for (request_offset, &index) in (on_disk.len()..).zip(rest) {
             if let Some(payload) = self.read_uncommitted_record(Position { shard, index }) {
-                each(at, Ok(&payload));
+                visit(request_offset, Ok(&payload));
                 continue;
             }
             // The record was committed meanwhile, or does not exist.
             self.visit_records(shard, &[index], &mut |_, record| {
-                each(at, record.map(|(_, payload)| payload));
+                visit(request_offset, record.map(|(_, payload)| payload));
             });
         }
     }
 
     /// Reads committed records with their headers.
     pub(crate) fn read_records(&self, shard: ShardId, indexes: &[u64]) -> Vec<ReadResult> {
-        let mut read: Vec<ReadResult> = record_not_found_errors(shard, indexes).collect();
-        self.visit_records(shard, indexes, &mut |at, record| {
-            if let Some(read) = read.get_mut(at) {
-                *read = record.map(|(header, payload)| (header, payload.to_vec()));
+        let mut results: Vec<ReadResult> = record_not_found_errors(shard, indexes).collect();
+        self.visit_records(shard, indexes, &mut |request_offset, record| {
+            if let Some(result) = results.get_mut(request_offset) {
+                *result = record.map(|(header, payload)| (header, payload.to_vec()));
             }
         });
-        read
+        results
     }
 
-    /// Reads committed records and passes them to `each`, retrying those that moved during the
+    /// Reads committed records and passes them to `visit`, retrying those that moved during the
     /// read.
-    fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut RecordCallback<'_>) {
-        // These are the records left to read, each with its offset in the request.
-        // `read_scattered_records` delivers what it can and returns the rest.
-        let mut wanted: Vec<(usize, u64)> =
+    fn visit_records(&self, shard: ShardId, indexes: &[u64], visit: &mut RecordCallback<'_>) {
+        // Each unread record is a pair of its offset in the request and its index.
+        let mut requests: Vec<(usize, u64)> =
             if indexes.len() >= DENSE_RECORDS_MIN && are_record_indexes_dense(indexes) {
                 (0..).zip(indexes.iter().copied()).collect()
             } else {
-                self.read_scattered_records(shard, indexes, each)
+                self.read_scattered_records(shard, indexes, visit)
             };
         let mut buffer = BUFFER.take();
         for attempt in 1..=ATTEMPTS_MAX {
             let mut corrupt = Vec::new();
-            let mut defer_corrupt = |at: usize, record: RecordResult<'_>| match record {
-                Ok(intact) => each(at, Ok(intact)),
-                Err(error @ ReadError::Corrupt { .. }) => corrupt.push((at, error)),
-                Err(error @ (ReadError::Gone(_) | ReadError::Io(_))) => each(at, Err(error)),
+            let mut defer_corrupt = |request_offset: usize, record: RecordResult<'_>| match record {
+                Ok(intact) => visit(request_offset, Ok(intact)),
+                Err(error @ ReadError::Corrupt { .. }) => corrupt.push((request_offset, error)),
+                Err(error @ (ReadError::Gone(_) | ReadError::Io(_))) => {
+                    visit(request_offset, Err(error));
+                }
             };
-            self.read_from_disk(shard, &wanted, &mut buffer, &mut defer_corrupt);
-            wanted.clear();
-            for (at, error) in corrupt {
+            self.read_from_disk(shard, &requests, &mut buffer, &mut defer_corrupt);
+            requests.clear();
+            for (request_offset, error) in corrupt {
                 let ReadError::Corrupt {
                     position, segment, ..
                 } = error
@@ -212,14 +215,14 @@ impl<D: Disk> Journal<D> {
                     && locations.find_record(position).is_some();
                 drop(locations);
                 if should_retry {
-                    wanted.push((at, position.index));
+                    requests.push((request_offset, position.index));
                 } else if file_exists {
-                    each(at, Err(error));
+                    visit(request_offset, Err(error));
                 } else {
-                    each(at, Err(ReadError::Gone(position)));
+                    visit(request_offset, Err(ReadError::Gone(position)));
                 }
             }
-            if wanted.is_empty() {
+            if requests.is_empty() {
                 break;
             }
         }
@@ -243,21 +246,21 @@ impl<D: Disk> Journal<D> {
     fn read_from_disk(
         &self,
         shard: ShardId,
-        wanted: &[(usize, u64)],
+        requests: &[(usize, u64)],
         buffer: &mut Vec<u8>,
-        each: &mut impl FnMut(usize, RecordResult<'_>),
+        visit: &mut impl FnMut(usize, RecordResult<'_>),
     ) {
         let mut group: Option<AdjacentRecordsRead<D::File>> = None;
-        for &(request_offset, index) in wanted {
+        for &(request_offset, index) in requests {
             let position = Position { shard, index };
             if let Some(group) = &mut group
                 && index <= group.last_index_in_range
             {
-                group.wanted.push((request_offset, position));
+                group.requests.push((request_offset, position));
                 continue;
             }
             let Some(location) = read_lock(&self.locations).find_record(position) else {
-                each(request_offset, Err(ReadError::Gone(position)));
+                visit(request_offset, Err(ReadError::Gone(position)));
                 continue;
             };
             match &mut group {
@@ -267,13 +270,13 @@ impl<D: Disk> Journal<D> {
                 _ => {
                     let next = AdjacentRecordsRead::new(location, request_offset, position);
                     if let Some(full) = group.replace(next) {
-                        self.read_adjacent_records(&full, buffer, each);
+                        self.read_adjacent_records(&full, buffer, visit);
                     }
                 }
             }
         }
         if let Some(last) = group {
-            self.read_adjacent_records(&last, buffer, each);
+            self.read_adjacent_records(&last, buffer, visit);
         }
     }
 
@@ -281,11 +284,11 @@ impl<D: Disk> Journal<D> {
         &self,
         group: &AdjacentRecordsRead<D::File>,
         buffer: &mut Vec<u8>,
-        each: &mut impl FnMut(usize, RecordResult<'_>),
+        visit: &mut impl FnMut(usize, RecordResult<'_>),
     ) {
-        group.read(buffer, each);
+        group.read(buffer, visit);
         self.counters.count_read(
-            group.wanted.len() as u64,
+            group.requests.len() as u64,
             group.extent.end - group.extent.start,
         );
     }
@@ -308,7 +311,7 @@ struct AdjacentRecordsRead<F> {
     /// The last record known to start in the byte range to read. Records up to it need no lookup.
     last_index_in_range: u64,
     /// The requested records, each with its offset in the request.
-    wanted: Vec<(usize, Position)>,
+    requests: Vec<(usize, Position)>,
 }
 
 impl<F: DiskFile> AdjacentRecordsRead<F> {
@@ -317,25 +320,24 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             last_index_in_range: last_record_index_in_range(&location),
             extent: limit_read_range(&location.extent),
             segment: location.segment,
-            wanted: vec![(request_offset, position)],
+            requests: vec![(request_offset, position)],
         }
     }
 
     fn can_add_record(&self, location: &RecordLocation<F>) -> bool {
         let Range { start, end } = limit_read_range(&location.extent);
-        self.segment.id == location.segment.id
-            && start >= self.extent.start
-            && start <= self.extent.end + PAGE
-            && end - self.extent.start <= GROUP_BYTES_MAX
+        let is_adjacent = self.segment.id == location.segment.id
+            && (self.extent.start..=self.extent.end + PAGE).contains(&start);
+        is_adjacent && end - self.extent.start <= READ_BYTES_MAX
     }
 
     fn add(&mut self, location: &RecordLocation<F>, request_offset: usize, position: Position) {
         self.extent.end = self.extent.end.max(limit_read_range(&location.extent).end);
         self.last_index_in_range = last_record_index_in_range(location);
-        self.wanted.push((request_offset, position));
+        self.requests.push((request_offset, position));
     }
 
-    fn read(&self, buffer: &mut Vec<u8>, each: &mut impl FnMut(usize, RecordResult<'_>)) {
+    fn read(&self, buffer: &mut Vec<u8>, visit: &mut impl FnMut(usize, RecordResult<'_>)) {
         let length = to_usize(self.extent.end - self.extent.start);
         if buffer.len() < length {
             buffer.reserve_exact(length - buffer.len());
@@ -344,8 +346,8 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
 
         let buffer = buffer.get_mut(..length).unwrap_or_default();
         if let Err(error) = self.segment.file.read_at(buffer, self.extent.start) {
-            for (request_offset, _) in &self.wanted {
-                each(*request_offset, Err(ReadError::Io(clone_error(&error))));
+            for (request_offset, _) in &self.requests {
+                visit(*request_offset, Err(ReadError::Io(clone_error(&error))));
             }
             return;
         }
@@ -356,35 +358,34 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             salt: self.segment.salt,
         };
 
-        // The offsets of the last record found and of the one after it.
-        let mut at = 0;
-        let mut next = 0;
-        for (request_offset, position) in &self.wanted {
-            if let Some((header, payload)) = cursor.intact_record_at(*position, next) {
-                at = next;
-                next += header.size();
-                each(*request_offset, Ok((header, payload)));
+        let mut last_found_offset = 0;
+        let mut next_offset = 0;
+        for (request_offset, position) in &self.requests {
+            if let Some((header, payload)) = cursor.intact_record_at(*position, next_offset) {
+                last_found_offset = next_offset;
+                next_offset += header.size();
+                visit(*request_offset, Ok((header, payload)));
                 continue;
             }
             // First search onward from the last record without verifying headers. Damage in an
             // earlier record can make that fail, so then search from the start and verify each
             // header.
             let found = cursor
-                .find(*position, at, false)
-                .or_else(|| cursor.find(*position, 0, true));
+                .find(*position, last_found_offset, HeaderCheck::Magic)
+                .or_else(|| cursor.find(*position, 0, HeaderCheck::Checksum));
             let Some((offset, header)) = found else {
                 // No valid header was found, so both checksums are reported as 0.
-                each(
+                visit(
                     *request_offset,
                     Err(self.corruption_error(*position, self.extent.start, 0, 0)),
                 );
                 continue;
             };
-            at = offset;
-            next = offset + header.size();
+            last_found_offset = offset;
+            next_offset = offset + header.size();
             match self.payload(buffer, offset, header, *position) {
-                Ok(payload) => each(*request_offset, Ok((header, &payload))),
-                Err(error) => each(*request_offset, Err(error)),
+                Ok(payload) => visit(*request_offset, Ok((header, &payload))),
+                Err(error) => visit(*request_offset, Err(error)),
             }
         }
     }
@@ -438,6 +439,13 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
     }
 }
 
+/// The check that a record header must pass before a search trusts its length.
+#[derive(Clone, Copy)]
+enum HeaderCheck {
+    Magic,
+    Checksum,
+}
+
 /// A cursor over the records in a part of a file that has been read into memory.
 pub(crate) struct RecordCursor<'a> {
     pub(crate) bytes: &'a [u8],
@@ -453,7 +461,7 @@ impl RecordCursor<'_> {
             let rest = self.bytes.get(to_usize(at)..)?;
             match RecordHeader::decode_if_magic_matches(rest.get(..record::HEADER)?) {
                 Some(header) => return Some((at, header)),
-                None => at = self.next_offset_after_padding(at, false)?,
+                None => at = self.next_offset_after_padding(at, HeaderCheck::Magic)?,
             }
         }
     }
@@ -473,25 +481,19 @@ impl RecordCursor<'_> {
         (checksum(payload) == header.payload_crc).then_some((header, payload))
     }
 
-    /// Finds a record from `at` on, and returns its offset and header. If `verify_headers`, only
-    /// lengths from headers with a valid checksum are followed.
-    fn find(
-        &self,
-        position: Position,
-        at: u64,
-        verify_headers: bool,
-    ) -> Option<(u64, RecordHeader)> {
+    /// Finds a record from `at` on, and returns its offset and header.
+    fn find(&self, position: Position, at: u64, check: HeaderCheck) -> Option<(u64, RecordHeader)> {
         let mut at = at;
         loop {
             let rest = self.bytes.get(to_usize(at)..)?;
             let offset = self.start + at;
-            let header = if verify_headers {
+            let header = if let HeaderCheck::Checksum = check {
                 RecordHeader::decode_verified(rest, offset, self.salt)
             } else {
                 RecordHeader::decode_if_magic_matches(rest)
             };
             let Some(header) = header else {
-                at = self.next_offset_after_padding(at, verify_headers)?;
+                at = self.next_offset_after_padding(at, check)?;
                 continue;
             };
             if covers_position(rest, &header, position) {
@@ -505,10 +507,11 @@ impl RecordCursor<'_> {
         }
     }
 
-    /// Returns the offset at which to look for the next record: after a batch's padding and the
-    /// next batch header or, if `verify_headers`, at the next aligned offset.
-    fn next_offset_after_padding(&self, at: u64, verify_headers: bool) -> Option<u64> {
-        if verify_headers {
+    /// Returns the offset at which to look for the next record. This is normally after the batch's
+    /// padding and the next batch header. A search that verifies checksums tries every aligned
+    /// offset instead.
+    fn next_offset_after_padding(&self, at: u64, check: HeaderCheck) -> Option<u64> {
+        if let HeaderCheck::Checksum = check {
             return (at < self.bytes.len() as u64).then_some(at + record::ALIGNMENT);
         }
         // A batch is padded to either a sector or a page, so try both boundaries.
@@ -543,7 +546,7 @@ fn covered_index_count(record: &[u8], header: &RecordHeader) -> u64 {
 /// Limits a long byte range to the part in which the requested record can start.
 pub(crate) fn limit_read_range(extent: &Range<u64>) -> Range<u64> {
     let Range { start, end } = *extent;
-    if end - start <= GROUP_BYTES_MAX {
+    if end - start <= READ_BYTES_MAX {
         return start..end;
     }
     start..(start + INDEX_INTERVAL_BYTES_MAX + record::HEADER_BYTES).min(end)
@@ -566,6 +569,6 @@ fn clone_error(error: &std::io::Error) -> std::io::Error {
 /// The minimum number of requested records for which the whole byte range is read at once. With
 /// fewer, the unwanted records at both ends of the range would outweigh the requested ones.
 const DENSE_RECORDS_MIN: usize = 128;
-const GROUP_BYTES_MAX: u64 = 256 << 10;
+const READ_BYTES_MAX: u64 = 256 << 10;
 /// The maximum number of attempts when files are freed between the lookup and the read.
 const ATTEMPTS_MAX: usize = 8;

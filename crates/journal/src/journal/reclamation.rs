@@ -4,10 +4,10 @@
 //! A later checkpoint frees the source files. Invariant: a file is reclaimed only if checkpoints
 //! cover all of its records. An unreadable record is not moved, and its file is kept.
 //!
-//! The *debt* is the backlog of reclamation: the amount by which the dead (unreferenced) bytes in
+//! The *backlog* is the amount by which the dead (unreferenced) bytes in
 //! such files exceed the size of all live records plus [`TOLERATED_SEGMENTS`] segments. Each step
 //! reduces it. A file is *draining* if it has lost live records since the previous step. While
-//! there is no debt, such files are skipped, because the rest will probably be dead soon.
+//! there is no backlog, such files are skipped, because the rest will probably be dead soon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,7 +31,7 @@ pub(crate) struct Reclamation {
     /// Locked while `reclaim_step` runs.
     state: Mutex<ReclamationState>,
     signal: Mutex<ReclamationSignal>,
-    wake: Condvar,
+    wakeup: Condvar,
 }
 
 impl Reclamation {
@@ -51,7 +51,7 @@ struct ReclamationState {
 
 impl ReclamationState {
     /// Returns the files that have fewer referenced records than at the previous `reclaim_step`.
-    fn find_files_losing_live_records<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
+    fn find_draining_files<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
         let current: BTreeMap<u64, u64> = locations
             .file_entries()
             .map(|entry| (entry.segment.id, entry.contents.live_record_count()))
@@ -73,8 +73,8 @@ impl ReclamationState {
 
 #[derive(Debug, Default)]
 struct ReclamationSignal {
-    due: bool,
-    stop: bool,
+    is_due: bool,
+    should_stop: bool,
 }
 
 /// The result of one step of space reclamation.
@@ -86,6 +86,16 @@ pub struct Reclaimed {
     pub bytes: u64,
     /// The number of files left without referenced records. The next checkpoints free them.
     pub files: u64,
+}
+
+/// The disk space to which a step writes its cold file.
+#[derive(Clone, Copy)]
+enum TargetSpace {
+    /// Ordinary free space. The step may copy only some of a file's live records.
+    Free,
+    /// The file that reserves space for a full disk. The step takes only source files whose live
+    /// records all fit, so that those files can be freed afterwards.
+    Reserve,
 }
 
 /// A file that is eligible for reclamation.
@@ -123,41 +133,52 @@ impl<D: Disk> Journal<D> {
     /// referenced records. Returns `None` if no file qualifies or there is no space for the copy.
     pub fn reclaim_step(&self) -> Result<Option<Reclaimed>, StorageError> {
         // Until the caller has restored the reference counts, every record appears to be dead.
-        if !self.finish_restoring_references.load(Ordering::Acquire) {
+        if !self.are_references_restored.load(Ordering::Acquire) {
             return Ok(None);
         }
         let mut state = lock_mutex(&self.reclamation.state);
         self.check_not_failed()?;
-        let draining = state.find_files_losing_live_records(&read_lock(&self.locations));
-        // First try an ordinary step, which may copy part of a file and uses no reserved space.
-        let plan =
-            self.plan_reclamation_step(&state, &draining, self.options.evacuate_bytes, false);
+        let draining = state.find_draining_files(&read_lock(&self.locations));
+        let plan = self.plan_reclamation_step(
+            &state,
+            &draining,
+            self.options.evacuate_bytes,
+            TargetSpace::Free,
+        );
         if plan.record_sets.is_empty() {
             return Ok(None);
         }
 
         // The next checkpoint has priority for free space, because only a checkpoint frees files.
         if !self.is_checkpoint_reserve_used_up() {
-            match self.run_reclamation_plan(&mut state, &plan, false) {
+            match self.run_reclamation_plan(&mut state, &plan, TargetSpace::Free) {
                 Err(error) if is_disk_full(&error) => {}
                 result => return self.check_reclamation_result(result),
             }
         }
 
-        // The disk is full, so use the space reserved for reclamation, but only for files whose
-        // live records all fit in it. Their sizes are estimates, so leave an eighth as a margin.
+        self.reclaim_into_reserve(&mut state, &draining)
+    }
+
+    /// Runs a step on a full disk, in the space that is reserved for reclamation.
+    fn reclaim_into_reserve(
+        &self,
+        state: &mut ReclamationState,
+        draining: &BTreeSet<u64>,
+    ) -> Result<Option<Reclaimed>, StorageError> {
+        // The sizes of the live records are estimates, so leave an eighth as a margin.
         let usable_bytes = self.options.evacuation_reserve_bytes / 8 * 7;
-        let budget_bytes = usable_bytes.saturating_sub(ROOM_FOR_HEADERS);
-        let plan = self.plan_reclamation_step(&state, &draining, budget_bytes, true);
+        let budget_bytes = usable_bytes.saturating_sub(HEADER_ALLOWANCE_BYTES);
+        let plan = self.plan_reclamation_step(state, draining, budget_bytes, TargetSpace::Reserve);
         let result = if plan.record_sets.is_empty() {
             Ok(Reclaimed::default())
         } else {
-            self.run_reclamation_plan(&mut state, &plan, true)
+            self.run_reclamation_plan(state, &plan, TargetSpace::Reserve)
         };
         self.schedule_reserve_file_check();
         match result {
             Err(error) if is_disk_full(&error) || error.kind() == io::ErrorKind::NotFound => {
-                // Compaction cannot proceed, so report no reclaimable bytes. Otherwise publishers
+                // Reclamation cannot proceed, so report no reclaimable bytes. Otherwise publishers
                 // would stay throttled.
                 self.reclamation_backlog_bytes.store(0, Ordering::Relaxed);
                 self.notify_space_available();
@@ -176,8 +197,8 @@ impl<D: Disk> Journal<D> {
 
     /// Wakes the reclamation thread, because a checkpoint may have made files eligible.
     pub(crate) fn wake_reclamation_thread(&self) {
-        lock_mutex(&self.reclamation.signal).due = true;
-        self.reclamation.wake.notify_one();
+        lock_mutex(&self.reclamation.signal).is_due = true;
+        self.reclamation.wakeup.notify_one();
     }
 
     /// Runs the reclamation thread until it is stopped or the journal fails.
@@ -188,30 +209,30 @@ impl<D: Disk> Journal<D> {
                 Ok(None) => self.wait_for_reclamation_signal(),
                 Err(_) => return,
             }
-            if lock_mutex(&self.reclamation.signal).stop {
+            if lock_mutex(&self.reclamation.signal).should_stop {
                 return;
             }
         }
     }
 
     pub(crate) fn start_reclamation(&self) {
-        lock_mutex(&self.reclamation.signal).stop = false;
+        lock_mutex(&self.reclamation.signal).should_stop = false;
     }
 
     pub(crate) fn stop_reclamation(&self) {
-        lock_mutex(&self.reclamation.signal).stop = true;
-        self.reclamation.wake.notify_all();
+        lock_mutex(&self.reclamation.signal).should_stop = true;
+        self.reclamation.wakeup.notify_all();
     }
 
     fn wait_for_reclamation_signal(&self) {
         let signal = lock_mutex(&self.reclamation.signal);
-        let idle = |signal: &mut ReclamationSignal| !signal.stop && !signal.due;
+        let idle = |signal: &mut ReclamationSignal| !signal.should_stop && !signal.is_due;
         let (mut signal, _) = self
             .reclamation
-            .wake
+            .wakeup
             .wait_timeout_while(signal, self.options.evacuate_every, idle)
             .unwrap_or_else(PoisonError::into_inner);
-        signal.due = false;
+        signal.is_due = false;
     }
 
     fn check_reclamation_result(
@@ -226,14 +247,13 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Updates the reclamation backlog, and selects up to `budget_bytes` of referenced records to
-    /// copy, from the files with the smallest share of them. If `whole_files`, only files that fit
-    /// completely are selected.
+    /// copy, from the files with the smallest share of referenced records.
     fn plan_reclamation_step(
         &self,
         state: &ReclamationState,
         draining: &BTreeSet<u64>,
         budget_bytes: u64,
-        whole_files: bool,
+        target: TargetSpace,
     ) -> ReclamationPlan {
         let checkpoints = lock_mutex(&self.checkpoints).clone();
         let locations = read_lock(&self.locations);
@@ -243,12 +263,14 @@ impl<D: Disk> Journal<D> {
             .iter()
             .map(|source| source.length - source.live_bytes);
         let tolerated = live_bytes(&locations) + TOLERATED_SEGMENTS * self.options.segment_bytes;
-        let debt = dead.sum::<u64>().saturating_sub(tolerated);
-        let previous_debt = self.reclamation_backlog_bytes.swap(debt, Ordering::Relaxed);
-        if debt < previous_debt {
+        let backlog_bytes = dead.sum::<u64>().saturating_sub(tolerated);
+        let previous_backlog_bytes = self
+            .reclamation_backlog_bytes
+            .swap(backlog_bytes, Ordering::Relaxed);
+        if backlog_bytes < previous_backlog_bytes {
             self.notify_space_available();
         }
-        if debt == 0 {
+        if backlog_bytes == 0 {
             sources.retain(|source| !draining.contains(&source.file));
         }
         // Sort by the share of live bytes, which is scaled to remain an integer.
@@ -259,7 +281,7 @@ impl<D: Disk> Journal<D> {
             if budget_bytes == 0 {
                 break;
             }
-            if whole_files && source.live_bytes > budget_bytes {
+            if matches!(target, TargetSpace::Reserve) && source.live_bytes > budget_bytes {
                 continue;
             }
             if let Some(entry) = locations.file_entry(source.file) {
@@ -278,8 +300,9 @@ impl<D: Disk> Journal<D> {
         &self,
         state: &mut ReclamationState,
         plan: &ReclamationPlan,
-        uses_reserve: bool,
+        target: TargetSpace,
     ) -> io::Result<Reclaimed> {
+        let uses_reserve = matches!(target, TargetSpace::Reserve);
         let mut cold = cold::create_compacted_file(&self.disk, self.next_file_id(), uses_reserve)?;
         let moved = self
             .copy_records(state, &plan.record_sets, &mut cold)
@@ -300,14 +323,8 @@ impl<D: Disk> Journal<D> {
         locations.set_compaction_target(file, true);
         drop(locations);
 
-        // Release the lock between chunks, because commits wait for it.
-        for part in moved.chunks(MOVES_PER_LOCK) {
-            let mut locations = write_lock(&self.locations);
-            for record in part {
-                locations.move_references(record.shard, record.index, record.source_file, file);
-            }
-        }
-        write_lock(&self.locations).set_compaction_target(file, false);
+        self.transfer_references(&moved, file);
+
         let locations = read_lock(&self.locations);
         let is_emptied = |source: &&u64| {
             let entry = locations.file_entry(**source);
@@ -323,6 +340,18 @@ impl<D: Disk> Journal<D> {
             bytes,
             files,
         })
+    }
+
+    /// Moves the references of the copied records to the cold file, and then allows it to be freed.
+    fn transfer_references(&self, moved: &[MovedRecord], file: u64) {
+        // Release the lock between chunks, because commits wait for it.
+        for part in moved.chunks(MOVES_PER_LOCK) {
+            let mut locations = write_lock(&self.locations);
+            for record in part {
+                locations.move_references(record.shard, record.index, record.source_file, file);
+            }
+        }
+        write_lock(&self.locations).set_compaction_target(file, false);
     }
 
     /// Copies the records. Returns the shard, index and source file of each copied record.
@@ -375,17 +404,17 @@ fn select_records_to_copy<F>(
     budget_bytes: &mut u64,
     record_sets: &mut Vec<RecordsToCopy>,
 ) {
-    for (shard, run) in &entry.contents.shards {
-        let live = run.references.live_record_count();
+    for (shard, records) in &entry.contents.shards {
+        let live = records.references.live_record_count();
         if live == 0 || *budget_bytes == 0 {
             continue;
         }
-        let average_bytes = (run.live_bytes() / live).max(1);
+        let average_bytes = (records.live_bytes() / live).max(1);
         let records_max =
             usize::try_from((*budget_bytes).div_ceil(average_bytes)).unwrap_or(usize::MAX);
-        let indexes: Vec<u64> = run
+        let indexes: Vec<u64> = records
             .record_indexes_and_ordinals(0, u64::MAX)
-            .filter(|(_, rank)| run.references.count_of(*rank) > 0)
+            .filter(|(_, ordinal)| records.references.count_of(*ordinal) > 0)
             .map(|(index, _)| index)
             .take(records_max)
             .collect();
@@ -416,7 +445,8 @@ fn reclaimable_files<F>(
         .unwrap_or(0)
         .saturating_sub(options.evacuate_age_segments);
     let is_small = |entry: &FileEntry<F>| {
-        entry.kind == FileKind::Cold && entry.segment.length < options.segment_bytes / 8
+        entry.kind == FileKind::Cold
+            && entry.segment.length < options.segment_bytes / SMALL_FILE_DIVISOR
     };
     let small_files = locations
         .file_entries()
@@ -425,19 +455,10 @@ fn reclaimable_files<F>(
 
     let mut reclaimable = Vec::new();
     for entry in locations.file_entries() {
-        if entry.kind == FileKind::Open
-            || unreadable.contains(&entry.segment.id)
-            || entry.contents.live_record_count() == 0
-        {
-            continue;
-        }
-        let is_covered = entry.contents.shards.iter().all(|(shard, run)| {
-            checkpoints
-                .get(shard)
-                .is_some_and(|index| run.last <= *index)
-                && !locations.must_keep_records(*shard, run)
-        });
-        if !is_covered {
+        let is_candidate = entry.kind != FileKind::Open
+            && !unreadable.contains(&entry.segment.id)
+            && entry.contents.live_record_count() > 0;
+        if !is_candidate || !is_covered_by_checkpoints(entry, locations, checkpoints) {
             continue;
         }
 
@@ -463,14 +484,30 @@ fn reclaimable_files<F>(
     reclaimable
 }
 
-/// The garbage, in segments, that is tolerated before it counts as a backlog for compaction.
+/// Whether checkpoints cover all records of the file, and replication needs none of them.
+fn is_covered_by_checkpoints<F>(
+    entry: &FileEntry<F>,
+    locations: &LocationIndex<F>,
+    checkpoints: &Map<ShardId, u64>,
+) -> bool {
+    entry.contents.shards.iter().all(|(shard, run)| {
+        let is_covered = checkpoints
+            .get(shard)
+            .is_some_and(|index| run.last <= *index);
+        is_covered && !locations.must_keep_records(*shard, run)
+    })
+}
+
+/// A cold file is small if it is shorter than a segment divided by this number.
+const SMALL_FILE_DIVISOR: u64 = 8;
+/// The dead space, in segments, that is tolerated before it counts as a backlog for reclamation.
 const TOLERATED_SEGMENTS: u64 = 2;
 const FILES_PER_STEP_MAX: usize = 64;
 const SMALL_FILES_MAX: usize = 8;
 const RECORDS_PER_READ: usize = 256;
 const MOVES_PER_LOCK: usize = 4096;
 /// Space for the file header, and for one batch header with padding.
-const ROOM_FOR_HEADERS: u64 = 2048;
+const HEADER_ALLOWANCE_BYTES: u64 = 2048;
 
 #[cfg(test)]
 mod tests {

@@ -37,11 +37,8 @@ impl<D: Disk> Journal<D> {
     /// Returns the disk space of a shard's records. Takes time proportional to their number.
     #[doc(hidden)]
     pub fn shard_bytes(&self, shard: ShardId) -> ShardBytes {
-        let (held, needed) = read_lock(&self.locations).stored_and_live_bytes(shard);
-        ShardBytes {
-            stored: held,
-            live: needed,
-        }
+        let (stored, live) = read_lock(&self.locations).stored_and_live_bytes(shard);
+        ShardBytes { stored, live }
     }
 
     /// Adds references to consecutive records that already have some, or removes references if
@@ -60,13 +57,13 @@ impl<D: Disk> Journal<D> {
         }]);
     }
 
-    /// Replaces all references of a shard with those that `count` adds through [`Journal::restore_references`].
-    /// Space reclamation is suspended meanwhile, and the caller must not start a checkpoint of the
-    /// shard.
-    pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
+    /// Replaces all references of a shard with those that `restore` adds through
+    /// [`Journal::restore_references`]. Space reclamation is suspended meanwhile, and the caller
+    /// must not start a checkpoint of the shard.
+    pub fn recount<T>(&self, shard: ShardId, restore: impl FnOnce() -> T) -> T {
         let _suspension = self.reclamation.suspend();
         write_lock(&self.locations).clear_references(shard);
-        let result = count();
+        let result = restore();
         write_lock(&self.locations).resolve_shard_duplicates(shard);
         result
     }
@@ -76,10 +73,10 @@ impl<D: Disk> Journal<D> {
     pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
         let mut counts = Vec::new();
         for entry in read_lock(&self.locations).file_entries() {
-            if let Some(run) = entry.contents.shards.get(&shard) {
-                let records = run
+            if let Some(shard_records) = entry.contents.shards.get(&shard) {
+                let records = shard_records
                     .record_indexes_and_ordinals(0, u64::MAX)
-                    .map(|(index, rank)| (index, run.references.count_of(rank)));
+                    .map(|(index, ordinal)| (index, shard_records.references.count_of(ordinal)));
                 counts.extend(records.filter(|(_, count)| *count > 0));
             }
         }
@@ -131,7 +128,7 @@ impl<D: Disk> Journal<D> {
             .pins
             .imports
             .insert(shard, index);
-        self.marks.set_recovered_index(shard, index);
+        self.commit_progress.set_recovered_index(shard, index);
     }
 
     /// Stores records that the shard's checkpoint refers to in a new cold (compacted) file, with

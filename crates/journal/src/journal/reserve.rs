@@ -5,9 +5,8 @@
 //! stays allocated to a file whenever possible, because another process may take any space that is
 //! freed.
 //!
-//! ```text
-//! checkpoint-reserve ── overwritten ──► checkpoint ── replaced ──► checkpoint-reserve
-//! ```
+//! On a full disk, a checkpoint is therefore written into a reserve file, and the file of the
+//! checkpoint that it replaces becomes the new reserve file.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -28,6 +27,13 @@ use crate::layout::PAGE;
 const AMPLE_FREE_BYTES: u64 = 1 << 30;
 /// The free space must also be this many times the size of the checkpoints to count as ample.
 const AMPLE_FACTOR: u64 = 8;
+
+/// What to do with the excess space of a reserve file that is larger than necessary.
+#[derive(Clone, Copy)]
+pub(crate) enum ExcessSpace {
+    Keep,
+    Release,
+}
 
 impl<D: Disk> Journal<D> {
     /// Adds `bytes` to the expected size of the next checkpoints, if there will be disk space for
@@ -56,11 +62,11 @@ impl<D: Disk> Journal<D> {
         if self.space() == Space::Full {
             return false;
         }
-        let _busy = lock_mutex(&self.preparer.allocation_lock);
+        let _allocation_guard = lock_mutex(&self.preparer.allocation_lock);
         self.checkpoint_added_bytes
             .fetch_add(bytes, Ordering::Relaxed);
-        let trim = false;
-        let is_reserved = ensure_checkpoint_reserve_files(self, trim).is_ok();
+
+        let is_reserved = ensure_checkpoint_reserve_files(self, ExcessSpace::Keep).is_ok();
         if !is_reserved {
             self.segment_space.set_disk_space_state(Space::Full);
             self.schedule_reserve_file_check();
@@ -83,7 +89,7 @@ impl<D: Disk> Journal<D> {
     ) -> io::Result<()> {
         // Block the preparer thread, whose attempt to allocate a segment briefly takes all free
         // space.
-        let _busy = lock_mutex(&self.preparer.allocation_lock);
+        let _allocation_guard = lock_mutex(&self.preparer.allocation_lock);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_disk_full);
         let reserves = self.checkpoint_reserve_files();
@@ -116,19 +122,19 @@ impl<D: Disk> Journal<D> {
     /// Frees up to `bytes` by truncating checkpoint files that are longer than their contents
     /// because they were preallocated.
     fn truncate_checkpoint_padding(&self, bytes: u64) -> io::Result<()> {
-        let mut missing = bytes.next_multiple_of(PAGE);
+        let mut bytes_to_free = bytes.next_multiple_of(PAGE);
         for name in self.disk.list()? {
-            if missing == 0 || !matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
+            if bytes_to_free == 0 || !matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
                 continue;
             }
             let file = self.disk.open(&name)?;
             let length = file.len()?;
             let used = checkpoint_file::used_bytes(&file).unwrap_or(length);
-            let freed = (length.saturating_sub(used) / PAGE * PAGE).min(missing);
+            let freed = (length.saturating_sub(used) / PAGE * PAGE).min(bytes_to_free);
             if freed > 0 {
                 file.truncate(length - freed)?;
                 file.sync_data()?;
-                missing -= freed;
+                bytes_to_free -= freed;
             }
         }
         Ok(())
@@ -144,7 +150,7 @@ impl<D: Disk> Journal<D> {
         // Check again under the lock, because the preparer thread may be enlarging the reserve
         // file. The first check avoids waiting for that thread in the common case.
         if find_smaller_reserve().is_some() {
-            let _busy = lock_mutex(&self.preparer.allocation_lock);
+            let _allocation_guard = lock_mutex(&self.preparer.allocation_lock);
             if let Some(reserve) = find_smaller_reserve() {
                 return self.disk.rename(name, reserve);
             }
@@ -166,7 +172,7 @@ impl<D: Disk> Journal<D> {
         }
         // Keep one more reserve file than there are shards: a checkpoint may free nothing, and the
         // next one still needs space.
-        let count = self.marks.shard_count().max(1) + 1;
+        let count = self.commit_progress.shard_count().max(1) + 1;
         let mut reserves: Vec<_> = CHECKPOINT_RESERVES
             .into_iter()
             .take(count)
@@ -188,8 +194,13 @@ impl<D: Disk> Journal<D> {
 /// Ensures that the `log-reserve` file exists, in which the log continues as a last resort on a
 /// full disk.
 pub(crate) fn ensure_log_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
-    let wanted = journal.options.log_reserve_bytes;
-    let result = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
+    let required_bytes = journal.options.log_reserve_bytes;
+    let result = ensure_reserve_file(
+        journal,
+        LOG_RESERVE,
+        required_bytes..=required_bytes,
+        required_bytes,
+    );
     journal
         .segment_space
         .set_log_reserve_file_missing(result.is_err());
@@ -199,40 +210,47 @@ pub(crate) fn ensure_log_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Resu
 /// Ensures that the file exists that reserves space for one step of space reclamation on a full
 /// disk.
 pub(crate) fn ensure_reclamation_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
-    let wanted = journal.options.evacuation_reserve_bytes;
-    let new_length = wanted.next_multiple_of(PAGE);
-    ensure_reserve_file(journal, RECLAMATION_RESERVE, wanted..=u64::MAX, new_length)
+    let required_bytes = journal.options.evacuation_reserve_bytes;
+    let new_length = required_bytes.next_multiple_of(PAGE);
+    ensure_reserve_file(
+        journal,
+        RECLAMATION_RESERVE,
+        required_bytes..=u64::MAX,
+        new_length,
+    )
 }
 
-/// Ensures that each checkpoint reserve has at least the configured size and the expected
-/// checkpoint size or, without an estimate, twice the size of the largest checkpoint. If `trim`,
-/// also shrinks reserves that are much larger. Sizes are whole pages, so that zeros can be written
-/// with direct I/O.
+/// Ensures that each checkpoint reserve file is large enough: it has at least the configured size
+/// and the expected checkpoint size. If there is no estimate, twice the size of the largest
+/// checkpoint is expected. Sizes are whole pages, so that zeros can be written with direct I/O.
 pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     journal: &Journal<D>,
-    trim: bool,
+    excess: ExcessSpace,
 ) -> io::Result<()> {
     if journal.options.checkpoint_reserve_bytes == 0 {
         return Ok(());
     }
-    let mut wanted = journal.options.checkpoint_reserve_bytes;
+    let mut required_bytes = journal.options.checkpoint_reserve_bytes;
     let expected = journal.expected_checkpoint_bytes();
-    wanted = wanted.max(expected);
+    required_bytes = required_bytes.max(expected);
     for name in journal.disk.list()? {
         if expected == 0 && matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
-            wanted = wanted.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
+            required_bytes = required_bytes.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
         }
     }
 
-    // Add headroom, so that the reserve files are not recreated for each new segment while a
-    // backlog grows.
-    let with_headroom = wanted.saturating_add(expected / 2);
+    // Add headroom, so that the reserve files are not recreated for each new segment while the
+    // queues grow.
+    let with_headroom = required_bytes.saturating_add(expected / 2);
     let new_length = with_headroom
         .checked_next_multiple_of(PAGE)
         .unwrap_or(with_headroom);
-    let length_max = if trim { new_length } else { u64::MAX };
+    let length_max = match excess {
+        ExcessSpace::Release => new_length,
+        ExcessSpace::Keep => u64::MAX,
+    };
     for (_, reserve) in journal.checkpoint_reserve_files() {
-        ensure_reserve_file(journal, reserve, wanted..=length_max, new_length)?;
+        ensure_reserve_file(journal, reserve, required_bytes..=length_max, new_length)?;
     }
     if let Some((length, _)) = journal.checkpoint_reserve_files().first() {
         journal

@@ -20,8 +20,8 @@ const SKIPPED_BYTES_MIN: u64 = 1 << 20;
 pub struct ResumePoint {
     segment: u64,
     /// The offset in the segment at which recovery can start reading.
-    end: u64,
-    /// The encoded index of the segment's records before `end`.
+    offset: u64,
+    /// The encoded index of the segment's records before `offset`.
     sidecar: Vec<u8>,
     /// The journal's total of written bytes at this position.
     bytes: u64,
@@ -38,13 +38,13 @@ impl<D: Disk> Journal<D> {
         let locations = read_lock(&self.locations);
         let entry = locations.active_segment_entry()?;
         let segment = entry.segment.id;
-        let end = entry.contents.end_offset;
-        if end < SKIPPED_BYTES_MIN {
+        let offset = entry.contents.end_offset;
+        if offset < SKIPPED_BYTES_MIN {
             return None;
         }
         Some(ResumePoint {
             segment,
-            end,
+            offset,
             sidecar: sidecar::encode(segment, entry.segment.salt, &entry.contents),
             bytes,
         })
@@ -59,10 +59,11 @@ impl<D: Disk> Journal<D> {
         }
         if let Ok(mut writer) = self.writer.try_lock() {
             self.check_not_failed()?;
-            // Recovery uses a resume point only if a batch follows it.
+            // Recovery uses a resume point only if a batch follows it, so write an empty batch if
+            // the log still ends there.
             if let Some(active) = &writer.active
                 && active.segment.id == point.segment
-                && active.offset == point.end
+                && active.offset == point.offset
             {
                 self.write_end_marker(&mut writer)
                     .map_err(|error| self.mark_failed(error))?;

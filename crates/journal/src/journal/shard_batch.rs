@@ -29,48 +29,47 @@ use crate::journal::{Journal, lock_mutex};
 pub struct ShardBatch<'a> {
     shard: ShardId,
     /// The shard's last appended and last committed index.
-    marks: &'a ShardIndexes,
+    indexes: &'a ShardIndexes,
     /// `Some` until the batch is dropped.
     staged: Option<Box<StagedAppends>>,
     /// The index of the first record.
-    first: u64,
+    first_index: u64,
     /// The number of staged bytes that are already deducted from the journal's free space.
-    promised_bytes: u64,
+    reserved_bytes: u64,
     /// The number of records that trigger a commit.
-    awaited: u64,
+    awaited_records: u64,
     /// The number of records that trigger a commit only after `wait_for`.
-    deferred: u64,
+    deferred_records: u64,
     /// The highest index passed to `wait_for`, or 0 if it was not called.
-    wanted: u64,
+    awaited_index: u64,
     payload_max: u64,
     pending: &'a Mutex<PendingAppends>,
-    wake: &'a Condvar,
+    writer_wakeup: &'a Condvar,
     progress: &'a CommitProgress,
-    /// The journal's counters of free space.
-    room: &'a SegmentSpace,
+    segment_space: &'a SegmentSpace,
     /// The lock that excludes other batches of this shard.
     _staging: MutexGuard<'a, ()>,
 }
 
 impl<D: Disk> Journal<D> {
-    /// Starts a batch of appends to one shard. `marks` must be [`Journal::marks`] of that shard.
+    /// Starts a batch of appends to one shard. `indexes` must be [`Journal::marks`] of that shard.
     #[doc(hidden)]
-    pub fn shard_batch<'a>(&'a self, shard: ShardId, marks: &'a ShardIndexes) -> ShardBatch<'a> {
-        let staging = marks.lock_staging();
+    pub fn shard_batch<'a>(&'a self, shard: ShardId, indexes: &'a ShardIndexes) -> ShardBatch<'a> {
+        let staging = indexes.lock_staging();
         ShardBatch {
             shard,
-            marks,
+            indexes,
             staged: Some(StagedAppends::take_spare()),
-            first: marks.appended() + 1,
-            promised_bytes: 0,
-            awaited: 0,
-            deferred: 0,
-            wanted: 0,
+            first_index: indexes.appended() + 1,
+            reserved_bytes: 0,
+            awaited_records: 0,
+            deferred_records: 0,
+            awaited_index: 0,
             payload_max: self.options.record_bytes_max,
             pending: &self.pending,
-            wake: &self.writer_wakeup,
-            progress: &self.marks,
-            room: &self.segment_space,
+            writer_wakeup: &self.writer_wakeup,
+            progress: &self.commit_progress,
+            segment_space: &self.segment_space,
             _staging: staging,
         }
     }
@@ -86,7 +85,7 @@ impl ShardBatch<'_> {
     /// The appended bytes that [`Journal::fits`] does not count yet.
     #[inline]
     pub fn uncounted_bytes(&self) -> u64 {
-        self.bytes() - self.promised_bytes
+        self.bytes() - self.reserved_bytes
     }
 
     /// Appends a record that triggers a commit, and returns its index.
@@ -96,7 +95,7 @@ impl ShardBatch<'_> {
         references: u32,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        self.awaited += 1;
+        self.awaited_records += 1;
         self.push_record(class, references, encode)
     }
 
@@ -112,13 +111,13 @@ impl ShardBatch<'_> {
         references: u32,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        self.deferred += 1;
+        self.deferred_records += 1;
         self.push_record(class, references, encode)
     }
 
     /// Records that a caller waits for a record of this batch or an earlier one.
     pub fn wait_for(&mut self, index: u64) {
-        self.wanted = self.wanted.max(index);
+        self.awaited_index = self.awaited_index.max(index);
     }
 
     /// Removes `count` references from a record.
@@ -170,13 +169,13 @@ impl ShardBatch<'_> {
             references,
             payload_max: self.payload_max,
         };
-        let index = self.first + staged.index.records();
+        let index = self.first_index + staged.index.records();
         staged.push(index, properties, encode);
-        self.marks.set_appended_index(index);
-        let uncounted = staged.bytes - self.promised_bytes;
+        self.indexes.set_appended_index(index);
+        let uncounted = staged.bytes - self.reserved_bytes;
         if uncounted >= UNCOUNTED_BYTES_MAX {
-            self.room.add_reservation(uncounted);
-            self.promised_bytes = staged.bytes;
+            self.segment_space.add_reservation(uncounted);
+            self.reserved_bytes = staged.bytes;
         }
         index
     }
@@ -187,18 +186,18 @@ impl ShardBatch<'_> {
     fn hand_over(&self, staged: &mut StagedAppends) -> bool {
         let first = Position {
             shard: self.shard,
-            index: self.first,
+            index: self.first_index,
         };
-        let wanted = Position {
+        let awaited_position = Position {
             shard: self.shard,
-            index: self.wanted,
+            index: self.awaited_index,
         };
 
         let mut pending = lock_mutex(self.pending);
         pending.append_staged(self.progress, first, staged);
-        pending.awaited_records += self.awaited;
-        let is_awaited = pending.mark_awaited(wanted, self.deferred);
-        self.room.add_unwritten_bytes(staged.bytes);
+        pending.awaited_records += self.awaited_records;
+        let is_awaited = pending.mark_awaited(awaited_position, self.deferred_records);
+        self.segment_space.add_unwritten_bytes(staged.bytes);
         pending.end_batch(staged.bytes > 0 || is_awaited)
     }
 }
@@ -209,11 +208,11 @@ impl Drop for ShardBatch<'_> {
             return;
         };
         if self.hand_over(&mut staged) {
-            self.wake.notify_all();
+            self.writer_wakeup.notify_all();
         }
         // The bytes now count as pending, so they need no longer be set aside.
-        if self.promised_bytes > 0 {
-            self.room.release_reservation(self.promised_bytes);
+        if self.reserved_bytes > 0 {
+            self.segment_space.release_reservation(self.reserved_bytes);
         }
         staged.recycle();
     }

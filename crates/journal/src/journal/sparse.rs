@@ -1,9 +1,10 @@
 //! Reads scattered records without reading the records between them.
 //!
-//! The location index gives the start of an extent of up to 64 records, not the offset of each
-//! record. If the records have equal sizes, the offset is calculated. Otherwise the extent is read
-//! once, and the offsets of its other records are cached. Invariant: an offset is only a guess
-//! until the record's checksums are verified. Any failure is passed to `reader`, which reports the
+//! An *extent* is a byte range of a file with up to 64 records of a shard. The location index
+//! stores only the start of each extent, not the offset of each record. If the records have equal
+//! sizes, the offset is calculated. Otherwise the extent is read once, and the offsets of its other
+//! records are cached. Invariant: an offset is only a guess until the record's checksums are
+//! verified. Records that cannot be read here are left to the `reader` module, which reports the
 //! reason.
 
 use std::ops::Range;
@@ -28,7 +29,7 @@ const READ_BYTES_MAX: u64 = 256 << 10;
 
 /// The size of each read when a range of records is scanned. Such reads go through the page cache,
 /// which then serves later reads of the neighbouring records.
-const PIECE_BYTES: usize = 4 << 10;
+const SCAN_READ_BYTES: usize = 4 << 10;
 
 /// The alignment of records in bytes, and the unit of the cached offsets and sizes.
 const RECORD_ALIGNMENT: u64 = record::ALIGNMENT;
@@ -45,7 +46,7 @@ struct ExtentKey {
 pub(crate) struct RecordOffsetCache {
     by_extent: Mutex<Map<ExtentKey, CachedRecordOffsets>>,
     /// The highest file number for which offsets have been cached.
-    newest: AtomicU64,
+    newest_file: AtomicU64,
 }
 
 /// A record's offset within its extent and its size, both in units of `RECORD_ALIGNMENT`.
@@ -93,20 +94,20 @@ pub(crate) fn are_record_indexes_dense(indexes: &[u64]) -> bool {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Reads scattered records and passes them to `each`. Returns those that it could not read,
+    /// Reads scattered records and passes them to `visit`. Returns those that it could not read,
     /// each with its offset in `indexes`.
     pub(crate) fn read_scattered_records(
         &self,
         shard: ShardId,
         indexes: &[u64],
-        each: &mut RecordCallback<'_>,
+        visit: &mut RecordCallback<'_>,
     ) -> Vec<(usize, u64)> {
-        let mut wanted = Vec::with_capacity(indexes.len());
+        let mut requests = Vec::with_capacity(indexes.len());
         let mut unread = Vec::new();
         for (request_offset, &index) in indexes.iter().enumerate() {
             let position = Position { shard, index };
             match self.file_extent_of_record(position) {
-                Some(extent) => wanted.push(RecordReadRequest {
+                Some(extent) => requests.push(RecordReadRequest {
                     request_offset,
                     position,
                     extent,
@@ -116,11 +117,11 @@ impl<D: Disk> Journal<D> {
         }
 
         let mut buffer = Vec::new();
-        let missed = self.read_at_predicted_offsets(wanted, &mut buffer, each);
-        for requests in
-            missed.chunk_by(|request, next| request.extent.cache_key() == next.extent.cache_key())
+        let needs_scan = self.read_at_predicted_offsets(requests, &mut buffer, visit);
+        for group in needs_scan
+            .chunk_by(|request, next| request.extent.cache_key() == next.extent.cache_key())
         {
-            self.read_extent(requests, &mut buffer, each, &mut unread);
+            self.read_extent(group, &mut buffer, visit, &mut unread);
         }
         unread.sort_unstable();
         unread
@@ -130,23 +131,22 @@ impl<D: Disk> Journal<D> {
         let locations = read_lock(&self.locations);
         let location = locations.find_record(position)?;
         let contents = &locations.file_entry(location.segment.id)?.contents;
-        let run = contents.shards.get(&position.shard)?;
-        // Find the entry of the sparse index at which the extent starts. An entry's `rank` is the
-        // ordinal of its record among the shard's records in the file.
-        let after = run
+        let shard_records = contents.shards.get(&position.shard)?;
+        // Find the entry of the sparse index at which the extent starts.
+        let next_slot = shard_records
             .sparse_index
-            .partition_point(|point| point.index <= position.index);
-        let point = run.sparse_index.get(after.checked_sub(1)?)?;
-        let end = run
+            .partition_point(|entry| entry.index <= position.index);
+        let entry = shard_records.sparse_index.get(next_slot.checked_sub(1)?)?;
+        let end = shard_records
             .sparse_index
-            .get(after)
-            .map_or(run.records, |next| next.ordinal);
+            .get(next_slot)
+            .map_or(shard_records.records, |next| next.ordinal);
         Some(RecordExtent {
             segment: location.segment,
             bytes: limit_read_range(&location.extent),
-            ordinal: run.ordinal_in_file(position.index)? - point.ordinal,
-            records: end - point.ordinal,
-            record_bytes: point.bytes,
+            ordinal: shard_records.ordinal_in_file(position.index)? - entry.ordinal,
+            records: end - entry.ordinal,
+            record_bytes: entry.bytes,
         })
     }
 
@@ -154,20 +154,20 @@ impl<D: Disk> Journal<D> {
     /// order.
     fn read_at_predicted_offsets(
         &self,
-        wanted: Vec<RecordReadRequest<D::File>>,
+        requests: Vec<RecordReadRequest<D::File>>,
         buffer: &mut Vec<u8>,
-        each: &mut RecordCallback<'_>,
+        visit: &mut RecordCallback<'_>,
     ) -> Vec<RecordReadRequest<D::File>> {
-        let mut predicted = Vec::with_capacity(wanted.len());
-        let mut missed = Vec::new();
-        for request in wanted {
+        let mut predicted = Vec::with_capacity(requests.len());
+        let mut needs_scan = Vec::new();
+        for request in requests {
             match self
                 .offset_cache
                 .take_cached_byte_range(&request.extent)
                 .or_else(|| request.extent.predict_record_byte_range())
             {
                 Some(bytes) => predicted.push((request, bytes)),
-                None => missed.push(request),
+                None => needs_scan.push(request),
             }
         }
 
@@ -188,29 +188,31 @@ impl<D: Disk> Journal<D> {
 
             buffer.resize(to_usize(range.end - range.start), 0);
             let is_read = segment.file.read_at(buffer, range.start).is_ok();
-            let mut found = 0;
+            let mut found_count = 0;
             for (request, bytes) in group.drain(..) {
-                if is_read && request.verify_and_emit_record(buffer, range.start, bytes.start, each)
+                if is_read
+                    && request.verify_and_emit_record(buffer, range.start, bytes.start, visit)
                 {
-                    found += 1;
+                    found_count += 1;
                 } else {
-                    missed.push(request);
+                    needs_scan.push(request);
                 }
             }
-            self.counters.count_read(found, range.end - range.start);
+            self.counters
+                .count_read(found_count, range.end - range.start);
         }
-        missed.sort_unstable_by_key(|request| request.request_offset);
-        missed
+        needs_scan.sort_unstable_by_key(|request| request.request_offset);
+        needs_scan
     }
 
     /// Evicts the cached record offsets of freed files. This runs once for each new segment that is
     /// read.
     fn evict_offsets_of_deleted_files(&self, segment: u64) {
-        let newest = self
+        let newest_file = self
             .offset_cache
-            .newest
+            .newest_file
             .fetch_max(segment, Ordering::Relaxed);
-        if newest < segment {
+        if newest_file < segment {
             let mut by_extent = lock_mutex(&self.offset_cache.by_extent);
             let locations = read_lock(&self.locations);
             by_extent.retain(|key, _| locations.file_entry(key.segment).is_some());
@@ -221,32 +223,32 @@ impl<D: Disk> Journal<D> {
     /// other records in it.
     fn read_extent(
         &self,
-        wanted: &[RecordReadRequest<D::File>],
+        requests: &[RecordReadRequest<D::File>],
         buffer: &mut Vec<u8>,
-        each: &mut RecordCallback<'_>,
+        visit: &mut RecordCallback<'_>,
         unread: &mut Vec<(usize, u64)>,
     ) {
         let Some(RecordReadRequest {
             extent, position, ..
-        }) = wanted.first()
+        }) = requests.first()
         else {
             return;
         };
         let start = extent.bytes.start;
         let records = extent.scan_record_offsets(position.shard, buffer);
-        let mut found = 0;
-        for request in wanted {
+        let mut found_count = 0;
+        for request in requests {
             if let Some(bytes) = record_byte_range(&records, &request.extent)
-                && request.verify_and_emit_record(buffer, start, bytes.start, each)
+                && request.verify_and_emit_record(buffer, start, bytes.start, visit)
             {
-                found += 1;
+                found_count += 1;
             } else {
                 unread.push((request.request_offset, request.position.index));
             }
         }
 
-        self.counters.count_read(found, buffer.len() as u64);
-        let reads_left = records.len().saturating_sub(wanted.len());
+        self.counters.count_read(found_count, buffer.len() as u64);
+        let reads_left = records.len().saturating_sub(requests.len());
         if reads_left > 0 {
             self.evict_offsets_of_deleted_files(extent.segment.id);
             self.offset_cache.insert(
@@ -261,14 +263,14 @@ impl<D: Disk> Journal<D> {
 }
 
 impl<F> RecordReadRequest<F> {
-    /// Passes the record to `each` if it is valid at `offset`. `bytes` holds the file from `start`
+    /// Passes the record to `visit` if it is valid at `offset`. `bytes` holds the file from `start`
     /// on. Returns whether the record was valid.
     fn verify_and_emit_record(
         &self,
         bytes: &[u8],
         start: u64,
         offset: u64,
-        each: &mut RecordCallback<'_>,
+        visit: &mut RecordCallback<'_>,
     ) -> bool {
         let rest = byte_range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
         let Some(header) = RecordHeader::decode_verified(rest, offset, self.extent.segment.salt)
@@ -284,7 +286,7 @@ impl<F> RecordReadRequest<F> {
         if checksum(payload) != header.payload_crc {
             return false;
         }
-        each(self.request_offset, Ok((header, payload)));
+        visit(self.request_offset, Ok((header, payload)));
         true
     }
 }
@@ -301,9 +303,10 @@ impl<F: DiskFile> RecordExtent<F> {
     /// size.
     fn predict_record_byte_range(&self) -> Option<Range<u64>> {
         let size = u64::from(self.record_bytes.checked_div(self.records)?);
-        let is_even = self.record_bytes.is_multiple_of(self.records);
+        let may_have_equal_sizes = self.record_bytes.is_multiple_of(self.records);
         let start = self.bytes.start + u64::from(self.ordinal) * size;
-        (is_even && size.is_multiple_of(RECORD_ALIGNMENT)).then_some(start..start + size)
+        (may_have_equal_sizes && size.is_multiple_of(RECORD_ALIGNMENT))
+            .then_some(start..start + size)
     }
 
     /// Reads a range of records into `buffer` up to the shard's last one, and returns their offsets
@@ -345,11 +348,11 @@ impl<F: DiskFile> RecordExtent<F> {
     /// read fails.
     fn read_next_part(&self, buffer: &mut Vec<u8>) -> bool {
         let filled = buffer.len();
-        let length = to_usize(self.bytes.end - self.bytes.start).min(filled + PIECE_BYTES);
+        let length = to_usize(self.bytes.end - self.bytes.start).min(filled + SCAN_READ_BYTES);
         buffer.resize(length, 0);
-        let piece = buffer.get_mut(filled..).unwrap_or_default();
+        let part = buffer.get_mut(filled..).unwrap_or_default();
         let offset = self.bytes.start + filled as u64;
-        length > filled && self.segment.file.read_at(piece, offset).is_ok()
+        length > filled && self.segment.file.read_at(part, offset).is_ok()
     }
 }
 

@@ -5,14 +5,14 @@
 //! is then unknown. Invariant: at most one batch is unsynced. The next batch is not written, in any
 //! segment, until the previous sync has returned.
 //!
-//! ```text
-//! lock order: writer → in_flight_changes → in_flight → pending; in_flight_changes → locations
-//! a record is always in pending, in_flight or locations, and moves only in that order
-//! ```
-//!
 //! Appended records are *pending* until a commit takes them, and *in flight* while it writes them.
 //! A commit writes one or more *batches*, each with its own sync. Committed records are found
-//! through `locations`, the index of the files.
+//! through `locations`, the index of the files. A record is always in one of these three places,
+//! and moves through them in that order.
+//!
+//! ```text
+//! lock order: writer → in_flight_changes → in_flight → pending; in_flight_changes → locations
+//! ```
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -23,6 +23,7 @@ use std::time::Instant;
 use menzil_model::ShardId;
 
 use crate::append::batch_builder::{BatchBuilder, BufferCursor, WriteTarget};
+use crate::append::pending::RecordBuffer;
 use crate::disk::{Disk, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch;
@@ -57,7 +58,7 @@ pub(crate) struct Writer<F> {
     /// A moving average of the length of batches.
     pub(crate) average_batch_bytes: u64,
     /// `Some` while the current commit has records left that need further batches.
-    pub(crate) progress: Option<FlushProgress>,
+    pub(crate) progress: Option<UnfinishedCommit>,
 }
 
 /// The segment to which the next batch is written.
@@ -83,18 +84,53 @@ impl<F: DiskFile> ActiveSegment<F> {
     ///
     /// The first write to a block changes the file's metadata, which slows its sync. That matters
     /// only for small batches, so only they write zeros ahead for the following batches.
-    fn write_end_with_padding(&self, end: u64, typical_bytes: u64) -> u64 {
+    fn write_end_with_padding(&self, end: u64, average_batch_bytes: u64) -> u64 {
         if end <= self.written_end {
             return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
         }
-        let ahead = if typical_bytes < batch::PAGE_PADDED_BYTES_MIN {
-            (typical_bytes * BATCHES_AHEAD).min(ZEROS_AHEAD_BYTES_MAX)
+        let ahead = if average_batch_bytes < batch::PAGE_PADDED_BYTES_MIN {
+            (average_batch_bytes * BATCHES_AHEAD).min(ZEROS_AHEAD_BYTES_MAX)
         } else {
             0
         };
         (end + ahead)
             .next_multiple_of(PAGE)
             .min(self.segment.length)
+    }
+
+    /// Writes a batch, followed by zeros up to `write_end`.
+    fn write_batch_and_zeros(
+        &self,
+        builder: &BatchBuilder,
+        header: &batch::BatchHeader,
+        records: &RecordBuffer,
+        write_end: u64,
+    ) -> Result<(), StorageError> {
+        let write_error = |error| StorageError::Write {
+            segment: self.segment.id,
+            offset: header.offset,
+            error: Arc::new(error),
+        };
+        let header_bytes = header.encode();
+        let padded_end = self
+            .write_zeros_ahead(header.next_batch_offset(), write_end)
+            .map_err(write_error)?;
+        let padding_bytes = padded_end.saturating_sub(header.end_offset());
+        let slices = builder.io_slices(&header_bytes, records, padding_bytes);
+        self.segment
+            .file
+            .write_sectors_at(&slices, header.offset)
+            .map_err(write_error)
+    }
+
+    fn sync(&self) -> Result<(), StorageError> {
+        self.segment
+            .file
+            .sync_data()
+            .map_err(|error| StorageError::Sync {
+                segment: self.segment.id,
+                error: Arc::new(error),
+            })
     }
 
     /// Writes pages of zeros up to `write_end`, before the batch that ends at `end` is written.
@@ -120,7 +156,7 @@ impl<F: DiskFile> ActiveSegment<F> {
 }
 
 static ZERO_PAGE: [u8; 4096] = [0; 4096];
-/// The number of batches of typical length for which zeros are written in advance.
+/// The number of batches of average length for which zeros are written in advance.
 const BATCHES_AHEAD: u64 = 512;
 const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
 
@@ -147,7 +183,7 @@ impl<F> ActiveSegment<F> {
 
 /// The progress of a commit, whose records may need several batches.
 #[derive(Debug)]
-pub(crate) struct FlushProgress {
+pub(crate) struct UnfinishedCommit {
     /// The number of records that a caller waits for.
     awaited: u64,
     cursor: BufferCursor,
@@ -197,7 +233,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Writes an empty batch as an end marker, if the log has a batch and the segment has room.
+    /// Writes an empty batch as an end marker, if the log has a batch and the segment has space.
     pub(crate) fn write_end_marker(
         &self,
         writer: &mut Writer<D::File>,
@@ -206,7 +242,8 @@ impl<D: Disk> Journal<D> {
             return Ok(());
         };
         let target = active.next_write_location();
-        if writer.previous_segment == 0 || target.bytes_left < SECTOR {
+        let is_log_empty = writer.previous_segment == 0;
+        if is_log_empty || target.bytes_left < SECTOR {
             return Ok(());
         }
         writer.builder = BatchBuilder::empty();
@@ -263,22 +300,7 @@ impl<D: Disk> Journal<D> {
         let Some(mut progress) = progress else {
             return Ok(());
         };
-        let mut target = match &writer.active {
-            Some(active) => active.next_write_location(),
-            None => self.roll_segment(writer, 0)?,
-        };
-        loop {
-            writer.builder.fill_from_buffer(
-                &read_lock(&self.in_flight),
-                &mut progress.cursor,
-                target,
-            );
-            if writer.builder.records > 0 {
-                break;
-            }
-            // Not even the first record fits, so try again in a segment that has room for it.
-            target = self.roll_segment(writer, writer.builder.overflow_bytes)?;
-        }
+        let target = self.fill_batch(writer, &mut progress.cursor)?;
         // Copy the computed checksums into the records.
         writer.builder.seal(&mut write_lock(&self.in_flight));
         commit.bytes += self.write_batch(writer, target)?;
@@ -289,6 +311,12 @@ impl<D: Disk> Journal<D> {
             return Ok(());
         }
         commit.awaited += progress.awaited;
+        self.finish_commit();
+        Ok(())
+    }
+
+    /// Discards the buffered records of a completed commit, and applies its reference changes.
+    fn finish_commit(&self) {
         let mut in_flight = write_lock(&self.in_flight);
         self.segment_space
             .subtract_unwritten_bytes(in_flight.bytes());
@@ -296,20 +324,42 @@ impl<D: Disk> Journal<D> {
         drop(in_flight);
         let mut changes = lock_mutex(&self.in_flight_changes);
         self.apply_reference_changes(&std::mem::take(&mut *changes));
-        Ok(())
+    }
+
+    /// Fills the writer's batch with records from `cursor` on, and returns where to write it.
+    fn fill_batch(
+        &self,
+        writer: &mut Writer<D::File>,
+        cursor: &mut BufferCursor,
+    ) -> Result<WriteTarget, StorageError> {
+        let mut target = match &writer.active {
+            Some(active) => active.next_write_location(),
+            None => self.roll_segment(writer, 0)?,
+        };
+        loop {
+            writer
+                .builder
+                .fill_from_buffer(&read_lock(&self.in_flight), cursor, target);
+            if writer.builder.records > 0 {
+                return Ok(target);
+            }
+            // Not even the first record fits, so try again in a segment that has space for it.
+            target = self.roll_segment(writer, writer.builder.overflow_bytes)?;
+        }
     }
 
     /// Applies reference count changes. Their records must already be committed.
-    pub(crate) fn apply_reference_changes(&self, releases: &[ReferenceChange]) {
-        if !releases.is_empty() {
-            let unknown = write_lock(&self.locations).apply_reference_changes(releases);
-            self.counters.count_invalid_reference_changes(unknown);
+    pub(crate) fn apply_reference_changes(&self, changes: &[ReferenceChange]) {
+        if !changes.is_empty() {
+            let unapplied_count = write_lock(&self.locations).apply_reference_changes(changes);
+            self.counters
+                .count_invalid_reference_changes(unapplied_count);
         }
     }
 
     /// Moves the pending records to the buffer from which they are written. If there are none,
     /// applies the queued reference count changes at once.
-    fn take_pending_records(&self) -> Result<Option<FlushProgress>, StorageError> {
+    fn take_pending_records(&self) -> Result<Option<UnfinishedCommit>, StorageError> {
         let mut changes = lock_mutex(&self.in_flight_changes);
         let mut in_flight = write_lock(&self.in_flight);
         let mut pending = lock_mutex(&self.pending);
@@ -318,7 +368,7 @@ impl<D: Disk> Journal<D> {
         }
         pending.commit_requested = false;
         *changes = pending.reference_changes.take_all();
-        let progress = FlushProgress {
+        let progress = UnfinishedCommit {
             awaited: std::mem::take(&mut pending.awaited_records),
             cursor: BufferCursor::default(),
         };
@@ -340,84 +390,67 @@ impl<D: Disk> Journal<D> {
     ) -> Result<u64, StorageError> {
         let Writer {
             active: Some(active),
-            next_batch: number,
-            previous_segment: previous,
+            next_batch,
+            previous_segment,
             builder,
-            average_batch_bytes: typical_bytes,
+            average_batch_bytes,
             ..
         } = writer
         else {
             return Err(StorageError::Full);
         };
         let segment = active.segment.id;
-        let file = &active.segment.file;
         let seconds = (self.options.clock)();
-        let header = builder.build_header(target, *number, *previous, seconds);
-        let end = header.end_offset();
-        let next = header.next_batch_offset();
-        let header_bytes = header.encode();
+        let header = builder.build_header(target, *next_batch, *previous_segment, seconds);
+        let next_offset = header.next_batch_offset();
 
         let in_flight = read_lock(&self.in_flight);
         // The newest batch has a weight of one eighth in the moving average.
-        *typical_bytes = (*typical_bytes * 7 + round_up_to_sector(builder.length)) / 8;
-        let write_end = active.write_end_with_padding(next, *typical_bytes);
+        *average_batch_bytes = (*average_batch_bytes * 7 + round_up_to_sector(builder.length)) / 8;
+        let write_end = active.write_end_with_padding(next_offset, *average_batch_bytes);
         let start = Instant::now();
-        active
-            .write_zeros_ahead(next, write_end)
-            .and_then(|batch_end| {
-                let slices =
-                    builder.io_slices(&header_bytes, &in_flight, batch_end.saturating_sub(end));
-                file.write_sectors_at(&slices, target.offset)
-            })
-            .map_err(|error| StorageError::Write {
-                segment,
-                offset: target.offset,
-                error: Arc::new(error),
-            })?;
+        active.write_batch_and_zeros(builder, &header, &in_flight, write_end)?;
         drop(in_flight);
-        file.sync_data().map_err(|error| StorageError::Sync {
-            segment,
-            error: Arc::new(error),
-        })?;
+        active.sync()?;
 
         if write_end > active.written_end {
             active.written_end = write_end;
             self.counters
-                .count_zeroed_bytes(write_end.saturating_sub(next));
+                .count_zeroed_bytes(write_end.saturating_sub(next_offset));
         }
 
-        let before = active.bytes_left();
-        active.offset = next;
+        let previous_bytes_left = active.bytes_left();
+        active.offset = next_offset;
         write_lock(&self.locations).add_committed_batch(
             &active.segment,
             builder.records_by_shard(),
-            *number,
-            *previous,
+            *next_batch,
+            *previous_segment,
             active.offset,
         );
-        *number += 1;
-        *previous = segment;
-        self.update_active_segment_space(active, before);
+        *next_batch += 1;
+        *previous_segment = segment;
+        self.update_active_segment_space(active, previous_bytes_left);
         self.counters.count_batch(
             u64::from(builder.records),
-            next - target.offset,
+            next_offset - target.offset,
             start.elapsed(),
         );
-        Ok(next - target.offset)
+        Ok(next_offset - target.offset)
     }
 
     /// Advances each shard's committed index past the records of a synced batch.
     fn advance_committed_indexes(&self, builder: &BatchBuilder, commit: &mut Commit) {
         commit.records += u64::from(builder.records);
-        for (shard, run) in builder.records_by_shard() {
-            self.marks
+        for (shard, records) in builder.records_by_shard() {
+            self.commit_progress
                 .get_or_create(shard)
-                .set_committed_index(run.last);
-            commit.shards.insert(shard, run.last);
+                .set_committed_index(records.last);
+            commit.shards.insert(shard, records.last);
         }
     }
 
-    /// Switches to the next segment, which has room for a record of `size` bytes. With a `size` of
+    /// Switches to the next segment, which has space for a record of `size` bytes. With a `size` of
     /// 0, any segment is acceptable.
     pub(crate) fn roll_segment(
         &self,
@@ -425,8 +458,8 @@ impl<D: Disk> Journal<D> {
         size: u64,
     ) -> Result<WriteTarget, StorageError> {
         let length = segment::HEADER_BYTES + round_up_to_sector(batch::HEADER_BYTES + size);
-        let next = self.take_prepared_segment(length)?;
-        let active = ActiveSegment::new(next, segment::HEADER_BYTES);
+        let next_segment = self.take_prepared_segment(length)?;
+        let active = ActiveSegment::new(next_segment, segment::HEADER_BYTES);
         let target = active.next_write_location();
         self.segment_space.set_active_segment_bytes_left(
             active.bytes_left(),

@@ -1,5 +1,7 @@
 //! Indexes the cold (compacted) files during recovery, from their sidecars (index files) or by
 //! scanning them.
+//!
+//! A cold file holds the records that compaction has copied out of other files.
 
 use crate::damage::{Damage, DamageKind};
 use crate::disk::DiskFile;
@@ -9,7 +11,7 @@ use crate::format::segment::{self, Segment};
 use crate::index::contents::FileIndex;
 use crate::layout::{round_up_to_sector, to_u32, to_usize};
 use crate::recovery::listing::{DirectoryListing, SegmentFile};
-use crate::recovery::scan::ScanEvent;
+use crate::recovery::scan::{ScanEvent, ScannedRecord};
 use crate::recovery::walk::LogVisitor;
 use crate::report::{Quarantined, Report};
 
@@ -46,7 +48,7 @@ pub(crate) fn load_compacted_files<F: DiskFile>(
     visitor: &mut dyn LogVisitor,
     report: &mut Report,
 ) -> Result<Vec<RecoveredCompactedFile<F>>, OpenError> {
-    let mut found = Vec::new();
+    let mut files = Vec::new();
     for segment_file in &listing.cold_files {
         if is_unreadable(segment_file) {
             continue;
@@ -56,13 +58,13 @@ pub(crate) fn load_compacted_files<F: DiskFile>(
             Some(contents) => contents.clone(),
             None => rebuild_file_index(segment_file, visitor, report)?,
         };
-        found.push(RecoveredCompactedFile {
+        files.push(RecoveredCompactedFile {
             segment: segment_file.segment.clone(),
             contents,
             is_rebuilt,
         });
     }
-    Ok(found)
+    Ok(files)
 }
 
 /// Rebuilds the record index of a cold (compacted) file by scanning it.
@@ -89,18 +91,18 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
     let scan = segment_file
         .scanner(&bytes)
         .scan(is_last_segment, &mut |event| {
-            let found = match event {
-                ScanEvent::Record(found) => found,
-                ScanEvent::DamagedPayload(found, damage) => {
-                    let position = found.position();
-                    let class = found.header.class;
+            let record = match event {
+                ScanEvent::Record(record) => record,
+                ScanEvent::DamagedPayload(record, damage) => {
+                    let position = record.position();
+                    let class = record.header.class;
                     report.quarantined.push(Quarantined {
                         position,
                         class,
                         damage: *damage,
                     });
                     visitor.on_damaged_record(position, class, damage);
-                    found
+                    record
                 }
                 // The lost records are identified later, when the recovered queues refer to them.
                 ScanEvent::Missing(missing) => {
@@ -114,20 +116,26 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
                 }
                 ScanEvent::Batch(_) => return,
             };
-            let offset = to_u32(to_usize(found.offset));
-            let run = contents.shards.entry(found.position().shard).or_default();
-            // The index needs ascending records. Their reference counts start at 0.
-            if found.position().index > run.last {
-                run.push_nonconsecutive_record(
-                    found.position().index,
-                    offset,
-                    found.header.size(),
-                    0,
-                );
-            }
+            index_record(&mut contents, record);
         });
     contents.end_offset = scan.end;
     contents.first_batch = 1;
     contents.last_batch = scan.last_batch;
     Ok(contents)
+}
+
+/// Adds a record to the index, unless it is out of order: the index needs ascending records.
+fn index_record(contents: &mut FileIndex, record: &ScannedRecord) {
+    let position = record.position();
+    let shard_records = contents.shards.entry(position.shard).or_default();
+    if position.index > shard_records.last {
+        let offset = to_u32(to_usize(record.offset));
+        let references = 0;
+        shard_records.push_nonconsecutive_record(
+            position.index,
+            offset,
+            record.header.size(),
+            references,
+        );
+    }
 }

@@ -21,12 +21,12 @@ pub(crate) struct ContinuityChecker {
     /// The last record index that each shard's checkpoint covers.
     checkpoints: Map<ShardId, u64>,
     /// The last record index seen for each shard.
-    last: Map<ShardId, u64>,
+    last_indexes: Map<ShardId, u64>,
     /// The damaged places whose lost records have not been matched with a gap yet.
-    missing: Vec<MissingRecords>,
+    unmatched_damage: Vec<MissingRecords>,
     /// Damage that destroyed an unknown number of records, with each shard's last record index
     /// before it.
-    uncounted: Vec<(Damage, Map<ShardId, u64>)>,
+    uncounted_damage: Vec<(Damage, Map<ShardId, u64>)>,
 }
 
 /// A range of lost records whose positions have been identified.
@@ -60,34 +60,35 @@ impl ContinuityChecker {
     pub(crate) fn new(checkpoints: Map<ShardId, u64>) -> Self {
         Self {
             checkpoints,
-            last: Map::default(),
-            missing: Vec::new(),
-            uncounted: Vec::new(),
+            last_indexes: Map::default(),
+            unmatched_damage: Vec::new(),
+            uncounted_damage: Vec::new(),
         }
     }
 
-    /// Skips the shard's records up to `last`, which are in a segment that need not be read.
+    /// Skips the shard's records up to `last_indexes`, which are in a segment that need not be
+    /// read.
     pub(crate) fn skip_records(&mut self, shard: ShardId, last: u64) {
-        let seen = self.last.entry(shard).or_default();
-        *seen = last.max(*seen);
+        let last_seen = self.last_indexes.entry(shard).or_default();
+        *last_seen = last.max(*last_seen);
     }
 
     pub(crate) fn add_missing_records(&mut self, missing: MissingRecords) {
         if missing.count.is_none() {
-            self.uncounted.push((missing.damage, self.last.clone()));
+            self.uncounted_damage
+                .push((missing.damage, self.last_indexes.clone()));
         }
-        self.missing.push(missing);
+        self.unmatched_damage.push(missing);
     }
 
     /// Checks the next record of the log. Returns the records lost between it and its predecessor.
     pub(crate) fn check_record(
         &mut self,
-        found: &ScannedRecord,
+        record: &ScannedRecord,
     ) -> Result<Option<LostRecords>, Discontinuity> {
-        let position = found.position();
-        let covered = self.checkpoint_index(position.shard);
-        let seen = self.last.get(&position.shard).copied();
-        if let Some(last) = seen
+        let position = record.position();
+        let last_seen = self.last_indexes.get(&position.shard).copied();
+        if let Some(last) = last_seen
             && position.index <= last
         {
             return Err(Discontinuity::OutOfOrder { position, last });
@@ -95,15 +96,28 @@ impl ContinuityChecker {
 
         let end = position
             .index
-            .saturating_add(found.index_count)
+            .saturating_add(record.index_count)
             .saturating_sub(1);
-        self.last.insert(position.shard, end);
+        self.last_indexes.insert(position.shard, end);
+        self.explain_gap_before(position, last_seen)
+    }
+
+    /// Returns the records lost before `position`, or fails if no damage explains their absence.
+    /// `last_seen` is the index of the shard's previous record in the log.
+    fn explain_gap_before(
+        &mut self,
+        position: Position,
+        last_seen: Option<u64>,
+    ) -> Result<Option<LostRecords>, Discontinuity> {
+        let checkpoint_index = self.checkpoint_index(position.shard);
         // Segments before the checkpoint may have been freed, so missing records there count as
         // lost only if damage explains them.
-        let last_accounted_for = seen.unwrap_or(0).max(covered.min(position.index - 1));
+        let last_accounted_for = last_seen
+            .unwrap_or(0)
+            .max(checkpoint_index.min(position.index - 1));
 
         // Try to explain the whole gap first, and then only its part after the checkpoint.
-        for last in [seen.unwrap_or(last_accounted_for), last_accounted_for] {
+        for last in [last_seen.unwrap_or(last_accounted_for), last_accounted_for] {
             let count = (position.index - 1).saturating_sub(last);
             if count == 0 {
                 return Ok(None);
@@ -123,12 +137,13 @@ impl ContinuityChecker {
         }
 
         // Damage with an unknown record count may have destroyed records of every shard, not only
-        // of the first shard that shows a gap.
+        // of the first shard that shows a gap. Look for such damage after this shard's previous
+        // record.
         let uncounted_damage = self
-            .uncounted
+            .uncounted_damage
             .iter()
             .rev()
-            .find(|(_, last)| last.get(&position.shard).copied() == seen);
+            .find(|(_, last)| last.get(&position.shard).copied() == last_seen);
         if let Some((damage, _)) = uncounted_damage
             && last_accounted_for > 0
         {
@@ -153,7 +168,7 @@ impl ContinuityChecker {
     /// be identified from their damaged headers.
     pub(crate) fn finish(&mut self) -> Result<Vec<LostRecords>, Discontinuity> {
         let mut lost = Vec::new();
-        for missing in std::mem::take(&mut self.missing) {
+        for missing in std::mem::take(&mut self.unmatched_damage) {
             let Some(count) = missing.count else {
                 return Err(unidentified_loss_error(&missing));
             };
@@ -163,7 +178,7 @@ impl ContinuityChecker {
             }
             for (shard, count) in shards {
                 let first = self.last_record_index(shard) + 1;
-                self.last.insert(shard, first + count - 1);
+                self.last_indexes.insert(shard, first + count - 1);
                 lost.push(LostRecords {
                     first: Position {
                         shard,
@@ -180,10 +195,10 @@ impl ContinuityChecker {
 
     /// Returns the last record index of each shard, from the log or its checkpoint.
     pub(crate) fn last_record_indexes(&self) -> Map<ShardId, u64> {
-        let mut last = self.last.clone();
+        let mut last = self.last_indexes.clone();
         for (shard, index) in &self.checkpoints {
-            let seen = last.entry(*shard).or_default();
-            *seen = (*seen).max(*index);
+            let last_seen = last.entry(*shard).or_default();
+            *last_seen = (*last_seen).max(*index);
         }
         last
     }
@@ -193,7 +208,7 @@ impl ContinuityChecker {
     }
 
     fn last_record_index(&self, shard: ShardId) -> u64 {
-        self.last
+        self.last_indexes
             .get(&shard)
             .copied()
             .unwrap_or(0)
@@ -206,11 +221,11 @@ impl ContinuityChecker {
     fn attribute_gap_to_damage(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
         // If a batch header is damaged, its record count is unknown, so it can account for one gap
         // of any size.
-        let known = self
-            .missing
+        let lost_counts = self
+            .unmatched_damage
             .iter()
             .map(|missing| missing.count.unwrap_or(count));
-        if known.sum::<u64>() < count {
+        if lost_counts.sum::<u64>() < count {
             return None;
         }
 
@@ -222,12 +237,12 @@ impl ContinuityChecker {
             count_possibly_lost_records,
             count_all_missing_records,
         ] {
-            for missing in &mut self.missing {
+            for missing in &mut self.unmatched_damage {
                 let limit = count_candidates(missing, first, count);
                 if limit == 0 || unexplained == 0 {
                     continue;
                 }
-                let taken = missing
+                let attributed = missing
                     .count
                     .map_or(unexplained, |count| count.min(limit).min(unexplained));
                 let class = assumed_record_class(missing);
@@ -236,11 +251,12 @@ impl ContinuityChecker {
                 if class == Class::Topology && known_class != Class::Topology {
                     explained = Some((class, damage));
                 }
-                missing.count = Some(missing.count.map_or(0, |count| count - taken));
-                unexplained -= taken;
+                missing.count = Some(missing.count.map_or(0, |count| count - attributed));
+                unexplained -= attributed;
             }
         }
-        self.missing.retain(|missing| missing.count != Some(0));
+        self.unmatched_damage
+            .retain(|missing| missing.count != Some(0));
         explained
     }
 
@@ -250,13 +266,13 @@ impl ContinuityChecker {
         missing: &MissingRecords,
         count: u64,
     ) -> Vec<(ShardId, u64)> {
-        let mut known = self.last_record_indexes();
+        let mut last_indexes = self.last_record_indexes();
         let mut shards: Vec<(ShardId, u64)> = Vec::new();
         for hint in &missing.hints {
-            let Some(shard) = guess_shard_of_damaged_header(hint, &known) else {
+            let Some(shard) = guess_shard_of_damaged_header(hint, &last_indexes) else {
                 continue;
             };
-            *known.entry(shard).or_default() += 1;
+            *last_indexes.entry(shard).or_default() += 1;
             match shards.iter_mut().find(|(other, _)| *other == shard) {
                 Some((_, count)) => *count += 1,
                 None => shards.push((shard, 1)),
@@ -264,7 +280,7 @@ impl ContinuityChecker {
         }
         // If no header helped but the log has only one shard, the records are attributed to it.
         if shards.is_empty()
-            && let [shard] = known.keys().copied().collect::<Vec<_>>().as_slice()
+            && let [shard] = last_indexes.keys().copied().collect::<Vec<_>>().as_slice()
         {
             shards.push((*shard, count));
         }
@@ -306,14 +322,14 @@ fn is_damaged_header_in_range(hint: &DamagedHeaderHint, first: Position, count: 
 /// only one of the two is damaged and the other leaves a single candidate.
 fn guess_shard_of_damaged_header(
     hint: &DamagedHeaderHint,
-    known: &Map<ShardId, u64>,
+    last_indexes: &Map<ShardId, u64>,
 ) -> Option<ShardId> {
     let Position { shard, index } = hint.header.position;
-    let last = known.get(&shard).copied();
+    let last = last_indexes.get(&shard).copied();
     if hint.is_corrected || last.is_some_and(|last| last + 1 == index) {
         return (last.unwrap_or(0) + 1 == index).then_some(shard);
     }
-    let mut candidates: Vec<ShardId> = known
+    let mut candidates: Vec<ShardId> = last_indexes
         .iter()
         .filter(|(_, last)| **last + 1 == index)
         .map(|(shard, _)| *shard)

@@ -48,7 +48,7 @@ pub(crate) struct DirectoryListing<F> {
     /// The file numbers of the freed segments that are kept for reuse.
     pub(crate) spares: Vec<u64>,
     pub(crate) sidecars: Vec<u64>,
-    /// The content of the `resume_file` file, which tells recovery how much of the last segment it can
+    /// The content of the `resume` file, which tells recovery how much of the last segment it can
     /// skip.
     pub(crate) resume_file: Vec<u8>,
     pub(crate) temporaries: Vec<String>,
@@ -105,16 +105,16 @@ impl<F> DirectoryListing<F> {
         listed.is_some_and(|listed| listed.contains(&name))
     }
 
-    /// Returns the names of the files that the directory must keep, for the inventory. `is_kept`
-    /// selects which empty segments to include.
+    /// Returns the names of the files that the directory must keep, for the inventory.
+    /// `should_include` selects which empty segments to include.
     pub(crate) fn required_files(
         &self,
-        is_kept: impl Fn(&SegmentFile<F>) -> bool,
+        should_include: impl Fn(&SegmentFile<F>) -> bool,
     ) -> BTreeSet<FileName> {
         let unused = self
             .unused_segments
             .iter()
-            .filter(|segment_file| is_kept(segment_file));
+            .filter(|segment_file| should_include(segment_file));
         let segments = self.used_segments.iter().chain(unused);
         let cold = self
             .cold_files
@@ -167,7 +167,8 @@ impl<F> DirectoryListing<F> {
             self.inventory.required_files().is_none()
                 && (last.segment.id + 1..unused.segment.id).any(is_missing)
         });
-        (last.contents.is_some() && is_next_missing).then_some(last.segment.id)
+        let has_sidecar = last.contents.is_some();
+        (has_sidecar && is_next_missing).then_some(last.segment.id)
     }
 }
 
@@ -232,6 +233,7 @@ pub(crate) fn lock_or_create_journal<D: Disk>(disk: &D) -> Result<Option<D::Lock
     let lock = disk.lock(LOCK).map_err(lock_error)?;
     // Check again under the lock, because another process may have initialized the directory.
     if check_format(disk)?.is_none() {
+        // The version is raised once the inventory has been written.
         let text = format_file_content(FORMAT_WITHOUT_INVENTORY);
         write_atomic(disk, FORMAT, &[text.as_bytes()])
             .map_err(OpenError::io("writing the format file"))?;
@@ -322,6 +324,24 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
         checkpoints: FoundCheckpoints::default(),
         next_id: 1,
     };
+    load_files(disk, &mut listing, names)?;
+
+    // Do not reuse the number of a required file that is missing.
+    for name in listing.inventory.required_files().into_iter().flatten() {
+        if let FileName::Segment(id) | FileName::Cold(id) = name {
+            listing.next_id = listing.next_id.max(id.saturating_add(1));
+        }
+    }
+    Ok(listing)
+}
+
+/// Adds each named file to the part of the listing for its kind.
+fn load_files<D: Disk>(
+    disk: &D,
+    listing: &mut DirectoryListing<D::File>,
+    names: Vec<String>,
+) -> Result<(), OpenError> {
+    // The set orders each shard's checkpoints from newest to oldest.
     let mut checkpoints = BTreeSet::new();
     for name in names {
         let parsed = FileName::parse(&name);
@@ -361,17 +381,11 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
         .used_segments
         .sort_by_key(|segment_file| segment_file.first_batch);
     for (shard, std::cmp::Reverse(index)) in checkpoints {
-        load_checkpoint(disk, &mut listing, shard, index)?;
+        load_checkpoint(disk, listing, shard, index)?;
     }
-    load_orphaned_sidecars(disk, &mut listing);
+    load_orphaned_sidecars(disk, listing);
 
-    // Do not reuse the number of a required file that is missing.
-    for name in listing.inventory.required_files().into_iter().flatten() {
-        if let FileName::Segment(id) | FileName::Cold(id) = name {
-            listing.next_id = listing.next_id.max(id.saturating_add(1));
-        }
-    }
-    Ok(listing)
+    Ok(())
 }
 
 /// Reads the sidecars (index files) whose segment or cold file is missing.
@@ -450,15 +464,16 @@ fn open_segment_file<D: Disk>(
 ) -> io::Result<SegmentFile<D::File>> {
     let file = Arc::new(disk.open(&name.to_string())?);
     let length = file.len()?;
-    let mut head = vec![0; to_usize(length.min(segment::HEADER_BYTES + SECTOR))];
-    file.read_at(&mut head, 0)?;
+    let mut first_sectors = vec![0; to_usize(length.min(segment::HEADER_BYTES + SECTOR))];
+    file.read_at(&mut first_sectors, 0)?;
     let is_cold = matches!(name, FileName::Cold(_));
-    let header = SegmentHeader::decode(&head, id).filter(|header| header.is_cold == is_cold);
+    let header =
+        SegmentHeader::decode(&first_sectors, id).filter(|header| header.is_cold == is_cold);
 
     // If the segment header is damaged, the first valid batch header supplies the salt.
     let salt = header.map(|header| header.salt);
-    let mut first = decode_first_batch(&head, length, id, salt);
-    if first.is_none() && !is_unwritten_segment(&head, header) {
+    let mut first = decode_first_batch(&first_sectors, length, id, salt);
+    if first.is_none() && !is_unwritten_segment(&first_sectors, header) {
         // The first batch header may be damaged, so search every sector for a later one.
         let bytes = read_all(&*file)?;
         first = (1..bytes.len() as u64 / SECTOR)
@@ -471,7 +486,7 @@ fn open_segment_file<D: Disk>(
     let length_max = if is_cold { u32::MAX.into() } else { length };
     let contents =
         read_sidecar(disk, id).and_then(|bytes| sidecar::decode(&bytes, id, salt, length_max));
-    let number = match &contents {
+    let first_batch = match &contents {
         Some(contents) => contents.first_batch,
         None => first.map_or(0, |first| first.number),
     };
@@ -485,21 +500,30 @@ fn open_segment_file<D: Disk>(
         is_newly_allocated: header.is_some_and(|header| header.is_newly_allocated),
         has_damaged_header: header.is_none(),
         first_batch_header: first.filter(|first| first.offset == segment::HEADER_BYTES),
-        first_batch: number,
+        first_batch,
         contents,
     })
 }
 
-/// Decodes the first batch header from `head`, which holds only the start of the segment.
-fn decode_first_batch(head: &[u8], length: u64, id: u64, salt: Option<u64>) -> Option<BatchHeader> {
-    let first = BatchHeader::decode_without_body(head, segment::HEADER_BYTES, id, salt)?;
+/// Decodes the first batch header from `first_sectors`, which holds only the start of the segment.
+fn decode_first_batch(
+    first_sectors: &[u8],
+    length: u64,
+    id: u64,
+    salt: Option<u64>,
+) -> Option<BatchHeader> {
+    let first = BatchHeader::decode_without_body(first_sectors, segment::HEADER_BYTES, id, salt)?;
     (first.offset + round_up_to_sector(u64::from(first.length)) <= length).then_some(first)
 }
 
 /// Whether the segment was prepared and not written to. Where its first batch would be, a new file
 /// has zeros and a reused one a copy of its header.
-fn is_unwritten_segment(head: &[u8], header: Option<SegmentHeader>) -> bool {
-    let sector = byte_range(head, segment::HEADER_BYTES, head.len() as u64);
+fn is_unwritten_segment(first_sectors: &[u8], header: Option<SegmentHeader>) -> bool {
+    let sector = byte_range(
+        first_sectors,
+        segment::HEADER_BYTES,
+        first_sectors.len() as u64,
+    );
     let (Some(header), Some(sector)) = (header, sector) else {
         return false;
     };

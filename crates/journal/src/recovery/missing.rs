@@ -2,7 +2,7 @@
 //!
 //! The *inventory* is the stored list of required files. A directory written by release 0.1.0 has
 //! none, so its missing files are inferred from those that remain. The *catalog* is shard 0, which
-//! holds users and permissions, and `walk` is the completed pass over the log.
+//! holds users and permissions.
 //!
 //! A *run* is the records of one shard in one file. A *cold file* holds the records that compaction
 //! has copied out of other files.
@@ -26,16 +26,16 @@ use crate::recovery::walk::FullLogScan;
 pub(crate) fn required_file_problems<F: DiskFile>(
     listing: &DirectoryListing<F>,
 ) -> Result<Vec<String>, OpenError> {
-    let mut lines = Vec::new();
+    let mut messages = Vec::new();
     if listing.inventory.is_unreadable() {
         let problems = listing.inventory.problem_descriptions().join(" and ");
-        lines.push(format!(
+        messages.push(format!(
             "{problems}, so it is not known whether other files are missing"
         ));
     }
 
     let absent = missing_required_files(listing);
-    lines.extend(
+    messages.extend(
         absent
             .iter()
             .map(|name| describe_missing_file(listing, *name)),
@@ -50,7 +50,7 @@ pub(crate) fn required_file_problems<F: DiskFile>(
         if let Some(problem) = problem
             && !is_harmless
         {
-            lines.push(format!("{name} {problem}"));
+            messages.push(format!("{name} {problem}"));
         }
     }
 
@@ -58,49 +58,53 @@ pub(crate) fn required_file_problems<F: DiskFile>(
         let name = FileName::Cold(segment_file.segment.id);
         let length = segment_file.segment.length;
         if cold_scan::is_unreadable(segment_file) {
-            lines.push(format!("{name} cannot be read: its contents are unknown"));
+            messages.push(format!("{name} cannot be read: its contents are unknown"));
         } else if cold_scan::is_truncated(segment_file) {
-            lines.push(format!("{name} is truncated to {length} bytes"));
+            messages.push(format!("{name} is truncated to {length} bytes"));
         }
     }
-    Ok(lines)
+    Ok(messages)
 }
 
 /// Returns a message for each file that is missing or damaged while its second copy is intact.
 pub(crate) fn describe_damaged_file_copies<F>(listing: &DirectoryListing<F>) -> Vec<String> {
-    let mut lines = Vec::new();
+    let mut messages = Vec::new();
     if !listing.inventory.is_unreadable() {
-        lines = listing.inventory.problem_descriptions();
+        messages = listing.inventory.problem_descriptions();
     }
     for name in &listing.checkpoints.bad_copies {
         if listing.has_file(*name) {
-            lines.push(format!("{name} is damaged"));
+            messages.push(format!("{name} is damaged"));
         } else if listing.is_in_inventory(*name) {
-            lines.push(format!("{name} is missing"));
+            messages.push(format!("{name} is missing"));
         }
     }
-    lines
+    messages
 }
 
 /// Returns warnings about problems that do not prevent a start.
 pub(crate) fn recovery_warnings<F>(
     listing: &DirectoryListing<F>,
-    walk: &FullLogScan,
+    log_scan: &FullLogScan,
 ) -> Vec<String> {
-    let mut lines: Vec<String> = describe_damaged_file_copies(listing)
+    let mut messages: Vec<String> = describe_damaged_file_copies(listing)
         .into_iter()
         .map(|problem| format!("{problem}; the other copy was used"))
         .collect();
-    let has_catalog = walk.last_record_indexes().contains_key(&ShardId::CATALOG);
-    if listing.inventory.required_files().is_none() && !has_catalog && !walk.is_log_complete() {
-        lines.push(
+    let has_catalog = log_scan
+        .last_record_indexes()
+        .contains_key(&ShardId::CATALOG);
+    let has_inventory = listing.inventory.required_files().is_some();
+    let may_have_lost_catalog = !has_catalog && !log_scan.is_log_complete();
+    if !has_inventory && may_have_lost_catalog {
+        messages.push(
             "the data directory has no inventory and no checkpoint-0-*; if users or \
              permissions were ever changed on this node, that file is lost and guest is enabled \
              again: check `menzil ctl list_users`"
                 .to_owned(),
         );
     }
-    lines
+    messages
 }
 
 /// Replaces an error about a gap in the log with one that names the missing file, if its sidecar
@@ -122,11 +126,12 @@ pub(crate) fn identify_missing_file<F>(
 pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<FileName> {
     let current = listing.checkpoints.newest_index_by_shard();
     let is_replaced = |name: &FileName| {
-        name.checkpoint_position().is_some_and(|(shard, index)| {
-            current.get(&shard).is_some_and(|newest| index <= *newest)
-                // The scan of the log decides whether its records can replace a damaged checkpoint.
-                || listing.checkpoints.damaged.contains(&(shard, index))
-        })
+        let Some((shard, index)) = name.checkpoint_position() else {
+            return false;
+        };
+        let has_intact_checkpoint = current.get(&shard).is_some_and(|newest| index <= *newest);
+        // The scan of the log decides whether its records can replace a damaged checkpoint.
+        has_intact_checkpoint || listing.checkpoints.damaged.contains(&(shard, index))
     };
     listing
         .inventory
@@ -159,15 +164,15 @@ pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: File
 /// from the replayed state.
 pub(crate) fn infer_missing_files<F>(
     listing: &DirectoryListing<F>,
-    walk: &FullLogScan,
-    cold: &[&FileIndex],
+    log_scan: &FullLogScan,
+    cold_indexes: &[&FileIndex],
     replay: &dyn Replay,
 ) -> Vec<String> {
     if listing.inventory.required_files().is_some() {
         return Vec::new();
     }
-    let mut shards = shards_without_checkpoint(walk, cold);
-    if !walk.is_log_complete() {
+    let mut shards = shards_without_checkpoint(log_scan, cold_indexes);
+    if !log_scan.is_log_complete() {
         for shard in replay.missing_shards() {
             shards.entry(shard).or_default();
         }
@@ -179,30 +184,35 @@ pub(crate) fn infer_missing_files<F>(
             describe_shard_state(*shard)
         )
     };
-    let mut lines: Vec<String> = shards.keys().map(describe).collect();
-    if lines.is_empty()
-        && let Some(shard) = infer_missing_user_catalog(listing, walk)
+    let mut messages: Vec<String> = shards.keys().map(describe).collect();
+    if messages.is_empty()
+        && let Some(shard) = infer_missing_user_catalog(listing, log_scan)
     {
         let problem = describe(&shard);
-        lines.push(format!(
+        messages.push(format!(
             "{problem}, or else the checkpoint of a second virtual host"
         ));
     }
-    lines.extend(describe_missing_records(listing, walk, cold, replay));
-    lines
+    messages.extend(describe_missing_records(
+        listing,
+        log_scan,
+        cold_indexes,
+        replay,
+    ));
+    messages
 }
 
-/// Returns the shards whose checkpoint must be missing, each with its last record index. These have
-/// records in cold (compacted) files beyond their checkpoint and log, although a record is only
-/// copied there once a checkpoint covers it.
+/// Returns the shards whose checkpoint must be missing, each with its last record index. A record
+/// is copied to a cold file only after a checkpoint covers it. If a cold file has a record beyond a
+/// shard's recovered state, a checkpoint is therefore missing.
 pub(crate) fn shards_without_checkpoint(
-    walk: &FullLogScan,
-    cold: &[&FileIndex],
+    log_scan: &FullLogScan,
+    cold_indexes: &[&FileIndex],
 ) -> BTreeMap<ShardId, u64> {
-    let known = walk.last_record_indexes();
+    let last_indexes = log_scan.last_record_indexes();
     let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
-    for (shard, run) in cold.iter().flat_map(|contents| &contents.shards) {
-        if known.get(shard).is_none_or(|last| *last < run.last) {
+    for (shard, run) in cold_indexes.iter().flat_map(|contents| &contents.shards) {
+        if last_indexes.get(shard).is_none_or(|last| *last < run.last) {
             let last = shards.entry(*shard).or_default();
             *last = run.last.max(*last);
         }
@@ -211,17 +221,18 @@ pub(crate) fn shards_without_checkpoint(
 }
 
 /// Infers that the checkpoint of the catalog (users and permissions) is lost, which would enable
-/// `guest` again. The file `checkpoint-reserve-3` is only created once there are two shards, so if
-/// only one is left, the other is assumed to be the catalog.
+/// the default user `guest` again. The file `checkpoint-reserve-3` is only created once there are
+/// two shards, so if only one is left, the other is assumed to be the catalog.
 pub(crate) fn infer_missing_user_catalog<F>(
     listing: &DirectoryListing<F>,
-    walk: &FullLogScan,
+    log_scan: &FullLogScan,
 ) -> Option<ShardId> {
-    let [.., third] = CHECKPOINT_RESERVES;
-    let mut shards = walk.last_record_indexes();
+    let [.., third_reserve_file] = CHECKPOINT_RESERVES;
+    let mut shards = log_scan.last_record_indexes();
     shards.retain(|_, last| *last > 0);
-    let lacks_a_shard =
-        shards.len() == 1 && listing.names.contains(third) && !walk.is_log_complete();
+    let lacks_a_shard = shards.len() == 1
+        && listing.names.contains(third_reserve_file)
+        && !log_scan.is_log_complete();
     (lacks_a_shard && !shards.contains_key(&ShardId::CATALOG)).then_some(ShardId::CATALOG)
 }
 
@@ -229,13 +240,17 @@ pub(crate) fn infer_missing_user_catalog<F>(
 /// Records that a repair dropped from a segment do not count.
 fn describe_missing_records<F>(
     listing: &DirectoryListing<F>,
-    walk: &FullLogScan,
-    cold: &[&FileIndex],
+    log_scan: &FullLogScan,
+    cold_indexes: &[&FileIndex],
     replay: &dyn Replay,
 ) -> Vec<String> {
     // For each shard, the first and the last index of its records in each segment.
     let mut log: Map<ShardId, BTreeMap<u64, u64>> = Map::default();
-    for (shard, run) in walk.contents.iter().flat_map(|contents| &contents.shards) {
+    for (shard, run) in log_scan
+        .contents
+        .iter()
+        .flat_map(|contents| &contents.shards)
+    {
         log.entry(*shard).or_default().insert(run.first, run.last);
     }
 
@@ -243,36 +258,38 @@ fn describe_missing_records<F>(
     let mut unknown_files = BTreeMap::new();
     replay.needed_records(&mut |shard, first, count| {
         for index in first..first.saturating_add(count) {
-            let before = log
+            let preceding_run = log
                 .get(&shard)
                 .and_then(|runs| runs.range(..=index).next_back());
-            let end = before.map_or(0, |(_, last)| *last);
+            let preceding_run_end = preceding_run.map_or(0, |(_, last)| *last);
             let has_record = |contents: &&FileIndex| {
                 let run = contents.shards.get(&shard);
                 run.is_some_and(|run| run.ordinal_in_file(index).is_some())
             };
-            if index <= end || cold.iter().any(has_record) {
+            if index <= preceding_run_end || cold_indexes.iter().any(has_record) {
                 continue;
             }
             if let Some(name) = listing.missing_file_that_held_record(shard, index) {
                 known_files.insert(name);
             } else {
                 // Report only the first missing record of each gap between segments.
-                unknown_files.entry((shard, end)).or_insert(index);
+                unknown_files
+                    .entry((shard, preceding_run_end))
+                    .or_insert(index);
             }
         }
     });
 
-    let mut lines = Vec::new();
+    let mut messages = Vec::new();
     for name in known_files {
-        lines.push(describe_missing_file(listing, name));
+        messages.push(describe_missing_file(listing, name));
     }
     for ((shard, _), index) in unknown_files {
-        lines.push(format!(
+        messages.push(format!(
             "a segment-* or cold-* file is missing (queues need record {shard}:{index})"
         ));
     }
-    lines
+    messages
 }
 
 fn describe_shard_state(shard: ShardId) -> &'static str {

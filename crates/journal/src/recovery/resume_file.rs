@@ -1,8 +1,8 @@
 //! The resume file, which lets recovery skip the part of a segment that checkpoints cover.
 //!
 //! It has the format of a sidecar (index file), for a segment that was still being written. It is
-//! only a hint and is not synced. Invariant: it is used only if its checksum and salt are valid,
-//! and the next batch is at the recorded offset.
+//! only a hint and is not synced. Invariant: it is used only if its checksum is valid, it was
+//! written since the segment file was last reused, and the next batch is at the recorded offset.
 
 use std::io;
 
@@ -31,8 +31,8 @@ pub(crate) fn decode<F: DiskFile>(
         return Ok(None);
     };
     // Reference counts are not stored. Allocate them now, because later records are appended.
-    for run in contents.shards.values_mut() {
-        run.references.resize(run.records);
+    for shard_records in contents.shards.values_mut() {
+        shard_records.references.resize(shard_records.records);
     }
     let next = segment_file.read_batch_header_at(contents.end_offset)?;
     let is_followed = next.is_some_and(|next| next.number == contents.last_batch + 1);

@@ -3,12 +3,8 @@
 //! This module does no I/O. Invariant: no input makes it panic, and it accepts a record only if it
 //! was written at that offset since the file was last recycled.
 //!
-//! ```text
-//! batch │ batch │ ✗ damaged ✗ │ batch │ ✗ no valid batch after it ✗
-//!                  │                     │
-//!                  │                     └ in the last segment a torn tail, else damage
-//!                  └ resync on record headers up to the next valid batch
-//! ```
+//! After damage, the scan continues at the next valid record or batch header. If no valid batch
+//! follows in the last segment, the invalid bytes count as a torn batch.
 //!
 //! A *torn* batch is one whose write a crash interrupted. It was never acknowledged, so it is not
 //! damage. The *salt* is a random number that changes whenever the file is reused.
@@ -66,11 +62,15 @@ pub(crate) enum ScanEvent {
 impl ScanEvent {
     /// The payload of an intact record, from the bytes of its segment.
     pub(crate) fn payload<'a>(&self, segment: &'a [u8]) -> &'a [u8] {
-        let Self::Record(found) = self else {
+        let Self::Record(scanned) = self else {
             return &[];
         };
-        let record = byte_range(segment, found.offset, found.offset + found.header.size());
-        let payload = record.and_then(|record| record::payload(record, &found.header));
+        let record = byte_range(
+            segment,
+            scanned.offset,
+            scanned.offset + scanned.header.size(),
+        );
+        let payload = record.and_then(|record| record::payload(record, &scanned.header));
         payload.unwrap_or_default()
     }
 }
@@ -140,9 +140,13 @@ pub(crate) struct Scanner<'a> {
 
 impl Scanner<'_> {
     /// Scans the whole segment, and reports events batch by batch because there are too many
-    /// records to collect. If the segment `is_last` in the log, its final batch may be torn.
-    pub(crate) fn scan(&self, is_last: bool, emit: &mut dyn FnMut(&ScanEvent)) -> ScanSummary {
-        self.scan_from(ScanSummary::new(), is_last, emit)
+    /// records to collect. Only the final batch of the log's last segment may be torn.
+    pub(crate) fn scan(
+        &self,
+        is_last_segment: bool,
+        emit: &mut dyn FnMut(&ScanEvent),
+    ) -> ScanSummary {
+        self.scan_from(ScanSummary::new(), is_last_segment, emit)
     }
 
     /// Continues a scan after the batches that the given summary already covers. See
@@ -150,7 +154,7 @@ impl Scanner<'_> {
     pub(crate) fn scan_from(
         &self,
         mut scan: ScanSummary,
-        is_last: bool,
+        is_last_segment: bool,
         emit: &mut dyn FnMut(&ScanEvent),
     ) -> ScanSummary {
         loop {
@@ -163,12 +167,11 @@ impl Scanner<'_> {
                     header.classes,
                     Some(header.record_count),
                 );
-                // A later batch would prove that this one was synced. Without one, this is a torn
-                // write.
-                if !is_intact
-                    && is_last
-                    && self.find_next_batch(header.next_batch_offset()).is_none()
-                {
+                // A later batch would prove that this one was synced.
+                let is_torn = !is_intact
+                    && is_last_segment
+                    && self.find_next_batch(header.next_batch_offset()).is_none();
+                if is_torn {
                     scan.torn_bytes = u64::from(header.length);
                     return scan;
                 }
@@ -182,7 +185,7 @@ impl Scanner<'_> {
                     .for_each(&mut *emit);
                 scan.end = next;
             } else if let Some((end, number)) = self.known_end
-                && !is_last
+                && !is_last_segment
                 && end > start
             {
                 // The last batch header is damaged, but the sidecar says where the data ends.
@@ -235,8 +238,9 @@ impl Scanner<'_> {
         events
     }
 
-    /// Scans the records from `start` to `end`, and returns whether all are intact. Without a
-    /// `count`, zeros that pad the last sector are not damage.
+    /// Scans the records from `start` to `end`, and returns whether all are intact. `count` is the
+    /// number of records according to the batch header. If that header is damaged, `count` is
+    /// `None`, and the range may include the batch's padding.
     fn scan_records(
         &self,
         start: u64,
@@ -248,7 +252,7 @@ impl Scanner<'_> {
         // Each damaged region, with the position in `events` at which to report it.
         let mut damages: Vec<(usize, Damage)> = Vec::new();
         let mut hints = Vec::new();
-        let mut found = 0;
+        let mut found_count = 0;
         let mut is_intact = true;
         let mut offset = start;
         while offset < end {
@@ -256,7 +260,7 @@ impl Scanner<'_> {
                 let event = self.check_record_payload(header, offset);
                 is_intact &= matches!(event, ScanEvent::Record(_));
                 events.push(event);
-                found += 1;
+                found_count += 1;
                 offset += header.size();
                 continue;
             }
@@ -264,10 +268,8 @@ impl Scanner<'_> {
                 break;
             }
             let next = self.find_next_record(offset + record::ALIGNMENT, end);
-            damages.push((
-                events.len(),
-                self.new_damage(offset, next - offset, DamageKind::RecordHeader),
-            ));
+            let damage = self.new_damage(offset, next - offset, DamageKind::RecordHeader);
+            damages.push((events.len(), damage));
             let rest = byte_range(self.bytes, offset, end).unwrap_or_default();
             if hints.len() < HINTS_MAX {
                 hints.extend(self.decode_damaged_header(rest, offset));
@@ -276,20 +278,18 @@ impl Scanner<'_> {
             offset = next;
         }
 
-        let missing = count.map(|count| u64::from(count).saturating_sub(found));
+        let missing = count.map(|count| u64::from(count).saturating_sub(found_count));
         is_intact &= missing.is_none_or(|missing| missing == 0);
-        // Report all missing records of a batch at its first damaged offset. Later records of the
-        // same shards show which indexes are missing.
-        if let Some((at, damage)) = damages.first().copied()
-            && missing != Some(0)
-        {
-            let length = damages.iter().map(|(_, damage)| damage.length).sum();
-            let damage = Damage { length, ..damage };
-            let regions = damages
-                .iter()
-                .map(|(_, damage)| (damage.offset, damage.length))
-                .collect();
-            let missing = MissingRecords {
+        if missing == Some(0) {
+            // No record is missing. Insert from the back, so that earlier positions stay valid.
+            for (event_index, damage) in damages.into_iter().rev() {
+                events.insert(event_index, ScanEvent::HarmlessDamage(damage));
+            }
+        } else if let Some(&(event_index, first_damage)) = damages.first() {
+            // Report all missing records of a batch at its first damaged offset. Later records of
+            // the same shards show which indexes are missing.
+            let (damage, regions) = merge_damage(first_damage, &damages);
+            let records = MissingRecords {
                 damage,
                 batch_offset: start - batch::HEADER_BYTES,
                 classes,
@@ -297,12 +297,7 @@ impl Scanner<'_> {
                 regions,
                 hints,
             };
-            events.insert(at, ScanEvent::Missing(missing));
-        } else {
-            // No record is missing. Insert from the back, so that earlier positions stay valid.
-            for (at, damage) in damages.into_iter().rev() {
-                events.insert(at, ScanEvent::HarmlessDamage(damage));
-            }
+            events.insert(event_index, ScanEvent::Missing(records));
         }
         (events, is_intact)
     }
@@ -310,25 +305,25 @@ impl Scanner<'_> {
     fn check_record_payload(&self, header: RecordHeader, offset: u64) -> ScanEvent {
         let bytes = byte_range(self.bytes, offset, offset + header.size()).unwrap_or_default();
         let payload = record::payload(bytes, &header).unwrap_or_default();
-        let found = ScannedRecord {
+        let scanned = ScannedRecord {
             header,
             offset,
             index_count: record::covered_index_count(&header, payload),
         };
         let actual = checksum(payload);
         if actual == header.payload_crc {
-            return ScanEvent::Record(found);
+            return ScanEvent::Record(scanned);
         }
         let kind = DamageKind::Payload {
             expected: header.payload_crc,
             actual,
         };
         let damage = self.new_damage(offset, header.size(), kind);
-        // A placeholder stores its span in the payload, which cannot be trusted here.
+        // A placeholder stores its index count in the payload, which cannot be trusted here.
         ScanEvent::DamagedPayload(
             ScannedRecord {
                 index_count: 1,
-                ..found
+                ..scanned
             },
             damage,
         )
@@ -395,6 +390,16 @@ impl Scanner<'_> {
             0
         }
     }
+}
+
+/// Returns `first` with the total length of `damages`, and the offset and length of each region.
+fn merge_damage(first: Damage, damages: &[(usize, Damage)]) -> (Damage, Vec<(u64, u64)>) {
+    let regions: Vec<_> = damages
+        .iter()
+        .map(|(_, damage)| (damage.offset, damage.length))
+        .collect();
+    let length = regions.iter().map(|(_, length)| length).sum();
+    (Damage { length, ..first }, regions)
 }
 
 /// Returns the class (kind) of a missing record if known, and otherwise the most critical possible.

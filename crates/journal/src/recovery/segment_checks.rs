@@ -22,8 +22,8 @@ pub(crate) fn describe_file_problem<F: DiskFile>(
     has_batches: bool,
 ) -> io::Result<Option<String>> {
     let segment = &segment_file.segment;
-    let head = read_header_bytes(segment_file)?;
-    if let Some(header) = SegmentHeader::decode(&head, segment.id) {
+    let header_bytes = read_header_bytes(segment_file)?;
+    if let Some(header) = SegmentHeader::decode(&header_bytes, segment.id) {
         let length = segment.length;
         let original_length = header.length;
         return Ok((length < original_length)
@@ -32,7 +32,7 @@ pub(crate) fn describe_file_problem<F: DiskFile>(
     if has_batches {
         return Ok(None);
     }
-    Ok(Some(match segment_id_from_header(&head) {
+    Ok(Some(match segment_id_from_header(&header_bytes) {
         Some(id) => format!("was originally named {}", FileName::Segment(id)),
         None => format!(
             "cannot be read ({} bytes): its contents are unknown",
@@ -41,43 +41,44 @@ pub(crate) fn describe_file_problem<F: DiskFile>(
     }))
 }
 
-/// Whether the header is damaged in a few bytes only. An unused segment then has lost nothing,
-/// whereas one that was overwritten may have held the end of the log.
+/// Whether the header is damaged in a few bytes only. With such damage, a segment without valid
+/// batches was really empty. A file that was overwritten completely may have held the end of the
+/// log.
 pub(crate) fn has_minor_header_damage<F: DiskFile>(
     segment_file: &SegmentFile<F>,
 ) -> io::Result<bool> {
-    let head = read_header_bytes(segment_file)?;
+    let header_bytes = read_header_bytes(segment_file)?;
     let segment = &segment_file.segment;
-    Ok(segment_id_from_header(&head).is_none()
-        && SegmentHeader::looks_like_header(&head, segment.id, segment.length))
+    Ok(segment_id_from_header(&header_bytes).is_none()
+        && SegmentHeader::looks_like_header(&header_bytes, segment.id, segment.length))
 }
 
 /// Returns the segment number stored in the header, if the header is intact.
 pub(crate) fn segment_id_in_header<F: DiskFile>(
     segment_file: &SegmentFile<F>,
 ) -> io::Result<Option<u64>> {
-    read_header_bytes(segment_file).map(|head| segment_id_from_header(&head))
+    read_header_bytes(segment_file).map(|header_bytes| segment_id_from_header(&header_bytes))
 }
 
 /// Returns the length stored in the header, if the header is intact and matches the file name.
 pub(crate) fn segment_length_in_header<F: DiskFile>(
     segment_file: &SegmentFile<F>,
 ) -> io::Result<Option<u64>> {
-    let head = read_header_bytes(segment_file)?;
-    let header = SegmentHeader::decode(&head, segment_file.segment.id);
+    let header_bytes = read_header_bytes(segment_file)?;
+    let header = SegmentHeader::decode(&header_bytes, segment_file.segment.id);
     Ok(header.map(|header| header.length))
 }
 
 fn read_header_bytes<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Vec<u8>> {
     let segment = &segment_file.segment;
-    let mut head = vec![0; to_usize(segment.length.min(segment::HEADER_BYTES))];
-    segment.file.read_at(&mut head, 0)?;
-    Ok(head)
+    let mut header_bytes = vec![0; to_usize(segment.length.min(segment::HEADER_BYTES))];
+    segment.file.read_at(&mut header_bytes, 0)?;
+    Ok(header_bytes)
 }
 
-fn segment_id_from_header(head: &[u8]) -> Option<u64> {
+fn segment_id_from_header(header_bytes: &[u8]) -> Option<u64> {
     // The segment number is at byte 8. Decoding the header with it verifies the checksum.
-    u64_at(head, 8).filter(|id| SegmentHeader::decode(head, *id).is_some())
+    u64_at(header_bytes, 8).filter(|id| SegmentHeader::decode(header_bytes, *id).is_some())
 }
 
 const INTERMEDIATE_SUFFIX: &str = "-by-its-header";
@@ -105,12 +106,8 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
 
     let files = listing.used_segments.iter().chain(&listing.unused_segments);
     let ids: Vec<u64> = files.map(|segment_file| segment_file.segment.id).collect();
-    // Cancel each rename whose target name belongs to a file that is not being renamed. That may
-    // block further renames.
-    while let Some(original) = renames.keys().copied().find(|original| {
-        let is_being_renamed = renames.values().any(|id| id == original);
-        ids.contains(original) && !is_being_renamed
-    }) {
+    // A cancelled rename leaves its file in place, which may block further renames.
+    while let Some(original) = find_blocked_rename(&renames, &ids) {
         renames.remove(&original);
     }
     rename_segments(disk, &renames).map_err(OpenError::io("restoring segment names"))?;
@@ -120,6 +117,14 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
         format!("{name} was renamed to its original name, {original}")
     };
     Ok(renames.iter().map(describe_rename).collect())
+}
+
+/// Returns the target number of a rename whose name is taken by a file that is not being renamed.
+fn find_blocked_rename(renames: &BTreeMap<u64, u64>, existing_ids: &[u64]) -> Option<u64> {
+    renames.keys().copied().find(|original| {
+        let is_being_renamed = renames.values().any(|id| id == original);
+        existing_ids.contains(original) && !is_being_renamed
+    })
 }
 
 /// Renames segments through intermediate names. `renames` maps original numbers to current ones.

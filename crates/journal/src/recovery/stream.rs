@@ -1,4 +1,5 @@
-//! Reads the intact batches of a segment through a small buffer, which makes recovery faster.
+//! Reads the intact batches of a segment through a small buffer, the *window*. This is faster than
+//! loading the whole segment into memory.
 //!
 //! Reading stops at anything but an intact batch, and leaves damage and incomplete writes to the
 //! `scan` module. Invariant: no record is passed on before every checksum of its batch has been
@@ -24,7 +25,7 @@ struct ReadWindow {
     memory: AlignedBuffer,
     start: u64,
     end: u64,
-    /// The batches in the buffer whose checksums have been verified.
+    /// The batches in the window whose checksums have been verified.
     batches: Vec<BatchHeader>,
 }
 
@@ -94,13 +95,13 @@ impl ReadWindow {
                 && let Some(header) = RecordHeader::decode_unchecked(self.bytes_from(offset))
             {
                 let payload = record::payload(self.bytes_from(offset), &header).unwrap_or_default();
-                let span = record::covered_index_count(&header, payload);
-                let found = ScannedRecord {
+                let index_count = record::covered_index_count(&header, payload);
+                let scanned = ScannedRecord {
                     header,
                     offset,
-                    index_count: span,
+                    index_count,
                 };
-                emit(&ScanEvent::Record(found), payload);
+                emit(&ScanEvent::Record(scanned), payload);
                 offset += header.size();
             }
         }
@@ -116,29 +117,31 @@ impl<F: DiskFile> SegmentFile<F> {
         mut emit: impl FnMut(&ScanEvent, &[u8]),
     ) -> io::Result<bool> {
         let start = scan.end;
-        let written = self.segment.file.written_end();
+        let written_end = self.segment.file.written_end();
         // A short segment is read on this thread, with a single window.
-        if written.min(self.segment.length) <= start + 2 * WINDOW_BYTES {
-            return self.read_verified_batches(start, written, |window| {
+        if written_end.min(self.segment.length) <= start + 2 * WINDOW_BYTES {
+            return self.read_verified_batches(start, written_end, |window| {
                 window.emit_records(scan, &mut emit);
                 window
             });
         }
 
         // Reading and verifying take about as long as replaying, so they run in parallel with it.
-        let (verified, to_replay) = mpsc::sync_channel(1);
-        let (replayed, to_reuse) = mpsc::channel();
+        let (verified_sender, verified_receiver) = mpsc::sync_channel(1);
+        let (reuse_sender, reuse_receiver) = mpsc::channel();
         thread::scope(|scope| {
             let reader = scope.spawn(move || {
-                self.read_verified_batches(start, written, |window| {
+                self.read_verified_batches(start, written_end, |window| {
                     // The channel closes only after a panic, which the thread scope propagates.
-                    drop(verified.send(window));
-                    to_reuse.try_recv().unwrap_or_else(|_| ReadWindow::new())
+                    drop(verified_sender.send(window));
+                    reuse_receiver
+                        .try_recv()
+                        .unwrap_or_else(|_| ReadWindow::new())
                 })
             });
-            for window in to_replay {
+            for window in verified_receiver {
                 window.emit_records(scan, &mut emit);
-                drop(replayed.send(window));
+                drop(reuse_sender.send(window));
             }
             reader
                 .join()
@@ -153,21 +156,21 @@ impl<F: DiskFile> SegmentFile<F> {
         Ok(window.batch_header_at(self, offset))
     }
 
-    /// Reads and verifies batches from `offset` on, and passes each filled buffer to `exchange`,
-    /// which returns the next one to fill. The file has only zeros from `written` on. Returns
-    /// whether nothing was written after the last intact batch.
+    /// Reads and verifies batches from `offset` on, and passes each filled window to
+    /// `replay_window`, which returns the next one to fill. The file has only zeros from
+    /// `written_end` on. Returns whether nothing was written after the last intact batch.
     fn read_verified_batches(
         &self,
         mut offset: u64,
-        written: u64,
-        mut exchange: impl FnMut(ReadWindow) -> ReadWindow,
+        written_end: u64,
+        mut replay_window: impl FnMut(ReadWindow) -> ReadWindow,
     ) -> io::Result<bool> {
         let mut window = ReadWindow::new();
         // The end of a batch that did not fit in the previous window.
         let mut required_end = 0;
         loop {
-            let ahead = (offset + WINDOW_BYTES).min(written.max(offset + SECTOR));
-            window.read(self, offset, ahead.max(required_end))?;
+            let read_ahead_end = (offset + WINDOW_BYTES).min(written_end.max(offset + SECTOR));
+            window.read(self, offset, read_ahead_end.max(required_end))?;
             // Verify the batches in the window. The loop yields true if no further intact batch can
             // follow, and false if the next window must be read.
             let is_done = loop {
@@ -188,10 +191,10 @@ impl<F: DiskFile> SegmentFile<F> {
                 offset = batch.next_batch_offset();
             };
             if !window.batches.is_empty() {
-                window = exchange(window);
+                window = replay_window(window);
             }
             if is_done {
-                return self.is_unwritten_from_offset(offset, written, window);
+                return self.is_unwritten_from_offset(offset, written_end, window);
             }
         }
     }
@@ -200,17 +203,18 @@ impl<F: DiskFile> SegmentFile<F> {
     fn is_unwritten_from_offset(
         &self,
         mut offset: u64,
-        written: u64,
+        written_end: u64,
         mut window: ReadWindow,
     ) -> io::Result<bool> {
-        // If the segment has an index file, that says where its data ends.
-        if let Some(known) = &self.contents {
-            return Ok(known.end_offset == offset);
+        // If the segment has an index file, the index says where its data ends.
+        if let Some(contents) = &self.contents {
+            return Ok(contents.end_offset == offset);
         }
-        while offset < written.min(self.segment.length) {
-            window.read(self, offset, written.min(offset + WINDOW_BYTES))?;
+        while offset < written_end.min(self.segment.length) {
+            window.read(self, offset, written_end.min(offset + WINDOW_BYTES))?;
             // A newly allocated file is zero where it is unwritten. A reused file contains old
-            // data, so only a batch header with the current salt shows a write.
+            // data, so only a batch header with the current salt (a random number that changes with
+            // each reuse) shows a write.
             let is_written = |sector: &[u8]| {
                 if self.is_newly_allocated {
                     sector.iter().fold(0, |any, byte| any | byte) != 0

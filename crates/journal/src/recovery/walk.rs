@@ -1,8 +1,14 @@
 //! The read-only pass over the whole log, shared by recovery, verification and repair.
 //!
+//! A shard's checkpoint *covers* the records whose effects it includes, and those records are not
+//! replayed. A damaged or lost record is *quarantined*: it is listed in the report and skipped.
+//!
 //! Invariant: no inconsistency is silently ignored. In *strict* mode, which opens the journal, it
 //! ends the pass with an error. In *lenient* mode, which the offline tools use, it is added to the
 //! report.
+
+mod errors;
+mod visitor;
 
 use menzil_model::{Class, Position, ShardId};
 
@@ -14,50 +20,14 @@ use crate::format::names::FileName;
 use crate::format::segment;
 use crate::index::contents::FileIndex;
 use crate::layout::{to_u32, to_usize};
-use crate::recovery::continuity::{ContinuityChecker, Discontinuity, LostRecords};
+use crate::recovery::continuity::{ContinuityChecker, LostRecords};
 use crate::recovery::listing::{DirectoryListing, SegmentFile, StoredCheckpoint};
 use crate::recovery::replay::Replay;
 use crate::recovery::resume_file;
 use crate::recovery::scan::{MissingRecords, ScanEvent, ScanSummary, ScannedRecord};
 use crate::report::{Quarantined, Report, TornTail};
 
-/// Receives the records and the damage found by a pass over the log.
-pub(crate) trait LogVisitor {
-    /// Receives an intact record that follows the checkpoint of its shard.
-    fn on_record(&mut self, position: Position, class: Class, payload: &[u8])
-    -> Result<(), String>;
-    /// Reports a record that is damaged or lost.
-    fn on_damaged_record(&mut self, position: Position, class: Class, what: &Damage);
-    /// Receives each scan event of a segment, in file order.
-    fn on_scan_event(&mut self, _segment: u64, _event: &ScanEvent) {}
-    /// Called after a segment has been scanned.
-    fn on_segment_scanned(&mut self, _segment: u64, _scan: &ScanSummary) {}
-    /// Reports that batches are missing at the end of a segment.
-    fn on_segment_end_missing(&mut self, _missing: &MissingRecords) {}
-    /// Receives a range of records that damage has destroyed.
-    fn on_records_lost(&mut self, _lost: &LostRecords) {}
-}
-
-impl LogVisitor for &mut dyn Replay {
-    fn on_record(
-        &mut self,
-        position: Position,
-        class: Class,
-        payload: &[u8],
-    ) -> Result<(), String> {
-        (**self).record(position, class, payload)
-    }
-
-    fn on_damaged_record(&mut self, position: Position, class: Class, what: &Damage) {
-        (**self).quarantined(position, class, what);
-    }
-
-    fn on_scan_event(&mut self, _: u64, event: &ScanEvent) {
-        if let ScanEvent::Batch(header) = event {
-            (**self).set_time(header.seconds);
-        }
-    }
-}
+pub(crate) use visitor::LogVisitor;
 
 /// A range of records that are in no file, although no damage explains their loss.
 #[derive(Clone, Copy, Debug)]
@@ -74,9 +44,7 @@ pub(crate) struct RecordGap {
 pub(crate) struct FullLogScan {
     continuity: ContinuityChecker,
     damaged_checkpoints: Vec<(ShardId, u64)>,
-    /// Whether to read even the segments that checkpoints cover, and to continue after errors that
-    /// would prevent a start.
-    lenient: bool,
+    mode: Mode,
     /// A buffer for the segment being read, reused between segments.
     buffer: Vec<u8>,
     pub(crate) report: Report,
@@ -92,19 +60,27 @@ pub(crate) struct FullLogScan {
     pub(crate) gaps: Vec<RecordGap>,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+enum Mode {
+    /// Skips the segments that checkpoints cover, and stops at the first error.
+    Strict,
+    /// Reads every segment, and continues after errors.
+    Lenient,
+}
+
 impl FullLogScan {
     /// Creates a scan for opening the journal, which stops at the first error.
     pub(crate) fn strict<F>(listing: &DirectoryListing<F>) -> Self {
-        Self::new(listing, false)
+        Self::new(listing, Mode::Strict)
     }
 
     /// Creates a scan for the offline tools, which reads every segment and adds errors to the
     /// report.
     pub(crate) fn lenient<F>(listing: &DirectoryListing<F>) -> Self {
-        Self::new(listing, true)
+        Self::new(listing, Mode::Lenient)
     }
 
-    fn new<F>(listing: &DirectoryListing<F>, lenient: bool) -> Self {
+    fn new<F>(listing: &DirectoryListing<F>, mode: Mode) -> Self {
         let checkpoints = &listing.checkpoints;
         let mut report = Report {
             checkpoints: checkpoints
@@ -119,7 +95,7 @@ impl FullLogScan {
         Self {
             continuity: ContinuityChecker::new(checkpoints.newest_index_by_shard()),
             damaged_checkpoints: checkpoints.damaged.clone(),
-            lenient,
+            mode,
             buffer: Vec::new(),
             report,
             segments_read: 0,
@@ -145,8 +121,7 @@ impl FullLogScan {
             // records.
             if let Some(contents) = &segment_file.contents
                 && next.is_some()
-                && !self.lenient
-                && self.is_covered_by_checkpoints(contents)
+                && self.can_skip(contents)
             {
                 self.skip_segment(contents);
                 self.contents.push(contents.clone());
@@ -195,14 +170,18 @@ impl FullLogScan {
 
     /// Whether the log still has every batch since the journal was created.
     pub(crate) fn is_log_complete(&self) -> bool {
-        let mut last_number = 0;
+        let mut last_batch = 0;
         for file in self.contents.iter().filter(|file| file.last_batch > 0) {
-            if file.first_batch > last_number + 1 {
+            if file.first_batch > last_batch + 1 {
                 return false;
             }
-            last_number = file.last_batch;
+            last_batch = file.last_batch;
         }
         true
+    }
+
+    fn can_skip(&self, contents: &FileIndex) -> bool {
+        self.mode == Mode::Strict && self.is_covered_by_checkpoints(contents)
     }
 
     /// Whether checkpoints of their shards already include all records of the segment.
@@ -210,12 +189,12 @@ impl FullLogScan {
         contents
             .shards
             .iter()
-            .all(|(shard, run)| run.last <= self.continuity.checkpoint_index(*shard))
+            .all(|(shard, records)| records.last <= self.continuity.checkpoint_index(*shard))
     }
 
     fn skip_segment(&mut self, contents: &FileIndex) {
-        for (shard, run) in &contents.shards {
-            self.continuity.skip_records(*shard, run.last);
+        for (shard, records) in &contents.shards {
+            self.continuity.skip_records(*shard, records.last);
         }
         self.last_batch = contents.last_batch;
     }
@@ -232,20 +211,12 @@ impl FullLogScan {
         let read_error = || OpenError::io(FileName::Segment(id).to_string());
         let mut contents = resume_file::decode(resume, segment_file)
             .map_err(read_error())?
-            .filter(|contents| !self.lenient && self.is_covered_by_checkpoints(contents))
+            .filter(|contents| self.can_skip(contents))
             .unwrap_or_default();
-        let mut scan = ScanSummary::new();
-        if contents.end_offset > 0 {
-            // Continue from the resume point. The skipped batches are counted as one.
-            self.skip_segment(&contents);
-            scan.batches = 1;
-            scan.end = contents.end_offset;
-            scan.first = segment_file.first_batch_header;
-            scan.last_batch = contents.last_batch;
-        }
+        let mut scan = self.skip_to_resume_point(segment_file, &contents);
 
         let mut bytes = std::mem::take(&mut self.buffer);
-        let is_lenient = self.lenient;
+        let is_lenient = self.mode == Mode::Lenient;
         // The callback cannot return an error, so the first one is kept here.
         let mut outcome = Ok(());
         let mut emit = |event: &ScanEvent, payload: &[u8]| {
@@ -278,6 +249,26 @@ impl FullLogScan {
         self.finish_segment(segment_file, next, &scan, contents, visitor);
         self.buffer = bytes;
         Ok(())
+    }
+
+    /// Starts the scan of a segment after the records in `contents`, which come from the `resume`
+    /// file. If there are none, the scan starts at the first batch.
+    fn skip_to_resume_point<F>(
+        &mut self,
+        segment_file: &SegmentFile<F>,
+        contents: &FileIndex,
+    ) -> ScanSummary {
+        let mut scan = ScanSummary::new();
+        if contents.end_offset > 0 {
+            // The skipped batches are counted as one.
+            self.skip_segment(contents);
+            scan.batches = 1;
+            scan.end = contents.end_offset;
+            scan.first = segment_file.first_batch_header;
+            scan.last_batch = contents.last_batch;
+        }
+
+        scan
     }
 
     /// Completes the index of a scanned segment, and reports damage at its start or end.
@@ -349,43 +340,43 @@ impl FullLogScan {
                 self.continuity.add_missing_records(missing.clone());
                 Ok(())
             }
-            ScanEvent::Record(found) if found.is_filler_record() => Ok(()),
-            ScanEvent::Record(found) => {
-                self.check_record_continuity(found, segment, visitor)?;
-                if found.is_lost_record_placeholder() {
-                    self.report.dropped += found.index_count;
-                    contents.push_lost_record_placeholder(found.position(), found.index_count);
+            ScanEvent::Record(record) if record.is_filler_record() => Ok(()),
+            ScanEvent::Record(record) => {
+                self.check_record_continuity(record, segment, visitor)?;
+                if record.is_lost_record_placeholder() {
+                    self.report.dropped += record.index_count;
+                    contents.push_lost_record_placeholder(record.position(), record.index_count);
                     return Ok(());
                 }
-                let offset = to_u32(to_usize(found.offset));
-                contents.push(found.position(), offset, found.header.size());
-                self.replay_record(found, segment, payload, visitor)
+                let offset = to_u32(to_usize(record.offset));
+                contents.push(record.position(), offset, record.header.size());
+                self.replay_record(record, segment, payload, visitor)
             }
-            ScanEvent::DamagedPayload(found, damage) => {
-                self.check_record_continuity(found, segment, visitor)?;
-                let offset = to_u32(to_usize(found.offset));
-                contents.push(found.position(), offset, found.header.size());
-                self.quarantine_record(found.position(), found.header.class, *damage, visitor)
+            ScanEvent::DamagedPayload(record, damage) => {
+                self.check_record_continuity(record, segment, visitor)?;
+                let offset = to_u32(to_usize(record.offset));
+                contents.push(record.position(), offset, record.header.size());
+                self.quarantine_record(record.position(), record.header.class, *damage, visitor)
             }
         }
     }
 
     fn replay_record(
         &mut self,
-        found: &ScannedRecord,
+        record: &ScannedRecord,
         segment: u64,
         payload: &[u8],
         visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         self.report.records += 1;
-        self.report.bytes += u64::from(found.header.length);
-        let position = found.position();
+        self.report.bytes += u64::from(record.header.length);
+        let position = record.position();
         if position.index <= self.continuity.checkpoint_index(position.shard) {
             return Ok(());
         }
         self.replayed += 1;
-        self.replayed_bytes += u64::from(found.header.length);
-        match visitor.on_record(position, found.header.class, payload) {
+        self.replayed_bytes += u64::from(record.header.length);
+        match visitor.on_record(position, record.header.class, payload) {
             Ok(()) => Ok(()),
             Err(message) => self.fail_or_add_to_report(OpenError::Replay {
                 position: Some(position),
@@ -397,18 +388,18 @@ impl FullLogScan {
     /// Checks that the record is the next of its shard, and reports any records lost before it.
     fn check_record_continuity(
         &mut self,
-        found: &ScannedRecord,
+        record: &ScannedRecord,
         segment: u64,
         visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
-        match self.continuity.check_record(found) {
+        match self.continuity.check_record(record) {
             Ok(None) => Ok(()),
             Ok(Some(lost)) => self.report_lost_records(&lost, visitor),
             Err(discontinuity) => self.report_discontinuity(
                 discontinuity,
                 SegmentOffset {
                     segment,
-                    offset: found.offset,
+                    offset: record.offset,
                 },
             ),
         }
@@ -496,80 +487,6 @@ impl FullLogScan {
         }
     }
 
-    /// Checks that the recovered state reaches at least the index of each damaged checkpoint.
-    fn check_damaged_checkpoints(&mut self) -> Result<(), OpenError> {
-        let last = self.continuity.last_record_indexes();
-        for (shard, index) in self.damaged_checkpoints.clone() {
-            if last.get(&shard).is_none_or(|last| *last < index) {
-                self.fail_or_add_to_report(corrupt_checkpoint_error(shard, index))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn report_discontinuity(
-        &mut self,
-        discontinuity: Discontinuity,
-        location: SegmentOffset,
-    ) -> Result<(), OpenError> {
-        let SegmentOffset { segment, offset } = location;
-        let error = match discontinuity {
-            Discontinuity::Gap {
-                shard,
-                first,
-                found,
-            } => {
-                let last = found.saturating_sub(1);
-                self.gaps.push(RecordGap {
-                    shard,
-                    first,
-                    last,
-                    segment,
-                });
-                let damaged = self
-                    .damaged_checkpoints
-                    .iter()
-                    .find(|(damaged_shard, _)| *damaged_shard == shard);
-                if let Some((_, index)) = damaged {
-                    corrupt_checkpoint_error(shard, *index)
-                } else {
-                    OpenError::Incomplete {
-                        shard,
-                        first,
-                        last,
-                        segment,
-                    }
-                }
-            }
-            Discontinuity::OutOfOrder { position, last } => {
-                let what = format!("record {position} comes after record {last} of its shard");
-                OpenError::Corrupt {
-                    segment,
-                    offset,
-                    what,
-                }
-            }
-            Discontinuity::Unidentified {
-                damage,
-                may_be_topology: true,
-            } => OpenError::CorruptTopology {
-                position: None,
-                segment: damage.segment,
-                offset: damage.offset,
-                what: damage.to_string(),
-            },
-            Discontinuity::Unidentified {
-                damage,
-                may_be_topology: false,
-            } => OpenError::Corrupt {
-                segment: damage.segment,
-                offset: damage.offset,
-                what: format!("{damage}, and the lost records cannot be identified"),
-            },
-        };
-        self.fail_or_add_to_report(error)
-    }
-
     /// Passes the newest intact checkpoints to `replay`.
     pub(crate) fn replay_checkpoints<F>(
         &mut self,
@@ -591,44 +508,10 @@ impl FullLogScan {
         }
         Ok(())
     }
-
-    /// Fails if `problems` lists missing or unreadable files. In lenient mode (verify and repair),
-    /// only reports them.
-    pub(crate) fn fail_on_file_problems(&mut self, problems: Vec<String>) -> Result<(), OpenError> {
-        if self.lenient {
-            self.report.past_repair |= !problems.is_empty();
-            self.report.refusals.extend(problems);
-        } else if !problems.is_empty() {
-            return Err(OpenError::Files { problems });
-        }
-        Ok(())
-    }
-
-    /// Fails with the error. In lenient mode (verify and repair), adds it to the report instead,
-    /// without its advice to the operator, which depends on the command.
-    pub(crate) fn fail_or_add_to_report(&mut self, error: OpenError) -> Result<(), OpenError> {
-        if self.lenient {
-            self.report.past_repair |= matches!(
-                error,
-                OpenError::CorruptCheckpoint { .. } | OpenError::Incomplete { .. }
-            );
-            self.report.refusals.push(error.message_without_advice());
-            return Ok(());
-        }
-        Err(error)
-    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct SegmentOffset {
     segment: u64,
     offset: u64,
-}
-
-fn corrupt_checkpoint_error(shard: ShardId, index: u64) -> OpenError {
-    OpenError::CorruptCheckpoint {
-        shard,
-        index,
-        name: FileName::Checkpoint(shard, index).to_string(),
-    }
 }
