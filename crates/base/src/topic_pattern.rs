@@ -1,7 +1,9 @@
-//! A topic filter with placeholders for a client's identifier and user name.
+//! An MQTT topic filter in an access rule. The filter may have placeholders for a client's
+//! identifier and user name, so that one rule can give each client its own topics.
 //!
-//! Invariant: a substituted name never changes the filter's levels or wildcards, never makes it a
-//! `$` filter, and is not scanned for placeholders again.
+//! Invariant: a client cannot gain access through its choice of name. A name is not substituted if
+//! it would add a level or a wildcard, or make the filter start with `$` like the broker's own
+//! topics. A substituted name is not scanned for placeholders.
 
 use bytes::Bytes;
 
@@ -34,16 +36,17 @@ pub enum Substitution {
 }
 
 impl Pattern {
-    /// Parses a filter of the settings, whose placeholders are `{client_id}` and `{username}`.
+    /// Parses a filter from Menzil's settings, whose placeholders are `{client_id}` and
+    /// `{username}`.
     pub fn from_settings(text: &str) -> Result<Self, String> {
-        let pattern = Self::read(
+        let pattern = Self::parse(
             text,
             &[
                 ("{client_id}", Placeholder::ClientId),
                 ("{username}", Placeholder::User),
             ],
         )?;
-        // A rule with a misspelt placeholder would silently deny nothing.
+        // A misspelt placeholder would be taken literally, so a deny rule would have no effect.
         if text.matches('{').count() > pattern.placeholders.len() {
             return Err(format!(
                 "{text:?} has a brace that is not part of {{client_id}} or {{username}}"
@@ -52,9 +55,9 @@ impl Pattern {
         Ok(pattern)
     }
 
-    /// Parses a filter of mosquitto, whose placeholders are `%c` and `%u`.
+    /// Parses a filter from a mosquitto ACL file, whose placeholders are `%c` and `%u`.
     pub fn from_acl(text: &str) -> Result<Self, String> {
-        Self::read(
+        Self::parse(
             text,
             &[("%c", Placeholder::ClientId), ("%u", Placeholder::User)],
         )
@@ -62,11 +65,11 @@ impl Pattern {
 
     /// Parses a filter without placeholders.
     pub fn without_placeholders(text: &str) -> Result<Self, String> {
-        Self::read(text, &[])
+        Self::parse(text, &[])
     }
 
     /// Parses a filter. `spellings` lists the text that stands for each placeholder.
-    fn read(text: &str, spellings: &[(&str, Placeholder)]) -> Result<Self, String> {
+    fn parse(text: &str, spellings: &[(&str, Placeholder)]) -> Result<Self, String> {
         if text.starts_with("$share/") {
             return Err(format!(
                 "{text:?} is a shared subscription: rules apply to topics, so omit $share/NAME/"
@@ -105,8 +108,8 @@ impl Pattern {
             return Substitution::Exact(self.tail.clone());
         }
         let mut filter = Vec::new();
-        for (before, placeholder) in &self.placeholders {
-            filter.extend_from_slice(before.as_bytes());
+        for (literal, placeholder) in &self.placeholders {
+            filter.extend_from_slice(literal.as_bytes());
             let name = match (placeholder, user) {
                 (Placeholder::ClientId, _) => client_id,
                 (Placeholder::User, Some(user)) => user,
@@ -116,7 +119,8 @@ impl Pattern {
             let makes_dollar_filter = filter.is_empty() && name.starts_with(b"$");
             if changes_levels || makes_dollar_filter {
                 let slash = filter.iter().rposition(|byte| *byte == b'/');
-                filter.truncate(slash.map_or(0, |index| index + 1));
+                let level_start = slash.map_or(0, |index| index + 1);
+                filter.truncate(level_start);
                 filter.push(b'#');
                 return Substitution::Widened(filter.into());
             }
@@ -142,18 +146,23 @@ fn strip_placeholder<'a>(
 
 /// Whether `text` is a valid topic filter (MQTT 5.0 §4.7) of at most 65,535 levels.
 fn is_topic_filter(text: &str) -> bool {
+    let has_valid_length = (1..=usize::from(u16::MAX)).contains(&text.len());
+    let has_valid_level_count = u16::try_from(text.split('/').count()).is_ok();
+    if !has_valid_length || !has_valid_level_count {
+        return false;
+    }
+
     // The levels are read from the end, because only the last one may be `#`.
     let mut levels = text.rsplit('/');
     let is_level = |level: &str| level == "+" || !level.contains(['+', '#', '\0']);
-    (1..=usize::from(u16::MAX)).contains(&text.len())
-        && u16::try_from(text.split('/').count()).is_ok()
-        && levels
-            .next()
-            .is_some_and(|last| last == "#" || is_level(last))
-        && levels.all(is_level)
+    let is_last_valid = levels
+        .next()
+        .is_some_and(|last| last == "#" || is_level(last));
+    is_last_valid && levels.all(is_level)
 }
 
-/// Whether `name` contains a character that is a wildcard in a binding key.
+/// Whether `name` contains a character that is a wildcard in an AMQP binding key. These wildcards
+/// differ from MQTT's.
 pub fn has_wildcard(name: &[u8]) -> bool {
     name.iter().any(|byte| b"#*".contains(byte))
 }
@@ -175,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_name_is_part_of_one_level_or_is_not_filled_in() {
-        for (text, client_id, filled) in [
+        for (text, client_id, expected) in [
             (
                 "a/%u/x-%c/#",
                 "c",
@@ -194,7 +203,7 @@ mod tests {
             let pattern = Pattern::from_acl(text).unwrap();
             assert_eq!(
                 pattern.substitute(client_id.as_bytes(), Some(b"ada")),
-                filled
+                expected
             );
         }
         assert_eq!(

@@ -1,10 +1,10 @@
-//! A client's byte stream (plain, TLS or a substream of a trunk), and the PROXY header that may
-//! precede it.
+//! A client's byte stream, which is plain TCP, TLS or a tunnel.
 //!
-//! Invariant: bytes that a write did not accept must be offered again unchanged.
+//! In a cluster, a node can forward a client's connection to another node. Such a *tunnel* uses a
+//! [`Substream`], which is one of many byte streams that share a connection between the two nodes.
 //!
-//! A *trunk* is a connection between two cluster nodes. A node forwards a client's connection over
-//! it as a *substream*, which is also called a tunnel.
+//! Invariant: bytes that a write did not accept must be offered again unchanged, because TLS may
+//! already have encrypted them.
 
 pub mod proxy;
 
@@ -133,7 +133,8 @@ impl Writer {
     pub fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Self::Socket { socket, records } => match (records, slices) {
-                // `send` is faster than `writev`, which goes through the file system.
+                // One slice can use the `send` system call. It is faster than `writev`, which
+                // passes through the kernel's file layer.
                 (None, [only]) => socket.try_write(only),
                 (None, _) => socket.try_write_vectored(slices),
                 (Some(records), _) => records.try_write(socket.as_ref(), slices),
@@ -142,7 +143,7 @@ impl Writer {
         }
     }
 
-    /// Ready when [`Writer::try_write`] may have room again, or will fail.
+    /// Ready when [`Writer::try_write`] may accept bytes again, or will fail.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Socket { socket, .. } => socket.as_ref().poll_write_ready(cx),

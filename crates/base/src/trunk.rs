@@ -1,4 +1,5 @@
-//! A trunk is one connection between two nodes that carries many [`Substream`]s (ADR 0037).
+//! A trunk is one connection between two nodes that carries many independent byte streams, called
+//! [`Substream`]s (ADR 0037). Each end of a trunk has a background task.
 //!
 //! Any thread may write. A write to an idle trunk goes to the socket at once, on that thread.
 //! Writes in quick succession are *deferred*: the trunk's task sends them together, so that they
@@ -37,14 +38,14 @@ const BATCH_BYTES: usize = 32 << 10;
 const RAPID_INTERVAL: Duration = Duration::from_micros(50);
 /// The number of consecutive rapid writes at which writes are deferred.
 const RAPID_WRITES_MAX: u32 = 2;
-/// The capacity that each of the two output buffers keeps.
-const KEPT_BYTES: usize = 256 << 10;
+/// The capacity to which an output buffer shrinks after it has been written.
+const BUFFER_CAPACITY_MAX: usize = 256 << 10;
 
 /// One end of a trunk.
 #[derive(Clone)]
 pub struct Trunk(Arc<Shared>);
 
-/// Takes a substream that the other end has opened. It must not block.
+/// A callback that receives each substream that the other end has opened. It must not block.
 type Accept = Box<dyn Fn(Substream) + Send + Sync>;
 
 /// The transport for a trunk's output. Bytes that a write did not accept are offered again
@@ -55,6 +56,7 @@ trait Wire: Send + Sync {
     fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 }
 
+/// The data that all clones of a [`Trunk`] share.
 struct Shared {
     state: Mutex<State>,
     /// The output in progress, which belongs to the thread that is currently writing.
@@ -70,11 +72,12 @@ struct Shared {
 
 struct State {
     mux: Mux,
-    /// The trunk's task is going to write.
+    /// Whether the trunk's task has been asked to write the queued output.
     is_deferred: bool,
-    /// The number of [`CorkGuard`] guards.
+    /// The number of [`CorkGuard`]s that exist.
     corks: usize,
     last_write: Instant,
+    /// The number of consecutive writes that each came within [`RAPID_INTERVAL`] of the last.
     rapid_writes: u32,
 }
 
@@ -93,18 +96,19 @@ impl Trunk {
     pub fn in_process<A: Fn(Substream) + Send + Sync + 'static>(
         accept: A,
     ) -> (Self, impl Future<Output = ()> + Send + use<A>) {
-        // Only the near end opens substreams, so it accepts none. Each end is the other's wire.
-        let near = Self::new(true, Box::new(drop));
-        let far = Self::new(false, Box::new(accept));
-        let near_task = near.attach(Arc::new(Arc::downgrade(&far.0)));
-        let far_task = far.attach(Arc::new(Arc::downgrade(&near.0)));
+        // The opening end never receives a new substream, so its callback is `drop`. Each end
+        // writes directly to the other.
+        let opening_end = Self::new(true, Box::new(drop));
+        let accepting_end = Self::new(false, Box::new(accept));
+        let opening_task = opening_end.attach(Arc::new(Arc::downgrade(&accepting_end.0)));
+        let accepting_task = accepting_end.attach(Arc::new(Arc::downgrade(&opening_end.0)));
         let task = async move {
             tokio::select! {
-                _ = near_task.write_deferred() => {}
-                _ = far_task.write_deferred() => {}
+                _ = opening_task.write_deferred() => {}
+                _ = accepting_task.write_deferred() => {}
             }
         };
-        (near, task)
+        (opening_end, task)
     }
 
     /// Opens a substream. It is reset from the start if the trunk has failed.
@@ -132,12 +136,11 @@ impl Trunk {
         }
     }
 
-    /// Creates one end. `is_first` selects its substream identifiers, so the two ends must differ
-    /// in it.
-    fn new(is_first: bool, accept: Accept) -> Self {
+    /// Creates one end. Exactly one of the two ends must use the odd substream identifiers.
+    fn new(uses_odd_ids: bool, accept: Accept) -> Self {
         Self(Arc::new(Shared {
             state: Mutex::new(State {
-                mux: Mux::new(is_first),
+                mux: Mux::new(uses_odd_ids),
                 is_deferred: false,
                 corks: 0,
                 last_write: Instant::now(),
@@ -151,6 +154,7 @@ impl Trunk {
         }))
     }
 
+    /// Directs the output to `wire`, and returns the task that performs the deferred writes.
     fn attach(&self, wire: Arc<dyn Wire>) -> Task {
         self.0.sending.lock().wire = Some(Arc::clone(&wire));
         let trunk = self.clone();
@@ -161,10 +165,10 @@ impl Trunk {
     /// became ready, and writes any new output unless that is deferred or corked.
     fn update<T>(&self, work: impl FnOnce(&mut Mux) -> T) -> T {
         let mut state = self.0.state.lock();
-        let before = state.mux.output.end_position();
+        let previous_end = state.mux.output.end_position();
         let result = work(&mut state.mux);
-        let should_write =
-            state.mux.output.end_position() > before && state.should_write_now(&self.0.deferred);
+        let has_new_output = state.mux.output.end_position() > previous_end;
+        let should_write = has_new_output && state.should_write_now(&self.0.deferred);
         let wakers = state.mux.take_wakers();
         drop(state);
 
@@ -175,7 +179,7 @@ impl Trunk {
         result
     }
 
-    /// Takes bytes from the other end.
+    /// Processes bytes that have arrived from the other end.
     fn receive(&self, bytes: &[u8]) -> io::Result<()> {
         let received = self.update(|mux| mux.receive(bytes))?;
         for id in received.opened {
@@ -197,10 +201,11 @@ impl Trunk {
 
     fn write_once(&self) {
         let sending = &mut *self.0.sending.lock();
-        // The rest of an earlier write comes first, and then the queue.
-        let written = self.write_rest(sending).and_then(|()| {
+        // Finish any partial write first. Then exchange the emptied buffer for the queued output,
+        // and write that output.
+        let written = self.write_remaining(sending).and_then(|()| {
             self.0.state.lock().mux.output.swap(&mut sending.bytes);
-            self.write_rest(sending)
+            self.write_remaining(sending)
         });
         match written {
             Ok(()) => {}
@@ -214,7 +219,7 @@ impl Trunk {
     }
 
     /// Writes the remaining bytes of `sending`. After an error, the unwritten bytes stay there.
-    fn write_rest(&self, sending: &mut Sending) -> io::Result<()> {
+    fn write_remaining(&self, sending: &mut Sending) -> io::Result<()> {
         let wire = sending.wire.as_ref().ok_or(ErrorKind::NotConnected)?;
         while let Some(rest) = sending.bytes.get(sending.written..)
             && !rest.is_empty()
@@ -226,7 +231,7 @@ impl Trunk {
         }
         sending.written = 0;
         sending.bytes.clear();
-        sending.bytes.shrink_to(KEPT_BYTES);
+        sending.bytes.shrink_to(BUFFER_CAPACITY_MAX);
         Ok(())
     }
 
@@ -243,7 +248,7 @@ impl Trunk {
 
 impl State {
     /// Decides whether the caller must write the queue now. If not, the trunk's task or a
-    /// [`CorkGuard`] guard will write it.
+    /// [`CorkGuard`] will write it.
     fn should_write_now(&mut self, deferred: &Notify) -> bool {
         if self.mux.output.pending_bytes() >= BATCH_BYTES {
             return true;
@@ -280,11 +285,11 @@ struct Task {
 }
 
 impl Task {
-    /// Writes what other threads have left, until the trunk fails.
+    /// Writes the deferred output, until the trunk fails.
     async fn write_deferred(&self) -> io::Error {
         while !self.trunk.has_failed() {
             self.trunk.0.deferred.notified().await;
-            // The other tasks that are ready add their output first.
+            // Yield, so that other tasks can add their output to this write.
             tokio::task::yield_now().await;
             if let Err(error) = poll_fn(|cx| self.wire.poll_write_ready(cx)).await {
                 return error;

@@ -103,9 +103,11 @@ impl WebSocket {
         matches!(self.state, State::Frames(_))
     }
 
-    /// Describes the header, if any, which shows that the request came through a reverse proxy or
-    /// from a web page served by another machine. A loopback address then does not prove that the
-    /// client is local. The result may contain text from the client.
+    /// Explains why the client may be remote even if it connects from a loopback address.
+    ///
+    /// The text describes a request header which shows that the request came through a reverse
+    /// proxy, or from a web page on another machine. It may contain text from the client. Returns
+    /// `None` if there is no such header.
     pub fn non_local_reason(&self) -> Option<&str> {
         self.non_local_reason.as_deref()
     }
@@ -117,8 +119,8 @@ impl WebSocket {
                 Ok(accepted) => {
                     self.non_local_reason = accepted.non_local_reason.map(String::into_boxed_str);
                     self.credentials = accepted.credentials;
-                    // Only STOMP clients may send text frames.
-                    self.state = State::Frames(Decoder::new(handshake.is_stomp()));
+                    let accepts_text = handshake.is_stomp();
+                    self.state = State::Frames(Decoder::new(accepts_text));
                     Some(WebSocketEvent::Reply(WebSocketReply::Response(
                         accepted.response,
                     )))

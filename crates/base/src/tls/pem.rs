@@ -1,4 +1,5 @@
-//! Reads PEM files (RFC 7468) in any text encoding, and directories of them.
+//! Reads the PEM files (RFC 7468) that the TLS settings name. A setting names either one file or a
+//! directory of files, and a file may be in UTF-8 or UTF-16.
 //!
 //! Invariant: an error names the setting and its file, and never shows key material.
 
@@ -72,14 +73,8 @@ impl PemFile {
         let mut text = String::new();
         for path in paths {
             if let Some(file) = Self::read(setting, &path)? {
-                // Each file is validated separately, so that an error can name it. rustls is tried
-                // first, because a system's directory has old CAs that only rustls can parse.
-                for section in file.sections(|label| label == "CERTIFICATE")? {
-                    let der = CertificateDer::from(section.der.reveal());
-                    if RootCertStore::empty().add(der).is_err() {
-                        file.parse(&section)?;
-                    }
-                }
+                // Each file is validated separately, so that an error can name it.
+                file.validate_certificates()?;
                 text.push_str(Text::decode(file.bytes.reveal()).as_str_lossy());
                 text.push('\n');
             }
@@ -87,11 +82,26 @@ impl PemFile {
         Ok(Some(Self::new(place, text.into_bytes())))
     }
 
+    /// Returns an error if a certificate in the file is damaged.
+    fn validate_certificates(&self) -> Result<(), String> {
+        for section in self.sections(|label| label == "CERTIFICATE")? {
+            // rustls is tried first, because operating systems include old CA certificates that
+            // rustls accepts and `parse_certificate` rejects.
+            let der = CertificateDer::from(section.der.reveal());
+            let is_accepted_by_rustls = RootCertStore::empty().add(der).is_ok();
+            if !is_accepted_by_rustls {
+                self.parse_certificate(&section)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Reads the certificates in all files of a directory, which may be empty or missing. Returns
     /// `None` if the path is empty.
     ///
-    /// A file without a readable certificate is skipped. An error would make a reload fail, so a
-    /// certificate that was deleted from the directory would remain trusted.
+    /// A file without a readable certificate is skipped. An error would make the whole reload fail.
+    /// The previous certificates would then remain trusted, including any that were deleted from
+    /// the directory.
     pub(super) fn read_directory(
         setting: &str,
         directory: &Path,
@@ -99,7 +109,7 @@ impl PemFile {
         if directory.as_os_str().is_empty() {
             return Ok(None);
         }
-        let paths = match entries(directory) {
+        let paths = match sorted_entries(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             paths => paths.map_err(|error| {
                 let directory = directory.display();
@@ -139,11 +149,16 @@ impl PemFile {
     ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {
         self.required_sections("CERTIFICATE", "certificate")?
             .into_iter()
-            .map(|section| Ok((self.parse(&section)?, section.der.reveal().to_vec().into())))
+            .map(|section| {
+                Ok((
+                    self.parse_certificate(&section)?,
+                    section.der.reveal().to_vec().into(),
+                ))
+            })
             .collect()
     }
 
-    fn parse(&self, section: &Section) -> Result<TbsCertificate, String> {
+    fn parse_certificate(&self, section: &Section) -> Result<TbsCertificate, String> {
         let certificate = Certificate::from_der(section.der.reveal()).map_err(|error| {
             let what = format!("the certificate is damaged ({error}): copy it again");
             self.error_at(section.line, what)
@@ -173,24 +188,16 @@ impl PemFile {
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<Vec<Section>, String> {
         let bytes = self.bytes.reveal();
-        let has = |marker: &[u8]| bytes.windows(marker.len()).any(|window| window == marker);
+        let contains = |marker: &[u8]| bytes.windows(marker.len()).any(|window| window == marker);
         // The second marker is `-BEGIN` in UTF-16.
-        if has(b"-BEGIN") && has(b"-\0B\0E\0G\0I\0N") {
+        if contains(b"-BEGIN") && contains(b"-\0B\0E\0G\0I\0N") {
             return Err(self.error("the file mixes UTF-8 and UTF-16: save all of it as UTF-8"));
         }
 
         let text = Text::decode(bytes);
-        // Concatenating files that lack a final newline puts END and BEGIN on one line, so split
-        // such a line in two. Any other line gives an empty first part, which is ignored.
         let mut lines = (1_usize..)
             .zip(text.as_str_lossy().lines())
-            .flat_map(|(number, line)| {
-                let offset = line
-                    .find("----------BEGIN ")
-                    .map_or(0, |offset| offset + "-----".len());
-                let (end, rest) = line.split_at(offset);
-                [(number, end.trim()), (number, rest.trim())]
-            });
+            .flat_map(|(number, line)| split_joined_markers(line).map(|part| (number, part)));
 
         let mut sections = Vec::new();
         while let Some((number, line)) = lines.next() {
@@ -221,6 +228,18 @@ impl PemFile {
     }
 }
 
+/// Splits a line that has an `END` marker directly before a `BEGIN` marker. Such a line results
+/// from concatenating files that lack a final newline. For any other line, the first part is empty.
+fn split_joined_markers(line: &str) -> [&str; 2] {
+    let begin_offset = match line.find("----------BEGIN ") {
+        // The first five hyphens belong to the `END` marker.
+        Some(offset) => offset + "-----".len(),
+        None => 0,
+    };
+    let (end_marker, rest) = line.split_at(begin_offset);
+    [end_marker.trim(), rest.trim()]
+}
+
 /// Reads `body` up to and including the `END` line. Returns `None` if it is truncated or damaged.
 fn parse_section<'a>(
     line: usize,
@@ -247,8 +266,8 @@ fn parse_section<'a>(
     None
 }
 
-/// The entries of a directory, in order.
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+/// Lists a directory. Returns an error if it has more than [`DIRECTORY_FILES_MAX`] entries.
+fn sorted_entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)?.take(DIRECTORY_FILES_MAX + 1);
     let mut paths: Vec<PathBuf> = entries
         .map(|entry| entry.map(|entry| entry.path()))
@@ -265,7 +284,7 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// because OpenSSL trusts nothing else there. Without such links, they are the `.pem` and `.crt`
 /// files.
 fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut paths = entries(directory)?;
+    let mut paths = sorted_entries(directory)?;
     if paths.iter().any(|path| is_hash_link(path)) {
         paths.retain(|path| is_hash_link(path));
     } else {

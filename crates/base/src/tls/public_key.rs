@@ -1,10 +1,12 @@
-//! Classifies the public key of a certificate.
+//! Identifies the type and size of a certificate's public key, so that errors and warnings can say
+//! why a key is not supported.
 
 use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 use super::decrypt::sequence_fields;
 
+// The object identifiers (OIDs) of the supported algorithms and curves.
 const RSA: &str = "1.2.840.113549.1.1.1";
 const EC: &str = "1.2.840.10045.2.1";
 const ED25519: &str = "1.3.101.112";
@@ -40,10 +42,12 @@ pub(super) fn rsa_bits(key: &SubjectPublicKeyInfoOwned) -> Option<usize> {
     let modulus = sequence_fields(key.subject_public_key.raw_bytes())?
         .first()?
         .value();
-    Some(modulus.iter().skip_while(|byte| **byte == 0).count() * 8)
+    // DER adds a leading zero byte to keep an integer positive.
+    let significant_bytes = modulus.iter().skip_while(|byte| **byte == 0).count();
+    Some(significant_bytes * 8)
 }
 
-/// The common name of an unsupported algorithm or curve, or else its dotted OID.
+/// The usual name of an unsupported algorithm or curve, or else its dotted OID.
 pub(super) fn algorithm_name(oid: &str) -> &str {
     match oid {
         "1.3.132.0.35" => "P-521",

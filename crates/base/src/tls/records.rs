@@ -1,8 +1,8 @@
 //! The TLS record layer of an established connection, between its socket and its protocol.
 //!
-//! The connection's task reads and any thread may write, so the keys are behind a lock. Invariant:
-//! the lock is taken per socket read or write, not per message, and no other lock is taken under
-//! it.
+//! Only the connection's task reads, but any thread may write, so the TLS state is behind a lock.
+//! Invariant: the lock is taken per socket read or write, not per message, and no other lock is
+//! taken under it.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read as _, Write};
@@ -66,7 +66,7 @@ impl RecordLayer {
         if state.pending_bytes == 0 {
             state.pending_bytes = state.connection.writer().write_vectored(slices)?;
         }
-        state.send(socket)?;
+        state.write_records(socket)?;
         match std::mem::take(&mut state.pending_bytes) {
             0 => Err(io::ErrorKind::WriteZero.into()),
             count => Ok(count),
@@ -88,15 +88,15 @@ impl RecordLayer {
             let ciphertext = ciphertext
                 .get_mut(..read_bytes_max.min(CIPHERTEXT_BYTES))
                 .unwrap_or_default();
-            // The first pass has no new input. It returns any data that arrived with the last
-            // message of the handshake.
+            // The buffer is empty in the first iteration, which returns any data that rustls
+            // received together with the last message of the handshake.
             let mut ciphertext = ReadBuf::new(ciphertext);
             loop {
                 let mut state = self.state.lock();
                 let decrypted = state.decrypt(ciphertext.filled(), plaintext);
                 // Input can cause a reply, usually an alert. If the socket is full, the next write
-                // sends it.
-                let _ = state.send(socket.as_ref());
+                // sends the reply.
+                let _ = state.write_records(socket.as_ref());
                 drop(state);
                 if let Some(count) = decrypted? {
                     return Poll::Ready(Ok(count));
@@ -121,7 +121,7 @@ impl RecordLayer {
     pub fn close(&self, socket: &TcpStream) {
         let mut state = self.state.lock();
         state.connection.send_close_notify();
-        let _ = state.send(socket);
+        let _ = state.write_records(socket);
     }
 }
 
@@ -161,7 +161,7 @@ impl State {
     }
 
     /// Writes the pending records to the socket.
-    fn send(&mut self, socket: &TcpStream) -> io::Result<()> {
+    fn write_records(&mut self, socket: &TcpStream) -> io::Result<()> {
         while self.connection.wants_write() {
             self.connection.write_tls(&mut NonBlockingWriter(socket))?;
         }
@@ -185,6 +185,6 @@ impl Write for NonBlockingWriter<'_> {
     }
 }
 
-/// The most ciphertext in one read. It leaves room in the plaintext buffer for a record of 16 KiB
-/// that began in an earlier read.
+/// The maximum amount of ciphertext in one read. It leaves room in the plaintext buffer for a
+/// record of 16 KiB that began in an earlier read.
 const CIPHERTEXT_BYTES: usize = READ_BYTES - 16 * 1024;

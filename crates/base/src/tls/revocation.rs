@@ -1,7 +1,8 @@
 //! Loads a listener's CAs and revocation lists.
 //!
-//! rustls does not check whether a trusted CA is itself revoked. Such a CA is left out rather than
-//! rejected, because a rejected reload would leave revoked certificates valid.
+//! rustls does not check whether a trusted CA is itself revoked. This module therefore omits
+//! revoked CAs. It does not report them as errors, because the reload would then fail, and the
+//! listener would keep its old lists and continue to accept the revoked certificates.
 
 use menzil_tls::{Authorities, RevocationLists, can_issue};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -29,17 +30,20 @@ pub(super) fn parse_lists(file: &PemFile) -> Result<RevocationLists, String> {
     Ok(RevocationLists::new(lists))
 }
 
-/// The certificates of `tls_client_ca` that are not revoked.
+/// Returns the CAs that are not revoked. `file` is the file of the setting `tls_client_ca`.
 pub(super) fn unrevoked_authorities(
     file: &PemFile,
     lists: Option<&RevocationLists>,
 ) -> Result<Authorities, String> {
-    let listed = match lists {
-        Some(lists) => unrevoked(file, lists)?,
+    let certificates = match lists {
+        Some(lists) => unrevoked_certificates(file, lists)?,
         None => file.parsed_certificates()?,
     };
 
-    let issuers: Vec<_> = listed.iter().filter(|(ca, _)| can_issue(ca)).collect();
+    let issuers: Vec<_> = certificates
+        .iter()
+        .filter(|(ca, _)| can_issue(ca))
+        .collect();
     for (ca, _) in &issuers {
         if let Some(key) = public_key::describe_unsupported(ca.subject_public_key_info()) {
             log::warn(
@@ -47,7 +51,9 @@ pub(super) fn unrevoked_authorities(
                 &[("subject", &ca.subject().to_string()), ("key", &key)],
             );
         }
-        if lists.is_some()
+        // Revocation lists are matched to CAs by name, so they require unique names.
+        let needs_unique_name = lists.is_some();
+        if needs_unique_name
             && issuers
                 .iter()
                 .any(|(other, _)| have_name_conflict(ca, other))
@@ -61,7 +67,7 @@ pub(super) fn unrevoked_authorities(
     }
 
     let mut authorities = Authorities::default();
-    for (_, der) in listed {
+    for (_, der) in certificates {
         authorities.add(der).map_err(|error| file.error(error))?;
     }
     Ok(authorities)
@@ -69,7 +75,7 @@ pub(super) fn unrevoked_authorities(
 
 /// Returns the CAs in the file, except those that are revoked and those that a revoked CA has
 /// issued, directly or indirectly.
-fn unrevoked(
+fn unrevoked_certificates(
     file: &PemFile,
     lists: &RevocationLists,
 ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {

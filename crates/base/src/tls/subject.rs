@@ -1,4 +1,7 @@
-//! Formats a distinguished name as text, last part first.
+//! Formats a distinguished name, such as a certificate's subject, as text.
+//!
+//! A name is a sequence of parts (relative distinguished names), each with one or more attributes.
+//! The text lists the parts in reverse order (RFC 4514 §2.1).
 
 use std::fmt::Write as _;
 
@@ -31,7 +34,7 @@ const RABBITMQ_TYPES: [(&str, &str); 17] = [
 /// Formats a name as in RFC 4514, with registered type names and unescaped UTF-8, such as
 /// `GN=Ada,L=München`.
 pub(super) fn rfc_4514_form(name: &Name) -> String {
-    let attribute = |attribute: &AttributeTypeAndValue| {
+    let format_attribute = |attribute: &AttributeTypeAndValue| {
         let text = attribute.to_string();
         Some(match text.split_once('=') {
             // RFC 4514 has no name for this type.
@@ -39,31 +42,31 @@ pub(super) fn rfc_4514_form(name: &Name) -> String {
             _ => text,
         })
     };
-    joined(name, attribute).unwrap_or_default()
+    format_name(name, format_attribute).unwrap_or_default()
 }
 
 /// Formats a name as RabbitMQ does for user names, such as `GIVENNAME=Ada,L=M\C3\BCnchen`. Returns
 /// `None` if a value is not text.
 pub(super) fn rabbitmq_form(name: &Name) -> Option<String> {
-    joined(name, |attribute| {
+    format_name(name, |attribute| {
         let oid = attribute.oid.to_string();
         let known = RABBITMQ_TYPES.iter().find(|(number, _)| *number == oid);
-        let kind = known.map_or(oid.as_str(), |(_, kind)| *kind);
+        let type_name = known.map_or(oid.as_str(), |(_, type_name)| *type_name);
         Some(format!(
-            "{kind}={}",
-            escaped(&attribute_text(&attribute.value)?)
+            "{type_name}={}",
+            escape_value(&attribute_text(&attribute.value)?)
         ))
     })
 }
 
 /// Formats each attribute, and joins the parts of the name in reverse order.
-fn joined(
+fn format_name(
     name: &Name,
     format: impl Fn(&AttributeTypeAndValue) -> Option<String>,
 ) -> Option<String> {
     let mut parts = Vec::new();
-    for relative in name.iter_rdn() {
-        let attributes: Option<Vec<_>> = relative.iter().map(&format).collect();
+    for part in name.iter_rdn() {
+        let attributes: Option<Vec<_>> = part.iter().map(&format).collect();
         parts.push(attributes?.join("+"));
     }
     parts.reverse();
@@ -71,7 +74,7 @@ fn joined(
 }
 
 /// Escapes an attribute's value as RabbitMQ does.
-fn escaped(value: &str) -> String {
+fn escape_value(value: &str) -> String {
     let mut text = String::new();
     for (index, byte) in value.bytes().enumerate() {
         let is_first = index == 0;

@@ -1,4 +1,5 @@
-//! Parses PROXY protocol headers, versions 1 (§2.1) and 2 (§2.2). Only the source address is used.
+//! Parses PROXY protocol headers, versions 1 (§2.1) and 2 (§2.2). A load balancer sends such a
+//! header at the start of a connection to report the client's address.
 //!
 //! Invariant: no byte beyond the header is read, so no buffer has to be passed on.
 
@@ -15,8 +16,8 @@ pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<So
     let mut start = [0; 6];
     socket.read_exact(&mut start).await?;
     match &start {
-        b"PROXY " => read_line(socket).await,
-        b"\r\n\r\n\0\r" => read_binary(socket).await,
+        b"PROXY " => read_version_1(socket).await,
+        b"\r\n\r\n\0\r" => read_version_2(socket).await,
         _ => Err(io::Error::other(
             "the peer sent no PROXY header, which listeners in proxy_listeners require",
         )),
@@ -24,7 +25,7 @@ pub async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<So
 }
 
 /// Reads the rest of a version 1 header.
-async fn read_line(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+async fn read_version_1(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     let mut line = String::new();
     while !line.ends_with("\r\n") {
         if line.len() >= LINE_BYTES_MAX {
@@ -56,7 +57,7 @@ async fn read_line(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<S
 }
 
 /// Reads the rest of a version 2 header.
-async fn read_binary(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+async fn read_version_2(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     // These bytes are the second half of the signature, the command, the address family and the
     // length of the body.
     let mut head = [0; 10];
@@ -69,19 +70,21 @@ async fn read_binary(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
     socket.read_exact(&mut body).await?;
     let source = match (command, family) {
         (LOCAL, _) | (PROXY, UNSPECIFIED | UNIX_STREAM) => return Ok(None),
-        (PROXY, TCP4) => source::<4>(&body),
-        (PROXY, TCP6) => source::<16>(&body),
+        (PROXY, TCP4) => parse_source::<4>(&body),
+        (PROXY, TCP6) => parse_source::<16>(&body),
         _ => None,
     };
     source.map(Some).ok_or_else(malformed)
 }
 
-/// Extracts the source from a block of two `N`-byte addresses and two ports, each source first.
-fn source<const N: usize>(body: &[u8]) -> Option<SocketAddr>
+/// Returns the source address and port from a version 2 body. The body starts with the source and
+/// target addresses, of `N` bytes each, followed by the source and target ports.
+fn parse_source<const N: usize>(body: &[u8]) -> Option<SocketAddr>
 where
     IpAddr: From<[u8; N]>,
 {
-    let [high, low, _, _] = *body.get(2 * N..)?.first_chunk()?;
+    let ports = body.get(2 * N..)?;
+    let [high, low, _, _] = *ports.first_chunk()?;
     Some(SocketAddr::new(
         IpAddr::from(*body.first_chunk::<N>()?),
         u16::from_be_bytes([high, low]),

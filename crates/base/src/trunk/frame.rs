@@ -1,12 +1,14 @@
-//! The frames of a trunk. The version of this format is part of the service name that nodes connect
-//! to.
+//! The frames of a *trunk*, which is a connection between two nodes that carries many byte streams,
+//! called *substreams*.
 //!
 //! ```text
 //! kind: u8 | substream or ping number: u64 | value: u32 | payload       (big-endian)
 //! ```
-//! The value is the length of the payload of `Data` and `Control`, and the bytes of a `Credit`.
+//! In a `Data` or `Control` frame, the value is the length of the payload. In a `Credit` frame, it
+//! is the number of bytes that were read. In other frames, it is 0.
 //!
-//! A trunk is a connection between two nodes that carries many byte streams, called substreams.
+//! Frames have no version field. The version is part of the service name that a node requests when
+//! it connects.
 
 use std::io;
 
@@ -68,7 +70,7 @@ impl Decoder {
     /// Decodes the next frame and advances `input` past it. Returns `None` if more input is needed.
     pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> io::Result<Option<Frame<'a>>> {
         let missing = HEADER_BYTES - self.header.len();
-        self.header.extend_from_slice(take(input, missing));
+        self.header.extend_from_slice(take_prefix(input, missing));
         if self.header.len() < HEADER_BYTES {
             return Ok(None);
         }
@@ -77,7 +79,7 @@ impl Decoder {
         // part.
         let mut frame = decode_header(&self.header).ok_or_else(|| malformed("an invalid frame"))?;
         if matches!(frame.kind, Kind::Data | Kind::Control) {
-            frame.data = take(input, frame.value - self.payload_bytes);
+            frame.data = take_prefix(input, frame.value - self.payload_bytes);
             self.payload_bytes += frame.data.len();
             if frame.kind == Kind::Control {
                 // Data is passed on as it arrives, but a control message only when it is complete.
@@ -115,7 +117,7 @@ fn decode_header(header: &[u8]) -> Option<Frame<'static>> {
     })
 }
 
-fn take<'a>(input: &mut &'a [u8], bytes_max: usize) -> &'a [u8] {
+fn take_prefix<'a>(input: &mut &'a [u8], bytes_max: usize) -> &'a [u8] {
     let (first, rest) = input.split_at(bytes_max.min(input.len()));
     *input = rest;
     first
@@ -163,7 +165,7 @@ impl Output {
         self.queue.len()
     }
 
-    /// Exchanges the queue for an empty buffer.
+    /// Moves the queued bytes into `empty`, whose allocation becomes the new queue.
     pub(super) fn swap(&mut self, empty: &mut Vec<u8>) {
         std::mem::swap(&mut self.queue, empty);
     }

@@ -1,12 +1,15 @@
-//! The state of one end of a trunk, without I/O.
+//! The state of one end of a trunk, without I/O. A *trunk* is a connection between two nodes that
+//! carries many *substreams*.
+//!
+//! A substream consists of a byte stream and of *control messages*, which are read separately. Its
+//! *window* limits the bytes that are sent but not yet read. The receiver reports the bytes that it
+//! has read as *credit*, which lets the sender continue.
+//!
+//! An output *position* counts the bytes since the trunk was opened. The last field of a frame's
+//! header is the payload length or the credit, and is 0 in frames that have neither.
 //!
 //! Invariant: a substream's state exists until its last handle is dropped, and identifiers are
-//! never reused, so a frame for an unknown substream is late and can be ignored.
-//!
-//! A trunk is a connection between two nodes that carries many *substreams*. Each has a byte stream
-//! and separate *control messages*. A substream's *window* limits the bytes that it may send until
-//! the receiver returns *credit*. An output *position* counts the bytes since the trunk was opened.
-//! Frames without a payload or credit have the value 0 in their header.
+//! never reused. A frame for an unknown substream has therefore arrived late, and can be ignored.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind, IoSlice, Read as _};
@@ -34,13 +37,13 @@ pub(super) struct Mux {
     next_id: u64,
     decoder: Decoder,
     pub(super) output: Output,
-    /// How much is in use of [`window::SHARED_BYTES`], the send allowance that all substreams
-    /// share.
+    /// The number of bytes that the windows have taken from their shared allowance,
+    /// [`window::SHARED_BYTES`].
     shared_bytes: usize,
     /// The substreams that wait for the socket, as pairs of the awaited output position and the
     /// identifier.
-    waiting: BTreeSet<(u64, u64)>,
-    /// The tasks to wake once the lock is released.
+    socket_waiters: BTreeSet<(u64, u64)>,
+    /// The tasks to wake once the caller has unlocked the `Mux`.
     wakers: Vec<Waker>,
     last_ping_sent: u64,
     last_ping_answered: u64,
@@ -51,16 +54,16 @@ pub(super) struct Mux {
 #[derive(Default)]
 pub(super) struct SubstreamState {
     window: Window,
-    /// The output position under which the substream was last added to [`Mux::waiting`].
+    /// The output position under which the substream was last added to [`Mux::socket_waiters`].
     awaited_position: u64,
     /// The received bytes that are not yet read. The buffer is freed whenever it becomes empty.
     pub(super) input: VecDeque<u8>,
     /// Bytes that were read and not yet reported to the sender.
-    read_bytes: usize,
-    controls: VecDeque<Vec<u8>>,
+    unreported_read_bytes: usize,
+    control_messages: VecDeque<Vec<u8>>,
     control_bytes: usize,
     pub(super) input_end: Option<InputEnd>,
-    /// This end has written everything.
+    /// Whether this end has closed its sending direction.
     is_closed: bool,
     pub(super) is_reset: bool,
     /// The reader is woken only when that many bytes are buffered.
@@ -83,15 +86,15 @@ pub(super) struct SubstreamMut<'a> {
     pub(super) state: &'a mut SubstreamState,
     output: &'a mut Output,
     shared_bytes: &'a mut usize,
-    waiting: &'a mut BTreeSet<(u64, u64)>,
+    socket_waiters: &'a mut BTreeSet<(u64, u64)>,
     wakers: &'a mut Vec<Waker>,
 }
 
 impl Mux {
-    /// Creates one end. The end with `is_first` uses the odd substream identifiers.
-    pub(super) fn new(is_first: bool) -> Self {
+    /// Creates one end. Exactly one of the two ends must use the odd substream identifiers.
+    pub(super) fn new(uses_odd_ids: bool) -> Self {
         Self {
-            next_id: is_first.into(),
+            next_id: uses_odd_ids.into(),
             ..Self::default()
         }
     }
@@ -110,7 +113,7 @@ impl Mux {
         self.next_id += 2;
         let mut substream = self.substream_mut(id);
         if has_failed {
-            substream.end();
+            substream.mark_reset();
         } else {
             substream.output.put_header(Kind::Open, id, 0);
         }
@@ -124,7 +127,7 @@ impl Mux {
             state: self.substreams.entry(id).or_default(),
             output: &mut self.output,
             shared_bytes: &mut self.shared_bytes,
-            waiting: &mut self.waiting,
+            socket_waiters: &mut self.socket_waiters,
             wakers: &mut self.wakers,
         }
     }
@@ -154,12 +157,12 @@ impl Mux {
     /// that.
     pub(super) fn record_sent(&mut self, count: usize) {
         self.output.sent_position += count as u64;
-        while let Some(&(position, id)) = self.waiting.first()
+        while let Some(&(position, id)) = self.socket_waiters.first()
             && position <= self.output.sent_position
         {
-            self.waiting.pop_first();
-            if let Some(entry) = self.substreams.get_mut(&id) {
-                self.wakers.extend(entry.writer.take());
+            self.socket_waiters.pop_first();
+            if let Some(state) = self.substreams.get_mut(&id) {
+                self.wakers.extend(state.writer.take());
             }
         }
     }
@@ -169,8 +172,13 @@ impl Mux {
         self.has_failed = true;
         self.output.swap(&mut Vec::new());
         for id in self.substreams.keys().copied().collect::<Vec<_>>() {
-            self.substream_mut(id).end();
+            self.substream_mut(id).mark_reset();
         }
+    }
+
+    /// Whether `id` is one of the identifiers with which only this end may open substreams.
+    fn is_local_id(&self, id: u64) -> bool {
+        id % 2 == self.next_id % 2
     }
 
     pub(super) fn receive(&mut self, mut input: &[u8]) -> io::Result<ReceivedEvents> {
@@ -181,8 +189,7 @@ impl Mux {
             let id = frame.id;
             let is_known = self.substreams.contains_key(&frame.id);
             match frame.kind {
-                // The other end must not reuse an identifier, or use one with this end's parity.
-                Kind::Open if is_known || id % 2 == self.next_id % 2 => {
+                Kind::Open if is_known || self.is_local_id(id) => {
                     return Err(malformed("an invalid substream number"));
                 }
                 Kind::Open if self.substreams.len() >= SUBSTREAMS_MAX => {
@@ -212,12 +219,12 @@ impl SubstreamMut<'_> {
     /// Writes at most one frame.
     pub(super) fn try_write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.check_writable()?;
-        let room = self
+        let sendable_bytes = self
             .state
             .window
             .sendable_bytes(*self.shared_bytes, self.output)
             .map_err(|_| ErrorKind::WouldBlock)?;
-        let count = room.min(slices.iter().map(|slice| slice.len()).sum());
+        let count = sendable_bytes.min(slices.iter().map(|slice| slice.len()).sum());
         self.put_data(slices, count);
         Ok(count)
     }
@@ -245,17 +252,18 @@ impl SubstreamMut<'_> {
             .sendable_bytes(*self.shared_bytes, self.output)
         {
             Ok(_) => return Poll::Ready(Ok(())),
-            // The writer must wait for the socket. Add it to `waiting`, unless it is still there
-            // for an earlier position.
-            Err(WaitReason::SocketWrite(position))
-                if self.state.awaited_position <= self.output.sent_position =>
-            {
+            Err(WaitReason::SocketWrite(position)) if !self.is_waiting_for_socket() => {
                 self.state.awaited_position = position;
-                self.waiting.insert((position, self.id));
+                self.socket_waiters.insert((position, self.id));
             }
             Err(WaitReason::Credit | WaitReason::SocketWrite(_)) => {}
         }
         register(&mut self.state.writer, waker)
+    }
+
+    /// Whether the substream is already in [`Mux::socket_waiters`].
+    fn is_waiting_for_socket(&self) -> bool {
+        self.state.awaited_position > self.output.sent_position
     }
 
     pub(super) fn send_control(&mut self, message: &[u8]) {
@@ -269,16 +277,16 @@ impl SubstreamMut<'_> {
     }
 
     pub(super) fn poll_control(&mut self, waker: &Waker) -> Poll<Option<Vec<u8>>> {
-        let entry = &mut *self.state;
-        let Some(message) = entry.controls.pop_front() else {
+        let state = &mut *self.state;
+        let Some(message) = state.control_messages.pop_front() else {
             // Free the empty queue's allocation.
-            entry.controls = VecDeque::new();
-            if entry.input_end.is_some() {
+            state.control_messages = VecDeque::new();
+            if state.input_end.is_some() {
                 return Poll::Ready(None);
             }
-            return register(&mut entry.control_reader, waker);
+            return register(&mut state.control_reader, waker);
         };
-        entry.control_bytes -= control_cost(&message);
+        state.control_bytes -= control_memory_bytes(&message);
         Poll::Ready(Some(message))
     }
 
@@ -290,7 +298,8 @@ impl SubstreamMut<'_> {
         register(&mut self.state.reader, waker)
     }
 
-    /// Moves buffered bytes into `buffer`. Call this only when [`SubstreamMut::poll_buffered`] is ready.
+    /// Moves buffered bytes into `buffer`. Call this only when [`SubstreamMut::poll_buffered`] is
+    /// ready.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.state.input.is_empty() && self.state.input_end == Some(InputEnd::Reset) {
             return Err(reset_error());
@@ -299,13 +308,13 @@ impl SubstreamMut<'_> {
         self.state
             .input
             .read_exact(buffer.get_mut(..count).unwrap_or_default())?;
-        self.count_read(count);
+        self.record_read(count);
         Ok(count)
     }
 
     pub(super) fn take_buffered(&mut self) -> Vec<u8> {
         let bytes = Vec::from(std::mem::take(&mut self.state.input));
-        self.count_read(bytes.len());
+        self.record_read(bytes.len());
         bytes
     }
 
@@ -320,7 +329,7 @@ impl SubstreamMut<'_> {
     pub(super) fn reset(&mut self) {
         if !self.state.is_reset {
             self.output.put_header(Kind::Reset, self.id, 0);
-            self.end();
+            self.mark_reset();
         }
     }
 
@@ -345,47 +354,52 @@ impl SubstreamMut<'_> {
     }
 
     /// Records that `count` bytes were read, and sends credit if that is due.
-    fn count_read(&mut self, count: usize) {
-        let entry = &mut *self.state;
-        entry.read_bytes += count;
-        if entry.input.is_empty() {
-            entry.input = VecDeque::new();
+    fn record_read(&mut self, count: usize) {
+        let state = &mut *self.state;
+        state.unreported_read_bytes += count;
+        if state.input.is_empty() {
+            // Free the empty buffer's allocation.
+            state.input = VecDeque::new();
         }
-        if !entry.is_reset && window::is_credit_due(entry.read_bytes, entry.input.is_empty()) {
-            let bytes = std::mem::take(&mut entry.read_bytes);
+        if !state.is_reset
+            && window::is_credit_due(state.unreported_read_bytes, state.input.is_empty())
+        {
+            let bytes = std::mem::take(&mut state.unreported_read_bytes);
             self.output.put_header(Kind::Credit, self.id, bytes);
         }
     }
 
     fn receive(&mut self, frame: Frame<'_>) {
-        let entry = &mut *self.state;
+        let state = &mut *self.state;
         match frame.kind {
             Kind::Credit => {
-                entry.window.add_credit(frame.value, self.shared_bytes);
-                self.wakers.extend(entry.writer.take());
+                state.window.add_credit(frame.value, self.shared_bytes);
+                self.wakers.extend(state.writer.take());
             }
-            Kind::Reset => self.end(),
-            Kind::Data | Kind::Control | Kind::Close if entry.input_end.is_some() => {}
+            Kind::Reset => self.mark_reset(),
+            // Input that arrives after a close or a reset is discarded.
+            Kind::Data | Kind::Control | Kind::Close if state.input_end.is_some() => {}
             Kind::Data => {
-                entry.input.extend(frame.data);
-                if entry.input.len() >= entry.wanted_bytes {
-                    self.wakers.extend(entry.reader.take());
+                state.input.extend(frame.data);
+                if state.input.len() >= state.wanted_bytes {
+                    self.wakers.extend(state.reader.take());
                 }
             }
-            Kind::Control if entry.control_bytes + frame.value > CONTROL_BYTES_MAX => self.reset(),
+            Kind::Control if state.control_bytes + frame.value > CONTROL_BYTES_MAX => self.reset(),
             Kind::Control => {
-                entry.control_bytes += control_cost(&frame.control);
-                entry.controls.push_back(frame.control);
-                self.wakers.extend(entry.control_reader.take());
+                state.control_bytes += control_memory_bytes(&frame.control);
+                state.control_messages.push_back(frame.control);
+                self.wakers.extend(state.control_reader.take());
             }
             Kind::Close => self.end_input(InputEnd::Closed),
+            // `Mux::receive` handles these frames.
             Kind::Open | Kind::Ping | Kind::Pong => {}
         }
     }
 
     /// Marks the substream as reset, without sending a frame. Input that has arrived can still be
     /// read.
-    fn end(&mut self) {
+    fn mark_reset(&mut self) {
         self.state.is_reset = true;
         // Give back all of the shared allowance that this substream holds.
         self.state.window.add_credit(usize::MAX, self.shared_bytes);
@@ -393,8 +407,8 @@ impl SubstreamMut<'_> {
         self.end_input(InputEnd::Reset);
     }
 
-    fn end_input(&mut self, ending: InputEnd) {
-        self.state.input_end.get_or_insert(ending);
+    fn end_input(&mut self, input_end: InputEnd) {
+        self.state.input_end.get_or_insert(input_end);
         self.wakers.extend(self.state.reader.take());
         self.wakers.extend(self.state.control_reader.take());
     }
@@ -409,7 +423,7 @@ fn register<T>(slot: &mut Option<Waker>, waker: &Waker) -> Poll<T> {
 }
 
 /// The memory that a buffered control message uses.
-fn control_cost(message: &[u8]) -> usize {
+fn control_memory_bytes(message: &[u8]) -> usize {
     message.len() + size_of::<Vec<u8>>()
 }
 

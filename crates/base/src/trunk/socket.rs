@@ -21,7 +21,7 @@ struct Socket {
 impl Trunk {
     /// Creates one end of a trunk, and the task that drives it. The task returns the error with
     /// which the trunk failed. Dropping the task fails the trunk and closes the socket. `accept`
-    /// must not block.
+    /// receives each substream that the other end opens, and must not block.
     pub fn over_tls<A: Fn(Substream) + Send + Sync + 'static>(
         stream: TlsStream<TcpStream>,
         accept: A,
@@ -39,6 +39,7 @@ impl Trunk {
         let (reader, writer) = socket.into_split();
         let records = RecordLayer::new(connection, LoginField::default());
         let socket = Arc::new(Socket { writer, records });
+        // The two ends need distinct substream identifiers, so the TLS client uses the odd ones.
         let trunk = Self::new(is_client, Box::new(accept));
         let task = trunk.attach(socket.clone());
         let run = async move {
@@ -64,8 +65,8 @@ async fn read(trunk: &Trunk, mut reader: OwnedReadHalf, records: &RecordLayer) -
         }
         trunk.receive(bytes)?;
         if count >= BATCH_BYTES {
-            // Tokio keeps the most recently woken task on this thread, where other workers cannot
-            // take it. Yield, so that continuous input does not delay that task.
+            // The input may have woken a substream's reader. Tokio runs the most recently woken
+            // task only on this thread, so yield to keep continuous input from delaying it.
             tokio::task::yield_now().await;
         }
     }

@@ -19,9 +19,10 @@ use super::mux::SubstreamMut;
 
 /// A handle to a substream, which any thread may use. Dropping the last clone resets the substream.
 ///
-/// Bytes, control messages and the [`InputEnd`] arrive in the order in which they were sent, and can
-/// be read even after a reset. Control messages may remain unread after the last byte, and the
-/// reverse. At most one task may wait for bytes, one for control messages, and one to write.
+/// Bytes, control messages and the [`InputEnd`] arrive in the order in which they were sent, and
+/// can be read even after a reset. Bytes and control messages are buffered separately, so reading
+/// all of one kind may leave the other kind unread. At most one task may wait for bytes, one for
+/// control messages, and one to write.
 #[derive(Clone)]
 pub struct Substream(pub(super) Arc<Handle>);
 
@@ -40,44 +41,45 @@ pub struct CorkGuard<'a> {
 
 #[expect(
     clippy::redundant_closure_for_method_calls,
-    reason = "a method's path would fix the lifetime of `Access`"
+    reason = "a method's path would fix the lifetime of `SubstreamMut`"
 )]
 impl Substream {
     pub(super) fn new(trunk: Trunk, id: u64) -> Self {
         Self(Arc::new(Handle { trunk, id }))
     }
 
-    /// Takes as many bytes as the window allows, or fails with [`ErrorKind::WouldBlock`].
+    /// Queues as many bytes as the window allows, or fails with [`ErrorKind::WouldBlock`].
     pub fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.update(|access| access.try_write(slices))
+        self.update(|substream| substream.try_write(slices))
     }
 
-    /// Ready when [`Substream::try_write`] has room. Fails after a reset or this end's close.
+    /// Ready when [`Substream::try_write`] can accept bytes. Fails if the substream is reset, or if
+    /// this end has closed it.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.update(|access| access.poll_write_ready(cx.waker()))
+        self.update(|substream| substream.poll_write_ready(cx.waker()))
     }
 
     /// Queues all of `bytes`, regardless of the window. The caller must limit their size.
     pub fn write_ignoring_window(&self, bytes: &[u8]) -> io::Result<()> {
-        self.update(|access| access.write_ignoring_window(bytes))
+        self.update(|substream| substream.write_ignoring_window(bytes))
     }
 
-    /// Disables flow control, so that [`Substream::try_write`] always has room. The caller must
-    /// limit what it writes.
+    /// Disables flow control, so that [`Substream::try_write`] always accepts bytes. The caller
+    /// must limit what it writes.
     pub fn disable_flow_control(&self) {
-        self.update(|access| access.disable_flow_control());
+        self.update(|substream| substream.disable_flow_control());
     }
 
-    /// Sends a message of up to 16 MiB, whatever the window; a larger one resets the substream. It
-    /// does nothing after a reset or this end's close.
+    /// Sends a control message of up to 16 MiB. A larger message resets the substream. Nothing is
+    /// sent if the substream is reset, or if this end has closed it.
     pub fn send_control(&self, message: &[u8]) {
-        self.update(|access| access.send_control(message));
+        self.update(|substream| substream.send_control(message));
     }
 
     /// Polls for the next control message. All bytes that were sent before it have already arrived.
     /// Returns `None` when the substream has ended and no control message is left.
     pub fn poll_control(&self, cx: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
-        self.update(|access| access.poll_control(cx.waker()))
+        self.update(|substream| substream.poll_control(cx.waker()))
     }
 
     /// See [`Substream::poll_control`]. It is cancel safe.
@@ -91,50 +93,51 @@ impl Substream {
         // Use Tokio's cooperative budget as a socket does, so that a busy reader cannot starve
         // other tasks.
         let budget = ready!(coop::poll_proceed(cx));
-        let read = ready!(self.update(|access| {
-            access
+        let read = ready!(self.update(|substream| {
+            substream
                 .poll_buffered(cx.waker(), 1)
-                .map(|()| access.read(buffer))
+                .map(|()| substream.read(buffer))
         }));
         budget.made_progress();
         Poll::Ready(read)
     }
 
-    /// Ready when that many bytes have arrived, or the substream has an [`InputEnd`].
+    /// Ready when at least `bytes_min` bytes are buffered, or the substream has an [`InputEnd`].
     pub fn poll_buffered(&self, cx: &mut Context<'_>, bytes_min: usize) -> Poll<()> {
-        self.update(|access| access.poll_buffered(cx.waker(), bytes_min))
+        self.update(|substream| substream.poll_buffered(cx.waker(), bytes_min))
     }
 
     /// The number of bytes that have arrived and are not yet read.
     pub fn buffered_bytes(&self) -> usize {
-        self.update(|access| access.state.input.len())
+        self.update(|substream| substream.state.input.len())
     }
 
     /// Reads all bytes that have arrived.
     pub fn take_buffered(&self) -> Vec<u8> {
-        self.update(|access| access.take_buffered())
+        self.update(|substream| substream.take_buffered())
     }
 
     /// Closes the sending direction after the queued bytes and control messages. This end can still
     /// read.
     pub fn close(&self) {
-        self.update(|access| access.close());
+        self.update(|substream| substream.close());
     }
 
-    /// Ends both directions. If this end has closed before, the other still sees [`InputEnd::Closed`].
+    /// Ends both directions. If this end has closed before, the other still sees
+    /// [`InputEnd::Closed`].
     pub fn reset(&self) {
-        self.update(|access| access.reset());
+        self.update(|substream| substream.reset());
     }
 
     /// Returns how the input ended, or `None` if more can arrive. Received input may still be
     /// unread.
     pub fn input_end(&self) -> Option<InputEnd> {
-        self.update(|access| access.state.input_end)
+        self.update(|substream| substream.state.input_end)
     }
 
     /// Whether either end has reset or dropped the substream, or the trunk has failed.
     pub fn is_reset(&self) -> bool {
-        self.update(|access| access.state.is_reset)
+        self.update(|substream| substream.state.is_reset)
     }
 
     /// Holds back small writes until the guard is dropped. Use it around related writes, such as a
@@ -165,8 +168,9 @@ impl Drop for CorkGuard<'_> {
     fn drop(&mut self) {
         let shared = &self.trunk.0;
         let mut state = shared.state.lock();
-        // Decide as if no guard existed, and then restore the count. Otherwise, guards that keep
-        // overlapping could hold the output back indefinitely.
+        // `corks` counts the guards. Decide whether to write as if no other guard existed, and then
+        // restore the count. Otherwise, guards that keep overlapping could hold the output back
+        // indefinitely.
         let other_corks = state.corks - 1;
         state.corks = 0;
         let should_write =

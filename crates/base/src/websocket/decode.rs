@@ -25,7 +25,7 @@ struct Frame {
     remaining: u64,
     mask: [u8; 4],
     /// The payload of a control frame so far.
-    control: Vec<u8>,
+    control_payload: Vec<u8>,
 }
 
 /// A decoded control frame, or a part of a data frame.
@@ -83,7 +83,7 @@ impl Decoder {
             }
 
             // The payload of a data frame is passed on as it arrives.
-            if frame.opcode < FIRST_CONTROL {
+            if frame.opcode < CONTROL_OPCODE_MIN {
                 if is_complete {
                     self.frame = None;
                 }
@@ -94,12 +94,12 @@ impl Decoder {
             }
 
             // A control frame is buffered until it is complete.
-            frame.control.extend_from_slice(payload);
+            frame.control_payload.extend_from_slice(payload);
             if !is_complete {
                 return None;
             }
             let opcode = frame.opcode;
-            let payload = std::mem::take(&mut frame.control);
+            let payload = std::mem::take(&mut frame.control_payload);
             self.frame = None;
             match opcode {
                 PING => return Some(Ok(Event::Ping(payload))),
@@ -127,16 +127,21 @@ impl Decoder {
 
     /// Parses the buffered header. Returns `None` if it is incomplete.
     fn parse_header(&mut self) -> Result<Option<Frame>, FrameError> {
-        let [first, second, rest @ ..] = self.header.as_slice() else {
+        let [first_byte, second_byte, rest @ ..] = self.header.as_slice() else {
             return Ok(None);
         };
         // The header grows by one byte per call, so this check runs once, as early as possible.
         if rest.is_empty() {
-            check_header(*first, *second, self.in_message, self.accepts_text)?;
+            check_header(
+                *first_byte,
+                *second_byte,
+                self.in_message,
+                self.accepts_text,
+            )?;
         }
 
         // The lengths 126 and 127 announce an extended length of 2 and 8 bytes.
-        let length = second & LENGTH_BITS;
+        let length = second_byte & LENGTH_BITS;
         let extended_size = match length {
             126 => 2,
             127 => 8,
@@ -148,45 +153,54 @@ impl Decoder {
         let Ok(mask) = <[u8; 4]>::try_from(mask) else {
             return Ok(None);
         };
-        let extended_length = length_bytes
-            .iter()
-            .fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-        let (remaining, length_min) = match extended_size {
-            2 => (extended_length, 126),
-            8 => (extended_length, 1 << 16),
-            _ => (u64::from(length), 0),
-        };
-        // A length must use its shortest encoding, and its highest bit must be 0 (§5.2).
-        if remaining < length_min || remaining >> 63 != 0 {
-            return Err(protocol_error("invalid payload length encoding"));
-        }
-        let opcode = first & OPCODE_BITS;
-        if opcode < FIRST_CONTROL {
-            self.in_message = first & FIN == 0;
+        let remaining = decode_payload_length(length, length_bytes)?;
+
+        let opcode = first_byte & OPCODE_BITS;
+        if opcode < CONTROL_OPCODE_MIN {
+            self.in_message = first_byte & FIN == 0;
         }
         Ok(Some(Frame {
             opcode,
             remaining,
             mask,
-            control: Vec::new(),
+            control_payload: Vec::new(),
         }))
     }
 }
 
+/// Decodes the payload length from the 7-bit length and the 0, 2 or 8 bytes of extended length.
+fn decode_payload_length(short_length: u8, extended_bytes: &[u8]) -> Result<u64, FrameError> {
+    let extended_length = extended_bytes
+        .iter()
+        .fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+    let (length, length_min) = match extended_bytes.len() {
+        2 => (extended_length, 126),
+        8 => (extended_length, 1 << 16),
+        _ => (u64::from(short_length), 0),
+    };
+    // A length must use its shortest encoding, and its highest bit must be 0 (§5.2).
+    if length < length_min || length >> 63 != 0 {
+        return Err(protocol_error("invalid payload length encoding"));
+    }
+    Ok(length)
+}
+
 /// Validates the first two bytes of a header.
 fn check_header(
-    first: u8,
-    second: u8,
+    first_byte: u8,
+    second_byte: u8,
     in_message: bool,
     accepts_text: bool,
 ) -> Result<(), FrameError> {
-    if first & RESERVED_BITS != 0 {
+    if first_byte & RESERVED_BITS != 0 {
         return Err(protocol_error("a reserved bit is set"));
     }
-    if second & MASKED == 0 {
+    if second_byte & MASKED == 0 {
         return Err(protocol_error("a frame is not masked"));
     }
-    let opcode = first & OPCODE_BITS;
+    let opcode = first_byte & OPCODE_BITS;
+    let is_final = first_byte & FIN != 0;
+    let length = second_byte & LENGTH_BITS;
     match opcode {
         CONTINUATION if !in_message => Err(protocol_error(
             "a continuation frame has no preceding message",
@@ -196,7 +210,7 @@ fn check_header(
             reason: "MQTT requires binary messages, not text (MQTT-6.0.0-1)",
         }),
         TEXT | BINARY if in_message => Err(protocol_error("a message begins within another")),
-        CLOSE | PING | PONG if first & FIN == 0 || second & LENGTH_BITS > CONTROL_BYTES_MAX => {
+        CLOSE | PING | PONG if !is_final || length > CONTROL_BYTES_MAX => {
             Err(protocol_error("a control frame is fragmented or too long"))
         }
         CONTINUATION | TEXT | BINARY | CLOSE | PING | PONG => Ok(()),
@@ -256,7 +270,7 @@ const LENGTH_BITS: u8 = 0x7F;
 const CONTINUATION: u8 = 0;
 const TEXT: u8 = 1;
 pub const BINARY: u8 = 2;
-const FIRST_CONTROL: u8 = 8;
+const CONTROL_OPCODE_MIN: u8 = 8;
 pub const CLOSE: u8 = 8;
 const PING: u8 = 9;
 pub const PONG: u8 = 10;
@@ -274,8 +288,8 @@ mod tests {
     const KEY: [u8; 4] = [0xA1, 0x02, 0xFF, 0x40];
 
     /// A frame as a client sends it.
-    fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
-        let mut bytes = vec![first];
+    fn frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
+        let mut bytes = vec![first_byte];
         match payload.len() {
             length @ 0..=125 => bytes.push(MASKED | u8::try_from(length).unwrap()),
             length @ 126..=0xFFFF => {
@@ -300,10 +314,10 @@ mod tests {
     }
 
     /// Decodes `input` in pieces of the given size.
-    fn decode(input: &[u8], piece: usize) -> Decoded {
+    fn decode(input: &[u8], piece_bytes: usize) -> Decoded {
         let mut decoder = Decoder::default();
         let mut decoded = Decoded::default();
-        for piece in input.chunks(piece) {
+        for piece in input.chunks(piece_bytes) {
             let mut copy = piece.to_vec();
             let mut rest = copy.as_mut_slice();
             while let Some(event) = decoder.next(&mut rest) {
@@ -338,20 +352,24 @@ mod tests {
             pings: vec![b"still there?".to_vec()],
             end: Some(Ok(Some(1000))),
         };
-        for piece in [1, 2, 3, 7, 64, 4096, input.len()] {
-            assert_eq!(decode(&input, piece), expected, "in pieces of {piece}");
+        for piece_bytes in [1, 2, 3, 7, 64, 4096, input.len()] {
+            assert_eq!(
+                decode(&input, piece_bytes),
+                expected,
+                "in pieces of {piece_bytes}"
+            );
         }
     }
 
     #[test]
     fn invalid_frames_close_the_connection() {
         let unmasked = vec![FIN | BINARY, 1, b'x'];
-        let long = vec![FIN | BINARY, MASKED | 0x7E, 0, 5, 0, 0, 0, 0];
-        let half = frame(FIN | CLOSE, &[3]);
+        let overlong_length = vec![FIN | BINARY, MASKED | 0x7E, 0, 5, 0, 0, 0, 0];
+        let truncated_status = frame(FIN | CLOSE, &[3]);
         for (input, status) in [
             (unmasked, PROTOCOL_ERROR),
-            (long, PROTOCOL_ERROR),
-            (half, PROTOCOL_ERROR),
+            (overlong_length, PROTOCOL_ERROR),
+            (truncated_status, PROTOCOL_ERROR),
             (frame(FIN | TEXT, b"x"), UNSUPPORTED),
             (frame(FIN | CONTINUATION, b"x"), PROTOCOL_ERROR),
             (frame(FIN | 0x40 | BINARY, b"x"), PROTOCOL_ERROR),
@@ -363,8 +381,12 @@ mod tests {
                 PROTOCOL_ERROR,
             ),
         ] {
-            for piece in [1, input.len()] {
-                assert_eq!(decode(&input, piece).end, Some(Err(status)), "{input:?}");
+            for piece_bytes in [1, input.len()] {
+                assert_eq!(
+                    decode(&input, piece_bytes).end,
+                    Some(Err(status)),
+                    "{input:?}"
+                );
             }
         }
     }

@@ -45,7 +45,8 @@ pub struct Credentials {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct AcceptedUpgrade {
     pub(super) response: Vec<u8>,
-    /// See [`super::WebSocket::non_local_reason`].
+    /// Describes the request header, if any, which shows that the client may be on another machine
+    /// even if it connects from a loopback address.
     pub(super) non_local_reason: Option<String>,
     pub(super) credentials: Option<Box<Credentials>>,
 }
@@ -113,24 +114,9 @@ fn respond(request: &[u8], options: &Options) -> Result<AcceptedUpgrade, Refused
         Err(_) => return Err(bad_request("malformed HTTP request")),
     }
 
-    if parsed.method != Some("GET") || parsed.version != Some(1) {
-        return Err(bad_request("expected an HTTP/1.1 GET request"));
-    }
-    let has = |name, token| has_token(parsed.headers, name, token);
-    if !has("upgrade", "websocket") || !has("connection", "upgrade") {
-        return Err(refuse(
-            "426 Upgrade Required",
-            "expected a WebSocket upgrade request",
-        ));
-    }
-    if value(parsed.headers, "sec-websocket-version") != Some(b"13") {
-        return Err(refuse(
-            "426 Upgrade Required",
-            "only WebSocket version 13 is supported",
-        ));
-    }
-    let key = value(parsed.headers, "sec-websocket-key");
-    let Some(key) = key.filter(|key| is_key(key)) else {
+    check_upgrade_request(&parsed)?;
+    let key = single_value(parsed.headers, "sec-websocket-key");
+    let Some(key) = key.filter(|key| is_valid_key(key)) else {
         return Err(bad_request("Sec-WebSocket-Key must be 16 bytes in base64"));
     };
     check_path_and_origin(&parsed, options)?;
@@ -145,7 +131,7 @@ fn respond(request: &[u8], options: &Options) -> Result<AcceptedUpgrade, Refused
          Sec-WebSocket-Accept: {accept}\r\n{protocol}\r\n"
     );
     let credentials = if options.reads_credentials {
-        value(parsed.headers, "authorization").and_then(basic_credentials)
+        single_value(parsed.headers, "authorization").and_then(basic_credentials)
     } else {
         None
     };
@@ -154,6 +140,29 @@ fn respond(request: &[u8], options: &Options) -> Result<AcceptedUpgrade, Refused
         non_local_reason: non_local_reason(parsed.headers),
         credentials,
     })
+}
+
+/// Checks that the request asks for an upgrade to the supported version of WebSocket.
+fn check_upgrade_request(request: &httparse::Request<'_, '_>) -> Result<(), RefusedUpgrade> {
+    let is_http_1_1 = request.version == Some(1);
+    if request.method != Some("GET") || !is_http_1_1 {
+        return Err(bad_request("expected an HTTP/1.1 GET request"));
+    }
+    let asks_for_upgrade = has_token(request.headers, "upgrade", "websocket")
+        && has_token(request.headers, "connection", "upgrade");
+    if !asks_for_upgrade {
+        return Err(refuse(
+            "426 Upgrade Required",
+            "expected a WebSocket upgrade request",
+        ));
+    }
+    if single_value(request.headers, "sec-websocket-version") != Some(b"13") {
+        return Err(refuse(
+            "426 Upgrade Required",
+            "only WebSocket version 13 is supported",
+        ));
+    }
+    Ok(())
 }
 
 /// Selects one of the client's subprotocols. If none is supported, the result is `None` for STOMP
@@ -208,7 +217,8 @@ fn check_path_and_origin(
             .iter()
             .any(|allowed| allowed.as_bytes() == *origin)
     };
-    // A request without `Origin` is allowed, because browsers always send that header.
+    // The check restricts only web pages. Browsers always send `Origin`, so a request without it
+    // does not come from a page and is allowed.
     if !options.origins.is_empty() && !tokens(request.headers, "origin").iter().all(is_allowed) {
         return Err(refuse("403 Forbidden", wrong_origin));
     }
@@ -237,7 +247,7 @@ fn non_local_reason(headers: &[httparse::Header<'_>]) -> Option<String> {
             "the header {name} shows that a proxy forwarded the request"
         ));
     }
-    if let Some(origin) = values(headers, "origin").find(|origin| !is_local(origin)) {
+    if let Some(origin) = values(headers, "origin").find(|origin| !is_local_origin(origin)) {
         let origin = truncated(origin);
         return Some(format!(
             "the page's Origin is {origin}, not localhost or a loopback address"
@@ -273,7 +283,10 @@ fn refuse(status: &str, reason: &'static str) -> RefusedUpgrade {
 }
 
 /// The trimmed value of a header. Returns `None` if the header is missing or repeated.
-fn value<'header>(headers: &[httparse::Header<'header>], name: &str) -> Option<&'header [u8]> {
+fn single_value<'header>(
+    headers: &[httparse::Header<'header>],
+    name: &str,
+) -> Option<&'header [u8]> {
     let mut matching = values(headers, name);
     let value = matching.next()?;
     matching.next().is_none().then_some(value)
@@ -306,7 +319,7 @@ fn has_token(headers: &[httparse::Header<'_>], name: &str, token: &str) -> bool 
 }
 
 /// Whether `key` is 16 bytes in base64, which take 22 digits and two padding characters.
-fn is_key(key: &[u8]) -> bool {
+fn is_valid_key(key: &[u8]) -> bool {
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
     match key.strip_suffix(b"==") {
         Some(digits) => digits.len() == 22 && digits.iter().all(is_digit),
@@ -323,7 +336,7 @@ fn accept_value(key: &[u8]) -> String {
 }
 
 /// Whether a page of that origin was loaded from this machine (RFC 6454 §6.1).
-fn is_local(origin: &[u8]) -> bool {
+fn is_local_origin(origin: &[u8]) -> bool {
     let Ok(origin) = std::str::from_utf8(origin) else {
         return false;
     };
@@ -363,30 +376,30 @@ mod tests {
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
         Sec-WebSocket-Protocol: chat, mqtt\r\nSec-WebSocket-Version: 13\r\n\r\n";
 
-    fn take(
+    fn read_in_pieces(
         bytes: &[u8],
         piece: usize,
     ) -> (Option<Result<AcceptedUpgrade, RefusedUpgrade>>, usize) {
         let mut handshake = Handshake::default();
-        let mut left = bytes.len();
+        let mut unconsumed_bytes = bytes.len();
         for piece in bytes.chunks(piece) {
             let mut copy = piece.to_vec();
             let mut rest = copy.as_mut_slice();
-            let taken = handshake.read_request(&mut rest);
-            left -= piece.len() - rest.len();
-            if taken.is_some() {
-                return (taken, left);
+            let result = handshake.read_request(&mut rest);
+            unconsumed_bytes -= piece.len() - rest.len();
+            if result.is_some() {
+                return (result, unconsumed_bytes);
             }
         }
-        (None, left)
+        (None, unconsumed_bytes)
     }
 
     #[test]
     fn the_rfc_example_is_accepted_however_it_is_split() {
         let bytes = format!("{REQUEST}after");
         for piece in [1, 5, 100, bytes.len()] {
-            let (taken, left) = take(bytes.as_bytes(), piece);
-            let accepted = taken.unwrap().unwrap();
+            let (result, unconsumed_bytes) = read_in_pieces(bytes.as_bytes(), piece);
+            let accepted = result.unwrap().unwrap();
             let response = String::from_utf8(accepted.response).unwrap();
             assert!(response.starts_with("HTTP/1.1 101 "), "{response}");
             for header in [
@@ -396,7 +409,7 @@ mod tests {
                 assert!(response.contains(header), "{response}");
             }
             assert_eq!(accepted.non_local_reason, None);
-            assert_eq!(left, 5, "what follows is not the request's");
+            assert_eq!(unconsumed_bytes, 5, "what follows is not the request's");
         }
     }
 
@@ -413,13 +426,13 @@ mod tests {
             ("Host:", "Ho st:", "400"),
         ] {
             let request = REQUEST.replace(from, to);
-            let (taken, _) = take(request.as_bytes(), request.len());
-            let response = String::from_utf8(taken.unwrap().unwrap_err().response).unwrap();
+            let (result, _) = read_in_pieces(request.as_bytes(), request.len());
+            let response = String::from_utf8(result.unwrap().unwrap_err().response).unwrap();
             let expected = format!("HTTP/1.1 {status} ");
             assert!(response.starts_with(&expected), "{from}: {response}");
         }
-        let (taken, _) = take(&[b'x'; 2 * REQUEST_BYTES_MAX], 100);
-        assert_eq!(taken.unwrap().unwrap_err().reason, TOO_LONG);
+        let (result, _) = read_in_pieces(&[b'x'; 2 * REQUEST_BYTES_MAX], 100);
+        assert_eq!(result.unwrap().unwrap_err().reason, TOO_LONG);
     }
 
     #[test]
@@ -433,8 +446,8 @@ mod tests {
             ("null", true),
         ] {
             let request = REQUEST.replace("Host:", &format!("Origin: {origin}\r\nHost:"));
-            let (taken, _) = take(request.as_bytes(), request.len());
-            let reason = taken.unwrap().unwrap().non_local_reason;
+            let (result, _) = read_in_pieces(request.as_bytes(), request.len());
+            let reason = result.unwrap().unwrap().non_local_reason;
             assert_eq!(reason.is_some(), is_foreign, "{origin}");
         }
     }
@@ -450,8 +463,8 @@ mod tests {
             ("Host: localhost", false),
         ] {
             let request = REQUEST.replace("Host:", &format!("{headers}\r\nHost:"));
-            let (taken, _) = take(request.as_bytes(), request.len());
-            let reason = taken.unwrap().unwrap().non_local_reason;
+            let (result, _) = read_in_pieces(request.as_bytes(), request.len());
+            let reason = result.unwrap().unwrap().non_local_reason;
             assert_eq!(reason.is_some(), is_foreign, "{headers}");
         }
     }
