@@ -1,4 +1,8 @@
 //! The AMQP 1.0 load: one publisher and at most one consumer on a temporary queue.
+//!
+//! A message is either sent *settled*, in which case its receiver does not reply, or *unsettled*,
+//! in which case the receiver replies with an *outcome* such as `accepted`. Link *credit* is the
+//! number of messages that a receiver allows its sender to send.
 
 mod client;
 
@@ -7,7 +11,7 @@ use std::time::Duration;
 
 use menzil_amqp1_codec::{Value, code, write_descriptor, write_list, write_map, write_value};
 
-use self::client::{Client, encode_to_vec, value_as_u32};
+use self::client::{Client, MAIN_HANDLE, Role, SettleMode, encode_to_vec, value_as_u32};
 use crate::BenchError;
 use crate::cli;
 use crate::meter::Meter;
@@ -16,15 +20,18 @@ use crate::progress::Progress;
 use crate::report::{Row, render};
 
 /// The maximum number of messages by which the publisher may be ahead of the consumer.
-const BACKLOG: u32 = 10_000;
+const BACKLOG_MAX: u32 = 10_000;
 
-/// The link credit of a consumer that receives pre-settled messages.
-const SETTLED_CREDIT: u32 = 2 * BACKLOG;
+/// The link credit of a consumer that receives settled messages.
+const SETTLED_CREDIT: u32 = 2 * BACKLOG_MAX;
 /// The link credit of a consumer that accepts each message.
 const UNSETTLED_CREDIT: u32 = 200;
 
 /// The maximum number of published messages that may await their outcome.
-const UNCONFIRMED: u32 = 1000;
+const UNCONFIRMED_MAX: u32 = 1000;
+
+/// A count of received messages that is so high that the publisher never waits for the consumer.
+const ALL_RECEIVED: u32 = u32::MAX;
 
 const HELP: &str = "\
 Scenarios, as those of the same names in menzil bench amqp:
@@ -95,39 +102,40 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
 }
 
 fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
-    let confirms = options.scenario == "confirm";
-    let accepts = options.scenario == "manual-ack";
+    let awaits_outcomes = options.scenario == "confirm";
+    let accepts_each_message = options.scenario == "manual-ack";
     let mut publisher = Client::open(options)?;
     let mut consumer = Client::open(options)?;
-    // Attach a sending and a receiving link, each with handle 0. Messages are pre-settled unless
-    // the scenario needs their outcomes.
-    publisher.attach(0, false, address, !confirms)?;
-    consumer.attach(0, true, address, !accepts)?;
+    let publish_mode = SettleMode::unsettled_if(awaits_outcomes);
+    let consume_mode = SettleMode::unsettled_if(accepts_each_message);
+    publisher.attach(MAIN_HANDLE, Role::Sender, address, publish_mode)?;
+    consumer.attach(MAIN_HANDLE, Role::Receiver, address, consume_mode)?;
 
-    // The value `u32::MAX` means that the publisher need not wait for the consumer.
-    let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
+    // The `confirm` scenario consumes nothing.
+    let received = AtomicU32::new(if awaits_outcomes { ALL_RECEIVED } else { 0 });
     let meter = Meter::start_for_broker(options.pid, None)?;
     std::thread::scope(|scope| {
-        let publishing = scope.spawn(|| publish(options, &mut publisher, confirms, &received));
-        let consumed = if confirms {
+        let publishing =
+            scope.spawn(|| publish(options, &mut publisher, awaits_outcomes, &received));
+        let consumed = if awaits_outcomes {
             Ok(())
         } else {
-            consume(options, &mut consumer, accepts, &received)
+            consume(options, &mut consumer, accepts_each_message, &received)
         };
         // Release the publisher, which would otherwise wait forever for a consumer that has failed.
-        received.store(u32::MAX, Ordering::Relaxed);
+        received.store(ALL_RECEIVED, Ordering::Relaxed);
         publishing
             .join()
             .unwrap_or(Err(BenchError::HungUp))
             .and(consumed)
     })?;
 
-    let done = u64::from(options.messages);
+    let completed = u64::from(options.messages);
     Ok(Row {
         load_description: format!("{} B, AMQP 1.0", options.size),
         unit: "messages",
-        completed: done,
-        body_bytes: Some(done * to_u64(options.size)),
+        completed,
+        body_bytes: Some(completed * to_u64(options.size)),
         ..meter.stop()?.row(options.scenario.clone())
     })
 }
@@ -137,35 +145,37 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
 fn publish(
     options: &Options,
     client: &mut Client,
-    confirms: bool,
+    awaits_outcomes: bool,
     received: &AtomicU32,
 ) -> Result<(), BenchError> {
     let mut message = encode_to_vec(|out| {
         // The first field of the header section is `durable`.
-        write_list(out, code::HEADER, &[Value::Bool(confirms)]);
+        write_list(out, code::HEADER, &[Value::Bool(awaits_outcomes)]);
         write_descriptor(out, code::DATA);
         write_value(out, Value::Binary(&vec![b'm'; options.size]));
     });
 
     let mut progress = Progress::new("publish", options.quiet);
     let mut confirmed = 0;
-    while client.sent < options.messages || (confirms && confirmed < options.messages) {
-        let is_full = confirms && client.sent - confirmed >= UNCONFIRMED;
-        if client.sent == options.messages || is_full || !client.has_send_credit() {
+    while client.sent < options.messages || (awaits_outcomes && confirmed < options.messages) {
+        let is_window_full = awaits_outcomes && client.sent - confirmed >= UNCONFIRMED_MAX;
+        let is_all_sent = client.sent == options.messages;
+        let must_wait_for_broker = is_all_sent || is_window_full || !client.has_send_credit();
+        if must_wait_for_broker {
             confirmed += read_accepted_count(client)?;
             progress.show_count(
                 client.sent.into(),
                 Some(options.messages.into()),
                 "published",
             );
-        } else if client.sent.saturating_sub(received.load(Ordering::Relaxed)) > BACKLOG {
+        } else if client.sent.saturating_sub(received.load(Ordering::Relaxed)) > BACKLOG_MAX {
             client.socket.flush()?;
             std::thread::sleep(Duration::from_millis(1));
         } else {
             if let Some(end) = message.last_chunk_mut() {
                 *end = client.sent.to_be_bytes();
             }
-            client.transfer(!confirms, &message)?;
+            client.transfer(SettleMode::unsettled_if(awaits_outcomes), &message)?;
         }
     }
     progress.end();
@@ -194,15 +204,18 @@ fn read_accepted_count(client: &mut Client) -> Result<u32, BenchError> {
 fn consume(
     options: &Options,
     client: &mut Client,
-    accepts: bool,
+    accepts_each_message: bool,
     received: &AtomicU32,
 ) -> Result<(), BenchError> {
-    let credit = if accepts {
+    let credit = if accepts_each_message {
         UNSETTLED_CREDIT
     } else {
         SETTLED_CREDIT
     };
-    client.grant_credit(0, credit)?;
+    // Credit is renewed and progress is reported at this interval, which is short enough that
+    // neither the broker nor the publisher has to wait.
+    let messages_per_renewal = credit.min(BACKLOG_MAX / 2) / 2;
+    client.grant_credit(MAIN_HANDLE, credit)?;
     while client.received < options.messages {
         let expected = client.received.to_be_bytes();
         let (code::TRANSFER, mut fields, message) = client.read_frame("messages")? else {
@@ -211,7 +224,7 @@ fn consume(
         if !message.ends_with(&expected) {
             return Err(BenchError::Misordered(1));
         }
-        if accepts {
+        if accepts_each_message {
             // The delivery-id follows the handle.
             let Ok(Some(id)) = fields
                 .next_number()
@@ -221,9 +234,8 @@ fn consume(
             };
             client.accept(id)?;
         }
-        // Renew the credit and report progress well before the broker or the publisher has to wait.
-        if client.received.is_multiple_of(credit.min(BACKLOG / 2) / 2) {
-            client.grant_credit(0, credit)?;
+        if client.received.is_multiple_of(messages_per_renewal) {
+            client.grant_credit(MAIN_HANDLE, credit)?;
             received.store(client.received, Ordering::Relaxed);
         }
     }

@@ -15,14 +15,18 @@ use crate::wire::{self, id};
 use std::time::Duration;
 
 /// The time that the broker gets to finish its pending work before its memory is read.
-const SETTLE_TIME: Duration = Duration::from_millis(500);
+const IDLE_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns a row for storing the backlog, and one for draining or purging it.
-pub(crate) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, BenchError> {
-    with_topology(options, |topology| run(options, topology, then))
+pub(crate) fn measure(options: &Options, after_store: AfterStore) -> Result<Vec<Row>, BenchError> {
+    with_topology(options, |topology| run(options, topology, after_store))
 }
 
-fn run(options: &Options, topology: &Topology, then: AfterStore) -> Result<Vec<Row>, BenchError> {
+fn run(
+    options: &Options,
+    topology: &Topology,
+    after_store: AfterStore,
+) -> Result<Vec<Row>, BenchError> {
     let mut rows = Vec::new();
     let mut queued = options.common.message_count.unwrap_or(0);
     if !options.existing {
@@ -30,7 +34,8 @@ fn run(options: &Options, topology: &Topology, then: AfterStore) -> Result<Vec<R
         queued = stored.counts.confirmed;
         rows.push(stored);
     }
-    match then {
+    match after_store {
+        // `with_topology` deletes the queues.
         AfterStore::Delete => {}
         AfterStore::Drain => rows.push(drain(options, topology, queued)?),
         AfterStore::Purge => rows.push(purge(options, topology)?),
@@ -42,7 +47,8 @@ fn run(options: &Options, topology: &Topology, then: AfterStore) -> Result<Vec<R
 /// memory growth.
 fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, BenchError> {
     let links = connect_links(options, topology, Participants::Publishers)?;
-    let mut engine = AmqpEngine::new(links, 0, options.backlog_max);
+    let deliveries_per_publish = 0;
+    let mut engine = AmqpEngine::new(links, deliveries_per_publish, options.backlog_max);
     let mut progress = Progress::new("store", options.common.quiet);
     let until = StopCondition::CountsReached(Counts {
         published: messages,
@@ -50,7 +56,8 @@ fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, B
         ..Counts::default()
     });
 
-    // The broker's memory is read again only after the connections have been closed.
+    // `measure_phase` has its own meter for the rate. This second meter runs until the connections
+    // are closed, so that their buffers do not count as memory of the backlog.
     let meter = Meter::start(options)?;
     let row = measure_phase(
         &mut engine,
@@ -62,7 +69,7 @@ fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, B
     engine.close();
     let usage = meter
         .stop()?
-        .with_idle_memory(SETTLE_TIME)?
+        .with_idle_memory(IDLE_DELAY)?
         .row(String::new());
 
     Ok(Row {
@@ -89,8 +96,8 @@ fn drain(options: &Options, topology: &Topology, queued: u64) -> Result<Row, Ben
         delivered: queued * copies,
         ..Counts::default()
     });
-    let unit = CountedStage::Delivered(copies);
-    let row = measure_phase(&mut engine, options, until, unit, &mut progress)?;
+    let counted_stage = CountedStage::Delivered(copies);
+    let row = measure_phase(&mut engine, options, until, counted_stage, &mut progress)?;
     engine.close();
     Ok(row)
 }
@@ -100,19 +107,19 @@ fn purge(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     let mut purged = 0;
     let meter = Meter::start(options)?;
     for index in 0..topology.queue_count() {
-        let answer = connection.call(id::QUEUE_PURGE, id::QUEUE_PURGE_OK, |out| {
+        let reply = connection.call(id::QUEUE_PURGE, id::QUEUE_PURGE_OK, |out| {
             out.extend_from_slice(wire::RESERVED);
             wire::put_short_string(out, &topology.queue(index));
             out.push(wire::NO_FLAGS);
         })?;
-        purged += u64::from(wire::FieldReader(&answer).u32().unwrap_or_default());
+        purged += u64::from(wire::FieldReader(&reply).u32().unwrap_or_default());
     }
-    let reading = meter.stop()?;
+    let measurement = meter.stop()?;
     connection.close(&[]);
     Ok(Row {
         load_description: describe_load(options),
         unit: "messages",
         completed: purged,
-        ..reading.row(options.scenario.name.to_owned())
+        ..measurement.row(options.scenario.name.to_owned())
     })
 }

@@ -101,6 +101,7 @@ impl Socket {
             let free_space = self.input.get_mut(self.unread.end..).unwrap_or_default();
             self.unread.end += match self.socket.get_ref().read(free_space) {
                 Ok(0) => return Err(BenchError::HungUp),
+                // A blocking socket reports a read timeout as `WouldBlock`.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     return Err(BenchError::Stalled {
                         seconds: STALL_SECONDS,

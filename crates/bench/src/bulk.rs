@@ -46,6 +46,7 @@ fn quiet_options(options: &Options) -> Options {
         common: Common {
             pid: None,
             data_dir: None,
+            // This is `--quiet`. Only the bulk load prints progress.
             quiet: true,
             ..options.common.clone()
         },

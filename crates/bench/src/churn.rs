@@ -42,7 +42,7 @@ fn run(options: &Options, topology: &Topology, resource: ChurnResource) -> Resul
         None => start.elapsed() >= options.common.measured,
     };
     while !is_finished(done) {
-        let before = Instant::now();
+        let operation_start = Instant::now();
         match resource {
             ChurnResource::Connections => Connection::open(&options.target)?.close(&[]),
             ChurnResource::Channels => {
@@ -56,12 +56,12 @@ fn run(options: &Options, topology: &Topology, resource: ChurnResource) -> Resul
                 topology.unbind_non_matching(&mut connection, done)?;
             }
         }
-        histogram.record(to_nanos(before.elapsed()), 1);
+        histogram.record(to_nanos(operation_start.elapsed()), 1);
         done += 1;
         progress.show_count(done, options.common.message_count, resource.name());
     }
 
-    let reading = meter.stop()?;
+    let measurement = meter.stop()?;
     progress.end();
     connection.close(&[]);
     let exchange = match options.exchange {
@@ -77,7 +77,7 @@ fn run(options: &Options, topology: &Topology, resource: ChurnResource) -> Resul
         unit: resource.name(),
         completed: done,
         latency: Latency::from_histogram(&histogram),
-        ..reading.row(options.scenario.name.to_owned())
+        ..measurement.row(options.scenario.name.to_owned())
     })
 }
 

@@ -11,7 +11,8 @@ use menzil_parse::size::{self, Kilobyte};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Option names of other load generators, and the option to suggest for each.
+/// Option names of other load generators, and the option to suggest for each. The table serves both
+/// `amqp` and `mqtt`, so an option is suggested only if the subcommand has it.
 const SUGGESTIONS: &[(&str, &str)] = &[
     ("window", "confirm"),
     ("producers", "publishers"),
@@ -55,10 +56,10 @@ Columns:
 #[command(next_help_heading = "Measurement")]
 pub(crate) struct Common {
     /// Time to measure, in seconds
-    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = run_seconds)]
+    #[arg(long = "seconds", value_name = "S", default_value = "3", value_parser = parse_run_seconds)]
     pub(crate) measured: Duration,
     /// Time to run before measuring, in seconds
-    #[arg(long, value_name = "S", default_value = "0.5", value_parser = run_seconds)]
+    #[arg(long, value_name = "S", default_value = "0.5", value_parser = parse_run_seconds)]
     pub(crate) warmup: Duration,
     /// End after N messages instead of after a time
     #[arg(long = "messages", value_name = "N", value_parser = count_parser::<u64>(1, 1_000_000_000_000))]
@@ -156,16 +157,24 @@ pub(crate) fn after_help<K>(scenarios: &[Scenario<K>]) -> String {
     let mut lines = vec!["Scenarios:".to_owned()];
     for scenario in scenarios {
         lines.push(format!("  {:<18} {}", scenario.name, scenario.summary));
-        for (index, option) in scenario.options.split("--").skip(1).enumerate() {
-            let option = format!(" --{}", option.trim_end());
-            match lines.last_mut() {
-                Some(line) if index > 0 && line.len() + option.len() <= 80 => *line += &option,
-                Some(_) | None => lines.push(format!("{:20}{option}", "")),
-            }
-        }
+        push_wrapped_options(&mut lines, scenario.options);
     }
     lines.push(NOTES.to_owned());
     lines.join("\n")
+}
+
+/// Appends a scenario's options as indented lines, and never splits an option from its value.
+fn push_wrapped_options(lines: &mut Vec<String>, options: &str) {
+    const INDENT: usize = 20;
+    const WIDTH: usize = 80;
+    for (index, option) in options.split("--").skip(1).enumerate() {
+        let option = format!(" --{}", option.trim_end());
+        let is_first = index == 0;
+        match lines.last_mut() {
+            Some(line) if !is_first && line.len() + option.len() <= WIDTH => *line += &option,
+            Some(_) | None => lines.push(format!("{:INDENT$}{option}", "")),
+        }
+    }
 }
 
 /// A parser for `1000`, `1_000`, `1k` and `1M`.
@@ -204,7 +213,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Parses the duration of a measurement or warm-up, which may be at most one day.
-fn run_seconds(text: &str) -> Result<Duration, &'static str> {
+fn parse_run_seconds(text: &str) -> Result<Duration, &'static str> {
     let time = parse_seconds(text)?;
     if time > Duration::from_hours(24) {
         return Err("expected at most 86400 seconds");

@@ -1,4 +1,5 @@
-//! One AMQP connection with channel 1 open: blocking while it is set up, non-blocking under load.
+//! An AMQP 0-9-1 client connection. Channel 0 carries the connection's own methods, and channel 1
+//! is always open. The socket is blocking during setup, and non-blocking under load.
 //!
 //! The input buffer grows on demand, so that thousands of idle connections use little memory.
 
@@ -16,8 +17,10 @@ const INPUT_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX as usize;
 const INPUT_BYTES_BUSY: usize = 128 * 1024;
 const INPUT_BYTES_IDLE: usize = 2048;
 const FRAME_BYTES_MAX: u32 = 131_072;
+/// The frame size that every AMQP peer must accept, even before negotiation.
+const FRAME_BYTES_MIN: u32 = 4096;
 /// The maximum number of pipelined requests that may await their reply.
-const CALLS_IN_FLIGHT: u64 = 1000;
+const CALLS_IN_FLIGHT_MAX: u64 = 1000;
 const CAPABILITIES: [&str; 4] = [
     "publisher_confirms",
     "basic.nack",
@@ -61,7 +64,7 @@ impl Connection {
             filled: 0,
             output: Vec::new(),
             written: 0,
-            frame_bytes_max: 4096,
+            frame_bytes_max: FRAME_BYTES_MIN as usize,
         };
 
         let greeted = connection
@@ -69,7 +72,7 @@ impl Connection {
             .write_all(wire::PROTOCOL_HEADER)
             .map_err(BenchError::Io)
             .and_then(|()| connection.wait_for(id::CONNECTION_START));
-        greeted.map_err(|error| refused(error, target))?;
+        greeted.map_err(|error| classify_greeting_error(error, target))?;
         connection.log_in(target, properties)?;
         connection.tune()?;
         connection.queue_method(0, id::CONNECTION_OPEN, |out| {
@@ -120,7 +123,7 @@ impl Connection {
     /// Opens a channel and waits for the reply.
     pub(crate) fn open_channel(&mut self, channel: u16) -> Result<(), BenchError> {
         self.queue_method(channel, id::CHANNEL_OPEN, |out| {
-            wire::put_short_string(out, "")
+            wire::put_short_string(out, "");
         });
         self.wait_for(id::CHANNEL_OPEN_OK).map(drop)
     }
@@ -135,11 +138,11 @@ impl Connection {
     pub(crate) fn call(
         &mut self,
         method: id::Method,
-        answer: id::Method,
+        reply: id::Method,
         arguments: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Vec<u8>, BenchError> {
         self.queue_method(1, method, arguments);
-        self.wait_for(answer)
+        self.wait_for(reply)
     }
 
     /// Sends `count` pipelined methods on channel 1, and waits for all replies.
@@ -147,21 +150,22 @@ impl Connection {
         &mut self,
         count: u64,
         method: id::Method,
-        answer: id::Method,
+        reply: id::Method,
         mut arguments: impl FnMut(u64, &mut Vec<u8>),
     ) -> Result<(), BenchError> {
-        let mut answered = 0;
+        let mut reply_count = 0;
         for index in 0..count {
             self.queue_method(1, method, |out| arguments(index, out));
-            // The broker works on one half of the requests while the other half is refilled.
-            if index - answered >= CALLS_IN_FLIGHT {
-                for _ in 0..CALLS_IN_FLIGHT / 2 {
-                    self.wait_for(answer)?;
-                    answered += 1;
+            // Wait for only half of the replies, so that the broker still has work while the next
+            // requests are prepared.
+            if index - reply_count >= CALLS_IN_FLIGHT_MAX {
+                for _ in 0..CALLS_IN_FLIGHT_MAX / 2 {
+                    self.wait_for(reply)?;
+                    reply_count += 1;
                 }
             }
         }
-        (answered..count).try_for_each(|_| self.wait_for(answer).map(drop))
+        (reply_count..count).try_for_each(|_| self.wait_for(reply).map(drop))
     }
 
     /// Puts a whole message into the output without sending it.
@@ -232,11 +236,11 @@ impl Connection {
             Err(error) => return Err(error),
         }
         let output = &mut self.output;
-        let left = for_each_frame(
+        let unhandled_bytes = for_each_frame(
             self.input.get(..self.filled).unwrap_or_default(),
             &mut |frame: Frame<'_>| handle(frame, output),
         )?;
-        self.keep_last(left);
+        self.discard_handled_input(unhandled_bytes);
         Ok(())
     }
 
@@ -268,20 +272,7 @@ impl Connection {
 
     fn log_in(&mut self, target: &Target, properties: &[(&str, &str)]) -> Result<(), BenchError> {
         self.queue_method(0, id::CONNECTION_START_OK, |out| {
-            wire::put_length_prefixed(out, |table| {
-                for (key, value) in properties {
-                    wire::put_text_entry(table, key, value);
-                }
-                wire::put_short_string(table, "capabilities");
-                // `F` is the field type of a nested table, and `t` below is that of a boolean.
-                table.push(b'F');
-                wire::put_length_prefixed(table, |capabilities| {
-                    for name in CAPABILITIES {
-                        wire::put_short_string(capabilities, name);
-                        capabilities.extend_from_slice(b"t\x01");
-                    }
-                });
-            });
+            wire::put_length_prefixed(out, |table| put_client_properties(table, properties));
             wire::put_short_string(out, "PLAIN");
             wire::put_length_prefixed(out, |response| {
                 for part in [&target.user, &target.password] {
@@ -306,7 +297,7 @@ impl Connection {
         } else {
             offered.min(FRAME_BYTES_MAX)
         };
-        self.frame_bytes_max = crate::numbers::to_usize(u64::from(agreed.max(4096)));
+        self.frame_bytes_max = crate::numbers::to_usize(u64::from(agreed.max(FRAME_BYTES_MIN)));
         self.queue_method(0, id::CONNECTION_TUNE_OK, |out| {
             out.extend_from_slice(&channels.to_be_bytes());
             out.extend_from_slice(&agreed.to_be_bytes());
@@ -333,8 +324,8 @@ impl Connection {
                     }
                 }
             }
-            let left = rest.len();
-            self.keep_last(left);
+            let unhandled_bytes = rest.len();
+            self.discard_handled_input(unhandled_bytes);
             match found {
                 Some(arguments) => return Ok(arguments),
                 None => self.fill()?,
@@ -369,10 +360,11 @@ impl Connection {
         }
     }
 
-    /// Moves the last `left` bytes of the input to its front.
-    fn keep_last(&mut self, left: usize) {
-        self.input.copy_within(self.filled - left..self.filled, 0);
-        self.filled = left;
+    /// Discards the input except for its last `unhandled_bytes`, which move to the front.
+    fn discard_handled_input(&mut self, unhandled_bytes: usize) {
+        self.input
+            .copy_within(self.filled - unhandled_bytes..self.filled, 0);
+        self.filled = unhandled_bytes;
     }
 }
 
@@ -389,6 +381,23 @@ pub(crate) fn for_each_frame(
     Ok(rest.len())
 }
 
+/// Appends `properties` and the client's capabilities to a field table.
+fn put_client_properties(table: &mut Vec<u8>, properties: &[(&str, &str)]) {
+    const NESTED_TABLE_TYPE: u8 = b'F';
+    const ENCODED_TRUE: &[u8] = b"t\x01";
+    for (key, value) in properties {
+        wire::put_text_entry(table, key, value);
+    }
+    wire::put_short_string(table, "capabilities");
+    table.push(NESTED_TABLE_TYPE);
+    wire::put_length_prefixed(table, |capabilities| {
+        for name in CAPABILITIES {
+            wire::put_short_string(capabilities, name);
+            capabilities.extend_from_slice(ENCODED_TRUE);
+        }
+    });
+}
+
 /// Appends the arguments of a normal `connection.close` or `channel.close`.
 fn put_close_arguments(out: &mut Vec<u8>) {
     const REPLY_SUCCESS: u16 = 200;
@@ -398,8 +407,8 @@ fn put_close_arguments(out: &mut Vec<u8>) {
 }
 
 /// Reports a disconnection before `connection.start` as a refused connection.
-fn refused(error: BenchError, target: &Target) -> BenchError {
-    let ended = match &error {
+fn classify_greeting_error(error: BenchError, target: &Target) -> BenchError {
+    let is_disconnected = match &error {
         BenchError::HungUp => true,
         BenchError::Io(error) => matches!(
             error.kind(),
@@ -417,7 +426,7 @@ fn refused(error: BenchError, target: &Target) -> BenchError {
         | BenchError::Stalled { .. }
         | BenchError::Misordered(_) => false,
     };
-    if !ended {
+    if !is_disconnected {
         return error;
     }
 

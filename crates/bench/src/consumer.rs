@@ -1,8 +1,8 @@
 //! An AMQP consumer, which counts and acknowledges deliveries, and measures their latency and
 //! order.
 //!
-//! For that purpose the publisher can write marks at the start of each body: the send time, its own
-//! number, and the number of the message.
+//! For that purpose, a publisher can write three fields at the start of each body: a timestamp, the
+//! publisher's number and the message's number.
 
 use crate::BenchError;
 use crate::connection::{Connection, fail_if_closed};
@@ -19,13 +19,13 @@ pub(crate) const ORDER_PREFIX_BYTES: usize = TIMESTAMP_BYTES + 4 + 8;
 pub(crate) struct Consumer {
     channel: u16,
     acks: AckMode,
-    marks: PerMessageFields,
+    body_fields: PerMessageFields,
     delivery_tag: u64,
     unacked: u64,
     /// The number of body bytes of the current message that have not arrived yet.
-    body_left: u64,
+    missing_body_bytes: u64,
     /// Whether the next body frame is the first of its message.
-    at_start: bool,
+    is_at_body_start: bool,
     /// The lowest message number that may come next, for each publisher.
     next_numbers: Vec<u64>,
 }
@@ -39,7 +39,7 @@ impl Consumer {
         queues: impl Iterator<Item = &'a str>,
         prefetch_count: u16,
         acks: AckMode,
-        marks: PerMessageFields,
+        body_fields: PerMessageFields,
     ) -> Self {
         connection.queue_method(channel, id::BASIC_QOS, |out| {
             out.extend_from_slice(&[0; 4]); // No prefetch size.
@@ -62,20 +62,20 @@ impl Consumer {
 
         Self {
             acks,
-            ..Self::without_subscription(channel, marks)
+            ..Self::without_subscription(channel, body_fields)
         }
     }
 
     /// Creates a consumer that neither subscribes nor acknowledges.
-    pub(crate) fn without_subscription(channel: u16, marks: PerMessageFields) -> Self {
+    pub(crate) fn without_subscription(channel: u16, body_fields: PerMessageFields) -> Self {
         Self {
             channel,
             acks: AckMode::Auto,
-            marks,
+            body_fields,
             delivery_tag: 0,
             unacked: 0,
-            body_left: 0,
-            at_start: false,
+            missing_body_bytes: 0,
+            is_at_body_start: false,
             next_numbers: Vec::new(),
         }
     }
@@ -88,10 +88,10 @@ impl Consumer {
         frame: Frame<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
         match frame.kind {
-            Kind::Method => return self.method(frame),
+            Kind::Method => return self.handle_method(frame),
             Kind::Header => {
                 // The body size follows the class and the weight.
                 let Some(&[_, _, _, _, b0, b1, b2, b3, b4, b5, b6, b7]) =
@@ -99,25 +99,25 @@ impl Consumer {
                 else {
                     return Err(BenchError::Malformed("a truncated content header"));
                 };
-                self.body_left = u64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7]);
-                self.at_start = true;
-                if self.body_left > 0 {
+                self.missing_body_bytes = u64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7]);
+                self.is_at_body_start = true;
+                if self.missing_body_bytes > 0 {
                     return Ok(());
                 }
             }
             Kind::Body => {
-                if self.at_start && (self.marks.has_timestamp || self.marks.has_sequence_number) {
-                    self.read_marks(frame.payload, now, tally);
+                if self.is_at_body_start && self.has_body_fields() {
+                    self.check_body_fields(frame.payload, now, stats);
                 }
-                self.at_start = false;
+                self.is_at_body_start = false;
                 let size = crate::numbers::to_u64(frame.payload.len());
-                if size > self.body_left {
+                if size > self.missing_body_bytes {
                     return Err(BenchError::Malformed(
                         "a body larger than its declared size",
                     ));
                 }
-                self.body_left -= size;
-                if self.body_left > 0 {
+                self.missing_body_bytes -= size;
+                if self.missing_body_bytes > 0 {
                     return Ok(());
                 }
             }
@@ -125,24 +125,38 @@ impl Consumer {
         }
 
         // This frame was the last one of its message.
-        tally.delivered += 1;
-        if let AckMode::Every(batch) = self.acks {
-            self.unacked += 1;
-            if self.unacked >= batch {
-                wire::put_ack(output, self.channel, self.delivery_tag, batch > 1);
-                self.unacked = 0;
-            }
-        }
+        stats.delivered += 1;
+        self.acknowledge_if_due(output);
         Ok(())
     }
 
     #[inline]
-    fn method(&mut self, frame: Frame<'_>) -> Result<(), BenchError> {
+    fn has_body_fields(&self) -> bool {
+        self.body_fields.has_timestamp || self.body_fields.has_sequence_number
+    }
+
+    /// Counts a delivery as unacknowledged, and appends an acknowledgement if it completes a
+    /// batch.
+    #[inline]
+    fn acknowledge_if_due(&mut self, output: &mut Vec<u8>) {
+        if let AckMode::Every(batch_size) = self.acks {
+            self.unacked += 1;
+            if self.unacked >= batch_size {
+                let multiple = batch_size > 1;
+                wire::put_ack(output, self.channel, self.delivery_tag, multiple);
+                self.unacked = 0;
+            }
+        }
+    }
+
+    #[inline]
+    fn handle_method(&mut self, frame: Frame<'_>) -> Result<(), BenchError> {
         let mut fields = FieldReader(frame.payload);
         match fields.method() {
             Some(id::BASIC_DELIVER) => {
                 if self.acks != AckMode::Auto {
-                    let Some(tag) = fields.short_string().and_then(|_| fields.u64()) else {
+                    let Some(tag) = fields.short_string().and_then(|_consumer_tag| fields.u64())
+                    else {
                         return Err(BenchError::Malformed("a truncated basic.deliver"));
                     };
                     self.delivery_tag = tag;
@@ -154,27 +168,27 @@ impl Consumer {
         }
     }
 
-    /// Records the latency and checks the order, from the marks at the start of a body.
-    fn read_marks(&mut self, body: &[u8], now: u64, tally: &mut RunStats) {
+    /// Records the latency and checks the order, from the fields at the start of a body.
+    fn check_body_fields(&mut self, body: &[u8], now: u64, stats: &mut RunStats) {
         let mut fields = FieldReader(body);
         let Some(sent) = fields.u64() else {
             return;
         };
-        if self.marks.has_timestamp {
-            tally.latency.record(now.saturating_sub(sent), 1);
+        if self.body_fields.has_timestamp {
+            stats.latency.record(now.saturating_sub(sent), 1);
         }
-        if self.marks.has_sequence_number {
-            let (Some(sender), Some(number)) = (fields.u32(), fields.u64()) else {
+        if self.body_fields.has_sequence_number {
+            let (Some(publisher), Some(number)) = (fields.u32(), fields.u64()) else {
                 return;
             };
-            let sender = crate::numbers::to_usize(u64::from(sender));
-            if sender >= self.next_numbers.len() {
-                self.next_numbers.resize(sender + 1, 0);
+            let publisher = crate::numbers::to_usize(u64::from(publisher));
+            if publisher >= self.next_numbers.len() {
+                self.next_numbers.resize(publisher + 1, 0);
             }
-            if let Some(next) = self.next_numbers.get_mut(sender) {
+            if let Some(next) = self.next_numbers.get_mut(publisher) {
                 // Consumers that share a queue see gaps in the numbers, but never a lower number.
                 if number < *next {
-                    tally.misordered += 1;
+                    stats.misordered += 1;
                 }
                 *next = (*next).max(number + 1);
             }
@@ -210,15 +224,15 @@ mod tests {
         Consumer {
             channel: 1,
             acks,
-            marks: PerMessageFields {
+            body_fields: PerMessageFields {
                 has_timestamp: true,
                 has_sequence_number: true,
                 delay: None,
             },
             delivery_tag: 0,
             unacked: 0,
-            body_left: 0,
-            at_start: false,
+            missing_body_bytes: 0,
+            is_at_body_start: false,
             next_numbers: Vec::new(),
         }
     }
@@ -226,19 +240,19 @@ mod tests {
     /// Feeds the bytes in pieces, as reads may bring them.
     fn feed(bytes: &[u8], piece_bytes: usize, acks: AckMode) -> (RunStats, Vec<u8>) {
         let mut consumer = consumer(acks);
-        let mut tally = RunStats::new();
+        let mut stats = RunStats::new();
         let mut input = Vec::new();
         let mut output = Vec::new();
         for piece in bytes.chunks(piece_bytes) {
             input.extend_from_slice(piece);
             let left = for_each_frame(&input, &mut |frame: Frame<'_>| {
-                consumer.handle(frame, 5, &mut output, &mut tally)
+                consumer.handle(frame, 5, &mut output, &mut stats)
             })
             .unwrap();
             input.drain(..input.len() - left);
         }
         assert!(input.is_empty());
-        (tally, output)
+        (stats, output)
     }
 
     #[test]
@@ -246,9 +260,9 @@ mod tests {
         let bytes: Vec<u8> = (0..10).flat_map(delivery).collect();
         let (_, whole) = feed(&bytes, bytes.len(), AckMode::Every(3));
         for piece_bytes in 1..bytes.len() {
-            let (tally, output) = feed(&bytes, piece_bytes, AckMode::Every(3));
-            assert_eq!((tally.delivered, tally.misordered), (10, 0));
-            assert_eq!(tally.latency.max(), Some(5));
+            let (stats, output) = feed(&bytes, piece_bytes, AckMode::Every(3));
+            assert_eq!((stats.delivered, stats.misordered), (10, 0));
+            assert_eq!(stats.latency.max(), Some(5));
             assert_eq!(output, whole, "{piece_bytes}");
         }
         let mut acks = Vec::new();
@@ -267,8 +281,8 @@ mod tests {
             (&[2, 0, 1], 2),
         ] {
             let bytes: Vec<u8> = numbers.iter().copied().flat_map(delivery).collect();
-            let (tally, _) = feed(&bytes, bytes.len(), AckMode::Auto);
-            assert_eq!(tally.misordered, misordered, "{numbers:?}");
+            let (stats, _) = feed(&bytes, bytes.len(), AckMode::Auto);
+            assert_eq!(stats.misordered, misordered, "{numbers:?}");
         }
     }
 }

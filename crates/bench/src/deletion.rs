@@ -31,10 +31,10 @@ fn run_with_unrelated_queue(options: &Options, to_delete: &Topology) -> Result<R
         name: None,
         ..options.clone()
     };
-    let topology = Topology::from_options(&publisher_options);
-    topology.declare(&publisher_options)?;
-    let row = run(options, &publisher_options, to_delete, &topology);
-    topology.delete(&publisher_options)?;
+    let publisher_topology = Topology::from_options(&publisher_options);
+    publisher_topology.declare(&publisher_options)?;
+    let row = run(options, &publisher_options, to_delete, &publisher_topology);
+    publisher_topology.delete(&publisher_options)?;
     row
 }
 
@@ -42,13 +42,15 @@ fn run(
     options: &Options,
     publisher_options: &Options,
     to_delete: &Topology,
-    topology: &Topology,
+    publisher_topology: &Topology,
 ) -> Result<Row, BenchError> {
-    let mut engine = AmqpEngine::new(
-        connect_links(publisher_options, topology, Participants::Publishers)?,
-        0,
-        publisher_options.backlog_max,
-    );
+    let links = connect_links(
+        publisher_options,
+        publisher_topology,
+        Participants::Publishers,
+    )?;
+    let deliveries_per_publish = 0;
+    let mut engine = AmqpEngine::new(links, deliveries_per_publish, publisher_options.backlog_max);
 
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut connection = Connection::open(&options.target)?;

@@ -50,42 +50,42 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
 /// Overwrites 4 KiB blocks of a 64 MiB file, and then appends 1 MiB blocks unless `--overwrite` is
 /// set. Each test runs for `--seconds`, with an `fdatasync` after every write.
 fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let scratch = Scratch::create(options)?;
+    let temporary = TemporaryFile::create(options)?;
     let block = vec![b'm'; BLOCK_BYTES];
     // Allocate the whole file first, so that the test measures only overwrites.
     for index in 0..BLOCKS {
-        scratch
+        temporary
             .file
             .write_all_at(&block, index * to_u64(BLOCK_BYTES))?;
     }
 
-    scratch.file.sync_all()?;
-    let overwrite = repeat(options, "disk overwrite", BLOCK_BYTES, |index| {
-        scratch
+    temporary.file.sync_all()?;
+    let overwrite = measure_writes(options, "disk overwrite", BLOCK_BYTES, |index| {
+        temporary
             .file
             .write_all_at(&block, index % BLOCKS * to_u64(BLOCK_BYTES))?;
-        scratch.file.sync_data()
+        temporary.file.sync_data()
     })?;
     if options.overwrite_alone {
         return Ok(vec![overwrite]);
     }
 
     let chunk = vec![b'm'; CHUNK_BYTES];
-    scratch.file.set_len(0)?;
-    let append = repeat(options, "disk append", CHUNK_BYTES, |index| {
+    temporary.file.set_len(0)?;
+    let append = measure_writes(options, "disk append", CHUNK_BYTES, |index| {
         // Starting over at a bound keeps a long run from filling the disk.
-        let at = index * to_u64(CHUNK_BYTES) % APPEND_BYTES_MAX;
-        if at == 0 {
-            scratch.file.set_len(0)?;
+        let offset = index * to_u64(CHUNK_BYTES) % APPEND_BYTES_MAX;
+        if offset == 0 {
+            temporary.file.set_len(0)?;
         }
-        scratch.file.write_all_at(&chunk, at)?;
-        scratch.file.sync_data()
+        temporary.file.write_all_at(&chunk, offset)?;
+        temporary.file.sync_data()
     })?;
     Ok(vec![overwrite, append])
 }
 
 /// Repeats `step`, which writes `bytes` bytes, and measures its rate and latency.
-fn repeat(
+fn measure_writes(
     options: &Options,
     name: &str,
     bytes: usize,
@@ -118,12 +118,12 @@ fn repeat(
 }
 
 /// A temporary file, which is deleted when it is dropped.
-struct Scratch {
+struct TemporaryFile {
     file: File,
     path: PathBuf,
 }
 
-impl Scratch {
+impl TemporaryFile {
     fn create(options: &Options) -> Result<Self, BenchError> {
         let path = options
             .dir
@@ -142,7 +142,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
             eprintln!("{}: {error}", self.path.display());

@@ -4,8 +4,9 @@
 //! loop: [`AmqpEngine`] with `poll`, which every platform has, and MQTT with `epoll`.
 //!
 //! A step reads once from each readable socket and then writes, so that publishers and consumers
-//! keep pace. Publishers pause when deliveries fall behind, and resume when half of the backlog is
-//! gone, so the broker always has work and the generator never spins.
+//! keep pace. The *backlog* is the number of messages that are published but not yet delivered.
+//! Publishers pause when it reaches its limit, and resume when it has fallen to half of the limit.
+//! The broker therefore always has work, and the generator does not busy-wait.
 
 use crate::BenchError;
 use crate::cli::Common;
@@ -31,7 +32,8 @@ pub(crate) struct RunStats {
     pub(crate) nacked: u64,
     /// Deliveries that came after a later one, or twice.
     pub(crate) misordered: u64,
-    /// The latency of deliveries if messages have timestamps, and otherwise that of confirms.
+    /// The latency of deliveries if messages have timestamps, and otherwise the latency of
+    /// confirms.
     pub(crate) latency: Histogram,
 }
 
@@ -76,8 +78,8 @@ impl Counts {
         }
     }
 
-    /// Treats `self` as a target, and returns how many operations `counts` has done and their
-    /// total.
+    /// Treats `self` as a target, and returns the number of its operations that `counts` has
+    /// completed, followed by the number of all its operations.
     pub(crate) fn progress(self, counts: Self) -> (u64, u64) {
         let settled = counts.confirmed + counts.nacked;
         let done = counts.published.min(self.published)
@@ -108,8 +110,8 @@ impl Counts {
             ("confirms", target.confirmed.saturating_sub(settled)),
         ]
         .into_iter()
-        .filter(|(_, left)| *left > 0)
-        .map(|(what, left)| format!("{left} {what}"))
+        .filter(|(_, remaining)| *remaining > 0)
+        .map(|(what, remaining)| format!("{remaining} {what}"))
         .collect();
         parts.join(", ")
     }
@@ -177,7 +179,7 @@ pub(crate) trait Engine {
             let mut wait = Duration::from_secs(1);
             match until {
                 StopCondition::Elapsed(time) => {
-                    wait = wait.min(time.saturating_sub(start.elapsed()))
+                    wait = wait.min(time.saturating_sub(start.elapsed()));
                 }
                 StopCondition::CountsReached(target) if counts.has_reached(target) => break,
                 StopCondition::CountsReached(target) if activity.idle_for() >= STALL_TIMEOUT => {
@@ -205,11 +207,11 @@ pub(crate) trait Engine {
         }
     }
 
-    /// Measures `phase`. The caller sets the row's scenario and setup.
+    /// Measures `phase`. The caller sets the row's scenario and load description.
     fn measure(
         &mut self,
         options: &Common,
-        unit: CountedStage,
+        counted_stage: CountedStage,
         body_bytes: usize,
         phase: impl FnOnce(&mut Self) -> Result<(), BenchError>,
     ) -> Result<Row, BenchError> {
@@ -217,9 +219,9 @@ pub(crate) trait Engine {
         let before = self.stats().counts();
         let meter = Meter::start_for_broker(options.pid, options.data_dir.as_deref())?;
         phase(self)?;
-        let reading = meter.stop()?;
+        let measurement = meter.stop()?;
         let counts = self.stats().counts().since(before);
-        let done = unit.count(&counts);
+        let done = counted_stage.count(&counts);
 
         Ok(Row {
             unit: "messages",
@@ -227,7 +229,7 @@ pub(crate) trait Engine {
             completed: done,
             latency: Latency::from_histogram(&self.stats().latency),
             body_bytes: Some(done * to_u64(body_bytes)),
-            ..reading.row(String::new())
+            ..measurement.row(String::new())
         })
     }
 }
@@ -257,15 +259,21 @@ impl<T: PartialEq> Activity<T> {
     }
 }
 
-/// Shortens `wait` so that it ends when the next message is `due`. If that time has passed, the
-/// message is held back by a window or backlog limit that only input can lift, so `wait` is
-/// unchanged.
+/// Shortens `wait` so that it ends when the next message is `due`. Both `due` and `now`, which is
+/// in nanoseconds, count from the engine's start.
+///
+/// An overdue message is waiting for confirms or deliveries. Their arrival ends the wait anyway, so
+/// `wait` is then returned unchanged.
 pub(crate) fn limit_wait_to_due(wait: Duration, due: Option<Duration>, now: u64) -> Duration {
     let Some(due) = due else {
         return wait;
     };
-    let left = due.saturating_sub(Duration::from_nanos(now));
-    if left.is_zero() { wait } else { wait.min(left) }
+    let remaining = due.saturating_sub(Duration::from_nanos(now));
+    if remaining.is_zero() {
+        wait
+    } else {
+        wait.min(remaining)
+    }
 }
 
 pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], wait: Duration) -> Result<(), BenchError> {
@@ -279,12 +287,13 @@ pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], wait: Duration) -> Result<(),
 #[derive(Debug)]
 pub(crate) struct AmqpEngine {
     pub(crate) stats: RunStats,
+    /// The connections, each with the publishers and consumers on its channels.
     links: Vec<Link>,
     /// The number of deliveries for each publish, or 0 without consumers.
     deliveries_per_publish: u64,
     backlog_max: u64,
     /// Whether publishers wait for the deliveries to catch up.
-    paused: bool,
+    is_paused: bool,
     /// The moment from which all timestamps and due times are counted.
     epoch: Instant,
     /// The events that the last poll reported for each link.
@@ -343,7 +352,7 @@ impl AmqpEngine {
             links,
             deliveries_per_publish,
             backlog_max,
-            paused: false,
+            is_paused: false,
             epoch: Instant::now(),
             ready: Vec::new(),
         }
@@ -376,19 +385,20 @@ impl AmqpEngine {
     }
 
     /// Returns how many more messages may be published before deliveries must catch up, and updates
-    /// `paused`. There is no limit without consumers.
+    /// `is_paused`. There is no limit without consumers.
     fn publish_allowance(&mut self) -> u64 {
         let delivered = self.stats.delivered;
-        let Some(done) = delivered.checked_div(self.deliveries_per_publish) else {
+        let Some(fully_delivered) = delivered.checked_div(self.deliveries_per_publish) else {
             return u64::MAX;
         };
-        let publish_allowance = (done + self.backlog_max).saturating_sub(self.stats.published);
-        self.paused = if self.paused {
+        let publish_allowance =
+            (fully_delivered + self.backlog_max).saturating_sub(self.stats.published);
+        self.is_paused = if self.is_paused {
             publish_allowance < self.backlog_max.div_ceil(2)
         } else {
             publish_allowance == 0
         };
-        if self.paused { 0 } else { publish_allowance }
+        if self.is_paused { 0 } else { publish_allowance }
     }
 }
 

@@ -1,5 +1,8 @@
 //! The AMQP flow scenarios, in which publishers and consumers run for a set time or number of
 //! messages.
+//!
+//! The *topology* is the exchange, queues and bindings of a run. A *link* is one connection, with a
+//! publisher or a consumer on each of its channels.
 
 use crate::BenchError;
 use crate::connection::Connection;
@@ -11,7 +14,7 @@ use crate::options::{AckMode, ExchangeKind, Options};
 use crate::progress::Progress;
 use crate::publisher::{Limits, PerMessageFields, Publisher};
 use crate::report::Row;
-use crate::topology::Topology;
+use crate::topology::{Address, Topology};
 use crate::wire::{self, Publish, id};
 
 pub(crate) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
@@ -41,7 +44,7 @@ pub(crate) fn with_topology(
 /// Runs the load on a declared topology, and returns its row of the report. A timed run begins with
 /// a warm-up.
 pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
-    let held = HeldMessages::take(options)?;
+    let held = HeldMessages::hold_if_requested(options)?;
     let links = connect_links(options, topology, Participants::All)?;
     let deliveries = options.deliveries_per_publish();
     let mut engine = AmqpEngine::new(links, deliveries, options.backlog_max);
@@ -63,13 +66,19 @@ pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchEr
         }),
     };
 
-    let row = measure_phase(&mut engine, options, until, unit(options), &mut progress)?;
+    let row = measure_phase(
+        &mut engine,
+        options,
+        until,
+        counted_stage(options),
+        &mut progress,
+    )?;
     engine.close();
     held.release(options)?;
     Ok(row)
 }
 
-fn unit(options: &Options) -> CountedStage {
+fn counted_stage(options: &Options) -> CountedStage {
     CountedStage::last_stage(options.deliveries_per_publish(), options.window.is_some())
 }
 
@@ -78,11 +87,11 @@ pub(crate) fn measure_phase(
     engine: &mut AmqpEngine,
     options: &Options,
     until: StopCondition,
-    unit: CountedStage,
+    counted_stage: CountedStage,
     progress: &mut Progress,
 ) -> Result<Row, BenchError> {
     let run = |engine: &mut AmqpEngine| engine.run(until, progress);
-    let row = engine.measure(&options.common, unit, options.body_bytes, run)?;
+    let row = engine.measure(&options.common, counted_stage, options.body_bytes, run)?;
     Ok(Row {
         scenario: options.scenario.name.to_owned(),
         load_description: describe_load(options),
@@ -168,7 +177,7 @@ pub(crate) fn connect_links(
                 .iter()
                 .skip(to_usize(index))
                 .step_by(to_usize(connection_count));
-            link(options, topology, assigned)
+            create_link(options, topology, assigned)
         })
         .collect()
 }
@@ -181,7 +190,7 @@ enum Client {
 }
 
 /// Opens one connection, with a channel for each of `clients`.
-fn link<'a>(
+fn create_link<'a>(
     options: &Options,
     topology: &Topology,
     clients: impl Iterator<Item = &'a Client>,
@@ -189,18 +198,19 @@ fn link<'a>(
     let mut connection = Connection::open(&options.target)?;
     let mut roles = Vec::new();
     for (channel, client) in (1u16..).zip(clients) {
+        // A new connection already has channel 1 open.
         if channel > 1 {
             connection.open_channel(channel)?;
         }
         roles.push(match *client {
-            Client::Publisher(number) => Role::Publisher(publisher(
+            Client::Publisher(number) => Role::Publisher(create_publisher(
                 options,
                 topology,
                 &mut connection,
                 channel,
                 number,
             )?),
-            Client::Consumer(number) => Role::Consumer(consumer(
+            Client::Consumer(number) => Role::Consumer(create_consumer(
                 options,
                 topology,
                 &mut connection,
@@ -213,7 +223,7 @@ fn link<'a>(
 }
 
 /// Returns the values that publishers write into each message for consumers to check.
-fn marks(options: &Options) -> PerMessageFields {
+fn per_message_fields(options: &Options) -> PerMessageFields {
     PerMessageFields {
         has_timestamp: options.stamped,
         has_sequence_number: options.order_checked,
@@ -221,7 +231,7 @@ fn marks(options: &Options) -> PerMessageFields {
     }
 }
 
-fn publisher(
+fn create_publisher(
     options: &Options,
     topology: &Topology,
     connection: &mut Connection,
@@ -240,19 +250,12 @@ fn publisher(
     let addresses = topology.addresses();
     let frame_bytes_max = connection.frame_bytes_max();
     let expirations = expirations(options);
-    // A round has each distinct message once, and the publisher repeats it.
-    let round = expirations
+    // The publisher encodes these messages once, and then sends them repeatedly.
+    let distinct_messages = expirations
         .iter()
         .enumerate()
         .flat_map(|(index, expiration)| {
-            // A single expiration is used with every address. Several expirations take one address
-            // each, in rotation.
-            let addresses = if expirations.len() == 1 {
-                addresses.as_slice()
-            } else {
-                let chosen = index % addresses.len();
-                addresses.get(chosen..=chosen).unwrap_or_default()
-            };
+            let addresses = addresses_for_expiration(&addresses, index, expirations.len());
             addresses.iter().map(|address| Publish {
                 channel,
                 exchange: &exchange,
@@ -267,7 +270,28 @@ fn publisher(
             })
         });
     let number = u32::try_from(number).unwrap_or(u32::MAX);
-    Publisher::attach(connection, number, round, limits, marks(options))
+    Publisher::attach(
+        connection,
+        number,
+        distinct_messages,
+        limits,
+        per_message_fields(options),
+    )
+}
+
+/// Selects the addresses (routing keys and headers) of the messages that have the expiration at
+/// `index`. A single expiration is used with every address. Several expirations take one address
+/// each, in rotation.
+fn addresses_for_expiration(
+    addresses: &[Address],
+    index: usize,
+    expiration_count: usize,
+) -> &[Address] {
+    if expiration_count == 1 {
+        return addresses;
+    }
+    let chosen = index % addresses.len();
+    addresses.get(chosen..=chosen).unwrap_or_default()
 }
 
 /// Returns the values of the `expiration` property, evenly spread over their range and shuffled.
@@ -278,15 +302,16 @@ fn expirations(options: &Options) -> Vec<String> {
     };
     (0..EXPIRATION_COUNT)
         .map(|index| {
-            min + (max - min) * (index * EXPIRATION_STEP % EXPIRATION_COUNT)
-                / (EXPIRATION_COUNT - 1)
+            let shuffled_index = index * EXPIRATION_STEP % EXPIRATION_COUNT;
+            min + (max - min) * shuffled_index / (EXPIRATION_COUNT - 1)
         })
         .map(|milliseconds| milliseconds.to_string())
         .collect()
 }
 
 const EXPIRATION_COUNT: u64 = 256;
-/// The step of the shuffle. It is odd, so every value occurs once.
+/// The step of the shuffle. It has no common factor with [`EXPIRATION_COUNT`], so every value
+/// occurs once.
 const EXPIRATION_STEP: u64 = 157;
 
 /// Divides `total` into `shares` nearly equal parts, and returns the part at `index`.
@@ -301,7 +326,7 @@ pub(crate) fn even_share(total: u64, index: u64, shares: u64) -> u64 {
 
 /// Creates consumer `number`. Consumers share queues if there are more consumers than queues, and
 /// otherwise each one takes several queues.
-fn consumer(
+fn create_consumer(
     options: &Options,
     topology: &Topology,
     connection: &mut Connection,
@@ -324,7 +349,7 @@ fn consumer(
         names.iter().map(String::as_str),
         options.prefetch_count,
         options.acks,
-        marks(options),
+        per_message_fields(options),
     )
 }
 
@@ -334,7 +359,7 @@ struct HeldMessages(Option<(Connection, Topology)>);
 impl HeldMessages {
     /// Publishes the messages and receives them without acknowledging. Does nothing without
     /// `--hold`.
-    fn take(options: &Options) -> Result<Self, BenchError> {
+    fn hold_if_requested(options: &Options) -> Result<Self, BenchError> {
         let messages = options.held_count;
         if messages == 0 {
             return Ok(Self(None));
@@ -351,6 +376,16 @@ impl HeldMessages {
         topology.declare(options)?;
         let mut connection = Connection::open(&options.target)?;
         let queue = topology.queue(0);
+        Self::publish(&mut connection, &queue, options)?;
+        Self::receive(&mut connection, &queue, messages)?;
+        Ok(Self(Some((connection, topology))))
+    }
+
+    fn publish(
+        connection: &mut Connection,
+        queue: &str,
+        options: &Options,
+    ) -> Result<(), BenchError> {
         connection.call(id::CONFIRM_SELECT, id::CONFIRM_SELECT_OK, |out| {
             out.push(wire::NO_FLAGS);
         })?;
@@ -358,7 +393,7 @@ impl HeldMessages {
         let publish = Publish {
             channel: 1,
             exchange: "",
-            routing_key: &queue,
+            routing_key: queue,
             headers: &[],
             persistent: true,
             is_realistic: false,
@@ -367,15 +402,19 @@ impl HeldMessages {
             body_bytes: options.body_bytes,
             frame_bytes_max: connection.frame_bytes_max(),
         };
-        for _ in 0..messages {
+        for _ in 0..options.held_count {
             // Messages are sent singly, because the broker could otherwise confirm several at once.
             connection.publish(publish);
             connection.wait_for(id::BASIC_ACK)?;
         }
 
+        Ok(())
+    }
+
+    fn receive(connection: &mut Connection, queue: &str, messages: u64) -> Result<(), BenchError> {
         connection.call(id::BASIC_CONSUME, id::BASIC_CONSUME_OK, |out| {
             out.extend_from_slice(wire::RESERVED);
-            wire::put_short_string(out, &queue);
+            wire::put_short_string(out, queue);
             wire::put_short_string(out, "held");
             out.push(wire::NO_FLAGS);
             out.extend_from_slice(wire::EMPTY_TABLE);
@@ -383,7 +422,7 @@ impl HeldMessages {
         for _ in 0..messages {
             connection.wait_for(id::BASIC_DELIVER)?;
         }
-        Ok(Self(Some((connection, topology))))
+        Ok(())
     }
 
     fn release(self, options: &Options) -> Result<(), BenchError> {
@@ -430,13 +469,13 @@ mod tests {
             confirmed: 80,
             nacked: 1,
         };
-        let of = |line: &str| {
+        let count_for = |line: &str| {
             let options = Options::from_args(&crate::cli::split_arguments(line)).unwrap();
-            unit(&options).count(&counts)
+            counted_stage(&options).count(&counts)
         };
-        assert_eq!(of(""), 60);
-        assert_eq!(of("--exchange fanout --queues 3 --confirm 5"), 20);
-        assert_eq!(of("--consumers 0 --confirm 5"), 81);
-        assert_eq!(of("--consumers 0"), 100);
+        assert_eq!(count_for(""), 60);
+        assert_eq!(count_for("--exchange fanout --queues 3 --confirm 5"), 20);
+        assert_eq!(count_for("--consumers 0 --confirm 5"), 81);
+        assert_eq!(count_for("--consumers 0"), 100);
     }
 }

@@ -1,6 +1,7 @@
 //! A histogram of latencies, whose buckets are at most 1/64 as wide as their values.
 //!
-//! Values below 64 ns are exact; above, each power of two is cut into 64 steps. 3,776 buckets hold
+//! Each value below 64 ns has its own bucket. Above that, the range between two consecutive powers
+//! of two is divided into 64 equal steps, with one bucket for each step. The 3,776 buckets cover
 //! the whole range of `u64`, so recording never allocates and never fails.
 
 use crate::numbers::{to_u64, to_usize};
@@ -28,7 +29,7 @@ impl Histogram {
 
     /// Records `times` occurrences of a value.
     pub(crate) fn record(&mut self, value: u64, times: u64) {
-        if let Some(bucket) = self.buckets.get_mut(bucket_of(value)) {
+        if let Some(bucket) = self.buckets.get_mut(bucket_index(value)) {
             *bucket += times;
         }
         self.total += times;
@@ -60,7 +61,7 @@ impl Histogram {
 }
 
 /// Returns the index of a value's bucket, from its power of two and its next [`STEP_BITS`] bits.
-fn bucket_of(value: u64) -> usize {
+fn bucket_index(value: u64) -> usize {
     if value < STEPS {
         return to_usize(value);
     }
@@ -73,10 +74,12 @@ fn upper_bound(bucket: u64) -> u64 {
     if bucket < STEPS {
         return bucket;
     }
+    // This reverses `bucket_index`. There, `value >> shift` lies in `STEPS..2 * STEPS`, so it adds
+    // 1 to the quotient below.
     let shift = bucket / STEPS - 1;
-    let step = bucket % STEPS + STEPS;
-    let above = u128::from(step + 1) << shift;
-    u64::try_from(above - 1).unwrap_or(u64::MAX)
+    let leading_bits = bucket % STEPS + STEPS;
+    let next_bucket_start = u128::from(leading_bits + 1) << shift;
+    u64::try_from(next_bucket_start - 1).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -88,8 +91,8 @@ mod tests {
         let mut value = 1u64;
         loop {
             for near in [value - 1, value, value + value / 3] {
-                let above = upper_bound(to_u64(bucket_of(near)));
-                assert!(bucket_of(near) < BUCKETS);
+                let above = upper_bound(to_u64(bucket_index(near)));
+                assert!(bucket_index(near) < BUCKETS);
                 assert!(above >= near && above - near <= near / 64, "{near} {above}");
             }
             let Some(next) = value.checked_mul(2) else {
@@ -97,8 +100,8 @@ mod tests {
             };
             value = next;
         }
-        assert!(bucket_of(u64::MAX) < BUCKETS);
-        assert_eq!(upper_bound(to_u64(bucket_of(u64::MAX))), u64::MAX);
+        assert!(bucket_index(u64::MAX) < BUCKETS);
+        assert_eq!(upper_bound(to_u64(bucket_index(u64::MAX))), u64::MAX);
     }
 
     #[test]

@@ -12,30 +12,30 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
 
 /// The time that the broker gets to finish its pending work before its memory is read.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+const IDLE_DELAY: Duration = Duration::from_secs(1);
 
 /// Opens connections with one channel each, one after the other, and keeps them until the end.
 pub(crate) fn measure_connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     let total = options.connection_count.unwrap_or(1);
     raise_open_file_limit(total)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     let meter = Meter::start(options)?;
     for done in 0..total {
-        held.push(Connection::open(&options.target)?);
+        connections.push(Connection::open(&options.target)?);
         progress.show_count(done + 1, Some(total), "connections");
     }
 
-    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
+    let measurement = meter.stop()?.with_idle_memory(IDLE_DELAY)?;
     progress.end();
     // The measurement is valid only if the broker has kept all connections.
-    held.iter().try_for_each(Connection::check_open)?;
+    connections.iter().try_for_each(Connection::check_open)?;
     Ok(vec![Row {
         load_description: "a channel each".to_owned(),
         unit: "connections",
         completed: total,
         items_kept: Some(total),
-        ..reading.row(options.scenario.name.to_owned())
+        ..measurement.row(options.scenario.name.to_owned())
     }])
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn measure_declarations(
     let mut connection = Connection::open(&options.target)?;
     let meter = Meter::start(options)?;
     let declared = topology.declare_on(&mut connection);
-    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
+    let measurement = meter.stop()?.with_idle_memory(IDLE_DELAY)?;
     drop(connection);
     let deleted = if options.keep && declared.is_ok() {
         Ok(())
@@ -66,7 +66,7 @@ pub(crate) fn measure_declarations(
         unit,
         completed: done,
         items_kept: Some(done),
-        ..reading.row(options.scenario.name.to_owned())
+        ..measurement.row(options.scenario.name.to_owned())
     }])
 }
 

@@ -1,4 +1,5 @@
-//! A load generator for any AMQP 0-9-1 or MQTT broker.
+//! A load generator for any broker that speaks AMQP 0-9-1, AMQP 1.0, MQTT, STOMP or RabbitMQ's
+//! stream protocol.
 //!
 //! It writes pre-encoded frames and only scans the frames it reads, so one thread can saturate a
 //! broker core. A result row says so if the generator was the limit. Besides rates it reports the
@@ -9,7 +10,7 @@
 //!
 //! [`demo`] uses the same clients for the traffic of `menzil demo`.
 
-// `mqtt` and `loopback` need epoll. Elsewhere, the code that only they use is unused.
+// `mqtt` and `loopback` need epoll. On other systems, the code that supports them is unused.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 mod amqp1_load;
@@ -127,7 +128,7 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
     }
 
     match name.as_str() {
-        "amqp" => amqp(rest),
+        "amqp" => report_amqp(rest),
         #[cfg(target_os = "linux")]
         "mqtt" => mqtt::report(rest),
         "amqp1" => amqp1_load::report(rest),
@@ -143,16 +144,16 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
     }
 }
 
-fn amqp(args: &[String]) -> Result<String, BenchError> {
+fn report_amqp(args: &[String]) -> Result<String, BenchError> {
     let options = Options::from_args(args)?;
     let rows = match options.scenario.kind {
         Kind::Flow => flow::measure(&options)?,
         Kind::BesideBulk => bulk::measure(&options)?,
-        Kind::Backlog(then) => backlog::measure(&options, then)?,
+        Kind::Backlog(after_store) => backlog::measure(&options, after_store)?,
         Kind::IdleConnections => idle::measure_connections(&options)?,
-        Kind::Declare(what) => idle::measure_declarations(&options, what)?,
+        Kind::Declare(resource) => idle::measure_declarations(&options, resource)?,
         Kind::Deletion => deletion::measure(&options)?,
-        Kind::Churn(what) => churn::measure(&options, what)?,
+        Kind::Churn(resource) => churn::measure(&options, resource)?,
     };
     report::render(&rows, options.common.json)
 }
@@ -178,22 +179,22 @@ fn unknown_subcommand(name: &str, line: &str) -> String {
 mod tests {
     use super::*;
 
-    fn answer(line: &str) -> Result<String, BenchError> {
+    fn report_for(line: &str) -> Result<String, BenchError> {
         report(cli::split_arguments(line))
     }
 
     #[test]
     fn help_is_at_every_level() {
-        assert_eq!(answer("").unwrap(), USAGE);
-        assert_eq!(answer("--help").unwrap(), USAGE);
-        assert!(answer("amqp --help").unwrap().contains("--publishers"));
-        assert!(answer("mqtt --help").unwrap().contains("--subscribers"));
-        assert!(answer("disk -h").unwrap().contains("--dir"));
-        assert!(answer("loopback help").unwrap().contains("--pin"));
+        assert_eq!(report_for("").unwrap(), USAGE);
+        assert_eq!(report_for("--help").unwrap(), USAGE);
+        assert!(report_for("amqp --help").unwrap().contains("--publishers"));
+        assert!(report_for("mqtt --help").unwrap().contains("--subscribers"));
+        assert!(report_for("disk -h").unwrap().contains("--dir"));
+        assert!(report_for("loopback help").unwrap().contains("--pin"));
     }
 
     fn check_help<K>(name: &str, scenarios: &[scenario::Scenario<K>]) {
-        let text = answer(&format!("{name} --help")).unwrap();
+        let text = report_for(&format!("{name} --help")).unwrap();
         for scenario in scenarios {
             assert!(text.contains(&format!("\n  {} ", scenario.name)));
         }
@@ -229,7 +230,7 @@ mod tests {
             ),
         ] {
             assert!(
-                answer(line).unwrap_err().to_string().contains(text),
+                report_for(line).unwrap_err().to_string().contains(text),
                 "{line}"
             );
         }

@@ -31,7 +31,7 @@ pub(crate) struct Link {
     batch: Option<(usize, Range<usize>)>,
     /// The index of the role that may begin the next batch. It rotates, so that publishers share
     /// the socket fairly.
-    next: usize,
+    next_role_index: usize,
     /// Whether the last write filled the socket.
     is_write_blocked: bool,
 }
@@ -43,7 +43,7 @@ impl Link {
             connection,
             roles,
             batch: None,
-            next: 0,
+            next_role_index: 0,
             is_write_blocked: false,
         })
     }
@@ -60,15 +60,15 @@ impl Link {
     }
 
     /// Reads once, and passes each frame to its channel. It is not an error if there is no input.
-    pub(crate) fn read(&mut self, now: u64, tally: &mut RunStats) -> Result<(), BenchError> {
+    pub(crate) fn read(&mut self, now: u64, stats: &mut RunStats) -> Result<(), BenchError> {
         let roles = &mut self.roles;
         self.connection.read(|frame, output| {
             // Channel 0 wraps to an index without a role, so connection methods take the `None`
             // arms.
             let index = usize::from(frame.channel.wrapping_sub(1));
             match roles.get_mut(index) {
-                Some(Role::Consumer(consumer)) => consumer.handle(frame, now, output, tally),
-                Some(Role::Publisher(publisher)) => publisher.handle(frame, now, tally),
+                Some(Role::Consumer(consumer)) => consumer.handle(frame, now, output, stats),
+                Some(Role::Publisher(publisher)) => publisher.handle(frame, now, stats),
                 None if frame.kind == Kind::Method => fail_if_closed(frame),
                 None => Ok(()),
             }
@@ -80,7 +80,7 @@ impl Link {
             || self.connection.has_output()
             || self
                 .publishers()
-                .any(|publisher| publisher.allowed(now, messages_max) > 0)
+                .any(|publisher| publisher.sendable_count(now, messages_max) > 0)
     }
 
     /// Whether writing has to wait until the socket is writable.
@@ -94,7 +94,7 @@ impl Link {
         &mut self,
         now: u64,
         mut messages_max: u64,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
         self.is_write_blocked = false;
         self.write_batch()?;
@@ -103,13 +103,13 @@ impl Link {
             if self.is_write_blocked {
                 return Ok(());
             }
-            let index = self.next;
-            self.next = (index + 1) % self.roles.len();
+            let index = self.next_role_index;
+            self.next_role_index = (index + 1) % self.roles.len();
             if let Some(Role::Publisher(publisher)) = self.roles.get_mut(index) {
-                let messages = publisher.allowed(now, messages_max);
+                let messages = publisher.sendable_count(now, messages_max);
                 if messages > 0 {
-                    self.batch = Some((index, publisher.begin(messages, now)));
-                    tally.published += messages;
+                    self.batch = Some((index, publisher.prepare_batch(messages, now)));
+                    stats.published += messages;
                     messages_max = messages_max.saturating_sub(messages);
                     self.write_batch()?;
                 }

@@ -22,6 +22,7 @@ use rustix::event::epoll;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::ops::{ControlFlow, Range};
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -31,8 +32,8 @@ const ROUTING_KEY: &str = "bench.0123456789abcdef.0";
 const FRAME_BYTES_MAX: usize = 131_072;
 const BODY_BYTES_MAX: u64 = 120 * 1024;
 /// The body size of the bandwidth test. A message fits into one read of the echo.
-const STREAM_BYTES: usize = 60 * 1024;
-const ECHO_BYTES: usize = 64 * 1024;
+const BANDWIDTH_BODY_BYTES: usize = 60 * 1024;
+const ECHO_BUFFER_BYTES: usize = 64 * 1024;
 const BACKLOG_MAX: u64 = 10_000;
 /// The option with which this program starts itself as the echo.
 const SERVE: &str = "--serve";
@@ -61,7 +62,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "S", default_value = "0.5", value_parser = cli::parse_seconds)]
     warmup: Duration,
     /// Pin the echo and the generator to these cores
-    #[arg(long = "pin", value_name = "ECHO,GENERATOR", value_parser = cores)]
+    #[arg(long = "pin", value_name = "ECHO,GENERATOR", value_parser = parse_cores)]
     cores: Option<(usize, usize)>,
     /// Also measure bandwidth, with 60 KiB messages at full speed
     #[arg(long)]
@@ -76,7 +77,7 @@ pub(crate) struct Options {
     quiet: bool,
 }
 
-fn cores(text: &str) -> Result<(usize, usize), &'static str> {
+fn parse_cores(text: &str) -> Result<(usize, usize), &'static str> {
     let core = |text: &str| text.parse().ok().filter(|core| *core < CpuSet::MAX_CPU);
     if let Some((echo, generator)) = text.split_once(',')
         && let Some(echo) = core(echo)
@@ -97,9 +98,9 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     if let Some((_, generator)) = options.cores {
         pin(None, generator)?;
     }
-    let mut rows = vec![measure(&options, Load::Latency, start)?];
+    let mut rows = vec![measure(&options, Load::Latency, start_echo_process)?];
     if options.bandwidth {
-        rows.push(measure(&options, Load::Bandwidth, start)?);
+        rows.push(measure(&options, Load::Bandwidth, start_echo_process)?);
     }
     render(&rows, options.json)
 }
@@ -113,6 +114,15 @@ enum Load {
     Bandwidth,
 }
 
+impl Load {
+    fn body_bytes(self, options: &Options) -> usize {
+        match self {
+            Self::Latency => options.body_bytes,
+            Self::Bandwidth => BANDWIDTH_BODY_BYTES,
+        }
+    }
+}
+
 /// Runs one test. `start` starts the echo with its input and output sockets.
 fn measure<E: Echo>(
     options: &Options,
@@ -124,11 +134,19 @@ fn measure<E: Echo>(
     let (consuming, echo_output) = connected_pair(&listener)?;
     let echo = start(options, echo_input, echo_output)?;
 
-    let body_bytes = match load {
-        Load::Latency => options.body_bytes,
-        Load::Bandwidth => STREAM_BYTES,
-    };
-    let marks = PerMessageFields {
+    let mut engine = create_engine(options, load, publishing, consuming)?;
+    measure_engine(&mut engine, options, load, echo.pid())
+}
+
+/// Creates an engine with one publisher and one consumer, each on its own socket.
+fn create_engine(
+    options: &Options,
+    load: Load,
+    publishing: TcpStream,
+    consuming: TcpStream,
+) -> Result<AmqpEngine, BenchError> {
+    let body_bytes = load.body_bytes(options);
+    let body_fields = PerMessageFields {
         has_timestamp: load == Load::Latency,
         has_sequence_number: false,
         delay: None,
@@ -152,32 +170,52 @@ fn measure<E: Echo>(
     };
 
     let mut publishing = Connection::from_socket(publishing)?;
-    let publisher = Publisher::attach(&mut publishing, 0, [message].into_iter(), limits, marks)?;
+    let publisher = Publisher::attach(
+        &mut publishing,
+        0,
+        [message].into_iter(),
+        limits,
+        body_fields,
+    )?;
     let links = vec![
         Link::new(
             Connection::from_socket(consuming)?,
-            vec![Role::Consumer(Consumer::without_subscription(1, marks))],
+            vec![Role::Consumer(Consumer::without_subscription(
+                1,
+                body_fields,
+            ))],
         )?,
         Link::new(publishing, vec![Role::Publisher(publisher)])?,
     ];
 
-    // The echo delivers each published message once.
-    let mut engine = AmqpEngine::new(links, 1, BACKLOG_MAX);
+    let deliveries_per_publish = 1;
+    Ok(AmqpEngine::new(links, deliveries_per_publish, BACKLOG_MAX))
+}
+
+/// Runs the warm-up and then the measurement.
+fn measure_engine(
+    engine: &mut AmqpEngine,
+    options: &Options,
+    load: Load,
+    echo_pid: Option<u32>,
+) -> Result<Row, BenchError> {
     let mut progress = Progress::new("loopback", options.quiet);
     engine.run(StopCondition::Elapsed(options.warmup), &mut progress)?;
     engine.stats.latency.clear();
     let before = engine.stats.counts();
 
-    let meter = Meter::start_for_broker(echo.pid(), None)?;
+    let meter = Meter::start_for_broker(echo_pid, None)?;
     engine.run(StopCondition::Elapsed(options.measured), &mut progress)?;
-    let reading = meter.stop()?;
+    let measurement = meter.stop()?;
     let counts = engine.stats.counts().since(before);
-    let row = reading.row(match load {
+    let row = measurement.row(match load {
         Load::Latency => "loopback echo".to_owned(),
         Load::Bandwidth => "loopback stream".to_owned(),
     });
+
+    let body_bytes = load.body_bytes(options);
     let megabytes = to_f64(counts.delivered * to_u64(body_bytes)) / 1e6;
-    let setup = match load {
+    let load_description = match load {
         Load::Latency => format!("{body_bytes} B · {}/s", options.rate),
         Load::Bandwidth => format!(
             "{} KiB · {:.0} MB/s",
@@ -187,7 +225,7 @@ fn measure<E: Echo>(
     };
 
     Ok(Row {
-        load_description: setup,
+        load_description,
         unit: "messages",
         counts,
         completed: counts.delivered,
@@ -198,9 +236,9 @@ fn measure<E: Echo>(
 
 /// Opens a connection to `listener`, and returns its connecting and its accepted end.
 fn connected_pair(listener: &TcpListener) -> Result<(TcpStream, TcpStream), BenchError> {
-    let ours = TcpStream::connect(listener.local_addr()?)?;
-    let (theirs, _) = listener.accept()?;
-    Ok((ours, theirs))
+    let client = TcpStream::connect(listener.local_addr()?)?;
+    let (server, _) = listener.accept()?;
+    Ok((client, server))
 }
 
 /// A running echo, which ends when its sockets are closed.
@@ -227,7 +265,7 @@ impl Drop for EchoProcess {
 }
 
 /// Starts this program again as the echo.
-fn start(
+fn start_echo_process(
     options: &Options,
     input: TcpStream,
     output: TcpStream,
@@ -273,8 +311,9 @@ fn serve() -> Result<(), BenchError> {
 
 /// Copies `input` to `output` until either is closed. It uses edge-triggered `epoll`, so that a
 /// single message costs one read and one write.
-fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError> {
+fn echo(input: &TcpStream, output: &TcpStream) -> Result<(), BenchError> {
     const INPUT: u64 = 0;
+    const OUTPUT: u64 = 1;
     for socket in [input, output] {
         socket.set_nonblocking(true)?;
         socket.set_nodelay(true)?;
@@ -285,16 +324,16 @@ fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError>
     let reads = epoll::EventFlags::IN | epoll::EventFlags::RDHUP | edges;
     epoll::add(&poll, input, epoll::EventData::new_u64(INPUT), reads)?;
     let writes = epoll::EventFlags::OUT | edges;
-    epoll::add(&poll, output, epoll::EventData::new_u64(INPUT + 1), writes)?;
+    epoll::add(&poll, output, epoll::EventData::new_u64(OUTPUT), writes)?;
 
-    let mut bytes = vec![0; ECHO_BYTES];
-    let mut unwritten = 0..0;
-    // Edge-triggered events are reported only once, so readiness is remembered until an operation
-    // would block.
-    let mut readable = false;
-    let mut writable = false;
-    let mut ended = false;
-    let end = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
+    let mut state = EchoState {
+        buffer: vec![0; ECHO_BUFFER_BYTES],
+        unwritten: 0..0,
+        is_readable: false,
+        is_writable: false,
+        is_input_closed: false,
+    };
+    let close_flags = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
     let mut events = Vec::with_capacity(2);
 
     loop {
@@ -305,35 +344,61 @@ fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError>
         }
         for event in &events {
             if event.data.u64() == INPUT {
-                readable = true;
+                state.is_readable = true;
                 // An event is a packed struct, so its fields are copied before use.
                 let flags = event.flags;
-                ended |= flags.intersects(end);
+                state.is_input_closed |= flags.intersects(close_flags);
             } else {
-                writable = true;
+                state.is_writable = true;
             }
         }
+        if state.copy_until_blocked(input, output)?.is_break() {
+            return Ok(());
+        }
+    }
+}
+
+/// The echo's buffer, and the readiness of its sockets. Edge-triggered events are
+/// reported only once, so readiness is remembered until an operation would block.
+struct EchoState {
+    buffer: Vec<u8>,
+    unwritten: Range<usize>,
+    is_readable: bool,
+    is_writable: bool,
+    is_input_closed: bool,
+}
+
+impl EchoState {
+    /// Copies as much as the sockets allow. Returns `Break` if either connection has
+    /// ended.
+    fn copy_until_blocked(
+        &mut self,
+        mut input: &TcpStream,
+        mut output: &TcpStream,
+    ) -> Result<ControlFlow<()>, BenchError> {
         loop {
-            if unwritten.is_empty() {
-                if !readable {
-                    break;
-                }
-                match classify(input.read(&mut bytes))? {
-                    Transfer::Bytes(size) => unwritten = 0..size,
-                    Transfer::WouldBlock => readable = false,
-                    Transfer::Ended => return Ok(()),
+            if self.unwritten.is_empty() && self.is_readable {
+                match classify(input.read(&mut self.buffer))? {
+                    Transfer::Bytes(size) => self.unwritten = 0..size,
+                    Transfer::WouldBlock => self.is_readable = false,
+                    Transfer::Ended => return Ok(ControlFlow::Break(())),
                 }
                 // After a short read, the socket is empty until its next event. If the peer has
                 // closed it, no further event comes, so reading continues to the end.
-                readable &= ended || unwritten.len() == bytes.len();
+                let is_short_read = self.unwritten.len() < self.buffer.len();
+                if is_short_read && !self.is_input_closed {
+                    self.is_readable = false;
+                }
             }
-            if !writable || unwritten.is_empty() {
-                break;
+            if !self.is_writable || self.unwritten.is_empty() {
+                return Ok(ControlFlow::Continue(()));
             }
-            match classify(output.write(bytes.get(unwritten.clone()).unwrap_or_default()))? {
-                Transfer::Bytes(size) => unwritten.start += size,
-                Transfer::WouldBlock => writable = false,
-                Transfer::Ended => return Ok(()),
+
+            let bytes = self.buffer.get(self.unwritten.clone()).unwrap_or_default();
+            match classify(output.write(bytes))? {
+                Transfer::Bytes(size) => self.unwritten.start += size,
+                Transfer::WouldBlock => self.is_writable = false,
+                Transfer::Ended => return Ok(ControlFlow::Break(())),
             }
         }
     }
@@ -346,8 +411,8 @@ enum Transfer {
     Ended,
 }
 
-fn classify(done: std::io::Result<usize>) -> Result<Transfer, BenchError> {
-    match done {
+fn classify(result: std::io::Result<usize>) -> Result<Transfer, BenchError> {
+    match result {
         Ok(0) => Ok(Transfer::Ended),
         Ok(size) => Ok(Transfer::Bytes(size)),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Transfer::WouldBlock),
@@ -401,14 +466,14 @@ mod tests {
     #[test]
     fn an_echo_gives_back_every_byte_in_order() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (mut ours, input) = connected_pair(&listener).unwrap();
+        let (mut client, input) = connected_pair(&listener).unwrap();
         let (output, mut back) = connected_pair(&listener).unwrap();
         let thread = std::thread::spawn(move || echo(&input, &output).unwrap());
         let sent: Vec<u8> = (0..10 << 20)
             .map(|n: u32| n.to_le_bytes()[n as usize % 3])
             .collect();
         let copy = sent.clone();
-        let writer = std::thread::spawn(move || ours.write_all(&copy).map(|()| ours).unwrap());
+        let writer = std::thread::spawn(move || client.write_all(&copy).map(|()| client).unwrap());
         let mut got = vec![0; sent.len()];
         back.read_exact(&mut got).unwrap();
         assert!(got == sent);
@@ -419,10 +484,10 @@ mod tests {
     #[test]
     fn an_end_that_comes_with_the_last_bytes_is_not_missed() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (mut ours, input) = connected_pair(&listener).unwrap();
+        let (mut client, input) = connected_pair(&listener).unwrap();
         let (output, mut back) = connected_pair(&listener).unwrap();
-        ours.write_all(b"last").unwrap();
-        drop(ours);
+        client.write_all(b"last").unwrap();
+        drop(client);
         // The data and the close both arrive before the echo's first read.
         std::thread::sleep(Duration::from_millis(50));
         echo(&input, &output).unwrap();

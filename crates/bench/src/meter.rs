@@ -20,7 +20,7 @@ pub(crate) struct Meter {
     /// The load generator's own resource use at the start.
     generator: GeneratorUsage,
     start: Instant,
-    folder: Option<DirectorySampler>,
+    directory: Option<DirectorySampler>,
     device: Option<Device>,
 }
 
@@ -31,8 +31,8 @@ pub(crate) struct Measurement {
     pid: Option<u32>,
     before: Option<Usage>,
     after: Option<Usage>,
-    folder: Option<DataDirSize>,
-    device_written: Option<u64>,
+    directory: Option<DataDirSize>,
+    device_written_bytes: Option<u64>,
 }
 
 impl Meter {
@@ -47,12 +47,12 @@ impl Meter {
         data_dir: Option<&Path>,
     ) -> Result<Self, BenchError> {
         let before = pid.map(Usage::for_process).transpose()?;
-        let folder = data_dir.map(DirectorySampler::start);
-        let device = data_dir.and_then(Device::of);
+        let directory = data_dir.map(DirectorySampler::start);
+        let device = data_dir.and_then(Device::for_directory);
         Ok(Self {
             pid,
             before,
-            folder,
+            directory,
             device,
             generator: GeneratorUsage::now(),
             start: Instant::now(),
@@ -68,8 +68,10 @@ impl Meter {
             pid: self.pid,
             before: self.before,
             after: self.pid.map(Usage::for_process).transpose()?,
-            folder: self.folder.map(DirectorySampler::stop),
-            device_written: self.device.and_then(|device| device.written_since()),
+            directory: self.directory.map(DirectorySampler::stop),
+            device_written_bytes: self
+                .device
+                .and_then(|device| device.bytes_written_since_start()),
         })
     }
 }
@@ -79,9 +81,9 @@ impl Measurement {
     pub(crate) fn with_idle_memory(mut self, delay: Duration) -> Result<Self, BenchError> {
         if let Some(pid) = self.pid {
             std::thread::sleep(delay);
-            let settled = Usage::for_process(pid)?;
+            let idle_usage = Usage::for_process(pid)?;
             if let Some(after) = &mut self.after {
-                after.resident_bytes = settled.resident_bytes;
+                after.resident_bytes = idle_usage.resident_bytes;
             }
         }
         Ok(self)
@@ -98,8 +100,8 @@ impl Measurement {
                 (Some(before), Some(after)) => Some(BrokerUsage::between(before, after)),
                 _ => None,
             },
-            data_dir_size: self.folder,
-            device_written_bytes: self.device_written,
+            data_dir_size: self.directory,
+            device_written_bytes: self.device_written_bytes,
             ..Row::default()
         }
     }
@@ -108,38 +110,38 @@ impl Measurement {
 /// The block device of a directory, and the bytes that all processes had written to it at the
 /// start.
 struct Device {
-    stat: PathBuf,
+    stat_path: PathBuf,
     before: u64,
 }
 
 impl Device {
     #[cfg(not(target_os = "linux"))]
-    fn of(_dir: &Path) -> Option<Self> {
+    fn for_directory(_dir: &Path) -> Option<Self> {
         None
     }
 
     /// Returns `None` if the directory is not on a local block device.
     #[cfg(target_os = "linux")]
-    fn of(dir: &Path) -> Option<Self> {
+    fn for_directory(dir: &Path) -> Option<Self> {
         let id = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(dir).ok()?);
         let major = rustix::fs::major(id);
         let minor = rustix::fs::minor(id);
-        let stat = PathBuf::from(format!("/sys/dev/block/{major}:{minor}/stat"));
-        let before = read_bytes_written(&stat)?;
-        Some(Self { stat, before })
+        let stat_path = PathBuf::from(format!("/sys/dev/block/{major}:{minor}/stat"));
+        let before = read_bytes_written(&stat_path)?;
+        Some(Self { stat_path, before })
     }
 
-    fn written_since(&self) -> Option<u64> {
-        Some(read_bytes_written(&self.stat)?.saturating_sub(self.before))
+    fn bytes_written_since_start(&self) -> Option<u64> {
+        Some(read_bytes_written(&self.stat_path)?.saturating_sub(self.before))
     }
 }
 
 /// Syncs all file systems, and returns the bytes written to a device according to its `stat` file.
-fn read_bytes_written(stat: &Path) -> Option<u64> {
+fn read_bytes_written(stat_path: &Path) -> Option<u64> {
     const SECTOR_BYTES: u64 = 512;
     const SECTORS_WRITTEN_FIELD: usize = 6;
     rustix::fs::sync();
-    let text = std::fs::read_to_string(stat).ok()?;
+    let text = std::fs::read_to_string(stat_path).ok()?;
     let sectors: u64 = text
         .split_ascii_whitespace()
         .nth(SECTORS_WRITTEN_FIELD)?
@@ -162,7 +164,7 @@ impl DirectorySampler {
         let thread = std::thread::spawn(move || {
             let mut peak = 0;
             loop {
-                peak = peak.max(folder_bytes(&watched));
+                peak = peak.max(directory_bytes(&watched));
                 match stopped.recv_timeout(DIRECTORY_SAMPLE_INTERVAL) {
                     Err(RecvTimeoutError::Timeout) => {}
                     Ok(()) | Err(RecvTimeoutError::Disconnected) => return peak,
@@ -180,7 +182,7 @@ impl DirectorySampler {
         // Dropping the sender ends the sampling thread.
         drop(self.stop);
         let peak = self.thread.join().unwrap_or(0);
-        let end = folder_bytes(&self.dir);
+        let end = directory_bytes(&self.dir);
         DataDirSize {
             end_bytes: end,
             peak_bytes: peak.max(end),
@@ -189,14 +191,14 @@ impl DirectorySampler {
 }
 
 /// Returns the size of all files below a directory. A file that is deleted meanwhile counts as 0.
-fn folder_bytes(dir: &Path) -> u64 {
+fn directory_bytes(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else {
         return 0;
     };
     entries
         .flatten()
         .map(|entry| match entry.metadata() {
-            Ok(meta) if meta.is_dir() => folder_bytes(&entry.path()),
+            Ok(meta) if meta.is_dir() => directory_bytes(&entry.path()),
             Ok(meta) => meta.len(),
             Err(_) => 0,
         })
@@ -213,10 +215,10 @@ mod tests {
         std::fs::create_dir_all(dir.join("below")).unwrap();
         std::fs::write(dir.join("one"), [0; 10]).unwrap();
         std::fs::write(dir.join("below/two"), [0; 20]).unwrap();
-        let watch = DirectorySampler::start(&dir);
-        let folder = watch.stop();
-        assert_eq!((folder.end_bytes, folder.peak_bytes), (30, 30));
+        let sampler = DirectorySampler::start(&dir);
+        let directory = sampler.stop();
+        assert_eq!((directory.end_bytes, directory.peak_bytes), (30, 30));
         std::fs::remove_dir_all(&dir).unwrap();
-        assert_eq!(folder_bytes(&dir), 0);
+        assert_eq!(directory_bytes(&dir), 0);
     }
 }

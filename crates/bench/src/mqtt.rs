@@ -37,7 +37,7 @@ pub(crate) fn report(args: &[String]) -> Result<String, crate::BenchError> {
     let rows = match options.scenario.kind {
         Kind::Flow if options.offline => offline::measure(&options)?,
         Kind::Flow => flow::measure(&options)?,
-        Kind::Retained(then) => retained::measure(&options, then)?,
+        Kind::Retained(after_store) => retained::measure(&options, after_store)?,
         Kind::IdleConnections => many_clients::measure_connections(&options)?,
         Kind::IdleSessions => many_clients::measure_sessions(&options)?,
         Kind::Storm => many_clients::measure_reconnects(&options)?,

@@ -14,7 +14,7 @@ const LINKS_MAX: u64 = 2000;
 /// The maximum number of queues, and also of bindings.
 const DECLARED_MAX: u64 = 2_000_000;
 /// The longest delay in milliseconds, because the `x-delay` header is a signed 32-bit integer.
-const DELAY_MAX: u64 = (1 << 31) - 1;
+const DELAY_MILLISECONDS_MAX: u64 = (1 << 31) - 1;
 
 /// The type of the exchange to which publishers send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -151,11 +151,11 @@ pub(crate) struct Options {
     #[arg(long, overrides_with = "persistent")]
     pub(crate) transient: bool,
     /// Give messages a TTL in this range of milliseconds
-    #[arg(long, value_name = "MS-MS", value_parser = expiration)]
+    #[arg(long, value_name = "MS-MS", value_parser = parse_expiration)]
     pub(crate) expiration: Option<(u64, u64)>,
     /// Delay messages in an x-delayed-message exchange, which routes like
     /// --exchange (default: direct). --stamp then reports lateness
-    #[arg(long, value_name = "MS-MS", value_parser = delay, verbatim_doc_comment)]
+    #[arg(long, value_name = "MS-MS", value_parser = parse_delay, verbatim_doc_comment)]
     pub(crate) delay: Option<(u64, u64)>,
     /// Use confirms, with at most N unconfirmed per publisher (0: off)
     #[arg(long = "confirm", value_name = "N", value_parser = count_parser::<u64>(0, 10_000_000))]
@@ -208,7 +208,7 @@ pub(crate) struct Options {
 }
 
 /// Parses a number or a range, such as `5000` or `1000-5000`.
-fn range(text: &str) -> Result<(u64, u64), String> {
+fn parse_range(text: &str) -> Result<(u64, u64), String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     match (min.parse(), max.parse()) {
         (Ok(min), Ok(max)) if min <= max => Ok((min, max)),
@@ -218,8 +218,8 @@ fn range(text: &str) -> Result<(u64, u64), String> {
 
 /// Parses `--expiration`. Both ends need the same number of digits, so that all messages have the
 /// same length.
-fn expiration(text: &str) -> Result<(u64, u64), String> {
-    let range = range(text)?;
+fn parse_expiration(text: &str) -> Result<(u64, u64), String> {
+    let range = parse_range(text)?;
     match text.split_once('-') {
         Some((min, max)) if min.len() != max.len() => {
             Err("both ends need the same number of digits".to_owned())
@@ -228,10 +228,12 @@ fn expiration(text: &str) -> Result<(u64, u64), String> {
     }
 }
 
-fn delay(text: &str) -> Result<(u64, u64), String> {
-    let (min, max) = range(text)?;
-    if min < 1 || max > DELAY_MAX {
-        return Err(format!("expected 1 to {DELAY_MAX} milliseconds"));
+fn parse_delay(text: &str) -> Result<(u64, u64), String> {
+    let (min, max) = parse_range(text)?;
+    if min < 1 || max > DELAY_MILLISECONDS_MAX {
+        return Err(format!(
+            "expected 1 to {DELAY_MILLISECONDS_MAX} milliseconds"
+        ));
     }
     Ok((min, max))
 }
@@ -246,15 +248,15 @@ impl Options {
             (options, _) = cli::parse::<Self>(&scenario.prepend_options(args))?;
             options.scenario = scenario;
         }
-        options.derive();
+        options.compute_derived_fields();
         options.check(&cli::explicit_options::<Self>(&matches))?;
         options.target.load_tls(options.ca_file.as_deref())?;
         Ok(options)
     }
 
-    /// Computes the fields whose defaults depend on other options, and turns a window or rate of 0
-    /// into `None`.
-    fn derive(&mut self) {
+    /// Computes the fields whose defaults depend on other options, and turns `--confirm 0` and
+    /// `--rate 0` into `None`.
+    fn compute_derived_fields(&mut self) {
         self.queue_count = self.matches.unwrap_or(self.queue_count);
         self.binding_count = self.bindings.unwrap_or(self.queue_count);
         self.consumer_count = self.consumers.unwrap_or(match self.scenario.kind {
@@ -269,8 +271,8 @@ impl Options {
         let prefetch_default = if self.acks == AckMode::Auto { 0 } else { 200 };
         self.prefetch_count = self.prefetch.unwrap_or(prefetch_default);
         if self.expiration.is_some() {
-            // Turn the backlog limit off, because expired messages are never delivered. Half of the
-            // maximum leaves space for additions without overflow.
+            // Turn the backlog limit off, because expired messages are never delivered. The engine
+            // adds its delivery count to the limit, so `u64::MAX` itself would overflow.
             self.backlog_max = u64::MAX / 2;
         }
         self.window = self.window.filter(|window| *window > 0);

@@ -7,7 +7,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 /// A generator that needs this fraction of a core limits the measured rate.
-const BUSY_SHARE: f64 = 0.9;
+const BUSY_FRACTION: f64 = 0.9;
 
 /// The counters of a process at one moment.
 #[derive(Debug, Clone, Copy)]
@@ -30,10 +30,10 @@ pub(crate) struct Usage {
 
 impl Usage {
     pub(crate) fn for_process(pid: u32) -> Result<Self, BenchError> {
-        let refuse = |error| BenchError::Process { pid, error };
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(refuse)?;
+        let process_error = |error| BenchError::Process { pid, error };
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(process_error)?;
         let ticks = cpu_ticks(&stat).ok_or(BenchError::Malformed("no times in /proc/PID/stat"))?;
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(refuse)?;
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).map_err(process_error)?;
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
         Ok(Self {
             cpu_seconds: to_f64(ticks) / to_f64(rustix::param::clock_ticks_per_second()),
@@ -48,14 +48,14 @@ impl Usage {
     /// The CPU time used since `before`. It comes from the scheduler's count unless that disagrees
     /// with the clock ticks, as it does after a busy thread has ended.
     pub(crate) fn cpu_seconds_since(&self, before: &Self) -> f64 {
-        let coarse = self.cpu_seconds - before.cpu_seconds;
-        let fine = self.scheduled_seconds - before.scheduled_seconds;
+        let from_ticks = self.cpu_seconds - before.cpu_seconds;
+        let from_scheduler = self.scheduled_seconds - before.scheduled_seconds;
         // User and system time are each rounded down to a tick.
         let error_max = 2.0 / to_f64(rustix::param::clock_ticks_per_second());
-        if fine > 0.0 && (fine - coarse).abs() <= error_max {
-            fine
+        if from_scheduler > 0.0 && (from_scheduler - from_ticks).abs() <= error_max {
+            from_scheduler
         } else {
-            coarse
+            from_ticks
         }
     }
 }
@@ -90,7 +90,7 @@ fn number_after_label(text: &str, label: &str) -> Option<u64> {
 /// The counters of the generator's thread at one moment.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GeneratorUsage {
-    at: Instant,
+    measured_at: Instant,
     cpu: Duration,
     /// The time for which the thread was runnable but had no core.
     waited: Duration,
@@ -109,25 +109,27 @@ impl GeneratorUsage {
         // The file begins with the time spent running and the time spent waiting for a core.
         let schedule = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let mut fields = schedule.split_ascii_whitespace();
-        let mut nanos = || Some(Duration::from_nanos(fields.next()?.parse().ok()?));
+        let mut next_duration = || Some(Duration::from_nanos(fields.next()?.parse().ok()?));
         // A kernel that keeps no such statistics still has the thread's clock.
-        let cpu = nanos().unwrap_or_else(|| {
+        let cpu = next_duration().unwrap_or_else(|| {
             Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
         });
         Self {
-            at: Instant::now(),
+            measured_at: Instant::now(),
             cpu,
-            waited: nanos().unwrap_or_default(),
+            waited: next_duration().unwrap_or_default(),
         }
     }
 
     pub(crate) fn since(&self, before: &Self) -> CpuShare {
-        let wall = to_f64(to_nanos(self.at - before.at));
-        let part = |now: Duration, then| ratio(to_f64(to_nanos(now.saturating_sub(then))), wall);
+        let elapsed_nanos = to_f64(to_nanos(self.measured_at - before.measured_at));
+        let fraction = |now: Duration, earlier| {
+            ratio(to_f64(to_nanos(now.saturating_sub(earlier))), elapsed_nanos)
+        };
         CpuShare {
             cpu_seconds: to_f64(to_nanos(self.cpu.saturating_sub(before.cpu))) / 1e9,
-            running_fraction: part(self.cpu, before.cpu),
-            waiting_fraction: part(self.waited, before.waited),
+            running_fraction: fraction(self.cpu, before.cpu),
+            waiting_fraction: fraction(self.waited, before.waited),
         }
     }
 }
@@ -137,9 +139,9 @@ impl CpuShare {
     /// The generator is "saturated" if it used nearly a whole core, and "starved" if it would have
     /// done so with a free core.
     pub(crate) fn invalid_reason(self) -> Option<&'static str> {
-        if self.running_fraction >= BUSY_SHARE {
+        if self.running_fraction >= BUSY_FRACTION {
             Some("saturated")
-        } else if self.running_fraction + self.waiting_fraction >= BUSY_SHARE {
+        } else if self.running_fraction + self.waiting_fraction >= BUSY_FRACTION {
             Some("starved")
         } else {
             None
@@ -164,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_generator_without_a_core_to_spare_voids_the_row() {
-        let void = |cpu, waited| {
+        let invalid_reason = |cpu, waited| {
             CpuShare {
                 cpu_seconds: 0.0,
                 running_fraction: cpu,
@@ -172,9 +174,9 @@ mod tests {
             }
             .invalid_reason()
         };
-        assert_eq!(void(0.5, 0.1), None);
-        assert_eq!(void(0.95, 0.0), Some("saturated"));
-        assert_eq!(void(0.5, 0.45), Some("starved"));
+        assert_eq!(invalid_reason(0.5, 0.1), None);
+        assert_eq!(invalid_reason(0.95, 0.0), Some("saturated"));
+        assert_eq!(invalid_reason(0.5, 0.45), Some("starved"));
     }
 
     #[test]

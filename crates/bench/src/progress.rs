@@ -29,8 +29,8 @@ impl ShownRates {
         let texts: Vec<String> = parts
             .into_iter()
             .filter(|(shown, ..)| *shown)
-            .map(|(_, part, word)| {
-                format!("{}/s {word}", format_rate(ratio(to_f64(part), seconds)))
+            .map(|(_, count, word)| {
+                format!("{}/s {word}", format_rate(ratio(to_f64(count), seconds)))
             })
             .collect();
         texts.join(", ")
@@ -42,37 +42,37 @@ impl ShownRates {
 pub(crate) struct Progress {
     label: String,
     quiet: bool,
-    terminal: bool,
+    is_terminal: bool,
     interval: Duration,
     shown: ShownRates,
     /// The condition that ends the current phase.
     until: Option<StopCondition>,
-    began: Instant,
+    phase_started_at: Instant,
     printed_at: Instant,
     /// The counters at the last update, from which the rates are computed.
     counts: Counts,
     /// Whether the terminal shows a line that has to be cleared.
-    line_open: bool,
+    has_visible_line: bool,
 }
 
 impl Progress {
     pub(crate) fn new(label: &str, quiet: bool) -> Self {
-        let terminal = std::io::stderr().is_terminal();
+        let is_terminal = std::io::stderr().is_terminal();
         Self {
             label: label.to_owned(),
             quiet,
-            terminal,
-            interval: if terminal {
+            is_terminal,
+            interval: if is_terminal {
                 TERMINAL_INTERVAL
             } else {
                 LOG_INTERVAL
             },
             shown: ShownRates::default(),
             until: None,
-            began: Instant::now(),
+            phase_started_at: Instant::now(),
             printed_at: Instant::now(),
             counts: Counts::default(),
-            line_open: false,
+            has_visible_line: false,
         }
     }
 
@@ -81,7 +81,7 @@ impl Progress {
         self.shown = shown;
         self.counts = counts;
         self.until = Some(until);
-        self.began = Instant::now();
+        self.phase_started_at = Instant::now();
         self.printed_at = Instant::now();
     }
 
@@ -95,7 +95,7 @@ impl Progress {
             .shown
             .rates(counts.since(self.counts), to_f64(to_nanos(since)) / 1e9);
         self.counts = counts;
-        let elapsed = self.began.elapsed().as_secs();
+        let elapsed = self.phase_started_at.elapsed().as_secs();
         let position = match self.until {
             Some(StopCondition::Elapsed(time)) if time.as_secs() > 0 => {
                 format!("{elapsed} of {} s", time.as_secs())
@@ -120,8 +120,8 @@ impl Progress {
 
     /// Clears the progress line on a terminal.
     pub(crate) fn end(&mut self) {
-        if self.line_open {
-            self.line_open = false;
+        if self.has_visible_line {
+            self.has_visible_line = false;
             // Return to the start of the line and erase it.
             let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
@@ -131,8 +131,8 @@ impl Progress {
         self.printed_at = Instant::now();
         let label = &self.label;
         // A closed standard error does not stop the run.
-        let _ = if self.terminal {
-            self.line_open = true;
+        let _ = if self.is_terminal {
+            self.has_visible_line = true;
             write!(std::io::stderr(), "\r{label}: {text}\x1b[K")
         } else {
             writeln!(std::io::stderr(), "{label}: {text}")

@@ -1,4 +1,5 @@
-//! An AMQP publisher, which writes pre-encoded messages within its window, rate and backlog limits.
+//! An AMQP publisher, which writes pre-encoded messages as fast as its limits allow. The *window*
+//! limits the unconfirmed messages, and the *backlog* limit applies to the undelivered ones.
 //!
 //! A *round* has each distinct message once, for example one for each queue. The *template* holds
 //! as many rounds as fit into 64 KiB. A *batch* is a range of the template that is sent at once.
@@ -10,7 +11,7 @@ use crate::connection::{Connection, fail_if_closed};
 use crate::engine::RunStats;
 use crate::numbers::{to_nanos, to_u64, to_usize};
 use crate::unconfirmed::UnconfirmedMessages;
-use crate::wire::{FieldReader, Frame, Kind, Offsets, Publish, id};
+use crate::wire::{FieldReader, Frame, Kind, NO_FLAGS, Offsets, Publish, id};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -31,21 +32,21 @@ pub(crate) struct Limits<Window = Option<u64>> {
 }
 
 impl<Window> Limits<Window> {
-    /// How many more messages the rate and the total allow after `submitted`.
-    pub(crate) fn sendable_count(&self, submitted: u64, now: u64) -> u64 {
+    /// How many more messages the rate and the total allow after `sent_count`.
+    pub(crate) fn sendable_count(&self, sent_count: u64, now: u64) -> u64 {
         let due = self.rate.map_or(u64::MAX, |(rate, publishers)| {
             let due = u128::from(now) * u128::from(rate) / 1_000_000_000 / u128::from(publishers);
             u64::try_from(due).unwrap_or(u64::MAX)
         });
         let limit = due.min(self.messages.unwrap_or(u64::MAX));
-        limit.saturating_sub(submitted)
+        limit.saturating_sub(sent_count)
     }
 
     /// Returns the time since the epoch at which the rate allows one more message after
-    /// `submitted`, or `None` without a rate limit.
-    pub(crate) fn next_due(&self, submitted: u64) -> Option<Duration> {
+    /// `sent_count`, or `None` without a rate limit.
+    pub(crate) fn next_due(&self, sent_count: u64) -> Option<Duration> {
         let (rate, publishers) = self.rate?;
-        let due = (u128::from(submitted) + 1) * u128::from(publishers) * 1_000_000_000;
+        let due = (u128::from(sent_count) + 1) * u128::from(publishers) * 1_000_000_000;
         let due = due.div_ceil(u128::from(rate));
         Some(Duration::from_nanos(u64::try_from(due).unwrap_or(u64::MAX)))
     }
@@ -69,16 +70,16 @@ pub(crate) struct Publisher {
     template: Vec<u8>,
     message_bytes: usize,
     /// Whether all messages are equal, so that every batch can begin at the template's start.
-    uniform: bool,
+    are_messages_equal: bool,
     /// Which message of the template the next batch begins with.
-    cursor: u64,
+    next_template_index: u64,
     /// The parts of each message that are overwritten.
     offsets: Offsets,
-    marks: PerMessageFields,
+    fields_to_write: PerMessageFields,
     /// Which publisher this is.
     number: u32,
     limits: Limits,
-    submitted: u64,
+    sent_count: u64,
     unconfirmed: UnconfirmedMessages,
 }
 
@@ -89,7 +90,7 @@ impl Publisher {
         number: u32,
         round: impl Iterator<Item = Publish<'a>>,
         limits: Limits,
-        marks: PerMessageFields,
+        fields_to_write: PerMessageFields,
     ) -> Result<Self, BenchError> {
         let mut template = Vec::new();
         let mut message_bytes = 0;
@@ -107,14 +108,14 @@ impl Publisher {
             messages += 1;
             channel = publish.channel;
         }
-        if !marks.has_timestamp && !marks.has_sequence_number {
+        if !fields_to_write.has_timestamp && !fields_to_write.has_sequence_number {
             offsets.body = None;
         }
         if messages == 0 || template.len() != messages * message_bytes {
             return Err(BenchError::Malformed("no messages of one length to send"));
         }
         if limits.window.is_some() {
-            connection.queue_method(channel, id::CONFIRM_SELECT, |out| out.push(0));
+            connection.queue_method(channel, id::CONFIRM_SELECT, |out| out.push(NO_FLAGS));
             connection.wait_for(id::CONFIRM_SELECT_OK)?;
         }
 
@@ -125,13 +126,13 @@ impl Publisher {
         Ok(Self {
             template,
             message_bytes,
-            uniform: messages == 1,
-            cursor: 0,
+            are_messages_equal: messages == 1,
+            next_template_index: 0,
             offsets,
-            marks,
+            fields_to_write,
             number,
             limits,
-            submitted: 0,
+            sent_count: 0,
             unconfirmed: UnconfirmedMessages::default(),
         })
     }
@@ -143,41 +144,46 @@ impl Publisher {
 
     /// Returns how many messages the next batch may have. `backlog_allowance` is what the backlog
     /// limit allows.
-    pub(crate) fn allowed(&self, now: u64, backlog_allowance: u64) -> u64 {
-        let copies = to_u64(self.template.len() / self.message_bytes) - self.cursor;
-        let window = self.limits.window.map_or(copies, |size| {
+    pub(crate) fn sendable_count(&self, now: u64, backlog_allowance: u64) -> u64 {
+        let left_in_template =
+            to_u64(self.template.len() / self.message_bytes) - self.next_template_index;
+        let window = self.limits.window.map_or(left_in_template, |size| {
             size.saturating_sub(self.unconfirmed.outstanding())
         });
-        let limit = self.limits.sendable_count(self.submitted, now);
-        copies.min(window).min(limit).min(backlog_allowance)
+        let limit = self.limits.sendable_count(self.sent_count, now);
+        left_in_template
+            .min(window)
+            .min(limit)
+            .min(backlog_allowance)
     }
 
     /// Returns when the rate allows the next message, as a time since the epoch.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        self.limits.next_due(self.submitted)
+        self.limits.next_due(self.sent_count)
     }
 
     /// Prepares the next `messages` messages, counts them as sent, and returns their range in the
     /// template.
-    pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
-        let start = to_usize(self.cursor) * self.message_bytes;
+    pub(crate) fn prepare_batch(&mut self, messages: u64, now: u64) -> Range<usize> {
+        let start = to_usize(self.next_template_index) * self.message_bytes;
         let batch = start..start + to_usize(messages) * self.message_bytes;
-        if !self.uniform {
+        if !self.are_messages_equal {
             let template_messages = to_u64(self.template.len() / self.message_bytes);
-            self.cursor = (self.cursor + messages) % template_messages;
+            self.next_template_index = (self.next_template_index + messages) % template_messages;
         }
-        if self.limits.window.is_some() {
+        if self.is_confirm_mode() {
             self.unconfirmed.submit(messages, now);
         }
-        if self.offsets.body.is_some() || self.offsets.delay.is_some() {
-            self.mark(batch.clone(), now);
+        let has_fields_to_write = self.offsets.body.is_some() || self.offsets.delay.is_some();
+        if has_fields_to_write {
+            self.write_fields(batch.clone(), now);
         }
         // With `--real-messages`, each message gets its own IDs and headers.
         if let Some(values) = &self.offsets.realistic_values {
             let bytes = self.template.get_mut(batch.clone()).unwrap_or_default();
             values.write_unique_values(bytes.chunks_exact_mut(self.message_bytes));
         }
-        self.submitted += messages;
+        self.sent_count += messages;
         batch
     }
 
@@ -196,7 +202,7 @@ impl Publisher {
         &mut self,
         frame: Frame<'_>,
         now: u64,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
         if frame.kind != Kind::Method {
             return Ok(());
@@ -211,55 +217,63 @@ impl Publisher {
 
         let multiple = bits & 1 == 1;
         // With timestamps, the consumer records the latency instead.
-        let record_latency = !self.marks.has_timestamp;
+        let record_latency = !self.fields_to_write.has_timestamp;
         let settled = self.unconfirmed.settle(tag, multiple, |sent, messages| {
             if record_latency {
-                tally.latency.record(now.saturating_sub(sent), messages);
+                stats.latency.record(now.saturating_sub(sent), messages);
             }
         });
         if method == Some(id::BASIC_ACK) {
-            tally.confirmed += settled;
+            stats.confirmed += settled;
         } else {
-            tally.nacked += settled;
+            stats.nacked += settled;
         }
         Ok(())
     }
 
     /// Writes the delay, timestamp and numbers into each message of a batch.
-    fn mark(&mut self, batch: Range<usize>, now: u64) {
+    fn write_fields(&mut self, batch: Range<usize>, now: u64) {
         let messages = self.template.get_mut(batch).unwrap_or_default();
         let messages = messages.chunks_exact_mut(self.message_bytes);
-        for (message_number, message) in (self.submitted..).zip(messages) {
-            let mut stamp = now;
-            if let (Some(at), Some((min, max))) = (self.offsets.delay, self.marks.delay) {
+        for (message_number, message) in (self.sent_count..).zip(messages) {
+            let mut timestamp = now;
+            if let (Some(offset), Some((min, max))) =
+                (self.offsets.delay, self.fields_to_write.delay)
+            {
+                // The publisher's number goes into the high bits, so that publishers have different
+                // seeds.
                 let seed = (u64::from(self.number) << 40) ^ message_number;
-                let delay = delay_of(min, max, seed);
-                stamp += u64::from(delay) * 1_000_000;
-                overwrite_at(message, at, &delay.to_be_bytes());
+                let delay = random_delay(min, max, seed);
+                timestamp += u64::from(delay) * 1_000_000;
+                overwrite_at(message, offset, &delay.to_be_bytes());
             }
-            let Some(at) = self.offsets.body else {
+            let Some(offset) = self.offsets.body else {
                 continue;
             };
-            overwrite_at(message, at, &stamp.to_be_bytes());
-            if self.marks.has_sequence_number {
-                overwrite_at(message, at + TIMESTAMP_BYTES, &self.number.to_be_bytes());
-                let at = at + TIMESTAMP_BYTES + size_of_val(&self.number);
-                overwrite_at(message, at, &message_number.to_be_bytes());
+            overwrite_at(message, offset, &timestamp.to_be_bytes());
+            if self.fields_to_write.has_sequence_number {
+                overwrite_at(
+                    message,
+                    offset + TIMESTAMP_BYTES,
+                    &self.number.to_be_bytes(),
+                );
+                let offset = offset + TIMESTAMP_BYTES + size_of_val(&self.number);
+                overwrite_at(message, offset, &message_number.to_be_bytes());
             }
         }
     }
 }
 
-/// Overwrites part of a message, starting at the offset `at`.
+/// Overwrites part of a message, starting at `offset`.
 #[inline]
-pub(crate) fn overwrite_at(message: &mut [u8], at: usize, bytes: &[u8]) {
-    if let Some(slot) = message.get_mut(at..at + bytes.len()) {
+pub(crate) fn overwrite_at(message: &mut [u8], offset: usize, bytes: &[u8]) {
+    if let Some(slot) = message.get_mut(offset..offset + bytes.len()) {
         slot.copy_from_slice(bytes);
     }
 }
 
 /// Returns a pseudorandom delay from `min` to `max` milliseconds, which depends only on `seed`.
-fn delay_of(min: u64, max: u64, seed: u64) -> u32 {
+fn random_delay(min: u64, max: u64, seed: u64) -> u32 {
     // This is the SplitMix64 mixing function.
     let mut mixed = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -279,9 +293,9 @@ mod tests {
 
     #[test]
     fn delays_are_spread_over_their_span() {
-        let delays: Vec<u32> = (0..1000).map(|number| delay_of(5, 9, number)).collect();
+        let delays: Vec<u32> = (0..1000).map(|number| random_delay(5, 9, number)).collect();
         assert!((5..=9).all(|delay| delays.iter().filter(|value| **value == delay).count() > 150));
         assert!(delays.iter().all(|delay| (5..=9).contains(delay)));
-        assert_eq!(delay_of(2000, 2000, 7), 2000);
+        assert_eq!(random_delay(2000, 2000, 7), 2000);
     }
 }

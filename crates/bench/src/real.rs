@@ -1,7 +1,8 @@
-//! The properties of `--real-messages`.
+//! The message properties with which `--real-messages` imitates an application: IDs, a timestamp, a
+//! content type and headers.
 //!
-//! They are encoded once, with zeros. The digits that differ between messages are then overwritten
-//! in place, so a message costs a few random numbers and no encoding.
+//! The properties are encoded once, with zeros. The digits that differ between messages are then
+//! overwritten in place, so a message costs a few random numbers and no encoding.
 
 use crate::publisher::overwrite_at;
 use crate::wire;
@@ -52,18 +53,18 @@ impl ValueOffsets {
         for message in messages {
             let mut digits = || hexadecimal(random.u64(..));
             // These are the two halves of the trace ID, and the parent ID.
-            for at in [3, 19, 36] {
-                overwrite_at(message, self.traceparent + at, &digits());
+            for offset in [3, 19, 36] {
+                overwrite_at(message, self.traceparent + offset, &digits());
             }
             let [a, b, c, d, ..] = digits();
             overwrite_at(message, self.tenant_digits, &[a, b, c, d]);
             for id in [self.correlation_id, self.message_id] {
                 // Three writes of 16 digits cover the UUID, whose hyphens are then restored.
-                for at in [0, 16, 20] {
-                    overwrite_at(message, id + at, &digits());
+                for offset in [0, 16, 20] {
+                    overwrite_at(message, id + offset, &digits());
                 }
-                for at in [8, 13, 18, 23] {
-                    overwrite_at(message, id + at, b"-");
+                for offset in [8, 13, 18, 23] {
+                    overwrite_at(message, id + offset, b"-");
                 }
             }
             overwrite_at(message, self.timestamp, &seconds);
@@ -79,7 +80,8 @@ fn hexadecimal(bits: u64) -> [u8; 16] {
     let values = ((u128::from(bits >> 4) << 64) | u128::from(bits)) & (ONES * 0x0F);
     // Adding 6 carries into the fifth bit exactly for the values 10 to 15.
     let letters = ((values + ONES * 6) >> 4) & ONES;
-    (values + ONES * u128::from(b'0') + letters * u128::from(b'a' - b'9' - 1)).to_le_bytes()
+    let gap_before_letters = u128::from(b'a' - b'9' - 1);
+    (values + ONES * u128::from(b'0') + letters * gap_before_letters).to_le_bytes()
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub(crate) struct Row {
     /// A description of the load.
     pub(crate) load_description: String,
     pub(crate) seconds: f64,
-    /// The unit of `done`, such as messages, connections or queues.
+    /// The unit of `completed`, such as messages, connections or queues.
     pub(crate) unit: &'static str,
     /// The number of completed operations, on which the rate and the costs are based.
     pub(crate) completed: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Row {
     pub(crate) broker: Option<BrokerUsage>,
     /// The load generator's own use of the CPU.
     pub(crate) generator: Option<CpuShare>,
-    /// The total body size of the messages in `done`.
+    /// The total body size of the messages in `completed`.
     pub(crate) body_bytes: Option<u64>,
     /// The missing or refused operations of the whole run, or `None` if they cannot be detected.
     pub(crate) lost: Option<u64>,
@@ -92,7 +92,7 @@ fn difference(after: Option<u64>, before: Option<u64>) -> Option<u64> {
     Some(after?.saturating_sub(before?))
 }
 
-/// Sizes of the broker's data folder.
+/// Sizes of the broker's data directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DataDirSize {
     pub(crate) end_bytes: u64,
@@ -127,16 +127,17 @@ impl Row {
         Some(self.broker?.growth() / to_f64(items_kept))
     }
 
-    fn generator_micros_per_done(&self) -> Option<f64> {
+    fn generator_micros_per_operation(&self) -> Option<f64> {
         self.per_operation(self.generator?.cpu_seconds * 1e6)
     }
 
     /// Returns why the result is invalid, if the load generator limited the rate.
-    fn void(&self) -> Option<&'static str> {
+    fn invalid_reason(&self) -> Option<&'static str> {
         self.generator.and_then(CpuShare::invalid_reason)
     }
 
-    /// Returns each column's title, and its text if the value was measured.
+    /// Returns each column's title, and its text if the value was measured. The end of `menzil
+    /// bench amqp --help` explains the abbreviated titles.
     fn cells(&self) -> [(&'static str, Option<String>); 22] {
         let mib = |bytes: f64| format!("{:.1}", bytes / 1_048_576.0);
         let micros = |nanos: u64| format!("{:.1}", to_f64(nanos) / 1e3);
@@ -149,7 +150,7 @@ impl Row {
             ),
             (
                 "done",
-                Some(format!("{} {}", grouped(self.completed), self.unit)),
+                Some(format!("{} {}", group_digits(self.completed), self.unit)),
             ),
             ("seconds", Some(format!("{:.2}", self.seconds))),
             ("/s", Some(grouped_rate(self.per_second()))),
@@ -163,9 +164,9 @@ impl Row {
             ("max µs", self.latency.map(|latency| micros(latency.max))),
             (
                 "RSS MiB",
-                self.broker.map(|cost| mib(to_f64(cost.resident_after))),
+                self.broker.map(|usage| mib(to_f64(usage.resident_after))),
             ),
-            ("grew MiB", self.broker.map(|cost| mib(cost.growth()))),
+            ("grew MiB", self.broker.map(|usage| mib(usage.growth()))),
             (
                 "KiB each",
                 self.growth_per_item()
@@ -179,27 +180,28 @@ impl Row {
             ),
             (
                 "folder MiB",
-                self.data_dir_size
-                    .map(|folder| mib(to_f64(folder.end_bytes))),
+                self.data_dir_size.map(|size| mib(to_f64(size.end_bytes))),
             ),
             (
                 "peak MiB",
-                self.data_dir_size
-                    .map(|folder| mib(to_f64(folder.peak_bytes))),
+                self.data_dir_size.map(|size| mib(to_f64(size.peak_bytes))),
             ),
-            ("lost", self.lost.map(grouped)),
+            ("lost", self.lost.map(group_digits)),
             (
                 "own CPU %",
                 self.generator
                     .map(|generator| format!("{:.0}", generator.running_fraction * 100.0)),
             ),
-            ("own µs", self.generator_micros_per_done().map(two_decimals)),
+            (
+                "own µs",
+                self.generator_micros_per_operation().map(two_decimals),
+            ),
             (
                 "no core %",
                 self.generator
                     .map(|generator| format!("{:.0}", generator.waiting_fraction * 100.0)),
             ),
-            ("void", self.void().map(str::to_owned)),
+            ("void", self.invalid_reason().map(str::to_owned)),
         ]
     }
 }
@@ -213,14 +215,14 @@ pub(crate) fn render(rows: &[Row], as_json: bool) -> Result<String, BenchError> 
     })
 }
 
-/// Formats the rows as a table without empty columns. A table that is wider than `columns`
+/// Formats the rows as a table without empty columns. A table that is wider than `terminal_width`
 /// characters is transposed.
-fn table(rows: &[Row], columns: Option<usize>) -> String {
+fn table(rows: &[Row], terminal_width: Option<usize>) -> String {
     let lines = table_lines(rows);
     // The first two columns describe the scenario and are aligned left.
-    let text = aligned(&lines, 2);
+    let text = align_columns(&lines, 2);
     let width = text.lines().map(|line| line.chars().count()).max();
-    if columns.is_none_or(|columns| width.unwrap_or(0) <= columns) {
+    if terminal_width.is_none_or(|terminal_width| width.unwrap_or(0) <= terminal_width) {
         return text;
     }
     let titles = lines.first().map_or(0, Vec::len);
@@ -232,7 +234,8 @@ fn table(rows: &[Row], columns: Option<usize>) -> String {
                 .collect()
         })
         .collect();
-    aligned(&transposed, usize::MAX)
+    let all_columns = usize::MAX;
+    align_columns(&transposed, all_columns)
 }
 
 /// How wide the terminal on standard output is, if there is one.
@@ -271,7 +274,7 @@ fn table_lines(rows: &[Row]) -> Vec<Vec<String>> {
 }
 
 /// Pads the cells. The first `left_aligned` columns are aligned left, and the others right.
-fn aligned(lines: &[Vec<String>], left_aligned: usize) -> String {
+fn align_columns(lines: &[Vec<String>], left_aligned: usize) -> String {
     let mut widths = vec![0; lines.first().map_or(0, Vec::len)];
     for line in lines {
         for (width, cell) in widths.iter_mut().zip(line) {
@@ -300,7 +303,7 @@ fn aligned(lines: &[Vec<String>], left_aligned: usize) -> String {
 }
 
 /// Formats a number with commas between groups of three digits.
-fn grouped(count: u64) -> String {
+fn group_digits(count: u64) -> String {
     let digits = count.to_string();
     let mut text = String::new();
     for (index, digit) in digits.chars().enumerate() {
@@ -317,7 +320,7 @@ fn grouped_rate(rate: f64) -> String {
         return format!("{rate:.1}");
     }
     let whole = format!("{rate:.0}");
-    whole.parse().map_or(whole, grouped)
+    whole.parse().map_or(whole, group_digits)
 }
 
 /// Formats a rate with three significant digits, such as `950`, `34.5 k` or `1.20 M`.
@@ -378,7 +381,7 @@ mod tests {
         assert_eq!(row.written_per_body_byte(), Some(2.5));
         assert_eq!(row.written_per_operation(), Some(250.0));
         assert_eq!(row.growth_per_item(), Some(2048.0));
-        assert_eq!(row.generator_micros_per_done(), Some(1.9));
+        assert_eq!(row.generator_micros_per_operation(), Some(1.9));
         let nothing = Row::default();
         assert_eq!(
             (nothing.per_second(), nothing.cpu_per_million()),
@@ -431,7 +434,7 @@ mod tests {
             assert_eq!(format_rate(rate), text);
         }
         assert_eq!(
-            (grouped(0), grouped(999), grouped(1_000_000)),
+            (group_digits(0), group_digits(999), group_digits(1_000_000)),
             ("0".into(), "999".into(), "1,000,000".into())
         );
     }

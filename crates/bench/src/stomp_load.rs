@@ -13,9 +13,11 @@ use crate::progress::Progress;
 use crate::report::{Row, render};
 
 /// The maximum number of messages by which the publisher may be ahead of the consumer.
-const BACKLOG: u32 = 10_000;
+const BACKLOG_MAX: u32 = 10_000;
 /// The maximum number of published messages that may await their receipt.
-const UNCONFIRMED: u32 = 1000;
+const UNCONFIRMED_MAX: u32 = 1000;
+/// A count of received messages that is so high that the publisher never waits for the consumer.
+const ALL_RECEIVED: u32 = u32::MAX;
 
 const HELP: &str = "\
 Scenarios, as those of the same names in menzil bench amqp:
@@ -62,37 +64,32 @@ pub(crate) struct Options {
 /// Runs the load and returns the table or the JSON.
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
-    let destination = format!("destination:/queue/bench.{:x}", fastrand::u64(..));
+    let destination_header = format!("destination:/queue/bench.{:x}", fastrand::u64(..));
     let mut publisher = connect(&options)?;
     let mut consumer = connect(&options)?;
-    // In the `confirm` scenario the consumer reads no messages. It subscribes only so that the
-    // auto-delete queue is deleted when it disconnects.
-    let mode = match options.scenario.as_str() {
-        "confirm" => "client\nprefetch-count:1",
-        "manual-ack" => "client-individual\nprefetch-count:200",
-        _ => "auto",
-    };
+    subscribe(&options, &mut consumer, &destination_header)?;
 
-    let subscribe =
-        format!("SUBSCRIBE\n{destination}\nauto-delete:true\nid:0\nack:{mode}\nreceipt:0\n\n\0");
-    consumer.write(subscribe.as_bytes())?;
-    expect(&mut consumer, "RECEIPT")?;
-
-    let confirms = options.scenario == "confirm";
+    let awaits_receipts = options.scenario == "confirm";
     let acknowledges = options.scenario == "manual-ack";
-    // The value `u32::MAX` means that the publisher need not wait for the consumer.
-    let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
+    let received = AtomicU32::new(if awaits_receipts { ALL_RECEIVED } else { 0 });
     let meter = Meter::start_for_broker(options.pid, None)?;
     std::thread::scope(|scope| {
-        let publishing =
-            scope.spawn(|| publish(&options, &mut publisher, &destination, confirms, &received));
-        let consumed = if confirms {
+        let publishing = scope.spawn(|| {
+            publish(
+                &options,
+                &mut publisher,
+                &destination_header,
+                awaits_receipts,
+                &received,
+            )
+        });
+        let consumed = if awaits_receipts {
             Ok(())
         } else {
             consume(&options, &mut consumer, acknowledges, &received)
         };
         // Release the publisher, which would otherwise wait forever for a consumer that has failed.
-        received.store(u32::MAX, Ordering::Relaxed);
+        received.store(ALL_RECEIVED, Ordering::Relaxed);
         let published = publishing.join().unwrap_or(Err(BenchError::HungUp));
         published.and(consumed)
     })?;
@@ -114,13 +111,32 @@ fn connect(options: &Options) -> Result<Socket, BenchError> {
         [&options.user, &options.password, &options.vhost].map(|text| text.replace('\\', r"\\"));
     let head = format!("accept-version:1.2\nlogin:{user}\npasscode:{password}\nhost:{vhost}");
     socket.write(format!("CONNECT\n{head}\n\n\0").as_bytes())?;
-    expect(&mut socket, "CONNECTED")?;
+    expect_frame(&mut socket, "CONNECTED")?;
     Ok(socket)
+}
+
+fn subscribe(
+    options: &Options,
+    socket: &mut Socket,
+    destination_header: &str,
+) -> Result<(), BenchError> {
+    // In the `confirm` scenario the consumer reads no messages. It subscribes only so that the
+    // auto-delete queue is deleted when it disconnects.
+    let ack_headers = match options.scenario.as_str() {
+        "confirm" => "ack:client\nprefetch-count:1",
+        "manual-ack" => "ack:client-individual\nprefetch-count:200",
+        _ => "ack:auto",
+    };
+    let frame = format!(
+        "SUBSCRIBE\n{destination_header}\nauto-delete:true\nid:0\n{ack_headers}\nreceipt:0\n\n\0"
+    );
+    socket.write(frame.as_bytes())?;
+    expect_frame(socket, "RECEIPT").map(drop)
 }
 
 /// Reads the next frame, and fails unless its command is `command`. The frame ends at the first
 /// NUL, because no body in this benchmark contains one.
-fn expect<'a>(socket: &'a mut Socket, command: &str) -> Result<&'a [u8], BenchError> {
+fn expect_frame<'a>(socket: &'a mut Socket, command: &str) -> Result<&'a [u8], BenchError> {
     let frame = socket.read_until_nul(command)?.trim_ascii_start();
     if frame.starts_with(command.as_bytes()) {
         return Ok(frame);
@@ -140,25 +156,29 @@ fn encode_number(number: u32) -> [u8; 4] {
 fn publish(
     options: &Options,
     socket: &mut Socket,
-    destination: &str,
-    confirms: bool,
+    destination_header: &str,
+    awaits_receipts: bool,
     received: &AtomicU32,
 ) -> Result<(), BenchError> {
-    let head = format!("SEND\n{destination}\ncontent-length:{}\n", options.size);
+    let head = format!(
+        "SEND\n{destination_header}\ncontent-length:{}\n",
+        options.size
+    );
     let filler = vec![b'm'; options.size - 4];
     let mut progress = Progress::new("publish", options.quiet);
     let mut frame = Vec::new();
     let mut sent = 0;
     let mut confirmed = 0;
-    while sent < options.messages || (confirms && confirmed < sent) {
-        if sent == options.messages || (confirms && sent - confirmed == UNCONFIRMED) {
-            // The window is refilled in batches, so that a receipt does not cost a write.
-            for _ in 0..(sent - confirmed).min(UNCONFIRMED / 4) {
-                expect(socket, "RECEIPT")?;
+    while sent < options.messages || (awaits_receipts && confirmed < sent) {
+        let is_window_full = awaits_receipts && sent - confirmed == UNCONFIRMED_MAX;
+        if sent == options.messages || is_window_full {
+            // Read many receipts before sending again, so that the next messages share a write.
+            for _ in 0..(sent - confirmed).min(UNCONFIRMED_MAX / 4) {
+                expect_frame(socket, "RECEIPT")?;
                 confirmed += 1;
             }
             progress.show_count(sent.into(), Some(options.messages.into()), "published");
-        } else if sent.saturating_sub(received.load(Ordering::Relaxed)) > BACKLOG {
+        } else if sent.saturating_sub(received.load(Ordering::Relaxed)) > BACKLOG_MAX {
             socket.flush()?;
             std::thread::sleep(Duration::from_millis(1));
         } else {
@@ -168,7 +188,7 @@ fn publish(
                 // Only the first SEND declares the queue.
                 frame.extend_from_slice(b"auto-delete:true\n");
             }
-            if confirms {
+            if awaits_receipts {
                 write!(frame, "persistent:true\nreceipt:{sent}\n")?;
             }
             for part in [&b"\n"[..], &filler, &encode_number(sent), b"\0"] {
@@ -192,7 +212,7 @@ fn consume(
 ) -> Result<(), BenchError> {
     let mut ack = Vec::new();
     for number in 0..options.messages {
-        let message = expect(socket, "MESSAGE")?;
+        let message = expect_frame(socket, "MESSAGE")?;
         if !message.ends_with(&encode_number(number)) {
             return Err(BenchError::Misordered(1));
         }
@@ -207,7 +227,7 @@ fn consume(
             }
             socket.write(&ack)?;
         }
-        if number.is_multiple_of(BACKLOG / 10) {
+        if number.is_multiple_of(BACKLOG_MAX / 10) {
             received.store(number, Ordering::Relaxed);
         }
     }

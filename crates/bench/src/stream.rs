@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most plaintext in one TLS record.
+/// The maximum amount of plaintext in one TLS record.
 const RECORD_BYTES: usize = 16 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -112,7 +112,8 @@ impl Read for Stream {
             return self.socket.read(buffer);
         };
         // Ciphertext is read into the back of the buffer and decrypted into the front. The front is
-        // larger by one record, which an earlier read may have begun.
+        // larger by one record, because this read may complete a record that began in an earlier
+        // read.
         let (plaintext, ciphertext) = buffer.split_at_mut(buffer.len().midpoint(RECORD_BYTES));
         let mut filled = 0;
         // A partial TLS record yields no plaintext. Keep reading, because a result of 0 would mean

@@ -1,4 +1,7 @@
 //! Load over the RabbitMQ stream protocol: publishes to streams, then replays the first of them.
+//!
+//! Each body starts with the message's number, so that a reader can check the order. The broker
+//! delivers messages in groups called *chunks*.
 
 mod client;
 
@@ -23,6 +26,8 @@ const PUBLISH_HEADER_BYTES: usize = 9;
 /// The size of what precedes each published body: the publishing ID, the length and the data
 /// section header.
 const MESSAGE_OVERHEAD_BYTES: usize = 20;
+/// The size of the number at the start of each body.
+const NUMBER_BYTES: usize = 8;
 const CHUNK_HEADER_BYTES: usize = 48;
 const SUBSCRIPTION_ID: u8 = 0;
 const OFFSET_TYPE_FIRST: u16 = 1;
@@ -85,18 +90,18 @@ pub(crate) struct Options {
 /// Runs the benchmark and returns the table or the JSON.
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
-    if !options.runs("publish") && options.name.is_none() {
+    if !options.includes_phase("publish") && options.name.is_none() {
         return usage_error("--only replay needs the --name of an earlier run");
     }
-    if !options.runs("replay") && options.readers > 1 {
+    if !options.includes_phase("replay") && options.readers > 1 {
         return usage_error("--readers has no effect with --only publish");
     }
     if options.batch > options.window {
         return usage_error("--batch must not exceed --window");
     }
-    if to_usize(options.batch) * (options.size + MESSAGE_OVERHEAD_BYTES) + PUBLISH_HEADER_BYTES
-        > FRAME_BYTES_MAX
-    {
+    let message_bytes = options.size + MESSAGE_OVERHEAD_BYTES;
+    let frame_bytes = PUBLISH_HEADER_BYTES + to_usize(options.batch) * message_bytes;
+    if frame_bytes > FRAME_BYTES_MAX {
         return usage_error("a Publish frame would exceed 1 MiB; lower --batch or --size");
     }
 
@@ -127,7 +132,7 @@ fn delete_streams(options: &Options, names: &[String]) -> Result<(), BenchError>
 }
 
 impl Options {
-    fn runs(&self, phase: &str) -> bool {
+    fn includes_phase(&self, phase: &str) -> bool {
         self.only.as_ref().is_none_or(|only| only == phase)
     }
 
@@ -153,10 +158,10 @@ impl Options {
 
 fn measure(options: &Options, names: &[String]) -> Result<Vec<Row>, BenchError> {
     let mut rows = Vec::new();
-    if options.runs("publish") {
+    if options.includes_phase("publish") {
         rows.push(publish(options, names)?);
     }
-    if options.runs("replay")
+    if options.includes_phase("replay")
         && let Some(name) = names.first()
     {
         rows.push(replay(options, name)?);
@@ -164,8 +169,8 @@ fn measure(options: &Options, names: &[String]) -> Result<Vec<Row>, BenchError> 
     Ok(rows)
 }
 
-fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
-    let mut client = options.open()?;
+/// Creates the streams, and declares a publisher for each. A publisher's ID is its stream's index.
+fn create_streams(client: &mut Client, names: &[String]) -> Result<(), BenchError> {
     for (publisher, name) in (0..=u8::MAX).zip(names) {
         let create = Frame::request(key::CREATE).text(name).bytes(EMPTY_MAP);
         client.call(create, "Create (the stream must not exist)")?;
@@ -173,11 +178,17 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
         // An empty publisher name turns deduplication off.
         client.call(declare.text("").text(name), "DeclarePublisher")?;
     }
+    Ok(())
+}
+
+fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
+    let mut client = options.open()?;
+    create_streams(&mut client, names)?;
 
     let size = u32::try_from(options.size).unwrap_or_default();
     // Each message begins with its length, which includes the 8-byte header of the data section.
     let head = [(size + 8).to_be_bytes(), DATA_SECTION, size.to_be_bytes()].concat();
-    let padding = vec![b'm'; options.size - 8];
+    let padding = vec![b'm'; options.size - NUMBER_BYTES];
     let total = options.messages * u64::from(options.streams);
     let mut progress = Progress::new("publish", options.quiet);
 
@@ -220,7 +231,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
 
 /// Waits for the next frame, and returns how many messages it confirms.
 fn read_confirms(client: &mut Client) -> Result<u64, BenchError> {
-    match client.next("confirms")? {
+    match client.read_frame("confirms")? {
         // The publisher ID and a count take 5 bytes, and each publishing ID takes 8.
         (key::PUBLISH_CONFIRM, content) => Ok(to_u64(content.len().saturating_sub(5) / 8)),
         (key::PUBLISH_ERROR, [.., code]) => Err(BenchError::Denied {
@@ -242,9 +253,10 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
         let mut threads = Vec::new();
         for client in others {
             // Only the first reader prints progress.
-            threads.push(scope.spawn(move || read(options, name, client, true)));
+            let quiet = true;
+            threads.push(scope.spawn(move || read_stream(options, name, client, quiet)));
         }
-        let mut received = read(options, name, first, options.quiet)?;
+        let mut received = read_stream(options, name, first, options.quiet)?;
         for thread in threads {
             received += thread
                 .join()
@@ -267,7 +279,12 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
 }
 
 /// Reads the stream from its start, and returns the number of messages.
-fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Result<u64, BenchError> {
+fn read_stream(
+    options: &Options,
+    name: &str,
+    mut client: Client,
+    quiet: bool,
+) -> Result<u64, BenchError> {
     let mut progress = Progress::new("replay", quiet);
     let subscribe = Frame::request(key::SUBSCRIBE)
         .bytes(&[SUBSCRIPTION_ID])
@@ -282,7 +299,7 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
 
     let mut received = 0;
     while received < options.messages {
-        let (key::DELIVER, content) = client.next("messages")? else {
+        let (key::DELIVER, content) = client.read_frame("messages")? else {
             continue;
         };
         let (first, messages) =
@@ -305,9 +322,11 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
 /// Returns the number in the first message of a `Deliver` frame, and the count of its messages.
 /// Returns `None` if the frame is too short.
 fn first_number_and_count(content: &[u8]) -> Option<(u64, u64)> {
-    // The chunk follows the one-byte subscription ID, and has its message count at offset 4. A body
-    // follows 12 bytes of entry size and data section header.
-    let messages = u32::from_be_bytes(*content.get(1 + 4..)?.first_chunk()?);
-    let first = u64::from_be_bytes(*content.get(1 + CHUNK_HEADER_BYTES + 12..)?.first_chunk()?);
+    const MESSAGE_COUNT_OFFSET: usize = 4;
+    // The first body follows its four-byte length and the eight-byte header of its data section.
+    const FIRST_BODY_OFFSET: usize = CHUNK_HEADER_BYTES + 4 + 8;
+    let (_subscription_id, chunk) = content.split_first()?;
+    let messages = u32::from_be_bytes(*chunk.get(MESSAGE_COUNT_OFFSET..)?.first_chunk()?);
+    let first = u64::from_be_bytes(*chunk.get(FIRST_BODY_OFFSET..)?.first_chunk()?);
     Some((first, messages.into()))
 }

@@ -32,21 +32,21 @@ pub(crate) struct Topology {
     name: String,
     kind: ExchangeKind,
     /// Whether the exchange has the type `x-delayed-message`, and routes like `kind`.
-    delays: bool,
+    is_delayed_exchange: bool,
     queue_type: Option<String>,
     /// The dead-letter exchange that `--real-queues` adds.
     dead_letter_exchange: Option<String>,
     queue_count: u64,
     /// The number of queues that get every message and have no consumer.
-    dead_queue_count: u64,
+    unconsumed_queue_count: u64,
     /// The number of bindings that match no message.
     non_matching_count: u64,
     /// Whether the run itself adds and removes non-matching bindings.
     churns_bindings: bool,
     /// Whether non-matching topic bindings share no word with the routing key.
-    apart: bool,
+    uses_unrelated_words: bool,
     /// The average number of queues to which a direct exchange routes a message.
-    reach: u64,
+    queues_per_message: u64,
 }
 
 impl Topology {
@@ -60,14 +60,14 @@ impl Topology {
             dead_letter_exchange: options.real_queues.then(|| format!("{name}.dlx")),
             name,
             kind: options.exchange,
-            delays: options.delay.is_some(),
+            is_delayed_exchange: options.delay.is_some(),
             queue_type: options.queue_type.clone(),
             queue_count: options.queue_count,
-            dead_queue_count: options.dead_queue_count,
+            unconsumed_queue_count: options.dead_queue_count,
             non_matching_count: options.binding_count.saturating_sub(options.queue_count),
             churns_bindings: options.scenario.kind == Kind::Churn(ChurnResource::Bindings),
-            apart: options.apart,
-            reach: options.reach,
+            uses_unrelated_words: options.apart,
+            queues_per_message: options.reach,
         }
     }
 
@@ -149,16 +149,31 @@ impl Topology {
             return Ok(());
         }
 
-        let reached = self.queue_count + self.dead_queue_count;
-        connection.call_pipelined(reached, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
-            self.put_binding(out, name_at(&queues, index), &self.matching(index, &queues));
+        self.bind_matching(connection, &queues)?;
+        self.bind_non_matching(connection, 0..self.non_matching_count)
+    }
+
+    /// Creates the bindings through which messages are routed.
+    fn bind_matching(
+        &self,
+        connection: &mut Connection,
+        queues: &[String],
+    ) -> Result<(), BenchError> {
+        let count = self.queue_count + self.unconsumed_queue_count;
+        connection.call_pipelined(count, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
+            self.put_binding(
+                out,
+                name_at(queues, index),
+                &self.matching_binding(index, queues),
+            );
         })?;
-        // With `--reach`, each queue's routing key is also bound to the queues that follow it.
+        // On a direct exchange, each queue's name is a binding key. To route a message to several
+        // queues, the queues that follow are bound with the same key.
         for key in 0..self.queue_count {
             // The first queue of each key was bound above.
-            let further = self.queue_count_for_key(key) - 1;
+            let additional_queues = self.queue_count_for_key(key) - 1;
             connection.call_pipelined(
-                further,
+                additional_queues,
                 id::QUEUE_BIND,
                 id::QUEUE_BIND_OK,
                 |index, out| {
@@ -167,12 +182,12 @@ impl Topology {
                 },
             )?;
         }
-        self.bind_non_matching(connection, 0..self.non_matching_count)
+        Ok(())
     }
 
     fn type_and_arguments(&self) -> (&'static str, Vec<(&'static str, String)>) {
         let kind = self.kind.name();
-        if self.delays {
+        if self.is_delayed_exchange {
             let arguments = vec![("x-delayed-type", kind.to_owned())];
             ("x-delayed-message", arguments)
         } else {
@@ -180,17 +195,18 @@ impl Topology {
         }
     }
 
-    /// Returns the number of queues that are bound with `key`. If the queue count allows it, the
-    /// number varies by up to two around `reach`.
+    /// Returns the number of queues that are bound with the name of the queue at index `key`. If
+    /// the queue count allows it, the number varies by up to two around `queues_per_message`.
     fn queue_count_for_key(&self, key: u64) -> u64 {
-        // The deviations from -2 to 2 cancel out over five keys, so the average stays `reach`.
-        let uneven = self.reach > 2
-            && self.reach + 2 <= self.queue_count
+        // The deviations from -2 to 2 cancel out over five keys, so the average stays
+        // `queues_per_message`.
+        let uneven = self.queues_per_message > 2
+            && self.queues_per_message + 2 <= self.queue_count
             && self.queue_count.is_multiple_of(5);
         if uneven {
-            self.reach + key % 5 - 2
+            self.queues_per_message + key % 5 - 2
         } else {
-            self.reach
+            self.queues_per_message
         }
     }
 
@@ -204,7 +220,11 @@ impl Topology {
         let first = indexes.start;
         let bindings = indexes.end - indexes.start;
         connection.call_pipelined(bindings, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
-            self.put_binding(out, &non_matching_queue, &self.non_matching(first + index));
+            self.put_binding(
+                out,
+                &non_matching_queue,
+                &self.non_matching_binding(first + index),
+            );
         })
     }
 
@@ -214,7 +234,7 @@ impl Topology {
         connection: &mut Connection,
         index: u64,
     ) -> Result<(), BenchError> {
-        let binding = self.non_matching(index);
+        let binding = self.non_matching_binding(index);
         connection
             .call(id::QUEUE_UNBIND, id::QUEUE_UNBIND_OK, |out| {
                 out.extend_from_slice(wire::RESERVED);
@@ -285,12 +305,16 @@ impl Topology {
     /// Returns the names of the destination queues, then of the queues without consumers, and then
     /// of the queue for non-matching bindings.
     fn all_queues(&self) -> Vec<String> {
-        let dead = (0..self.dead_queue_count).map(|index| format!("{}.dead.{index}", self.name));
+        let unconsumed =
+            (0..self.unconsumed_queue_count).map(|index| format!("{}.dead.{index}", self.name));
         let has_non_matching_queue =
             self.kind.has_patterns() || self.non_matching_count > 0 || self.churns_bindings;
         let non_matching_queue = has_non_matching_queue.then(|| self.non_matching_queue());
-        let alive = (0..self.queue_count).map(|index| self.queue(index));
-        alive.chain(dead).chain(non_matching_queue).collect()
+        let destinations = (0..self.queue_count).map(|index| self.queue(index));
+        destinations
+            .chain(unconsumed)
+            .chain(non_matching_queue)
+            .collect()
     }
 
     /// Returns the name of the queue to which the non-matching bindings lead.
@@ -299,7 +323,7 @@ impl Topology {
     }
 
     /// Returns the binding through which the queue at `index` gets its messages.
-    fn matching(&self, index: u64, queues: &[String]) -> Binding {
+    fn matching_binding(&self, index: u64, queues: &[String]) -> Binding {
         match self.kind {
             ExchangeKind::Default | ExchangeKind::Direct => Binding::key(name_at(queues, index)),
             ExchangeKind::Fanout => Binding::key(""),
@@ -321,7 +345,7 @@ impl Topology {
     }
 
     /// Returns a binding that matches no message.
-    fn non_matching(&self, index: u64) -> Binding {
+    fn non_matching_binding(&self, index: u64) -> Binding {
         if self.kind == ExchangeKind::Headers {
             let value = format!("v{index}");
             return Binding::headers(if index.is_multiple_of(2) {
@@ -341,7 +365,7 @@ impl Topology {
         if self.kind == ExchangeKind::Direct {
             return Binding::key(&format!("other{index}"));
         }
-        if self.apart {
+        if self.uses_unrelated_words {
             return Binding::key(&match index % 5 {
                 0 => format!("invoice.us.step{index}"),
                 1 => format!("invoice.*.step{index}"),
@@ -463,7 +487,7 @@ mod tests {
         let topology = topology("--exchange topic --queues 4 --bindings 104");
         assert_eq!(topology.non_matching_count, 100);
         let keys: Vec<String> = (0..100)
-            .map(|index| topology.non_matching(index).key)
+            .map(|index| topology.non_matching_binding(index).key)
             .collect();
         for key in &keys {
             let words: Vec<&str> = key.split('.').collect();

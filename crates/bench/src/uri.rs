@@ -17,7 +17,7 @@ pub(crate) struct Target {
     pub(crate) port: u16,
     pub(crate) virtual_host: String,
     /// Whether the scheme is `amqps`.
-    secure: bool,
+    is_tls: bool,
     /// The TLS configuration for `amqps`. It is `None` until [`Self::load_tls`] is called.
     pub(crate) tls: Option<Tls>,
 }
@@ -26,7 +26,7 @@ impl Target {
     /// Parses a URI. The defaults are `guest:guest` and the scheme's port. As in most clients, an
     /// empty path means the virtual host `/`.
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
-        Self::read(uri).map_err(|error| match error {
+        Self::parse_parts(uri).map_err(|error| match error {
             UrlError::MissingScheme => format!("missing scheme; use --uri amqp://{uri}"),
             UrlError::UnknownScheme => {
                 "expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://".to_owned()
@@ -38,7 +38,7 @@ impl Target {
         })
     }
 
-    fn read(uri: &str) -> Result<Self, UrlError> {
+    fn parse_parts(uri: &str) -> Result<Self, UrlError> {
         let url = AmqpUrl::split(uri, Syntax::WithoutQuery)?;
         let (host, port) = url.host_and_port()?;
         let (user, password) = url.credentials()?;
@@ -48,14 +48,14 @@ impl Target {
             host: host.to_owned(),
             port,
             virtual_host: url.vhost_or("/")?,
-            secure: url.is_tls,
+            is_tls: url.is_tls,
             tls: None,
         })
     }
 
     /// Reads the trusted certificates for an `amqps` URI.
     pub(crate) fn load_tls(&mut self, ca_file: Option<&Path>) -> Result<(), BenchError> {
-        if self.secure {
+        if self.is_tls {
             self.tls = Some(Tls::new(&self.host, ca_file)?);
         } else if ca_file.is_some() {
             return usage_error("--ca-file needs an amqps:// URI");

@@ -11,6 +11,7 @@ use crate::real;
 pub(crate) const PROTOCOL_HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
 const FRAME_OVERHEAD_BYTES: usize = 8;
 
+/// The size of the type, channel and size fields that precede a frame's payload.
 const FRAME_HEAD_BYTES: usize = 7;
 const FRAME_END: u8 = 0xCE;
 const FRAME_METHOD: u8 = 1;
@@ -187,11 +188,11 @@ pub(crate) fn put_short_string(out: &mut Vec<u8>, text: &str) {
 
 /// Appends what `fill` writes, preceded by its length as `u32`: a long string or a table.
 pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) {
-    let at = out.len();
+    let offset = out.len();
     out.extend_from_slice(&[0; 4]);
     fill(out);
-    let size = u32::try_from(out.len() - at - 4).unwrap_or(u32::MAX);
-    if let Some(slot) = out.get_mut(at..at + 4) {
+    let size = u32::try_from(out.len() - offset - 4).unwrap_or(u32::MAX);
+    if let Some(slot) = out.get_mut(offset..offset + 4) {
         slot.copy_from_slice(&size.to_be_bytes());
     }
 }
@@ -266,7 +267,7 @@ pub(crate) struct Publish<'a> {
     /// The `headers` property, which is omitted if it is empty.
     pub(crate) headers: &'a [(&'static str, String)],
     pub(crate) persistent: bool,
-    /// Whether the message imitates that of an application (`--real-messages`). It is then
+    /// Whether the message imitates an application's message (`--real-messages`). It is then
     /// mandatory and has the properties of [`real`].
     pub(crate) is_realistic: bool,
     /// Whether the message has an `x-delay` header, whose value the publisher fills in.
@@ -299,13 +300,13 @@ impl Publish<'_> {
             self.put_properties(out, &mut offsets);
         });
         offsets.body = (self.body_bytes > 0).then_some(out.len() + FRAME_HEAD_BYTES);
-        let mut left = self.body_bytes;
-        while left > 0 {
-            let part = left.min(self.body_bytes_per_frame());
+        let mut remaining_bytes = self.body_bytes;
+        while remaining_bytes > 0 {
+            let part = remaining_bytes.min(self.body_bytes_per_frame());
             put_frame(out, FRAME_BODY, self.channel, |out| {
                 out.resize(out.len() + part, b'm');
             });
-            left -= part;
+            remaining_bytes -= part;
         }
         offsets
     }
@@ -313,7 +314,7 @@ impl Publish<'_> {
     /// Appends the property flags and then the properties, in the order that the specification
     /// defines.
     fn put_properties(&self, out: &mut Vec<u8>, offsets: &mut Offsets) {
-        const REAL: u16 =
+        const REALISTIC_FLAGS: u16 =
             FLAG_CONTENT_TYPE | FLAG_CORRELATION_ID | FLAG_MESSAGE_ID | FLAG_TIMESTAMP;
         let has_headers = !self.headers.is_empty() || self.has_delay || self.is_realistic;
         let expires = !self.expiration.is_empty();
@@ -325,7 +326,7 @@ impl Publish<'_> {
             flags |= FLAG_EXPIRATION;
         }
         if self.is_realistic {
-            flags |= REAL;
+            flags |= REALISTIC_FLAGS;
         }
 
         out.extend_from_slice(&flags.to_be_bytes());
@@ -333,18 +334,7 @@ impl Publish<'_> {
             put_short_string(out, real::CONTENT_TYPE);
         }
         if has_headers {
-            put_length_prefixed(out, |table| {
-                for (key, value) in self.headers {
-                    put_text_entry(table, key, value);
-                }
-                if let Some(values) = &mut offsets.realistic_values {
-                    values.put_headers(table);
-                }
-                if self.has_delay {
-                    put_integer_entry(table, "x-delay", 0);
-                    offsets.delay = Some(table.len() - 4);
-                }
-            });
+            put_length_prefixed(out, |table| self.put_headers(table, offsets));
         }
 
         out.push(if self.persistent {
@@ -360,6 +350,20 @@ impl Publish<'_> {
         }
         if let Some(values) = &mut offsets.realistic_values {
             values.put_message_id_and_timestamp(out);
+        }
+    }
+
+    fn put_headers(&self, table: &mut Vec<u8>, offsets: &mut Offsets) {
+        for (key, value) in self.headers {
+            put_text_entry(table, key, value);
+        }
+        if let Some(values) = &mut offsets.realistic_values {
+            values.put_headers(table);
+        }
+        if self.has_delay {
+            let placeholder = 0;
+            put_integer_entry(table, "x-delay", placeholder);
+            offsets.delay = Some(table.len() - size_of::<i32>());
         }
     }
 
@@ -418,12 +422,12 @@ mod tests {
                 ..PUBLISH
             };
             let mut bytes = Vec::new();
-            let at = publish.put(&mut bytes).body.unwrap();
-            assert_eq!(bytes[at], b'm');
+            let offset = publish.put(&mut bytes).body.unwrap();
+            assert_eq!(bytes[offset], b'm');
             // The head of the first body frame ends right before it.
             let size = u32::try_from(body_bytes.min(4088)).unwrap();
-            assert_eq!(bytes[at - 7..at - 4], [3, 0, 3]);
-            assert_eq!(bytes[at - 4..at], size.to_be_bytes());
+            assert_eq!(bytes[offset - 7..offset - 4], [3, 0, 3]);
+            assert_eq!(bytes[offset - 4..offset], size.to_be_bytes());
         }
         let empty = Publish {
             body_bytes: 0,
@@ -462,8 +466,8 @@ mod tests {
                 ..PUBLISH
             };
             let mut bytes = Vec::new();
-            let at = publish.put(&mut bytes).delay.unwrap();
-            assert_eq!(bytes[at - 9..at + 5], *b"\x07x-delayI\0\0\0\0\x02");
+            let offset = publish.put(&mut bytes).delay.unwrap();
+            assert_eq!(bytes[offset - 9..offset + 5], *b"\x07x-delayI\0\0\0\0\x02");
         }
         assert_eq!(PUBLISH.put(&mut Vec::new()).delay, None);
     }
@@ -484,7 +488,7 @@ mod tests {
     fn a_frame_cut_anywhere_is_not_taken() {
         let mut bytes = Vec::new();
         put_method(&mut bytes, 7, id::CHANNEL_OPEN, |out| {
-            put_short_string(out, "")
+            put_short_string(out, "");
         });
         for cut in 0..bytes.len() {
             let mut part = &bytes[..cut];

@@ -1,5 +1,5 @@
-//! The code that the programs of `scripts/bench client` share. Each publishes to the queue `bench`
-//! and prints its rate:
+//! Shared code for the programs with which `scripts/bench client` compares client libraries. Each
+//! program publishes to the queue `bench` and prints its rate:
 //!
 //! ```text
 //! PROGRAM PORT MESSAGES WINDOW DELIVERY-MODE
@@ -16,13 +16,13 @@ pub const BODY: &[u8] = &[b'm'; 100];
 /// The result of a program or of one of its steps.
 pub type Outcome<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The arguments.
+/// The load to generate, from the command-line arguments.
 pub struct Load {
     /// The broker's port on 127.0.0.1.
     pub port: u16,
     /// The number of messages.
     pub messages: u32,
-    /// How many may be unconfirmed.
+    /// The maximum number of unconfirmed messages.
     pub window: usize,
     /// 1 is transient and 2 persistent.
     pub delivery_mode: u8,
@@ -52,7 +52,7 @@ impl Load {
     pub async fn run<T>(
         &self,
         mut publish: impl AsyncFnMut() -> Outcome<T>,
-        mut confirmed: impl AsyncFnMut(T) -> Outcome,
+        mut wait_for_confirm: impl AsyncFnMut(T) -> Outcome,
     ) -> Outcome {
         let start = Instant::now();
         let mut unconfirmed = VecDeque::new();
@@ -60,13 +60,13 @@ impl Load {
             if unconfirmed.len() == self.window
                 && let Some(oldest) = unconfirmed.pop_front()
             {
-                confirmed(oldest).await?;
+                wait_for_confirm(oldest).await?;
             }
             unconfirmed.push_back(publish().await?);
         }
 
         for confirm in unconfirmed {
-            confirmed(confirm).await?;
+            wait_for_confirm(confirm).await?;
         }
         let rate = f64::from(self.messages) / start.elapsed().as_secs_f64();
         println!("{rate:.0}");

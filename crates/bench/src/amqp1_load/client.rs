@@ -1,4 +1,7 @@
-//! A blocking connection of AMQP 1.0 with one session.
+//! A blocking AMQP 1.0 client with one session.
+//!
+//! The two frames that are sent for every message, `transfer` and `disposition`, are written as
+//! literal bytes, so that encoding them does not limit the benchmark.
 
 use menzil_amqp1_codec::{
     Items, Value, code, read_composite, write_descriptor, write_list, write_map, write_value,
@@ -9,7 +12,7 @@ use crate::BenchError;
 use crate::blocking::Socket;
 
 /// The session window that the broker is given, in transfers. Every grant of credit renews it.
-const WINDOW: u32 = 1 << 30;
+const SESSION_WINDOW: u32 = 1 << 30;
 
 const FRAME_HEADER_BYTES: usize = 8;
 /// The size of the frame header, in words of four bytes.
@@ -18,6 +21,11 @@ const AMQP_FRAME: u8 = 0;
 const SASL_FRAME: u8 = 1;
 const ENCODED_TRUE: u8 = 0x41;
 const ENCODED_FALSE: u8 = 0x42;
+
+/// The handle of a session's first link. Messages are sent only on this link.
+pub(super) const MAIN_HANDLE: u32 = 0;
+/// The handle of the link that receives the response to a management request.
+const RESPONSE_HANDLE: u32 = 1;
 
 pub(super) struct Client {
     pub(super) socket: Socket,
@@ -28,6 +36,31 @@ pub(super) struct Client {
     /// The number of the first delivery that is beyond the credit of the sending link.
     credit_end: u32,
     pub(super) received: u32,
+}
+
+/// The client's role on a link.
+#[derive(Clone, Copy)]
+pub(super) enum Role {
+    Sender,
+    Receiver,
+}
+
+/// Whether a link's messages are settled when they are sent. The numbers are the values of
+/// `snd-settle-mode`.
+#[derive(Clone, Copy)]
+pub(super) enum SettleMode {
+    Unsettled = 0,
+    Settled = 1,
+}
+
+impl SettleMode {
+    pub(super) fn unsettled_if(needs_outcomes: bool) -> Self {
+        if needs_outcomes {
+            Self::Unsettled
+        } else {
+            Self::Settled
+        }
+    }
 }
 
 /// The descriptor and the fields of a performative, and its payload.
@@ -54,40 +87,48 @@ impl Client {
             credit_end: 0,
             received: 0,
         };
-        client.exchange_headers(*b"AMQP\x03\x01\0\0")?;
+        client.authenticate(options)?;
+        client.begin_session(&options.vhost)?;
+        Ok(client)
+    }
+
+    fn authenticate(&mut self, options: &Options) -> Result<(), BenchError> {
+        self.exchange_headers(*b"AMQP\x03\x01\0\0")?;
         let login = format!("\0{}\0{}", options.user, options.password);
-        client.send(
+        self.send(
             code::SASL_INIT,
             &[Value::symbol("PLAIN"), Value::Binary(login.as_bytes())],
             &[],
         )?;
-        if let [Value::U8(code @ 1..)] = client.expect(code::SASL_OUTCOME)? {
+        // Only the outcome code 0 means success.
+        if let [Value::U8(code @ 1..)] = self.wait_for(code::SASL_OUTCOME)? {
             return Err(BenchError::Denied {
                 what: "--user and --password",
                 code,
             });
         }
+        Ok(())
+    }
 
-        client.exchange_headers(*b"AMQP\0\x01\0\0")?;
+    /// Opens the AMQP connection, and begins its session.
+    fn begin_session(&mut self, vhost: &str) -> Result<(), BenchError> {
+        self.exchange_headers(*b"AMQP\0\x01\0\0")?;
         // RabbitMQ and Menzil take the virtual host from the `hostname` field.
-        let host = format!("vhost:{}", options.vhost);
-        client.send(
+        let hostname = format!("vhost:{vhost}");
+        self.send(
             code::OPEN,
-            &[Value::string("menzil bench"), Value::string(&host)],
+            &[Value::string("menzil bench"), Value::string(&hostname)],
             &[],
         )?;
-        client.send(
-            code::BEGIN,
-            &[
-                Value::Null,
-                Value::U32(0),
-                Value::U32(WINDOW),
-                Value::U32(WINDOW),
-            ],
-            &[],
-        )?;
-        client.expect::<0>(code::BEGIN)?;
-        Ok(client)
+
+        let fields = [
+            Value::Null,                // remote-channel
+            Value::U32(0),              // next-outgoing-id
+            Value::U32(SESSION_WINDOW), // incoming-window
+            Value::U32(SESSION_WINDOW), // outgoing-window
+        ];
+        self.send(code::BEGIN, &fields, &[])?;
+        self.wait_for::<0>(code::BEGIN).map(drop)
     }
 
     fn exchange_headers(&mut self, header: [u8; 8]) -> Result<(), BenchError> {
@@ -130,14 +171,14 @@ impl Client {
         self.socket.write(payload)
     }
 
-    /// Sends a message on the link with handle 0. Its number is also its tag.
+    /// Sends a message on the link with [`MAIN_HANDLE`]. The count of earlier transfers serves as
+    /// both its delivery ID and its delivery tag.
     #[inline]
-    pub(super) fn transfer(&mut self, is_settled: bool, message: &[u8]) -> Result<(), BenchError> {
+    pub(super) fn transfer(&mut self, mode: SettleMode, message: &[u8]) -> Result<(), BenchError> {
         let [a, b, c, d] = self.sent.to_be_bytes();
-        let settled = if is_settled {
-            ENCODED_TRUE
-        } else {
-            ENCODED_FALSE
+        let settled = match mode {
+            SettleMode::Settled => ENCODED_TRUE,
+            SettleMode::Unsettled => ENCODED_FALSE,
         };
         self.sent += 1;
         #[rustfmt::skip]
@@ -180,9 +221,9 @@ impl Client {
     pub(super) fn grant_credit(&mut self, handle: u32, credit: u32) -> Result<(), BenchError> {
         let fields = [
             self.received,
-            WINDOW,
+            SESSION_WINDOW,
             self.sent,
-            WINDOW,
+            SESSION_WINDOW,
             handle,
             self.received,
             credit,
@@ -190,13 +231,13 @@ impl Client {
         self.send(code::FLOW, &fields.map(Value::U32), &[])
     }
 
-    /// Attaches a link. `is_settled` says whether its messages are sent settled.
+    /// Attaches a link, and waits for the broker's reply.
     pub(super) fn attach(
         &mut self,
         handle: u32,
-        is_receiver: bool,
+        role: Role,
         address: &str,
-        is_settled: bool,
+        mode: SettleMode,
     ) -> Result<(), BenchError> {
         let [source, target] = [code::SOURCE, code::TARGET]
             .map(|end| encode_to_vec(|out| write_list(out, end, &[Value::string(address)])));
@@ -204,24 +245,25 @@ impl Client {
         // link.
         let paired =
             encode_to_vec(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
+        let is_receiver = matches!(role, Role::Receiver);
         let fields = [
-            Value::string(address),       // name
-            Value::U32(handle),           // handle
-            Value::Bool(is_receiver),     // role
-            Value::U8(is_settled.into()), // snd-settle-mode
-            Value::Null,                  // rcv-settle-mode
-            Value::encoded(&source),      // source
-            Value::encoded(&target),      // target
-            Value::Null,                  // unsettled
-            Value::Null,                  // incomplete-unsettled
-            Value::U32(0),                // initial-delivery-count
-            Value::Null,                  // max-message-size
-            Value::Null,                  // offered-capabilities
-            Value::Null,                  // desired-capabilities
-            Value::encoded(&paired),      // properties
+            Value::string(address),   // name
+            Value::U32(handle),       // handle
+            Value::Bool(is_receiver), // role
+            Value::U8(mode as u8),    // snd-settle-mode
+            Value::Null,              // rcv-settle-mode
+            Value::encoded(&source),  // source
+            Value::encoded(&target),  // target
+            Value::Null,              // unsettled
+            Value::Null,              // incomplete-unsettled
+            Value::U32(0),            // initial-delivery-count
+            Value::Null,              // max-message-size
+            Value::Null,              // offered-capabilities
+            Value::Null,              // desired-capabilities
+            Value::encoded(&paired),  // properties
         ];
         self.send(code::ATTACH, &fields, &[])?;
-        self.expect::<0>(code::ATTACH).map(drop)
+        self.wait_for::<0>(code::ATTACH).map(drop)
     }
 
     /// Makes one management request, on a connection without links.
@@ -231,11 +273,19 @@ impl Client {
         path: &str,
         body: Value<'_>,
     ) -> Result<(), BenchError> {
-        // Link 0 sends the request and link 1 receives the one response. Both messages are
-        // pre-settled.
-        self.attach(0, false, "/management", true)?;
-        self.attach(1, true, "/management", true)?;
-        self.grant_credit(1, 1)?;
+        self.attach(
+            MAIN_HANDLE,
+            Role::Sender,
+            "/management",
+            SettleMode::Settled,
+        )?;
+        self.attach(
+            RESPONSE_HANDLE,
+            Role::Receiver,
+            "/management",
+            SettleMode::Settled,
+        )?;
+        self.grant_credit(RESPONSE_HANDLE, 1)?;
         let request = encode_to_vec(|out| {
             // The fields are `message-id`, `user-id`, `to`, `subject` and `reply-to`.
             let properties = [
@@ -249,8 +299,12 @@ impl Client {
             write_descriptor(out, code::AMQP_VALUE);
             write_value(out, body);
         });
-        self.transfer(true, &request)?;
+        self.transfer(SettleMode::Settled, &request)?;
+        self.read_management_response()
+    }
 
+    /// Waits for the response, and fails unless its `subject` is a successful HTTP status.
+    fn read_management_response(&mut self) -> Result<(), BenchError> {
         loop {
             if let (code::TRANSFER, _, payload) = self.read_frame("a management response")? {
                 let response = menzil_amqp1_codec::Sections::read(payload).unwrap_or_default();
@@ -268,7 +322,7 @@ impl Client {
     /// Skips frames until the performative `wanted`, and returns its first `N` fields. Only `ubyte`
     /// fields, such as the SASL outcome code, are kept. Others become null, so that the result does
     /// not borrow the input.
-    fn expect<const N: usize>(&mut self, wanted: u16) -> Result<[Value<'static>; N], BenchError> {
+    fn wait_for<const N: usize>(&mut self, wanted: u16) -> Result<[Value<'static>; N], BenchError> {
         loop {
             let (code, fields, _) = self.read_frame("an answer")?;
             if code == wanted {
@@ -288,6 +342,7 @@ impl Client {
     #[inline]
     pub(super) fn read_frame(&mut self, awaited: &str) -> Result<Frame<'_>, BenchError> {
         let size = self.socket.read_size(awaited)?;
+        // The size includes its own four bytes. The other four bytes of the header are skipped.
         let frame = self.socket.read(size.saturating_sub(4), awaited)?;
         let (code, fields, payload) = match read_composite(frame.get(4..).unwrap_or_default()) {
             Ok((code, fields, payload)) => (code.unwrap_or_default(), fields, payload),
@@ -301,12 +356,20 @@ impl Client {
                 self.window_end = value_as_u32(incoming_window).unwrap_or_default();
             }
             code::FLOW => {
-                let [next, window, _, _, handle, count, credit] = fields.fields().map(value_as_u32);
-                self.window_end = next
+                let [
+                    next_incoming_id,
+                    window,
+                    _,
+                    _,
+                    handle,
+                    delivery_count,
+                    credit,
+                ] = fields.fields().map(value_as_u32);
+                self.window_end = next_incoming_id
                     .unwrap_or_default()
                     .saturating_add(window.unwrap_or_default());
-                if handle == Some(0) {
-                    self.credit_end = count
+                if handle == Some(MAIN_HANDLE) {
+                    self.credit_end = delivery_count
                         .unwrap_or_default()
                         .saturating_add(credit.unwrap_or_default());
                 }

@@ -36,6 +36,14 @@ pub(super) const ROOMS: &[Room] = &[
 
 const VERSION: Version = Version::V5;
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The probability that a sensor publishes an alert in one interval.
+const ALERT_PERCENT: u8 = 15;
+
+#[derive(Clone, Copy)]
+enum Retention {
+    Retained,
+    NotRetained,
+}
 
 /// Publishes retained readings, and an occasional alert, until the connection fails.
 pub(super) fn publish_readings(address: SocketAddr, room: &Room) -> Result<Infallible, BenchError> {
@@ -44,31 +52,29 @@ pub(super) fn publish_readings(address: SocketAddr, room: &Room) -> Result<Infal
     let link = connect(address, &client_id, Session::Clean)?;
     let mut packet_id = 0;
     send_periodically(link, |out| {
-        let mut send = |name: &str, retain, payload: Value| {
+        let mut send = |name: &str, retention, payload: Value| {
+            // Packet identifiers run from 1 to 65,535.
             packet_id = packet_id % u16::MAX + 1;
-            put_publish(
-                out,
-                &format!("sensors/{place}/{name}"),
-                packet_id,
-                retain,
-                &payload,
-            );
+            let topic = format!("sensors/{place}/{name}");
+            put_publish(out, &topic, packet_id, retention, &payload);
         };
         let time = now().as_secs();
-        let reading = |value: f64, unit| {
-            let value = ((value + fastrand::f64() * 0.4) * 10.0).round() / 10.0;
-            json!({"value": value, "unit": unit, "time": time})
-        };
-        send(
-            "temperature",
-            true,
-            reading(room.usual_celsius + wave(600.0), "°C"),
-        );
-        send("humidity", true, reading(45.0 + 5.0 * wave(900.0), "%"));
-        if fastrand::u8(..100) < 15 {
-            send("alerts", false, json!({"alert": "door open", "time": time}));
+        let temperature = noisy_reading(room.usual_celsius + wave(600.0), "°C", time);
+        send("temperature", Retention::Retained, temperature);
+        let humidity = noisy_reading(45.0 + 5.0 * wave(900.0), "%", time);
+        send("humidity", Retention::Retained, humidity);
+        if fastrand::u8(..100) < ALERT_PERCENT {
+            let alert = json!({"alert": "door open", "time": time});
+            send("alerts", Retention::NotRetained, alert);
         }
     })
+}
+
+/// Builds a reading with random noise, rounded to one decimal place.
+fn noisy_reading(value: f64, unit: &str, time: u64) -> Value {
+    let noise = fastrand::f64() * 0.4;
+    let value = ((value + noise) * 10.0).round() / 10.0;
+    json!({"value": value, "unit": unit, "time": time})
 }
 
 /// Receives all readings until the connection fails.
@@ -105,9 +111,9 @@ fn send_periodically(
     link.set_nonblocking()?;
     let mut input = Vec::new();
     // Reading requires counters and a time, but the demo measures nothing.
-    let mut tally = RunStats::new();
+    let mut stats = RunStats::new();
     loop {
-        link.read(&mut input, 0, &mut tally)?;
+        link.read(&mut input, 0, &mut stats)?;
         if !link.has_output() {
             produce(link.output());
         }
@@ -117,17 +123,24 @@ fn send_periodically(
 }
 
 /// Appends a PUBLISH with QoS 1.
-fn put_publish(out: &mut Vec<u8>, topic: &str, packet_id: u16, retain: bool, payload: &Value) {
+fn put_publish(
+    out: &mut Vec<u8>,
+    topic: &str,
+    packet_id: u16,
+    retention: Retention,
+    payload: &Value,
+) {
     let payload = payload.to_string();
     let publish = Publish {
         version: VERSION,
         topic,
         qos: 1,
-        retain,
+        retain: matches!(retention, Retention::Retained),
         payload_bytes: payload.len(),
     };
     publish.encode(out);
-    // Replace the template's end: the packet identifier, empty properties and the payload.
+    // `encode` writes placeholders for the packet identifier and the payload. Replace both, and
+    // rewrite the property length of 0 that lies between them.
     out.truncate(out.len() - publish.offsets_from_end().id);
     out.extend_from_slice(&packet_id.to_be_bytes());
     out.push(0);

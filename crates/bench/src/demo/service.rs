@@ -27,7 +27,7 @@ const BODY_BYTES_MAX: usize = 4096;
 /// `message_id`, `timestamp` and `app_id`.
 const PROPERTY_FLAGS: u16 = 1 << 15 | 1 << 13 | 1 << 12 | 1 << 7 | 1 << 6 | 1 << 3;
 
-/// One application of the shop.
+/// One application of the online shop that the demo simulates.
 pub(super) struct Service {
     /// The connection name.
     pub(super) name: &'static str,
@@ -63,7 +63,7 @@ struct Delivery {
     tag: u64,
     body: Vec<u8>,
     /// Body bytes that have not arrived; `None` before the content header.
-    missing: Option<u64>,
+    missing_bytes: Option<u64>,
 }
 
 impl Service {
@@ -82,8 +82,7 @@ impl Service {
             }
             let mut messages = Vec::new();
             for _ in 0..self.capacity {
-                let Some(delivery) =
-                    deliveries.pop_front_if(|delivery| delivery.missing == Some(0))
+                let Some(delivery) = deliveries.pop_front_if(|delivery| delivery.is_complete())
                 else {
                     break;
                 };
@@ -146,18 +145,20 @@ fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), 
                 channel: frame.channel,
                 tag: tag.ok_or(BenchError::Malformed("a truncated basic.deliver"))?,
                 body: Vec::new(),
-                missing: None,
+                missing_bytes: None,
             });
         }
         (Kind::Method, _) => fail_if_closed(frame)?,
         (Kind::Header, Some(delivery)) => {
-            delivery.missing = fields.u32().and_then(|_class_and_weight| fields.u64());
+            delivery.missing_bytes = fields.u32().and_then(|_class_and_weight| fields.u64());
         }
         (Kind::Body, Some(delivery)) => {
             let free_bytes = BODY_BYTES_MAX - delivery.body.len();
             delivery.body.extend(frame.payload.iter().take(free_bytes));
             let size = to_u64(frame.payload.len());
-            delivery.missing = delivery.missing.map(|bytes| bytes.saturating_sub(size));
+            delivery.missing_bytes = delivery
+                .missing_bytes
+                .map(|bytes| bytes.saturating_sub(size));
         }
         (Kind::Header | Kind::Body | Kind::Heartbeat, _) => {}
     }
@@ -165,9 +166,14 @@ fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), 
 }
 
 impl Delivery {
+    fn is_complete(&self) -> bool {
+        self.missing_bytes == Some(0)
+    }
+
     fn settle(&self, outcome: Outcome, out: &mut Vec<u8>) {
         if outcome == Outcome::Ack {
-            return wire::put_ack(out, self.channel, self.tag, false);
+            let multiple = false;
+            return wire::put_ack(out, self.channel, self.tag, multiple);
         }
         wire::put_method(out, self.channel, id::BASIC_REJECT, |out| {
             out.extend_from_slice(&self.tag.to_be_bytes());

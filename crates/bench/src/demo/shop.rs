@@ -4,8 +4,8 @@
 //! checkout ─order.created→ billing ─charge→ payments ─order.paid→ shipping ─order.shipped→ email
 //! ```
 //!
-//! Two faults are deliberate: `mobile-checkout` misspells its routing key, and `analytics` is
-//! slower than its queue fills.
+//! Two faults are deliberate: `mobile-checkout` misspells its routing key, and `analytics` consumes
+//! more slowly than its messages arrive.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,6 +17,7 @@ use super::{happens, now, wave};
 
 /// A failing payment succeeds after this time, so that a replayed dead letter is processed.
 const OUTAGE_SECONDS: u64 = 30;
+const RANDOM_FAILURE_PERCENT: u8 = 4;
 
 const DEFAULTS: Service = Service {
     name: "",
@@ -104,7 +105,7 @@ fn mobile_checkout(out: &mut Vec<Message>) {
 
 /// Requests an order's payment. Payments that need a review have no consumer, so they expire.
 fn bill(order: &Value, out: &mut Vec<Message>) -> Outcome {
-    let needs_review = number(order, "order_id").is_multiple_of(41);
+    let needs_review = integer_field(order, "order_id").is_multiple_of(41);
     let routing_key = if needs_review { "review" } else { "charge" };
     out.push(message("payments", routing_key, order.clone()));
     Outcome::Ack
@@ -112,12 +113,16 @@ fn bill(order: &Value, out: &mut Vec<Message>) -> Outcome {
 
 /// Handles a payment. Some are invalid, some fail until the delivery limit, and some fail once.
 fn charge(order: &Value, out: &mut Vec<Message>) -> Outcome {
-    let id = number(order, "order_id");
-    let age_seconds = now().as_secs().saturating_sub(number(order, "created_at"));
-    if id.is_multiple_of(53) {
+    let id = integer_field(order, "order_id");
+    let age_seconds = now()
+        .as_secs()
+        .saturating_sub(integer_field(order, "created_at"));
+    let is_invalid = id.is_multiple_of(53);
+    if is_invalid {
         return Outcome::Reject;
     }
-    if (id.is_multiple_of(29) && age_seconds < OUTAGE_SECONDS) || fastrand::u8(..100) < 4 {
+    let is_in_outage = id.is_multiple_of(29) && age_seconds < OUTAGE_SECONDS;
+    if is_in_outage || fastrand::u8(..100) < RANDOM_FAILURE_PERCENT {
         return Outcome::Requeue;
     }
     out.push(message("orders", "order.paid", order.clone()));
@@ -164,7 +169,7 @@ fn items() -> Value {
     (0..fastrand::u8(1..4)).map(item).collect()
 }
 
-fn number(body: &Value, field: &str) -> u64 {
+fn integer_field(body: &Value, field: &str) -> u64 {
     body.get(field).and_then(Value::as_u64).unwrap_or_default()
 }
 

@@ -18,11 +18,11 @@ use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// The most concurrent handshakes. It is below brokers' usual listen backlog of 100 or more,
-/// because a client that finds the backlog full waits for a second.
+/// The maximum number of concurrent handshakes. It is below brokers' usual listen backlog of 100 or
+/// more, because a client that finds the backlog full waits for a second.
 const HANDSHAKES_MAX: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(30);
-const EVENTS_AT_ONCE: usize = 256;
+const EVENTS_PER_WAIT_MAX: usize = 256;
 
 /// The number of clients, and what each of them does.
 pub(crate) struct Plan<'a> {
@@ -41,6 +41,7 @@ pub(crate) struct Plan<'a> {
 pub(crate) struct Outcome {
     /// The connections that were kept open.
     pub(crate) open_connections: Vec<TcpStream>,
+    /// The number of clients that completed their handshake.
     pub(crate) done: u64,
     /// The clients that were refused, disconnected or not answered, or whose session was missing.
     pub(crate) refused: u64,
@@ -52,16 +53,27 @@ pub(crate) struct Outcome {
 
 /// The stage of a client's handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum Stage {
     Connecting,
     Subscribing,
+}
+
+/// Whether an operation has finished, or must continue after the socket's next event.
+enum Status {
+    Complete,
+    Pending,
+}
+
+enum ConnectionState {
+    Open,
+    ClosedByBroker,
 }
 
 struct Client {
     stream: TcpStream,
     number: u64,
-    step: Step,
-    began: Instant,
+    stage: Stage,
+    started_at: Instant,
     input: Vec<u8>,
     output: Vec<u8>,
     written: usize,
@@ -72,11 +84,11 @@ struct Connector<'a> {
     plan: Plan<'a>,
     poll: OwnedFd,
     /// The clients whose handshake is in progress, by slot.
-    open: Vec<Option<Client>>,
-    /// The unused slots of `open`.
-    free: Vec<usize>,
+    slots: Vec<Option<Client>>,
+    /// The indexes of the unused slots.
+    free_slots: Vec<usize>,
     /// The number of clients that have started to connect.
-    begun: u64,
+    started_count: u64,
     outcome: Outcome,
 }
 
@@ -90,9 +102,9 @@ pub(crate) fn run(
         options,
         plan,
         poll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-        open: (0..HANDSHAKES_MAX).map(|_| None).collect(),
-        free: (0..HANDSHAKES_MAX).collect(),
-        begun: 0,
+        slots: (0..HANDSHAKES_MAX).map(|_| None).collect(),
+        free_slots: (0..HANDSHAKES_MAX).collect(),
+        started_count: 0,
         outcome: Outcome {
             open_connections: Vec::new(),
             done: 0,
@@ -103,39 +115,41 @@ pub(crate) fn run(
     };
 
     let start = Instant::now();
-    let mut activity = Activity::new(connector.finished());
-    let mut events = Vec::with_capacity(EVENTS_AT_ONCE);
-    while connector.finished() < connector.plan.clients {
-        let due = connector.due(start.elapsed());
-        while connector.begun < due && !connector.free.is_empty() {
-            connector.begin()?;
+    let mut activity = Activity::new(connector.finished_count());
+    let mut events = Vec::with_capacity(EVENTS_PER_WAIT_MAX);
+    while connector.finished_count() < connector.plan.clients {
+        let due = connector.due_count(start.elapsed());
+        while connector.started_count < due && !connector.free_slots.is_empty() {
+            connector.start_next_client()?;
         }
         connector.wait(&mut events, start.elapsed())?;
         for event in events.drain(..) {
             let data = event.data;
             connector.advance(to_usize(data.u64()));
         }
-        activity.update(connector.finished());
-        if activity.idle_for() >= TIMEOUT && connector.free.len() < HANDSHAKES_MAX {
-            connector.give_up();
+        activity.update(connector.finished_count());
+        let has_open_handshakes = connector.free_slots.len() < HANDSHAKES_MAX;
+        if activity.idle_for() >= TIMEOUT && has_open_handshakes {
+            connector.abandon_handshakes();
         }
-        let finished = connector.finished();
-        progress.show_count(finished, Some(connector.plan.clients), "clients");
+        let finished_count = connector.finished_count();
+        progress.show_count(finished_count, Some(connector.plan.clients), "clients");
     }
     progress.end();
     Ok(connector.outcome)
 }
 
 impl Connector<'_> {
-    fn finished(&self) -> u64 {
+    fn finished_count(&self) -> u64 {
         self.outcome.done + self.outcome.refused
     }
 
     /// Returns how many clients the rate allows to have started after `elapsed`.
-    fn due(&self, elapsed: Duration) -> u64 {
+    fn due_count(&self, elapsed: Duration) -> u64 {
         let total = self.plan.clients;
         self.options.ramp.map_or(total, |per_second| {
             let due = u128::from(to_nanos(elapsed)) * u128::from(per_second) / 1_000_000_000;
+            // The first client is due at once.
             u64::try_from(due + 1).unwrap_or(total).min(total)
         })
     }
@@ -144,11 +158,11 @@ impl Connector<'_> {
     fn wait(&mut self, events: &mut Vec<Event>, elapsed: Duration) -> Result<(), BenchError> {
         let mut wait = Duration::from_secs(1);
         if let Some(per_second) = self.options.ramp
-            && self.begun < self.plan.clients
+            && self.started_count < self.plan.clients
         {
-            let next = u128::from(self.begun) * 1_000_000_000 / u128::from(per_second);
+            let next = u128::from(self.started_count) * 1_000_000_000 / u128::from(per_second);
             let next = Duration::from_nanos(u64::try_from(next).unwrap_or(u64::MAX));
-            if !self.free.is_empty() {
+            if !self.free_slots.is_empty() {
                 wait = wait.min(next.saturating_sub(elapsed));
             }
         }
@@ -161,10 +175,10 @@ impl Connector<'_> {
     }
 
     /// Starts the next client's connection and buffers its CONNECT. A slot must be free.
-    fn begin(&mut self) -> Result<(), BenchError> {
-        let number = self.begun;
-        let began = Instant::now();
-        self.begun += 1;
+    fn start_next_client(&mut self) -> Result<(), BenchError> {
+        let number = self.started_count;
+        let started_at = Instant::now();
+        self.started_count += 1;
         let stream = match self.connect() {
             Ok(stream) => stream,
             // If the first client fails, the address is probably wrong.
@@ -185,17 +199,17 @@ impl Connector<'_> {
         self.options
             .connect_packet(&id, self.plan.session)
             .encode(&mut output);
-        let Some(slot) = self.free.pop() else {
+        let Some(slot) = self.free_slots.pop() else {
             return Ok(());
         };
         let flags = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
         epoll::add(&self.poll, &stream, EventData::new_u64(to_u64(slot)), flags)?;
-        if let Some(open) = self.open.get_mut(slot) {
-            *open = Some(Client {
+        if let Some(entry) = self.slots.get_mut(slot) {
+            *entry = Some(Client {
                 stream,
                 number,
-                step: Step::Connecting,
-                began,
+                stage: Stage::Connecting,
+                started_at,
                 input: Vec::new(),
                 output,
                 written: 0,
@@ -225,17 +239,17 @@ impl Connector<'_> {
     /// Continues the handshake in `slot` after an event, and frees the slot if it has succeeded or
     /// failed.
     fn advance(&mut self, slot: usize) {
-        let Some(mut client) = self.open.get_mut(slot).and_then(Option::take) else {
+        let Some(mut client) = self.slots.get_mut(slot).and_then(Option::take) else {
             return;
         };
         match self.continue_handshake(&mut client) {
-            Ok(false) => {
-                if let Some(open) = self.open.get_mut(slot) {
-                    *open = Some(client);
+            Ok(Status::Pending) => {
+                if let Some(entry) = self.slots.get_mut(slot) {
+                    *entry = Some(client);
                 }
                 return;
             }
-            Ok(true) => self.finish(client),
+            Ok(Status::Complete) => self.finish(client),
             Err(error) => {
                 if let BenchError::Denied { code, .. } = error {
                     self.outcome.last_refusal_code = Some(code);
@@ -243,37 +257,38 @@ impl Connector<'_> {
                 self.outcome.refused += 1;
             }
         }
-        self.free.push(slot);
+        self.free_slots.push(slot);
     }
 
-    /// Writes and reads as much as possible. Returns true once the client's handshake is complete.
-    fn continue_handshake(&mut self, client: &mut Client) -> Result<bool, BenchError> {
-        if !client.flush()? {
-            return Ok(false);
+    /// Writes and reads as much as possible, and returns the status of the handshake.
+    fn continue_handshake(&mut self, client: &mut Client) -> Result<Status, BenchError> {
+        if matches!(client.flush()?, Status::Pending) {
+            return Ok(Status::Pending);
         }
-        let ended = client.fill()?;
+        let connection_state = client.fill()?;
         let input = std::mem::take(&mut client.input);
         let mut rest = &*input;
         while let Some(packet) = wire::split_packet(&mut rest)? {
-            match (client.step, packet.kind()) {
-                (Step::Connecting, kind::CONNACK) => {
+            match (client.stage, packet.kind()) {
+                (Stage::Connecting, kind::CONNACK) => {
                     let connack = Connack::parse(packet, self.options.version)?;
                     self.check_connack(client, connack)?;
                     let filters = (self.plan.filters)(client.number);
                     if filters.is_empty() {
-                        return Ok(true);
+                        return Ok(Status::Complete);
                     }
-                    client.step = Step::Subscribing;
+                    client.stage = Stage::Subscribing;
                     let names = filters.iter().map(String::as_str);
                     let version = self.options.version;
                     let qos = self.options.subscribe_qos;
-                    wire::put_subscribe(&mut client.output, version, 1, names, qos);
+                    let packet_id = 1;
+                    wire::put_subscribe(&mut client.output, version, packet_id, names, qos);
                     client.flush()?;
                 }
-                (Step::Subscribing, kind::SUBACK) => {
+                (Stage::Subscribing, kind::SUBACK) => {
                     let codes = wire::suback_codes(packet, self.options.version)?;
                     return match codes.iter().find(|code| **code >= wire::FAILURE_CODE_MIN) {
-                        None => Ok(true),
+                        None => Ok(Status::Complete),
                         Some(code) => Err(BenchError::Denied {
                             what: "SUBSCRIBE",
                             code: *code,
@@ -285,10 +300,10 @@ impl Connector<'_> {
         }
 
         client.input = rest.to_vec();
-        if ended {
+        if matches!(connection_state, ConnectionState::ClosedByBroker) {
             return Err(BenchError::HungUp);
         }
-        Ok(false)
+        Ok(Status::Pending)
     }
 
     fn check_connack(&mut self, client: &Client, connack: Connack) -> Result<(), BenchError> {
@@ -303,7 +318,7 @@ impl Connector<'_> {
         }
         self.outcome
             .latency
-            .record(to_nanos(client.began.elapsed()), 1);
+            .record(to_nanos(client.started_at.elapsed()), 1);
         Ok(())
     }
 
@@ -320,42 +335,44 @@ impl Connector<'_> {
     }
 
     /// Counts all unanswered clients as refused.
-    fn give_up(&mut self) {
-        for (slot, open) in self.open.iter_mut().enumerate() {
-            if open.is_some() {
-                *open = None;
+    fn abandon_handshakes(&mut self) {
+        for (slot, entry) in self.slots.iter_mut().enumerate() {
+            if entry.is_some() {
+                *entry = None;
                 self.outcome.refused += 1;
-                self.free.push(slot);
+                self.free_slots.push(slot);
             }
         }
     }
 }
 
 impl Client {
-    /// Writes the pending output. Returns true if all of it was written.
-    fn flush(&mut self) -> Result<bool, BenchError> {
+    /// Writes as much of the pending output as the socket accepts.
+    fn flush(&mut self) -> Result<Status, BenchError> {
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
             match Connection::write(&self.stream, rest) {
                 Ok(Some(size)) => self.written += size,
-                Ok(None) => return Ok(false),
+                Ok(None) => return Ok(Status::Pending),
                 // The TCP connection is still being established.
                 Err(BenchError::Io(error)) if error.kind() == ErrorKind::NotConnected => {
-                    return Ok(false);
+                    return Ok(Status::Pending);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(true)
+        Ok(Status::Complete)
     }
 
-    /// Reads the available input. Returns true if the broker has closed the connection.
-    fn fill(&mut self) -> Result<bool, BenchError> {
+    /// Reads the available input.
+    fn fill(&mut self) -> Result<ConnectionState, BenchError> {
         let mut bytes = [0; 512];
         loop {
             match self.stream.read(&mut bytes) {
-                Ok(0) => return Ok(true),
+                Ok(0) => return Ok(ConnectionState::ClosedByBroker),
                 Ok(size) => self.input.extend(bytes.iter().take(size)),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return Ok(ConnectionState::Open);
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error.into()),
             }

@@ -1,8 +1,10 @@
-//! The MQTT part of the load engine, with `epoll`.
+//! The event loop of an MQTT benchmark. One thread serves all connections, called *links*, with
+//! `epoll`.
 //!
 //! A step reads once from each readable socket, replies in one write, and then lets each publisher
-//! send. If nothing arrives for a second while publishers are paused, the missing deliveries count
-//! as lost, so that a broker that drops messages does not stop the run.
+//! send. Publishers pause while too many deliveries are outstanding. If nothing arrives for a
+//! second during such a pause, the missing deliveries count as lost, so that a broker that drops
+//! messages does not stop the run.
 
 use super::link::{INPUT_BYTES, Link};
 use super::publisher::Publisher;
@@ -21,8 +23,8 @@ use std::time::{Duration, Instant};
 /// Missing deliveries count as lost after this time without progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Waits below this length use a timer that is more precise than a millisecond.
-const FINE_WAIT: Duration = Duration::from_millis(100);
-const EVENTS_AT_ONCE: usize = 256;
+const PRECISE_WAIT_MAX: Duration = Duration::from_millis(100);
+const EVENTS_PER_WAIT_MAX: usize = 256;
 
 /// The MQTT connections under load.
 pub(crate) struct MqttEngine {
@@ -30,8 +32,8 @@ pub(crate) struct MqttEngine {
     links: Vec<Link>,
     /// The indexes of the links that publish.
     publishers: Vec<usize>,
-    /// The position in `publishers` at which the next round starts.
-    next: usize,
+    /// The position in `publishers` of the publisher that sends first in the next step.
+    first_publisher_position: usize,
     /// The number of deliveries for each publish, or 0 without subscribers.
     deliveries_per_publish: u64,
     /// The number of outstanding deliveries at which publishers pause.
@@ -41,14 +43,14 @@ pub(crate) struct MqttEngine {
     /// The missing deliveries that no longer hold the publishers back.
     presumed_lost: u64,
     /// Whether publishers wait for the deliveries to catch up.
-    paused: bool,
+    is_paused: bool,
     /// Whether publishing has ended.
-    stopped: bool,
+    is_publishing_stopped: bool,
     /// The moment from which all timestamps and due times are counted.
     epoch: Instant,
     poll: OwnedFd,
     /// For each link, whether `epoll` reports when it is writable.
-    watched: Vec<bool>,
+    write_interest: Vec<bool>,
     events: Vec<Event>,
     /// The read buffer that all connections share.
     input: Vec<u8>,
@@ -61,7 +63,7 @@ impl Engine for MqttEngine {
 
     fn shown_rates(&self) -> ShownRates {
         ShownRates {
-            published: !self.publishers.is_empty() && !self.stopped,
+            published: !self.publishers.is_empty() && !self.is_publishing_stopped,
             delivered: self.deliveries_per_publish > 0,
             confirmed: self.all_publishers().any(Publisher::expects_acks),
         }
@@ -81,7 +83,8 @@ impl Engine for MqttEngine {
             if flags.intersects(EventFlags::IN | EventFlags::HUP | EventFlags::ERR) {
                 link.read(&mut self.input, elapsed_nanos(self.epoch), &mut self.stats)?;
             }
-            if link.has_output() && (!link.blocked || flags.contains(EventFlags::OUT)) {
+            let is_writable = !link.is_write_blocked || flags.contains(EventFlags::OUT);
+            if link.has_output() && is_writable {
                 link.flush()?;
             }
             self.update_write_interest(index)?;
@@ -91,7 +94,7 @@ impl Engine for MqttEngine {
     }
 
     fn after_step(&mut self, activity: &Activity<Counts>) {
-        if self.paused && activity.idle_for() >= IDLE_TIMEOUT {
+        if self.is_paused && activity.idle_for() >= IDLE_TIMEOUT {
             self.presumed_lost += self.outstanding_deliveries();
         }
     }
@@ -123,20 +126,27 @@ impl MqttEngine {
         Ok(Self {
             stats: RunStats::new(),
             publishers,
-            next: 0,
+            first_publisher_position: 0,
             deliveries_per_publish,
             backlog_max,
             stored_deliveries: 0,
             presumed_lost: 0,
-            paused: false,
-            stopped: false,
+            is_paused: false,
+            is_publishing_stopped: false,
             epoch: Instant::now(),
             poll,
-            watched: vec![false; links.len()],
+            write_interest: vec![false; links.len()],
             links,
-            events: Vec::with_capacity(EVENTS_AT_ONCE),
+            events: Vec::with_capacity(EVENTS_PER_WAIT_MAX),
             input: vec![0; INPUT_BYTES],
         })
+    }
+
+    /// Creates an engine without subscribers. It expects no deliveries, so it never pauses.
+    pub(crate) fn for_publishers(links: Vec<Link>) -> Result<Self, BenchError> {
+        let deliveries_per_publish = 0;
+        let unused_backlog_max = 1;
+        Self::new(links, deliveries_per_publish, unused_backlog_max)
     }
 
     /// Stops publishing, and waits for all acknowledgements and deliveries. Gives up after
@@ -146,7 +156,7 @@ impl MqttEngine {
         idle_timeout: Duration,
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
-        self.stopped = true;
+        self.is_publishing_stopped = true;
         // Wait again for the deliveries that were presumed lost, so that the final count includes
         // those that never arrive.
         self.presumed_lost = 0;
@@ -173,7 +183,7 @@ impl MqttEngine {
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
         let target = Counts {
-            delivered: self.expected(),
+            delivered: self.expected_deliveries(),
             ..Counts::default()
         };
         progress.begin(
@@ -185,15 +195,12 @@ impl MqttEngine {
 
         // The caller may have queued packets, such as a SUBSCRIBE.
         self.flush_all()?;
-        while self.outstanding_deliveries() > 0
-            || self.unacknowledged() > 0
-            || self.has_pending_output()
-        {
-            let left = idle_timeout.saturating_sub(activity.idle_for());
-            if left.is_zero() {
+        while self.has_unfinished_work() {
+            let time_left = idle_timeout.saturating_sub(activity.idle_for());
+            if time_left.is_zero() {
                 break;
             }
-            self.step(left)?;
+            self.step(time_left)?;
             activity.update(self.stats.counts());
             progress.show_rates(self.stats.counts());
         }
@@ -216,7 +223,10 @@ impl MqttEngine {
     pub(crate) fn extra_deliveries(&self) -> u64 {
         match self.deliveries_per_publish {
             0 => 0,
-            _ => self.stats.delivered.saturating_sub(self.expected()),
+            _ => self
+                .stats
+                .delivered
+                .saturating_sub(self.expected_deliveries()),
         }
     }
 
@@ -230,14 +240,14 @@ impl MqttEngine {
     }
 
     /// Returns the number of expected deliveries, which excludes refused publishes.
-    fn expected(&self) -> u64 {
+    fn expected_deliveries(&self) -> u64 {
         (self.stats.published - self.stats.nacked) * self.deliveries_per_publish
             + self.stored_deliveries
     }
 
     /// Returns the number of deliveries that are still awaited.
     fn outstanding_deliveries(&self) -> u64 {
-        self.expected()
+        self.expected_deliveries()
             .saturating_sub(self.stats.delivered + self.presumed_lost)
     }
 
@@ -247,12 +257,20 @@ impl MqttEngine {
 
     fn flush_all(&mut self) -> Result<(), BenchError> {
         for index in 0..self.links.len() {
-            if let Some(link) = self.links.get_mut(index).filter(|link| !link.blocked) {
+            if let Some(link) = self
+                .links
+                .get_mut(index)
+                .filter(|link| !link.is_write_blocked)
+            {
                 link.flush()?;
             }
             self.update_write_interest(index)?;
         }
         Ok(())
+    }
+
+    fn has_unfinished_work(&self) -> bool {
+        self.outstanding_deliveries() > 0 || self.unacknowledged() > 0 || self.has_pending_output()
     }
 
     fn has_pending_output(&self) -> bool {
@@ -268,28 +286,34 @@ impl MqttEngine {
             if publish_allowance == 0 {
                 break;
             }
-            let position = (self.next + offset) % publisher_count;
+            let position = (self.first_publisher_position + offset) % publisher_count;
             let index = self.publishers.get(position).copied().unwrap_or_default();
-            if let Some(link) = self.links.get_mut(index).filter(|link| !link.blocked) {
+            if let Some(link) = self
+                .links
+                .get_mut(index)
+                .filter(|link| !link.is_write_blocked)
+            {
                 self.stats.published +=
                     link.publish(elapsed_nanos(self.epoch), publish_allowance)?;
                 self.update_write_interest(index)?;
             }
         }
-        self.next = self.next.wrapping_add(1) % publisher_count.max(1);
+        self.first_publisher_position =
+            self.first_publisher_position.wrapping_add(1) % publisher_count.max(1);
         Ok(())
     }
 
     /// Registers a socket for writability while it is blocked, and unregisters it afterwards.
     fn update_write_interest(&mut self, index: usize) -> Result<(), BenchError> {
-        let (Some(link), Some(watched)) = (self.links.get(index), self.watched.get_mut(index))
+        let (Some(link), Some(write_interest)) =
+            (self.links.get(index), self.write_interest.get_mut(index))
         else {
             return Ok(());
         };
-        if link.blocked != *watched {
-            *watched = link.blocked;
+        if link.is_write_blocked != *write_interest {
+            *write_interest = link.is_write_blocked;
             let mut flags = EventFlags::IN;
-            flags.set(EventFlags::OUT, link.blocked);
+            flags.set(EventFlags::OUT, link.is_write_blocked);
             let data = EventData::new_u64(crate::numbers::to_u64(index));
             epoll::modify(&self.poll, link.stream(), data, flags)?;
         }
@@ -299,9 +323,9 @@ impl MqttEngine {
     /// Waits until a socket is ready, the next message is due, or `wait_max` has passed.
     fn wait(&mut self, wait_max: Duration) -> Result<(), BenchError> {
         let mut wait = self.time_until_publish(wait_max);
-        if wait < FINE_WAIT && !wait.is_zero() {
+        if wait < PRECISE_WAIT_MAX && !wait.is_zero() {
             // `epoll_wait` counts in milliseconds, which would turn a steady rate into bursts.
-            // `ppoll` counts in nanoseconds.
+            // `poll_for` counts in nanoseconds, so use it to wait for the epoll descriptor.
             poll_for(&mut [PollFd::new(&self.poll, PollFlags::IN)], wait)?;
             wait = Duration::ZERO;
         }
@@ -324,7 +348,7 @@ impl MqttEngine {
             .publishers
             .iter()
             .filter_map(|index| self.links.get(*index));
-        for link in links.filter(|link| !link.blocked) {
+        for link in links.filter(|link| !link.is_write_blocked) {
             let Some(publisher) = link.publisher() else {
                 continue;
             };
@@ -339,19 +363,19 @@ impl MqttEngine {
     /// Returns how many more messages may be published before deliveries must catch up. Publishers
     /// pause at `backlog_max`, and resume when half of it is delivered.
     fn publish_allowance(&mut self) -> u64 {
-        if self.stopped {
+        if self.is_publishing_stopped {
             return 0;
         }
         if self.deliveries_per_publish == 0 {
             return u64::MAX;
         }
         let outstanding_deliveries = self.outstanding_deliveries();
-        self.paused = if self.paused {
+        self.is_paused = if self.is_paused {
             outstanding_deliveries > self.backlog_max / 2
         } else {
             outstanding_deliveries >= self.backlog_max
         };
-        if self.paused {
+        if self.is_paused {
             return 0;
         }
         (self.backlog_max - outstanding_deliveries).div_ceil(self.deliveries_per_publish)

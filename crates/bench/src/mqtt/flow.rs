@@ -3,7 +3,7 @@
 
 use super::engine::MqttEngine;
 use super::link::{Link, Role};
-use super::names::Names;
+use super::names::{ClientKind, Names};
 use super::options::Options;
 use super::publisher::{Limits, Publisher, TopicCycle};
 use super::subscriber::Subscriber;
@@ -22,7 +22,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::new(options.name.as_deref());
     // Subscribers connect first, so that the broker knows them before the first message.
-    let (mut links, granted) = subscribers(options, &names)?;
+    let (mut links, granted_qos) = connect_subscribers(options, &names)?;
     let (publishers, window) = connect_publishers(options, &names, Payload::Message)?;
     links.extend(publishers);
     let deliveries = options.deliveries_per_publish();
@@ -32,21 +32,21 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     if options.common.message_count.is_none() {
         engine.run(StopCondition::Elapsed(options.common.warmup), &mut progress)?;
     }
-    // The rate counts deliveries, so a message counts once for each subscriber that gets it.
-    let unit = CountedStage::last_stage(deliveries.min(1), options.publish_qos > 0);
-    let row = measure_phase(&mut engine, options, unit, &mut progress)?;
+    // Every delivery counts as one operation, even if a message has several subscribers.
+    let deliveries_per_operation = deliveries.min(1);
+    let counted_stage = CountedStage::last_stage(deliveries_per_operation, options.publish_qos > 0);
+    let row = measure_phase(&mut engine, options, counted_stage, &mut progress)?;
     engine.wait_for_outstanding(IDLE_TIMEOUT, &mut progress)?;
     let row = Row {
-        load_description: describe_load(options, window, granted),
+        load_description: describe_load(options, window, granted_qos),
         lost: engine.lost_count(),
         ..row
     };
 
-    // Any delivery beyond the expected number is a duplicate.
-    let surplus = engine.extra_deliveries();
+    let duplicates = engine.extra_deliveries();
     engine.close();
-    if surplus > 0 {
-        return Err(BenchError::Misordered(surplus));
+    if duplicates > 0 {
+        return Err(BenchError::Misordered(duplicates));
     }
     Ok(vec![row])
 }
@@ -55,7 +55,7 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
 pub(super) fn measure_phase(
     engine: &mut MqttEngine,
     options: &Options,
-    unit: CountedStage,
+    counted_stage: CountedStage,
     progress: &mut Progress,
 ) -> Result<Row, BenchError> {
     let run = |engine: &mut MqttEngine| {
@@ -69,21 +69,25 @@ pub(super) fn measure_phase(
         engine.run(StopCondition::CountsReached(target), progress)?;
         engine.wait_for_outstanding(IDLE_TIMEOUT, progress)
     };
-    let mut row = engine.measure(&options.common, unit, options.payload_bytes, run)?;
+    let mut row = engine.measure(&options.common, counted_stage, options.payload_bytes, run)?;
     options.scenario.name.clone_into(&mut row.scenario);
     Ok(row)
 }
 
 /// Describes the load for the report. `window` is the limit on unacknowledged publishes, and
-/// `granted` is the lowest QoS that the broker granted.
-pub(super) fn describe_load(options: &Options, window: Option<u16>, granted: Option<u8>) -> String {
+/// `granted_qos` is the lowest QoS that the broker granted.
+pub(super) fn describe_load(
+    options: &Options,
+    window: Option<u16>,
+    granted_qos: Option<u8>,
+) -> String {
     let mut parts = vec![version_name(options).to_owned()];
-    parts.push(match granted {
-        Some(granted) if granted < options.subscribe_qos => {
-            format!("QoS {} → {granted} (granted)", options.publish_qos)
+    parts.push(match granted_qos {
+        Some(granted_qos) if granted_qos < options.subscribe_qos => {
+            format!("QoS {} → {granted_qos} (granted)", options.publish_qos)
         }
-        Some(granted) if granted != options.publish_qos => {
-            format!("QoS {} → {granted}", options.publish_qos)
+        Some(granted_qos) if granted_qos != options.publish_qos => {
+            format!("QoS {} → {granted_qos}", options.publish_qos)
         }
         Some(_) | None => format!("QoS {}", options.publish_qos),
     });
@@ -117,21 +121,29 @@ pub(super) fn version_name(options: &Options) -> &'static str {
     }
 }
 
-/// Connects and subscribes the subscribers. Also returns the lowest granted QoS, if there are any.
-fn subscribers(options: &Options, names: &Names) -> Result<(Vec<Link>, Option<u8>), BenchError> {
+/// Connects and subscribes the subscribers. Also returns the lowest granted QoS, or `None` if there
+/// are no subscribers.
+fn connect_subscribers(
+    options: &Options,
+    names: &Names,
+) -> Result<(Vec<Link>, Option<u8>), BenchError> {
     let mut links = Vec::new();
-    let mut granted = None;
+    let mut granted_qos = None;
     for number in 0..options.subscriber_count {
-        let (mut link, _) = Link::open(options, &names.client_id('s', number), Session::Clean)?;
+        let (mut link, _) = Link::open(
+            options,
+            &names.client_id(ClientKind::Subscriber, number),
+            Session::Clean,
+        )?;
         let qos = link.subscribe(
             &subscriber_filters(options, names, number),
             options.subscribe_qos,
         )?;
-        granted = Some(granted.map_or(qos, |lowest: u8| lowest.min(qos)));
+        granted_qos = Some(granted_qos.map_or(qos, |lowest: u8| lowest.min(qos)));
         link.role = subscriber_role(options);
         links.push(link);
     }
-    Ok((links, granted))
+    Ok((links, granted_qos))
 }
 
 pub(super) fn subscriber_role(options: &Options) -> Role {
@@ -186,11 +198,16 @@ pub(super) fn connect_publishers(
     let mut links = Vec::new();
     let mut window = options.window;
     for number in 0..options.publisher_count {
-        let (mut link, connack) =
-            Link::open(options, &names.client_id('p', number), Session::Clean)?;
+        let (mut link, connack) = Link::open(
+            options,
+            &names.client_id(ClientKind::Publisher, number),
+            Session::Clean,
+        )?;
         check_limits(options, connack)?;
         window = window.min(connack.receive_max);
-        link.role = Role::Publisher(Box::new(publisher(options, names, payload, number, window)));
+        link.role = Role::Publisher(Box::new(create_publisher(
+            options, names, payload, number, window,
+        )));
         links.push(link);
     }
     Ok((links, (options.publish_qos > 0).then_some(window)))
@@ -207,7 +224,7 @@ fn check_limits(options: &Options, connack: Connack) -> Result<(), BenchError> {
 }
 
 /// Creates publisher `number` with its share of the messages.
-fn publisher(
+fn create_publisher(
     options: &Options,
     names: &Names,
     payload: Payload,
@@ -271,18 +288,18 @@ mod tests {
     #[test]
     fn every_subscriber_has_the_filters_it_needs() {
         let names = Names::new(Some("x"));
-        let of = |line: &str, number| subscriber_filters(&parse(line), &names, number);
-        assert_eq!(of("", 0), ["bench/x/000/000/000"]);
-        assert_eq!(of("--topics 2", 0), ["bench/x/#"]);
+        let filters_for = |line: &str, number| subscriber_filters(&parse(line), &names, number);
+        assert_eq!(filters_for("", 0), ["bench/x/000/000/000"]);
+        assert_eq!(filters_for("--topics 2", 0), ["bench/x/#"]);
         assert_eq!(
-            of("--topics 5 --subscribers 2 --apart", 1),
+            filters_for("--topics 5 --subscribers 2 --apart", 1),
             ["bench/x/000/000/001", "bench/x/000/000/003"]
         );
         assert_eq!(
-            of("--subscribers 4 --shared 2", 3),
+            filters_for("--subscribers 4 --shared 2", 3),
             ["$share/x1/bench/x/000/000/000"]
         );
-        assert_eq!(of("--filters 10", 0).len(), 11);
+        assert_eq!(filters_for("--filters 10", 0).len(), 11);
     }
 
     #[test]

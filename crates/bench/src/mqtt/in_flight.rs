@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 /// The state of one packet identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum State {
     Free,
     /// The PUBLISH was sent, and a PUBACK or PUBREC is expected.
     Published,
@@ -14,19 +14,31 @@ enum Step {
     Released,
 }
 
-/// The packet identifiers from 1 to the window size, which are reused in the order of their
-/// release.
+#[derive(Debug, Clone, Copy)]
+struct Slot {
+    state: State,
+    sent_at: u64,
+}
+
+/// The packet identifiers from 1 to the window size, which are reused in the order in which they
+/// become free.
 #[derive(Debug)]
 pub(crate) struct InFlightWindow {
-    /// The state and the send time of each identifier.
-    steps: Vec<(Step, u64)>,
+    /// The slot of identifier `n` is at index `n - 1`.
+    slots: Vec<Slot>,
     available: VecDeque<u16>,
 }
 
 impl InFlightWindow {
     pub(crate) fn new(window: u16) -> Self {
         Self {
-            steps: vec![(Step::Free, 0); usize::from(window)],
+            slots: vec![
+                Slot {
+                    state: State::Free,
+                    sent_at: 0
+                };
+                usize::from(window)
+            ],
             available: (1..=window).collect(),
         }
     }
@@ -37,7 +49,7 @@ impl InFlightWindow {
     }
 
     pub(crate) fn outstanding(&self) -> u64 {
-        to_u64(self.steps.len() - self.available.len())
+        to_u64(self.slots.len() - self.available.len())
     }
 
     /// Allocates an identifier for a message that is sent at `now`. Returns 0 if none is free.
@@ -45,41 +57,45 @@ impl InFlightWindow {
         let Some(id) = self.available.pop_front() else {
             return 0;
         };
-        if let Some(step) = self.steps.get_mut(usize::from(id) - 1) {
-            *step = (Step::Published, now);
+        if let Some(slot) = self.slots.get_mut(usize::from(id) - 1) {
+            *slot = Slot {
+                state: State::Published,
+                sent_at: now,
+            };
         }
         id
     }
 
     /// Records a PUBREC, which the caller answers with a PUBREL.
     pub(crate) fn record_pubrec(&mut self, id: u16) -> Result<(), BenchError> {
-        let (step, _) = self.step(id)?;
-        match step {
-            Step::Published => *step = Step::Released,
-            Step::Released | Step::Free => return Err(NOT_SENT),
+        let slot = self.slot_mut(id)?;
+        match slot.state {
+            State::Published => slot.state = State::Released,
+            State::Released | State::Free => return Err(UNKNOWN_PACKET),
         }
         Ok(())
     }
 
     /// Frees an identifier after its final acknowledgement or a refusal. Returns the send time.
     pub(crate) fn complete(&mut self, id: u16) -> Result<u64, BenchError> {
-        let (step, sent) = self.step(id)?;
-        if *step == Step::Free {
-            return Err(NOT_SENT);
+        let slot = self.slot_mut(id)?;
+        if slot.state == State::Free {
+            return Err(UNKNOWN_PACKET);
         }
-        *step = Step::Free;
-        let sent = *sent;
+        slot.state = State::Free;
+        let sent_at = slot.sent_at;
         self.available.push_back(id);
-        Ok(sent)
+        Ok(sent_at)
     }
 
-    fn step(&mut self, id: u16) -> Result<&mut (Step, u64), BenchError> {
-        let index = usize::from(id).checked_sub(1).ok_or(NOT_SENT)?;
-        self.steps.get_mut(index).ok_or(NOT_SENT)
+    fn slot_mut(&mut self, id: u16) -> Result<&mut Slot, BenchError> {
+        let index = usize::from(id).checked_sub(1).ok_or(UNKNOWN_PACKET)?;
+        self.slots.get_mut(index).ok_or(UNKNOWN_PACKET)
     }
 }
 
-const NOT_SENT: BenchError = BenchError::Malformed("an acknowledgement for an unknown packet");
+const UNKNOWN_PACKET: BenchError =
+    BenchError::Malformed("an acknowledgement for an unknown packet");
 
 #[cfg(test)]
 mod tests {

@@ -4,6 +4,7 @@
 //! packet, so that thousands of idle connections use little memory.
 //!
 //! A publisher sends its messages in batches, each a range of its buffer of pre-encoded packets.
+//! Times named `now` are in nanoseconds since the start of the benchmark.
 
 use super::options::Options;
 use super::publisher::Publisher;
@@ -21,8 +22,8 @@ use std::time::{Duration, Instant};
 /// The size of one read.
 pub(crate) const INPUT_BYTES: usize = 128 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most topic filters in one SUBSCRIBE, because brokers limit their number.
-const FILTERS_AT_ONCE: usize = 100;
+/// Brokers limit the number of topic filters in one SUBSCRIBE.
+const FILTERS_PER_SUBSCRIBE_MAX: usize = 100;
 
 /// What a connection is for.
 #[derive(Debug)]
@@ -40,14 +41,14 @@ pub(crate) struct Link {
     version: Version,
     pub(crate) role: Role,
     /// The unhandled input: an incomplete packet, or what followed a CONNACK or a SUBACK.
-    partial: Vec<u8>,
+    unhandled_input: Vec<u8>,
     output: Vec<u8>,
     /// How much of `output` the kernel has taken.
     written: usize,
     /// The part of the publisher's current batch that has not been written yet.
     batch: Option<Range<usize>>,
     /// Whether the last write filled the socket.
-    pub(crate) blocked: bool,
+    pub(crate) is_write_blocked: bool,
 }
 
 impl Link {
@@ -73,16 +74,16 @@ impl Link {
             stream,
             version,
             role: Role::Idle,
-            partial: Vec::new(),
+            unhandled_input: Vec::new(),
             output: Vec::new(),
             written: 0,
             batch: None,
-            blocked: false,
+            is_write_blocked: false,
         };
         connect.encode(&mut link.output);
         let connack = link
             .call(kind::CONNACK, |packet| Connack::parse(packet, version))
-            .map_err(|error| refused(error, address))?;
+            .map_err(|error| classify_connect_error(error, address))?;
         if connack.code != 0 {
             return Err(BenchError::Denied {
                 what: "CONNECT",
@@ -94,8 +95,8 @@ impl Link {
 
     /// Subscribes to the filters, waits for the SUBACKs, and returns the lowest granted QoS.
     pub(crate) fn subscribe(&mut self, filters: &[String], qos: u8) -> Result<u8, BenchError> {
-        let mut lowest = qos;
-        for (id, filters) in (1..).zip(filters.chunks(FILTERS_AT_ONCE)) {
+        let mut lowest_qos = qos;
+        for (id, filters) in (1..).zip(filters.chunks(FILTERS_PER_SUBSCRIBE_MAX)) {
             let names = filters.iter().map(String::as_str);
             wire::put_subscribe(&mut self.output, self.version, id, names, qos);
             let version = self.version;
@@ -112,14 +113,21 @@ impl Link {
                     code,
                 });
             }
-            lowest = codes.into_iter().fold(lowest, u8::min);
+            lowest_qos = codes.into_iter().fold(lowest_qos, u8::min);
         }
-        Ok(lowest)
+        Ok(lowest_qos)
     }
 
     /// Puts a SUBSCRIBE into the output without sending it.
     pub(crate) fn queue_subscribe(&mut self, filter: &str, qos: u8) {
-        wire::put_subscribe(&mut self.output, self.version, 1, [filter].into_iter(), qos);
+        let packet_id = 1;
+        wire::put_subscribe(
+            &mut self.output,
+            self.version,
+            packet_id,
+            [filter].into_iter(),
+            qos,
+        );
     }
 
     /// The output, for packets that the caller encodes.
@@ -147,24 +155,24 @@ impl Link {
         &mut self,
         input: &mut Vec<u8>,
         now: u64,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
         let filled = match self.fill(input) {
             Ok(filled) => filled,
             Err(BenchError::Io(error)) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
             Err(error) => return Err(error),
         };
-        self.handle(input.get(..filled).unwrap_or_default(), now, tally)
+        self.handle(input.get(..filled).unwrap_or_default(), now, stats)
     }
 
     /// Handles the packets that were read together with a CONNACK or a SUBACK.
     pub(crate) fn handle_buffered(
         &mut self,
         now: u64,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
-        let buffered = std::mem::take(&mut self.partial);
-        self.handle(&buffered, now, tally)
+        let buffered = std::mem::take(&mut self.unhandled_input);
+        self.handle(&buffered, now, stats)
     }
 
     /// Handles every whole packet, and keeps the remaining bytes.
@@ -172,13 +180,13 @@ impl Link {
         &mut self,
         mut rest: &[u8],
         now: u64,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
         let output = &mut self.output;
         while let Some(packet) = wire::split_packet(&mut rest)? {
             match &mut self.role {
-                Role::Subscriber(subscriber) => subscriber.handle(packet, now, output, tally)?,
-                Role::Publisher(publisher) => publisher.handle(packet, now, output, tally)?,
+                Role::Subscriber(subscriber) => subscriber.handle(packet, now, output, stats)?,
+                Role::Publisher(publisher) => publisher.handle(packet, now, output, stats)?,
                 Role::Idle => {}
             }
             if packet.kind() == kind::DISCONNECT {
@@ -186,8 +194,8 @@ impl Link {
             }
         }
 
-        self.partial.clear();
-        self.partial.extend_from_slice(rest);
+        self.unhandled_input.clear();
+        self.unhandled_input.extend_from_slice(rest);
         Ok(())
     }
 
@@ -199,7 +207,7 @@ impl Link {
     /// Writes as much pending output as the socket accepts. The rest of a batch goes first, so that
     /// no reply is written into the middle of a packet.
     pub(crate) fn flush(&mut self) -> Result<(), BenchError> {
-        self.blocked = false;
+        self.is_write_blocked = false;
         if let (Some(batch), Role::Publisher(publisher)) = (&mut self.batch, &self.role) {
             let bytes = publisher.bytes(batch.clone());
             match Connection::write(&mut self.stream, bytes)? {
@@ -208,14 +216,14 @@ impl Link {
                 None => {}
             }
             if self.batch.is_some() {
-                self.blocked = true;
+                self.is_write_blocked = true;
                 return Ok(());
             }
         }
 
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
             let Some(size) = Connection::write(&mut self.stream, rest)? else {
-                self.blocked = true;
+                self.is_write_blocked = true;
                 return Ok(());
             };
             self.written += size;
@@ -224,20 +232,20 @@ impl Link {
         self.output.clear();
         self.written = 0;
         self.stream.flush()?;
-        self.blocked = self.stream.has_output();
+        self.is_write_blocked = self.stream.has_output();
         Ok(())
     }
 
     /// Sends the publisher's next batch if its limits allow one, and returns the number of
-    /// messages. `room` is the most messages that the backlog limit allows.
-    pub(crate) fn publish(&mut self, now: u64, room: u64) -> Result<u64, BenchError> {
+    /// messages, which is at most `messages_max`.
+    pub(crate) fn publish(&mut self, now: u64, messages_max: u64) -> Result<u64, BenchError> {
         if self.has_output() {
             return Ok(0);
         }
         let Role::Publisher(publisher) = &mut self.role else {
             return Ok(0);
         };
-        let messages = publisher.sendable_count(now, room);
+        let messages = publisher.sendable_count(now, messages_max);
         if messages > 0 {
             self.batch = Some(publisher.prepare_batch(messages, now));
             self.flush()?;
@@ -258,7 +266,7 @@ impl Link {
             let _ = link.send_disconnect();
         }
         for link in &mut links {
-            let _ = link.wait_for_end(deadline);
+            let _ = link.wait_for_close(deadline);
         }
     }
 
@@ -278,14 +286,14 @@ impl Link {
 
     /// Discards input until the broker closes, because closing with unread input causes a TCP
     /// reset.
-    fn wait_for_end(&mut self, deadline: Instant) -> Result<(), BenchError> {
+    fn wait_for_close(&mut self, deadline: Instant) -> Result<(), BenchError> {
         let mut bytes = [0; 4096];
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left.is_zero() {
                 return Ok(());
             }
-            self.stream.socket.set_read_timeout(Some(left))?;
+            self.stream.socket.set_read_timeout(Some(time_left))?;
             if self.stream.socket.read(&mut bytes)? == 0 {
                 return Ok(());
             }
@@ -313,8 +321,8 @@ impl Link {
                     return Err(disconnect_error(packet));
                 }
             }
-            self.partial.clear();
-            self.partial.extend_from_slice(rest);
+            self.unhandled_input.clear();
+            self.unhandled_input.extend_from_slice(rest);
             if let Some(found) = found {
                 return Ok(found);
             }
@@ -323,18 +331,18 @@ impl Link {
 
     /// Copies the incomplete packet into `input`, and reads more after it. Returns the total size.
     fn fill(&mut self, input: &mut Vec<u8>) -> Result<usize, BenchError> {
-        let kept = self.partial.len();
+        let unhandled_bytes = self.unhandled_input.len();
         // Grow the buffer for a packet that is larger than one read.
-        let wanted = INPUT_BYTES.max(2 * kept);
+        let wanted = INPUT_BYTES.max(2 * unhandled_bytes);
         if input.len() < wanted {
             input.resize(wanted, 0);
         }
-        let (front, room) = input.split_at_mut(kept);
-        front.copy_from_slice(&self.partial);
+        let (front, free_space) = input.split_at_mut(unhandled_bytes);
+        front.copy_from_slice(&self.unhandled_input);
         loop {
-            match self.stream.read(room) {
+            match self.stream.read(free_space) {
                 Ok(0) => return Err(BenchError::HungUp),
-                Ok(size) => return Ok(kept + size),
+                Ok(size) => return Ok(unhandled_bytes + size),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error.into()),
             }
@@ -367,7 +375,7 @@ fn disconnect_error(packet: Packet<'_>) -> BenchError {
 }
 
 /// Reports a disconnection before the CONNACK as a refused connection.
-fn refused(error: BenchError, address: SocketAddr) -> BenchError {
+fn classify_connect_error(error: BenchError, address: SocketAddr) -> BenchError {
     if matches!(error, BenchError::HungUp) {
         return BenchError::Refused {
             address: address.to_string(),

@@ -1,13 +1,10 @@
 //! The MQTT scenarios with many clients: idle connections, offline sessions and a reconnection
-//! storm.
-//!
-//! A letter in each client identifier tells the kind of client: `i` for idle, `d` for a durable
-//! session, and `c` for the initial check.
+//! storm, in which all clients lose their connections together and then reconnect.
 
 use super::connector::{self, Outcome, Plan};
 use super::flow;
 use super::link::Link;
-use super::names::Names;
+use super::names::{ClientKind, Names};
 use super::options::Options;
 use super::wire::Session;
 use crate::BenchError;
@@ -20,20 +17,27 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// The time that the broker gets to finish its pending work before its memory is read.
-const SETTLE_TIME: Duration = Duration::from_secs(1);
+const IDLE_DELAY: Duration = Duration::from_secs(1);
+
+/// What a client does once it has created its session.
+#[derive(Clone, Copy)]
+enum AfterSubscribe {
+    StayConnected,
+    Disconnect,
+}
 
 /// Opens connections and keeps them until the end.
 pub(super) fn measure_connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::new(options.name.as_deref());
     let total = options.connection_count;
     raise_open_file_limit(total)?;
-    probe(options, &names)?;
+    check_login(options, &names)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
 
     let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
         clients: total,
-        client_id: &|number| names.client_id('i', number),
+        client_id: &|number| names.client_id(ClientKind::Idle, number),
         session: Session::Clean,
         filters: &|number| {
             let first = number * options.filter_count;
@@ -45,21 +49,21 @@ pub(super) fn measure_connections(options: &Options) -> Result<Vec<Row>, BenchEr
     };
 
     let outcome = connector::run(options, plan, &mut progress)?;
-    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
+    let measurement = meter.stop()?.with_idle_memory(IDLE_DELAY)?;
     // Connections that the broker has closed meanwhile count as lost.
-    let ended = outcome
+    let closed = outcome
         .open_connections
         .iter()
-        .filter(|stream| has_ended(stream));
-    let ended = crate::numbers::to_u64(ended.count());
+        .filter(|stream| is_closed(stream));
+    let closed = crate::numbers::to_u64(closed.count());
     Ok(vec![Row {
         items_kept: Some(outcome.done),
-        lost: Some(outcome.refused + ended),
-        ..row(
+        lost: Some(outcome.refused + closed),
+        ..complete_row(
             options,
             &outcome,
             "connections",
-            reading.row(options.scenario.name.to_owned()),
+            measurement.row(options.scenario.name.to_owned()),
         )
     }])
 }
@@ -69,19 +73,25 @@ pub(super) fn measure_sessions(options: &Options) -> Result<Vec<Row>, BenchError
     let names = Names::new(options.name.as_deref());
     // These clients disconnect at once, so a fixed limit of open files is enough.
     raise_open_file_limit(1000)?;
-    probe(options, &names)?;
+    check_login(options, &names)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
-    let outcome = create_sessions(options, &names, options.session_count, false, &mut progress)?;
-    let reading = meter.stop()?.with_idle_memory(SETTLE_TIME)?;
+    let outcome = create_sessions(
+        options,
+        &names,
+        options.session_count,
+        AfterSubscribe::Disconnect,
+        &mut progress,
+    )?;
+    let measurement = meter.stop()?.with_idle_memory(IDLE_DELAY)?;
     let row = Row {
         items_kept: Some(outcome.done),
         lost: Some(outcome.refused),
-        ..row(
+        ..complete_row(
             options,
             &outcome,
             "sessions",
-            reading.row(options.scenario.name.to_owned()),
+            measurement.row(options.scenario.name.to_owned()),
         )
     };
     if !options.keep {
@@ -95,29 +105,14 @@ pub(super) fn measure_reconnects(options: &Options) -> Result<Vec<Row>, BenchErr
     let names = Names::new(options.name.as_deref());
     let total = options.connection_count;
     raise_open_file_limit(total)?;
-    probe(options, &names)?;
-    let mut progress = Progress::new("connect", options.common.quiet);
-    let unpaced = Options {
-        ramp: None,
-        ..options.clone()
-    };
+    check_login(options, &names)?;
+    connect_and_drop_clients(options, &names)?;
 
-    let before = create_sessions(&unpaced, &names, total, true, &mut progress)?;
-    if before.refused > 0 {
-        return Err(BenchError::Usage(format!(
-            "{} of {total} clients were refused before the storm; check the broker's \
-             connection limit",
-            before.refused
-        )));
-    }
-
-    // Close all sockets without a DISCONNECT, as in a network failure.
-    drop(before.open_connections);
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
         clients: total,
-        client_id: &|number| names.client_id('d', number),
+        client_id: &|number| names.client_id(ClientKind::Persistent, number),
         session: Session::Durable,
         filters: &|_| Vec::new(),
         stays_connected: true,
@@ -125,14 +120,14 @@ pub(super) fn measure_reconnects(options: &Options) -> Result<Vec<Row>, BenchErr
     };
 
     let outcome = connector::run(options, plan, &mut progress)?;
-    let reading = meter.stop()?;
+    let measurement = meter.stop()?;
     let row = Row {
         lost: Some(outcome.refused),
-        ..row(
+        ..complete_row(
             options,
             &outcome,
             "connections",
-            reading.row(options.scenario.name.to_owned()),
+            measurement.row(options.scenario.name.to_owned()),
         )
     };
     drop(outcome.open_connections);
@@ -142,10 +137,42 @@ pub(super) fn measure_reconnects(options: &Options) -> Result<Vec<Row>, BenchErr
     Ok(vec![row])
 }
 
+/// Connects every client with a persistent session, and then drops all connections together.
+fn connect_and_drop_clients(options: &Options, names: &Names) -> Result<(), BenchError> {
+    let total = options.connection_count;
+    let mut progress = Progress::new("connect", options.common.quiet);
+    let without_rate_limit = Options {
+        ramp: None,
+        ..options.clone()
+    };
+    let outcome = create_sessions(
+        &without_rate_limit,
+        names,
+        total,
+        AfterSubscribe::StayConnected,
+        &mut progress,
+    )?;
+    if outcome.refused > 0 {
+        return Err(BenchError::Usage(format!(
+            "{} of {total} clients were refused before the storm; check the broker's \
+             connection limit",
+            outcome.refused
+        )));
+    }
+
+    // Close all sockets without a DISCONNECT, as in a network failure.
+    drop(outcome.open_connections);
+    Ok(())
+}
+
 /// Checks that the broker accepts one client. Otherwise a wrong address or password would show only
 /// as refused clients.
-fn probe(options: &Options, names: &Names) -> Result<(), BenchError> {
-    let (link, _) = Link::open(options, &names.client_id('c', 0), Session::Clean)?;
+fn check_login(options: &Options, names: &Names) -> Result<(), BenchError> {
+    let (link, _) = Link::open(
+        options,
+        &names.client_id(ClientKind::Probe, 0),
+        Session::Clean,
+    )?;
     link.close();
     Ok(())
 }
@@ -155,7 +182,7 @@ fn create_sessions(
     options: &Options,
     names: &Names,
     clients: u64,
-    stays_connected: bool,
+    after_subscribe: AfterSubscribe,
     progress: &mut Progress,
 ) -> Result<Outcome, BenchError> {
     let filters = |number| {
@@ -167,10 +194,10 @@ fn create_sessions(
     };
     let plan = Plan {
         clients,
-        client_id: &|number| names.client_id('d', number),
+        client_id: &|number| names.client_id(ClientKind::Persistent, number),
         session: Session::Durable,
         filters: &filters,
-        stays_connected,
+        stays_connected: matches!(after_subscribe, AfterSubscribe::StayConnected),
         expects_session: false,
     };
     connector::run(options, plan, progress)
@@ -183,23 +210,23 @@ fn delete_sessions(
     clients: u64,
     progress: &mut Progress,
 ) -> Result<(), BenchError> {
-    let unpaced = Options {
+    let without_rate_limit = Options {
         ramp: None,
         ..options.clone()
     };
     let plan = Plan {
         clients,
-        client_id: &|number| names.client_id('d', number),
+        client_id: &|number| names.client_id(ClientKind::Persistent, number),
         session: Session::Clean,
         filters: &|_| Vec::new(),
         stays_connected: false,
         expects_session: false,
     };
-    connector::run(&unpaced, plan, progress).map(drop)
+    connector::run(&without_rate_limit, plan, progress).map(drop)
 }
 
 /// Completes a row of the report with the outcome of the connections.
-fn row(options: &Options, outcome: &Outcome, unit: &'static str, row: Row) -> Row {
+fn complete_row(options: &Options, outcome: &Outcome, unit: &'static str, row: Row) -> Row {
     let mut parts = vec![flow::version_name(options).to_owned()];
     match options.filter_count {
         0 => {}
@@ -221,7 +248,7 @@ fn row(options: &Options, outcome: &Outcome, unit: &'static str, row: Row) -> Ro
     }
 }
 
-fn has_ended(stream: &TcpStream) -> bool {
+fn is_closed(stream: &TcpStream) -> bool {
     match stream.peek(&mut [0]) {
         Ok(0) => true,
         Ok(_) => false,

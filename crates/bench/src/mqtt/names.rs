@@ -11,6 +11,18 @@ pub(crate) const TOPICS_MAX: u64 = 1_000_000_000;
 /// The length of a topic's number, with its slashes.
 pub(crate) const NUMBER_BYTES: usize = 11;
 
+/// The purpose of a client. Each kind has its own series of client identifiers.
+#[derive(Clone, Copy)]
+pub(crate) enum ClientKind {
+    Publisher,
+    Subscriber,
+    /// A client with a persistent session.
+    Persistent,
+    Idle,
+    /// A client that only checks that the broker accepts the login.
+    Probe,
+}
+
 /// The name of a run, from which all its other names are built.
 #[derive(Debug, Clone)]
 pub(crate) struct Names(String);
@@ -47,10 +59,17 @@ impl Names {
         format!("$share/{}{group}/{filter}", self.0)
     }
 
-    /// Returns a client identifier. `role` is a letter that distinguishes kinds of clients. With a
+    /// Returns a client identifier. With a
     /// random run name, the identifier has at most 23 letters and digits (MQTT-3.1.3-5).
-    pub(crate) fn client_id(&self, role: char, number: u64) -> String {
-        format!("b{}{role}{number}", self.0)
+    pub(crate) fn client_id(&self, kind: ClientKind, number: u64) -> String {
+        let letter = match kind {
+            ClientKind::Publisher => 'p',
+            ClientKind::Subscriber => 's',
+            ClientKind::Persistent => 'd',
+            ClientKind::Idle => 'i',
+            ClientKind::Probe => 'c',
+        };
+        format!("b{}{letter}{number}", self.0)
     }
 }
 
@@ -58,11 +77,11 @@ impl Names {
 #[inline]
 pub(crate) fn format_topic_number(number: u64) -> [u8; NUMBER_BYTES] {
     let mut text = *b"000/000/000";
-    let mut left = number;
+    let mut remaining = number;
     for byte in text.iter_mut().rev() {
         if *byte != b'/' {
-            *byte += u8::try_from(left % 10).unwrap_or(0);
-            left /= 10;
+            *byte += u8::try_from(remaining % 10).unwrap_or(0);
+            remaining /= 10;
         }
     }
     text
@@ -82,7 +101,7 @@ mod tests {
             "$share/mine1/bench/mine/#"
         );
         assert_eq!(&format_topic_number(TOPICS_MAX - 1), b"999/999/999");
-        let client = Names::new(None).client_id('s', 1_000_000);
+        let client = Names::new(None).client_id(ClientKind::Subscriber, 1_000_000);
         assert!(client.len() <= 23 && client.bytes().all(|b| b.is_ascii_alphanumeric()));
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct Options {
     #[arg(hide_possible_values = true, verbatim_doc_comment)]
     pub(crate) scenario_name: Option<String>,
     /// The broker
-    #[arg(long = "connect", value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long = "connect", value_name = "HOST:PORT", value_parser = parse_address)]
     #[arg(default_value = "127.0.0.1:1883")]
     pub(crate) address: SocketAddr,
     /// Connect with TLS; the default port is then 8883
@@ -46,7 +46,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TEXT")]
     pub(crate) password: Option<String>,
     /// Protocol version: 3.1.1 or 5
-    #[arg(long, default_value = "3.1.1", value_parser = version)]
+    #[arg(long, default_value = "3.1.1", value_parser = parse_version)]
     pub(crate) version: Version,
     /// Number of publishers
     #[arg(long = "publishers", value_name = "N", default_value = "1")]
@@ -142,7 +142,7 @@ pub(crate) struct Options {
 
 /// Resolves an address such as `localhost`, `localhost:1884` or `[::1]:1883`. The default port is
 /// 1883.
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
+fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
     const EXPECTED: &str = "expected HOST or HOST:PORT, without a scheme, and a host that resolves";
     if text.contains("://") {
         return Err(EXPECTED);
@@ -156,7 +156,7 @@ fn address(text: &str) -> Result<SocketAddr, &'static str> {
     addresses.min_by_key(SocketAddr::is_ipv6).ok_or(EXPECTED)
 }
 
-fn version(text: &str) -> Result<Version, &'static str> {
+fn parse_version(text: &str) -> Result<Version, &'static str> {
     match text {
         "3.1.1" | "311" | "4" => Ok(Version::V311),
         "5" | "5.0" => Ok(Version::V5),
@@ -164,21 +164,26 @@ fn version(text: &str) -> Result<Version, &'static str> {
     }
 }
 
+/// Whether `name` can be one level of a topic name.
+fn is_valid_run_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(['/', '+', '#', '\0'])
+}
+
 impl Options {
     /// Parses and checks the arguments, on top of their scenario's defaults.
     pub(crate) fn from_args(args: &[String]) -> Result<Self, BenchError> {
         let (mut options, mut matches) = cli::parse::<Self>(args)?;
-        let given = cli::explicit_options::<Self>(&matches);
+        let explicit = cli::explicit_options::<Self>(&matches);
         // The first parse found the scenario. Parse again with its defaults in front, so that the
         // user's options override them.
         if let Some(scenario) = Scenario::find(SCENARIOS, options.scenario_name.as_deref()) {
             (options, matches) = cli::parse::<Self>(&scenario.prepend_options(args))?;
             options.scenario = scenario;
         }
-        options.derive(&matches);
+        options.compute_derived_fields(&matches);
         options.common.check()?;
         options.check_combination()?;
-        options.check_unused(&given)?;
+        options.check_unused(&explicit)?;
         if options.secure {
             options.load_tls(&matches)?;
         }
@@ -191,14 +196,14 @@ impl Options {
             return usage_error(format!("scenario {scenario} does not support --tls"));
         }
         // The certificate must name the host as the user wrote it, not its resolved address.
-        let given = if matches.value_source("address") == Some(ValueSource::CommandLine) {
+        let explicit = if matches.value_source("address") == Some(ValueSource::CommandLine) {
             matches
                 .get_raw("address")
                 .and_then(|mut values| values.next_back()?.to_str())
         } else {
             None
         };
-        let Ok((host, port)) = split_address(given.unwrap_or("127.0.0.1"), TLS_PORT) else {
+        let Ok((host, port)) = split_address(explicit.unwrap_or("127.0.0.1"), TLS_PORT) else {
             return usage_error("--connect needs brackets around an IPv6 address");
         };
         self.address.set_port(port);
@@ -207,8 +212,8 @@ impl Options {
     }
 
     /// Computes the effective QoS levels, and turns a rate of 0 into no limit.
-    fn derive(&mut self, matches: &ArgMatches) {
-        // Of `--qos` and `--pub-qos` or `--sub-qos`, the later one wins.
+    fn compute_derived_fields(&mut self, matches: &ArgMatches) {
+        // `--pub-qos` and `--sub-qos` override `--qos` only if they follow it on the command line.
         let effective_qos = |id, specific: Option<u8>| match specific {
             Some(qos) if matches.index_of(id) > matches.index_of("qos") => qos,
             Some(_) | None => self.qos.unwrap_or(0),
@@ -236,9 +241,7 @@ impl Options {
         let subscribers = self.subscriber_count;
         let groups = self.group_count;
         if let Some(name) = &self.name
-            && (name.len() > NAME_BYTES_MAX
-                || name.is_empty()
-                || name.contains(['/', '+', '#', '\0']))
+            && !is_valid_run_name(name)
         {
             return usage_error("--name is part of topic names; use 1 to 1000 letters and digits");
         }
@@ -266,22 +269,29 @@ impl Options {
         if self.offline && subscribers == 0 {
             return usage_error("--offline needs --subscribers 1 or more");
         }
+        self.check_qos()
+    }
+
+    /// Refuses QoS 0 where the run depends on acknowledgements or stored messages.
+    fn check_qos(&self) -> Result<(), BenchError> {
         if self.offline && self.publish_qos.min(self.subscribe_qos) == 0 {
             return usage_error("--offline needs --qos 1 or 2");
         }
-        if matches!(self.scenario.kind, Kind::Storm | Kind::Puback) && self.subscribe_qos == 0
-            || self.scenario.kind == Kind::Puback && self.publish_qos == 0
-        {
+        let kind = self.scenario.kind;
+        let is_subscribe_qos_too_low =
+            matches!(kind, Kind::Storm | Kind::Puback) && self.subscribe_qos == 0;
+        let is_publish_qos_too_low = kind == Kind::Puback && self.publish_qos == 0;
+        if is_subscribe_qos_too_low || is_publish_qos_too_low {
             return usage_error("this scenario needs --qos 1 or 2");
         }
         Ok(())
     }
 
     /// Refuses an option that the user gave and that has no effect on this run.
-    fn check_unused(&self, given: &[String]) -> Result<(), BenchError> {
+    fn check_unused(&self, explicit: &[String]) -> Result<(), BenchError> {
         const COMMON_OPTIONS: &str =
             "scenario connect tls ca-file user password version name pid data-dir json quiet";
-        let used = match self.scenario.kind {
+        let scenario_options = match self.scenario.kind {
             Kind::Flow if self.offline => {
                 "publishers subscribers topics filters apart shared qos pub-qos sub-qos size \
                  window rate offline messages seconds keep"
@@ -296,11 +306,11 @@ impl Options {
             Kind::Storm => "connections ramp filters qos sub-qos keep",
             Kind::Puback => "qos pub-qos sub-qos size messages",
         };
-        for name in given {
+        for name in explicit {
             if name == "window" && self.publish_qos == 0 {
                 return usage_error("--window has no effect with QoS 0; add --qos 1 or --qos 2");
             }
-            if !contains_option(COMMON_OPTIONS, name) && !contains_option(used, name) {
+            if !contains_option(COMMON_OPTIONS, name) && !contains_option(scenario_options, name) {
                 let scenario = self.scenario.name;
                 return usage_error(format!("--{name} has no effect in scenario {scenario}"));
             }
@@ -326,10 +336,10 @@ mod tests {
             ("[::1]", "[::1]:1883"),
             ("[::1]:7", "[::1]:7"),
         ] {
-            assert_eq!(address(text).unwrap().to_string(), expected);
+            assert_eq!(parse_address(text).unwrap().to_string(), expected);
         }
         for text in ["mqtt://127.0.0.1", "127.0.0.1:", "127.0.0.1:99999", ""] {
-            assert!(address(text).is_err(), "{text}");
+            assert!(parse_address(text).is_err(), "{text}");
         }
     }
 

@@ -30,8 +30,7 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
 fn run(options: &Options, names: &Names, label: &str) -> Result<Row, BenchError> {
     let messages = options.common.message_count.unwrap_or(1);
     let (links, _) = flow::connect_publishers(options, names, Payload::Message)?;
-    // No deliveries are expected, so the backlog limit of 1 has no effect.
-    let mut engine = MqttEngine::new(links, 0, 1)?;
+    let mut engine = MqttEngine::for_publishers(links)?;
     let mut progress = Progress::new(label, options.common.quiet);
     let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {
@@ -40,7 +39,7 @@ fn run(options: &Options, names: &Names, label: &str) -> Result<Row, BenchError>
         ..Counts::default()
     };
     engine.run(StopCondition::CountsReached(target), &mut progress)?;
-    let reading = meter.stop()?;
+    let measurement = meter.stop()?;
     let row = Row {
         load_description: format!(
             "{} · QoS {} · {} B · {label}",
@@ -53,7 +52,7 @@ fn run(options: &Options, names: &Names, label: &str) -> Result<Row, BenchError>
         counts: engine.stats.counts(),
         lost: engine.lost_count(),
         latency: Latency::from_histogram(&engine.stats.latency),
-        ..reading.row(options.scenario.name.to_owned())
+        ..measurement.row(options.scenario.name.to_owned())
     };
     engine.close();
     Ok(row)

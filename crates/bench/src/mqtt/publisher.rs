@@ -1,4 +1,6 @@
-//! An MQTT publisher, which writes pre-encoded messages within its window, rate and backlog limits.
+//! An MQTT publisher, which writes pre-encoded messages as fast as its limits allow. The *window*
+//! limits the unacknowledged messages, and the *backlog* limit applies to the undelivered ones.
+//! Times named `now` are in nanoseconds since the start of the benchmark.
 //!
 //! The *template* holds as many copies of the message as fit into 64 KiB. A *batch* is a range of
 //! the template that is sent at once, after its packet identifiers, topic numbers and timestamps
@@ -6,7 +8,7 @@
 
 use super::in_flight::InFlightWindow;
 use super::names::{NUMBER_BYTES, format_topic_number};
-use super::wire::{self, Packet, Publish, Version, first, kind};
+use super::wire::{self, Packet, Publish, Version, first_byte, kind};
 use crate::BenchError;
 use crate::engine::RunStats;
 use crate::numbers::{to_u64, to_usize};
@@ -31,14 +33,14 @@ pub(crate) struct Publisher {
     message_bytes: usize,
     version: Version,
     /// The offset of the packet identifier in a message, with QoS 1 and 2.
-    id_at: Option<usize>,
+    packet_id_offset: Option<usize>,
     /// The offset of the topic number in a message, if there are several topics.
-    number_at: Option<usize>,
+    topic_number_offset: Option<usize>,
     cycle: TopicCycle,
     /// The offset of the timestamp in a message, if it has one.
-    stamp_at: Option<usize>,
+    timestamp_offset: Option<usize>,
     limits: Limits,
-    submitted: u64,
+    sent_count: u64,
     in_flight: InFlightWindow,
 }
 
@@ -47,7 +49,7 @@ impl Publisher {
         message: Publish<'_>,
         cycle: TopicCycle,
         limits: Limits,
-        stamped: bool,
+        has_timestamp: bool,
     ) -> Self {
         let mut encoded = Vec::new();
         message.encode(&mut encoded);
@@ -58,20 +60,20 @@ impl Publisher {
             template: encoded.repeat(copies),
             message_bytes,
             version: message.version,
-            id_at: (message.qos > 0).then(|| message_bytes - from_end.id),
-            number_at: (cycle.topics > 1)
+            packet_id_offset: (message.qos > 0).then(|| message_bytes - from_end.id),
+            topic_number_offset: (cycle.topics > 1)
                 .then(|| message_bytes - from_end.topic_end - NUMBER_BYTES),
             cycle,
-            stamp_at: stamped.then(|| message_bytes - from_end.payload),
+            timestamp_offset: has_timestamp.then(|| message_bytes - from_end.payload),
             limits,
-            submitted: 0,
+            sent_count: 0,
             in_flight: InFlightWindow::new(limits.window),
         }
     }
 
     /// Whether the broker acknowledges this publisher's messages, as it does with QoS 1 and 2.
     pub(crate) fn expects_acks(&self) -> bool {
-        self.id_at.is_some()
+        self.packet_id_offset.is_some()
     }
 
     /// Returns the number of messages that lack their final acknowledgement.
@@ -88,13 +90,13 @@ impl Publisher {
         } else {
             copies
         };
-        let limit = self.limits.sendable_count(self.submitted, now);
+        let limit = self.limits.sendable_count(self.sent_count, now);
         copies.min(window).min(limit).min(backlog_allowance)
     }
 
     /// Returns when the rate allows the next message, as a time since the start of the benchmark.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        self.limits.next_due(self.submitted)
+        self.limits.next_due(self.sent_count)
     }
 
     /// Prepares the next `messages` messages, counts them as sent, and returns their range in the
@@ -102,25 +104,28 @@ impl Publisher {
     pub(crate) fn prepare_batch(&mut self, messages: u64, now: u64) -> Range<usize> {
         let batch = 0..to_usize(messages) * self.message_bytes;
         let part = self.template.get_mut(batch.clone()).unwrap_or_default();
-        let id_at = self.id_at;
-        let number_at = self.number_at;
-        let stamp_at = self.stamp_at;
-        if id_at.is_some() || number_at.is_some() || stamp_at.is_some() {
+        let packet_id_offset = self.packet_id_offset;
+        let topic_number_offset = self.topic_number_offset;
+        let timestamp_offset = self.timestamp_offset;
+        let has_varying_fields = packet_id_offset.is_some()
+            || topic_number_offset.is_some()
+            || timestamp_offset.is_some();
+        if has_varying_fields {
             for message in part.chunks_exact_mut(self.message_bytes) {
-                if let Some(at) = id_at {
-                    overwrite_at(message, at, &self.in_flight.allocate(now).to_be_bytes());
+                if let Some(offset) = packet_id_offset {
+                    overwrite_at(message, offset, &self.in_flight.allocate(now).to_be_bytes());
                 }
-                if let Some(at) = number_at {
-                    let number = (self.cycle.first + self.submitted) % self.cycle.topics;
-                    overwrite_at(message, at, &format_topic_number(number));
+                if let Some(offset) = topic_number_offset {
+                    let number = (self.cycle.first + self.sent_count) % self.cycle.topics;
+                    overwrite_at(message, offset, &format_topic_number(number));
                 }
-                if let Some(at) = stamp_at {
-                    overwrite_at(message, at, &now.to_be_bytes());
+                if let Some(offset) = timestamp_offset {
+                    overwrite_at(message, offset, &now.to_be_bytes());
                 }
-                self.submitted += 1;
+                self.sent_count += 1;
             }
         } else {
-            self.submitted += messages;
+            self.sent_count += messages;
         }
         batch
     }
@@ -141,7 +146,7 @@ impl Publisher {
         packet: Packet<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
         let kind = packet.kind();
         if !matches!(kind, kind::PUBACK | kind::PUBREC | kind::PUBCOMP) {
@@ -151,19 +156,19 @@ impl Publisher {
         let refused = code >= wire::FAILURE_CODE_MIN;
         if kind == kind::PUBREC && !refused {
             self.in_flight.record_pubrec(id)?;
-            wire::put_ack(output, first::PUBREL, id);
+            wire::put_ack(output, first_byte::PUBREL, id);
             return Ok(());
         }
 
-        let sent = self.in_flight.complete(id)?;
+        let sent_at = self.in_flight.complete(id)?;
         if refused {
-            tally.nacked += 1;
+            stats.nacked += 1;
         } else {
-            tally.confirmed += 1;
+            stats.confirmed += 1;
         }
         // With timestamps, the subscriber records the latency instead.
-        if self.stamp_at.is_none() {
-            tally.latency.record(now.saturating_sub(sent), 1);
+        if self.timestamp_offset.is_none() {
+            stats.latency.record(now.saturating_sub(sent_at), 1);
         }
         Ok(())
     }
@@ -216,11 +221,11 @@ mod tests {
         assert_eq!(publisher.sendable_count(0, 100), 0);
         let ack = |bytes: &'static [u8]| wire::split_packet(&mut &*bytes).unwrap().unwrap();
         let mut output = Vec::new();
-        let mut tally = RunStats::new();
+        let mut stats = RunStats::new();
         publisher
-            .handle(ack(&[0x40, 2, 0, 2]), 99, &mut output, &mut tally)
+            .handle(ack(&[0x40, 2, 0, 2]), 99, &mut output, &mut stats)
             .unwrap();
-        assert_eq!((tally.confirmed, publisher.outstanding()), (1, 2));
+        assert_eq!((stats.confirmed, publisher.outstanding()), (1, 2));
         let batch = publisher.prepare_batch(1, 100);
         assert_eq!(messages(publisher.bytes(batch)), [(2, topic(1), 100)]);
         assert!(output.is_empty());
@@ -234,9 +239,9 @@ mod tests {
         };
         let mut publisher = publisher(2, 1, limits);
         publisher.version = Version::V5;
-        let _run = publisher.prepare_batch(2, 1);
+        let _batch = publisher.prepare_batch(2, 1);
         let mut output = Vec::new();
-        let mut tally = RunStats::new();
+        let mut stats = RunStats::new();
         for bytes in [
             &[0x50, 2, 0, 1][..],
             &[0x70, 2, 0, 1],
@@ -244,11 +249,11 @@ mod tests {
         ] {
             let packet = wire::split_packet(&mut &*bytes).unwrap().unwrap();
             publisher
-                .handle(packet, 2, &mut output, &mut tally)
+                .handle(packet, 2, &mut output, &mut stats)
                 .unwrap();
         }
         assert_eq!(output, [0x62, 2, 0, 1]);
-        assert_eq!((tally.confirmed, tally.nacked), (1, 1));
+        assert_eq!((stats.confirmed, stats.nacked), (1, 1));
         assert_eq!(publisher.sendable_count(0, 9), 2);
     }
 
@@ -263,7 +268,7 @@ mod tests {
         assert_eq!(publisher.sendable_count(2_000_000, 100), 1);
         assert_eq!(publisher.next_due(), Some(Duration::from_millis(2)));
         assert_eq!(publisher.sendable_count(1_000_000_000, 100), 4);
-        let _run = publisher.prepare_batch(4, 0);
+        let _batch = publisher.prepare_batch(4, 0);
         assert_eq!(publisher.sendable_count(2_000_000_000, 100), 0);
     }
 }

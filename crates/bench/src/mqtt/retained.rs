@@ -4,7 +4,7 @@
 use super::engine::MqttEngine;
 use super::flow::{self, Payload};
 use super::link::Link;
-use super::names::Names;
+use super::names::{ClientKind, Names};
 use super::options::Options;
 use super::scenario::AfterStore;
 use super::wire::Session;
@@ -17,15 +17,15 @@ use crate::report::{Latency, Row};
 use std::time::Duration;
 
 /// The time that the broker gets to finish its pending work before its memory is read.
-const SETTLE_TIME: Duration = Duration::from_millis(500);
+const IDLE_DELAY: Duration = Duration::from_millis(500);
 /// Missing messages count as lost when the subscriber receives nothing for this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a row for storing the messages, and one for reading them if the scenario does so.
-pub(super) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, BenchError> {
+pub(super) fn measure(options: &Options, after_store: AfterStore) -> Result<Vec<Row>, BenchError> {
     let names = Names::new(options.name.as_deref());
     let mut rows = vec![publish(options, &names, Payload::Retained)?];
-    if then == AfterStore::Read {
+    if after_store == AfterStore::Read {
         rows.push(read(options, &names)?);
     }
     if !options.keep {
@@ -37,8 +37,7 @@ pub(super) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, B
 fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, BenchError> {
     let total = options.retained_count;
     let (links, window) = flow::connect_publishers(options, names, payload)?;
-    // No deliveries are expected, so the backlog limit of 1 has no effect.
-    let mut engine = MqttEngine::new(links, 0, 1)?;
+    let mut engine = MqttEngine::for_publishers(links)?;
     let label = if payload == Payload::Clear {
         "clear"
     } else {
@@ -57,7 +56,7 @@ fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, Be
     let counts = engine.stats.counts();
     let latency = Latency::from_histogram(&engine.stats.latency);
     let lost = engine.lost_count();
-    let reading = meter.stop()?;
+    let measurement = meter.stop()?;
     engine.close();
 
     Ok(Row {
@@ -69,23 +68,28 @@ fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, Be
         lost,
         items_kept: Some(total),
         body_bytes: Some(total * to_u64(options.payload_bytes)),
-        ..reading
-            .with_idle_memory(SETTLE_TIME)?
+        ..measurement
+            .with_idle_memory(IDLE_DELAY)?
             .row(format!("{}: set", options.scenario.name))
     })
 }
 
 fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
-    let (mut link, _) = Link::open(options, &names.client_id('s', 0), Session::Clean)?;
+    let (mut link, _) = Link::open(
+        options,
+        &names.client_id(ClientKind::Subscriber, 0),
+        Session::Clean,
+    )?;
     let mut progress = Progress::new("read", options.common.quiet);
     let meter = Meter::start_for_broker(options.common.pid, options.common.data_dir.as_deref())?;
     link.role = flow::subscriber_role(options);
     // The SUBACK is not awaited, because retained messages may arrive before it.
     link.queue_subscribe(&names.all_topics_filter(), options.subscribe_qos);
-    // Each message is delivered once. The backlog limit has no effect without publishers.
-    let mut engine = MqttEngine::new(vec![link], 1, 1)?;
+    let deliveries_per_publish = 1;
+    let unused_backlog_max = 1;
+    let mut engine = MqttEngine::new(vec![link], deliveries_per_publish, unused_backlog_max)?;
     engine.drain(options.retained_count, IDLE_TIMEOUT, &mut progress)?;
-    let reading = meter.stop()?;
+    let measurement = meter.stop()?;
     let row = Row {
         load_description: format!(
             "{}, by QoS {}",
@@ -96,7 +100,7 @@ fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
         completed: engine.stats.delivered,
         counts: engine.stats.counts(),
         lost: engine.lost_count(),
-        ..reading.row(format!("{}: read", options.scenario.name))
+        ..measurement.row(format!("{}: read", options.scenario.name))
     };
     engine.close();
     Ok(row)

@@ -1,6 +1,6 @@
 //! An MQTT subscriber, which counts and acknowledges deliveries, and measures their latency.
 
-use super::wire::{self, Packet, Version, first, kind};
+use super::wire::{self, Packet, Version, first_byte, kind};
 use crate::BenchError;
 use crate::engine::RunStats;
 use crate::publisher::TIMESTAMP_BYTES;
@@ -21,27 +21,27 @@ impl Subscriber {
         packet: Packet<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
         match packet.kind() {
-            kind::PUBLISH => self.deliver(packet, now, output, tally),
+            kind::PUBLISH => self.handle_publish(packet, now, output, stats),
             kind::PUBREL => {
                 let (id, _) = packet.parse_ack(self.version)?;
-                wire::put_ack(output, first::PUBCOMP, id);
+                wire::put_ack(output, first_byte::PUBCOMP, id);
                 Ok(())
             }
             _ => Ok(()),
         }
     }
 
-    fn deliver(
+    fn handle_publish(
         &self,
         packet: Packet<'_>,
         now: u64,
         output: &mut Vec<u8>,
-        tally: &mut RunStats,
+        stats: &mut RunStats,
     ) -> Result<(), BenchError> {
-        tally.delivered += 1;
+        stats.delivered += 1;
         let qos = packet.qos();
         if qos == 0 && !self.has_timestamps {
             return Ok(());
@@ -50,16 +50,16 @@ impl Subscriber {
         let (id, rest) = packet.parse_publish()?;
         match qos {
             0 => {}
-            1 => wire::put_ack(output, first::PUBACK, id),
-            _ => wire::put_ack(output, first::PUBREC, id),
+            1 => wire::put_ack(output, first_byte::PUBACK, id),
+            _ => wire::put_ack(output, first_byte::PUBREC, id),
         }
         if self.has_timestamps {
             let payload = wire::publish_payload(rest, self.version)?;
-            let stamp = payload
+            let timestamp = payload
                 .first_chunk::<TIMESTAMP_BYTES>()
                 .ok_or(BenchError::Malformed("a message without a timestamp"))?;
-            let sent = u64::from_be_bytes(*stamp);
-            tally.latency.record(now.saturating_sub(sent), 1);
+            let sent = u64::from_be_bytes(*timestamp);
+            stats.latency.record(now.saturating_sub(sent), 1);
         }
         Ok(())
     }
@@ -76,27 +76,27 @@ mod tests {
             has_timestamps: true,
         };
         let mut output = Vec::new();
-        let mut tally = RunStats::new();
-        let stamp = [0, 0, 0, 0, 0, 0, 0, 40];
+        let mut stats = RunStats::new();
+        let timestamp = [0, 0, 0, 0, 0, 0, 0, 40];
         for (flags, id) in [(0x30, None), (0x32, Some([0, 7])), (0x34, Some([0, 8]))] {
             let mut bytes = vec![flags, 0, 0, 1, b't'];
             bytes.extend(id.into_iter().flatten());
             bytes.push(0);
-            bytes.extend(stamp);
+            bytes.extend(timestamp);
             bytes[1] = u8::try_from(bytes.len() - 2).unwrap();
             let packet = wire::split_packet(&mut &bytes[..]).unwrap().unwrap();
             subscriber
-                .handle(packet, 100, &mut output, &mut tally)
+                .handle(packet, 100, &mut output, &mut stats)
                 .unwrap();
         }
         let release = wire::split_packet(&mut &[0x62, 2, 0, 8][..])
             .unwrap()
             .unwrap();
         subscriber
-            .handle(release, 100, &mut output, &mut tally)
+            .handle(release, 100, &mut output, &mut stats)
             .unwrap();
         assert_eq!(output, [0x40, 2, 0, 7, 0x50, 2, 0, 8, 0x70, 2, 0, 8]);
-        assert_eq!(tally.delivered, 3);
-        assert_eq!(tally.latency.max(), Some(60));
+        assert_eq!(stats.delivered, 3);
+        assert_eq!(stats.latency.max(), Some(60));
     }
 }

@@ -20,7 +20,7 @@ pub(crate) enum Version {
 }
 
 /// The first byte of each packet: its type, with the flags that the standard fixes (MQTT-2.1.3-1).
-pub(crate) mod first {
+pub(crate) mod first_byte {
     pub(crate) const CONNECT: u8 = 0x10;
     pub(crate) const PUBLISH: u8 = 0x30;
     pub(crate) const PUBACK: u8 = 0x40;
@@ -44,7 +44,7 @@ pub(crate) mod kind {
 
 /// A DISCONNECT without a reason code, which is valid in both versions.
 pub(crate) const DISCONNECT: &[u8] = &[0xE0, 0];
-/// The greatest value of four bytes of seven bits (MQTT 5.0 §1.5.5).
+/// The greatest value of a variable byte integer (MQTT 5.0 §1.5.5).
 const REMAINING_LENGTH_MAX: usize = 268_435_455;
 /// A reason code of this value or higher reports a failure.
 pub(crate) const FAILURE_CODE_MIN: u8 = 0x80;
@@ -60,21 +60,25 @@ const RECEIVE_MAXIMUM: u8 = 0x21;
 const MAXIMUM_QOS: u8 = 0x24;
 const USER_PROPERTY: u8 = 0x26;
 
+/// The property length of an MQTT 5.0 packet that has no properties.
+const NO_PROPERTIES: u8 = 0;
+const KEEP_ALIVE_OFF: u16 = 0;
+
 /// A whole packet whose body has not been parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Packet<'a> {
-    first: u8,
+    first_byte: u8,
     pub(crate) body: &'a [u8],
 }
 
 impl<'a> Packet<'a> {
     pub(crate) fn kind(self) -> u8 {
-        self.first >> 4
+        self.first_byte >> 4
     }
 
     /// Returns the QoS of a PUBLISH.
     pub(crate) fn qos(self) -> u8 {
-        self.first >> 1 & 3
+        self.first_byte >> 1 & 3
     }
 
     /// Returns the packet identifier and the reason code of an acknowledgement. An absent code is
@@ -121,7 +125,7 @@ pub(crate) fn publish_payload(rest: &[u8], version: Version) -> Result<&[u8], Be
 #[inline]
 pub(crate) fn split_packet<'a>(rest: &mut &'a [u8]) -> Result<Option<Packet<'a>>, BenchError> {
     let mut fields = Fields(rest);
-    let Some(first) = fields.u8() else {
+    let Some(first_byte) = fields.u8() else {
         return Ok(None);
     };
     let Some(length) = fields.varint()? else {
@@ -131,7 +135,7 @@ pub(crate) fn split_packet<'a>(rest: &mut &'a [u8]) -> Result<Option<Packet<'a>>
         return Ok(None);
     };
     *rest = after;
-    Ok(Some(Packet { first, body }))
+    Ok(Some(Packet { first_byte, body }))
 }
 
 /// A cursor over the unread part of a packet.
@@ -140,9 +144,9 @@ struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     fn u8(&mut self) -> Option<u8> {
-        let (first, rest) = self.0.split_first()?;
+        let (first_byte, rest) = self.0.split_first()?;
         self.0 = rest;
-        Some(*first)
+        Some(*first_byte)
     }
 
     fn u16(&mut self) -> Option<u16> {
@@ -219,11 +223,12 @@ impl Connack {
     /// are malformed.
     fn read_limits(&mut self, properties: &[u8]) -> Option<()> {
         let mut fields = Fields(properties);
-        while let Some(name) = fields.u8() {
-            match name {
+        while let Some(property_id) = fields.u8() {
+            match property_id {
                 RECEIVE_MAXIMUM => self.receive_max = fields.u16()?,
                 MAXIMUM_QOS => self.qos_max = fields.u8()?,
-                // The other properties are skipped according to their types.
+                // The other properties are skipped. They are grouped by type: a byte, a two-byte
+                // integer, a four-byte integer, and a string or binary data.
                 0x25 | 0x28 | 0x29 | 0x2A => {
                     fields.u8()?;
                 }
@@ -292,14 +297,21 @@ impl Connect<'_> {
             flags |= HAS_PASSWORD;
         }
 
-        put_packet(out, first::CONNECT, |body| {
+        put_packet(out, first_byte::CONNECT, |body| {
             put_string(body, "MQTT");
-            // The protocol level, flags and Keep Alive are followed in 5.0 by the properties.
+            let protocol_level = match self.version {
+                Version::V311 => 4,
+                Version::V5 => 5,
+            };
+            body.extend_from_slice(&[protocol_level, flags]);
+            body.extend_from_slice(&KEEP_ALIVE_OFF.to_be_bytes());
             match self.version {
-                Version::V311 => body.extend_from_slice(&[4, flags, 0, 0]),
-                Version::V5 if clean => body.extend_from_slice(&[5, flags, 0, 0, 0]),
+                Version::V311 => {}
+                Version::V5 if clean => body.push(NO_PROPERTIES),
                 Version::V5 => {
-                    body.extend_from_slice(&[5, flags, 0, 0, 5, SESSION_EXPIRY_INTERVAL]);
+                    // The only property says that the session never expires.
+                    let properties_bytes = 5;
+                    body.extend_from_slice(&[properties_bytes, SESSION_EXPIRY_INTERVAL]);
                     body.extend_from_slice(&u32::MAX.to_be_bytes());
                 }
             }
@@ -325,14 +337,14 @@ impl Publish<'_> {
     /// Appends the packet with a packet identifier of 0, no properties, and a payload of filler
     /// bytes.
     pub(crate) fn encode(self, out: &mut Vec<u8>) {
-        let first = first::PUBLISH | self.qos << 1 | u8::from(self.retain);
-        put_packet(out, first, |body| {
+        let first_byte = first_byte::PUBLISH | self.qos << 1 | u8::from(self.retain);
+        put_packet(out, first_byte, |body| {
             put_string(body, self.topic);
             if self.qos > 0 {
                 body.extend_from_slice(&[0, 0]);
             }
             if self.version == Version::V5 {
-                body.push(0);
+                body.push(NO_PROPERTIES);
             }
             body.resize(body.len() + self.payload_bytes, b'm');
         });
@@ -370,10 +382,10 @@ pub(crate) fn put_subscribe<'a>(
     filters: impl Iterator<Item = &'a str>,
     qos: u8,
 ) {
-    put_packet(out, first::SUBSCRIBE, |body| {
+    put_packet(out, first_byte::SUBSCRIBE, |body| {
         body.extend_from_slice(&id.to_be_bytes());
         if version == Version::V5 {
-            body.push(0);
+            body.push(NO_PROPERTIES);
         }
         for filter in filters {
             put_string(body, filter);
@@ -382,24 +394,24 @@ pub(crate) fn put_subscribe<'a>(
     });
 }
 
-/// Appends a PUBACK, PUBREC, PUBREL or PUBCOMP. `first` is the packet's first byte.
+/// Appends a PUBACK, PUBREC, PUBREL or PUBCOMP, whose body is the two-byte packet identifier.
 #[inline]
-pub(crate) fn put_ack(out: &mut Vec<u8>, first: u8, id: u16) {
+pub(crate) fn put_ack(out: &mut Vec<u8>, first_byte: u8, id: u16) {
     let [high, low] = id.to_be_bytes();
-    out.extend_from_slice(&[first, 2, high, low]);
+    out.extend_from_slice(&[first_byte, 2, high, low]);
 }
 
 /// Appends a packet: its first byte, its remaining length as a variable byte integer, and the body
 /// that `fill` writes.
-fn put_packet(out: &mut Vec<u8>, first: u8, fill: impl FnOnce(&mut Vec<u8>)) {
+fn put_packet(out: &mut Vec<u8>, first_byte: u8, fill: impl FnOnce(&mut Vec<u8>)) {
     let mut body = Vec::new();
     fill(&mut body);
-    out.push(first);
-    let mut left = body.len().min(REMAINING_LENGTH_MAX);
+    out.push(first_byte);
+    let mut remaining = body.len().min(REMAINING_LENGTH_MAX);
     loop {
-        let low = u8::try_from(left & 0x7F).unwrap_or(0);
-        left >>= 7;
-        if left == 0 {
+        let low = u8::try_from(remaining & 0x7F).unwrap_or(0);
+        remaining >>= 7;
+        if remaining == 0 {
             out.push(low);
             break;
         }
@@ -435,10 +447,10 @@ mod tests {
     /// Lengths of one, two and three bytes, and acknowledgements among them.
     fn stream(version: Version) -> Vec<u8> {
         let mut bytes = publish(version, 0, 0);
-        put_ack(&mut bytes, first::PUBACK, 7);
+        put_ack(&mut bytes, first_byte::PUBACK, 7);
         bytes.extend(publish(version, 1, 130));
         bytes.extend(publish(version, 2, 20_000));
-        put_ack(&mut bytes, first::PUBREL, 9);
+        put_ack(&mut bytes, first_byte::PUBREL, 9);
         bytes
     }
 
@@ -455,11 +467,11 @@ mod tests {
     fn packets_are_the_same_wherever_the_bytes_are_split() {
         for version in [Version::V311, Version::V5] {
             let bytes = stream(version);
-            let (whole, left) = kinds(&bytes);
-            assert_eq!((whole.len(), left), (5, 0));
+            let (whole, remaining) = kinds(&bytes);
+            assert_eq!((whole.len(), remaining), (5, 0));
             for at in 0..=bytes.len() {
-                let (mut found, left) = kinds(&bytes[..at]);
-                found.extend(kinds(&bytes[at - left..]).0);
+                let (mut found, remaining) = kinds(&bytes[..at]);
+                found.extend(kinds(&bytes[at - remaining..]).0);
                 assert_eq!(found, whole, "split at {at}");
             }
         }
@@ -503,20 +515,20 @@ mod tests {
 
     #[test]
     fn a_connack_tells_its_limits() {
-        let of = |bytes: &[u8], version| {
+        let parse = |bytes: &[u8], version| {
             Connack::parse(split_packet(&mut &*bytes).unwrap().unwrap(), version).unwrap()
         };
-        let old = of(&[0x20, 2, 1, 0], Version::V311);
+        let old = parse(&[0x20, 2, 1, 0], Version::V311);
         assert!(old.session_present);
         assert_eq!((old.code, old.receive_max, old.qos_max), (0, u16::MAX, 2));
         // Receive maximum 20, a user property, maximum QoS 1.
         let bytes = [
             0x20, 15, 0, 0x87, 12, 0x21, 0, 20, 0x26, 0, 1, b'a', 0, 1, b'b', 0x24, 1,
         ];
-        let new = of(&bytes, Version::V5);
+        let new = parse(&bytes, Version::V5);
         assert_eq!((new.code, new.receive_max, new.qos_max), (0x87, 20, 1));
         // A broker of 3.1.1 refuses the level.
-        assert_eq!(of(&[0x20, 2, 0, 1], Version::V5).code, 1);
+        assert_eq!(parse(&[0x20, 2, 0, 1], Version::V5).code, 1);
     }
 
     #[test]

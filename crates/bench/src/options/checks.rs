@@ -9,11 +9,11 @@ use crate::publisher::TIMESTAMP_BYTES;
 use crate::scenario::{AfterStore, ChurnResource, Kind};
 
 impl Options {
-    /// Validates the options. `given` names those on the user's command line.
-    pub(super) fn check(&self, given: &[String]) -> Result<(), BenchError> {
+    /// Validates the options. `explicit_options` names those on the user's command line.
+    pub(super) fn check(&self, explicit_options: &[String]) -> Result<(), BenchError> {
         self.common.check()?;
-        for name in given {
-            if let Some(reason) = self.unused_reason(name, given) {
+        for name in explicit_options {
+            if let Some(reason) = self.unused_reason(name, explicit_options) {
                 return usage_error(format!("--{name} has no effect: {reason}"));
             }
         }
@@ -30,10 +30,11 @@ impl Options {
                 "too many queues for one consumer each; set --consumers to {LINKS_MAX} or less"
             ));
         }
-        // A consumer could never complete a batch that exceeds its prefetch count. A prefetch count
-        // of 0 means no limit.
+        // A consumer could never complete a batch that exceeds its prefetch count.
+        let has_prefetch_limit = self.prefetch_count > 0;
         if let AckMode::Every(batch) = self.acks
-            && (1..batch).contains(&u64::from(self.prefetch_count))
+            && has_prefetch_limit
+            && batch > u64::from(self.prefetch_count)
         {
             return usage_error(format!(
                 "--ack-batch {batch} needs --prefetch {batch} or more"
@@ -76,8 +77,8 @@ impl Options {
         if self.exchange.routes_to_all_queues() && queues > 10_000 {
             return usage_error("a message can go to at most 10000 queues; lower --queues");
         }
-        // A publisher cycles through 256 expirations with one queue each, so further queues would
-        // get no messages.
+        // With `--expiration`, a publisher repeats 256 distinct messages, each addressed to one
+        // queue. Further queues would get no messages.
         if self.expiration.is_some() && queues > 256 {
             return usage_error("--expiration needs --queues 256 or fewer");
         }
@@ -123,19 +124,19 @@ impl Options {
     }
 
     /// Returns the reason that the option `name` has no effect, or `None` if it has one.
-    fn unused_reason(&self, name: &str, given: &[String]) -> Option<String> {
-        let has_message_count = given.iter().any(|option| option == "messages");
+    fn unused_reason(&self, name: &str, explicit_options: &[String]) -> Option<String> {
+        let has_message_count = explicit_options.iter().any(|option| option == "messages");
         let is_one_of = |names: &str| contains_option(names, name);
         let kind = self.scenario.kind;
         let scenario = self.scenario.name;
-        let stores_only = matches!(kind, Kind::Backlog(AfterStore::Delete | AfterStore::Purge));
+
         let reason = if is_one_of("scenario uri ca-file pid data-dir json quiet") {
             return None;
         } else if is_one_of("seconds warmup") && has_message_count {
             "--messages ends the run; remove one of them"
         } else if is_one_of("matches") && !self.exchange.has_patterns() {
             "it is for --exchange topic or headers; use --queues N"
-        } else if let Some(used) = only_options(kind) {
+        } else if let Some(used) = supported_options(kind) {
             if is_one_of(used) {
                 return None;
             }
@@ -143,10 +144,7 @@ impl Options {
             return Some(format!(
                 "scenario {scenario} uses only --{options}, and those for the broker and the output"
             ));
-        } else if (matches!(kind, Kind::Backlog(_))
-            && is_one_of("seconds warmup hold backlog reach"))
-            || (stores_only && is_one_of("consumers ack ack-batch prefetch stamp check-order"))
-        {
+        } else if is_unused_by_backlog_scenario(kind, name) {
             "this scenario does not use it"
         } else if self.consumer_count == 0 && is_one_of("ack ack-batch prefetch backlog") {
             "there are no consumers; add --consumers N"
@@ -161,9 +159,21 @@ impl Options {
     }
 }
 
+/// Whether `kind` is a scenario that stores a backlog and does not use the option `name`.
+fn is_unused_by_backlog_scenario(kind: Kind, name: &str) -> bool {
+    let Kind::Backlog(after_store) = kind else {
+        return false;
+    };
+    if contains_option("seconds warmup hold backlog reach", name) {
+        return true;
+    }
+    let consumes = after_store == AfterStore::Drain;
+    !consumes && contains_option("consumers ack ack-batch prefetch stamp check-order", name)
+}
+
 /// Returns the space-separated names of the options that a kind of scenario uses, or `None` if it
 /// uses nearly all of them.
-fn only_options(kind: Kind) -> Option<&'static str> {
+fn supported_options(kind: Kind) -> Option<&'static str> {
     Some(match kind {
         Kind::Flow | Kind::Backlog(_) => return None,
         Kind::Deletion => {

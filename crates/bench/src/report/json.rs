@@ -18,7 +18,7 @@ pub(super) fn json(rows: &[Row]) -> std::io::Result<String> {
 
 #[rustfmt::skip]
 fn fields(row: &Row) -> [(&'static str, Value); 30] {
-    let Row { counts, broker, data_dir_size: folder, latency, generator, .. } = row;
+    let Row { counts, broker, data_dir_size, latency, generator, .. } = row;
     [
         ("scenario", row.scenario.as_str().into()),
         ("load", row.load_description.as_str().into()),
@@ -32,24 +32,24 @@ fn fields(row: &Row) -> [(&'static str, Value); 30] {
         ("nacked", counts.nacked.into()),
         ("lost", row.lost.into()),
         ("broker_cpu_seconds_per_million", row.cpu_per_million().into()),
-        ("broker_resident_bytes_before", broker.map(|cost| cost.resident_before).into()),
-        ("broker_resident_bytes", broker.map(|cost| cost.resident_after).into()),
-        ("broker_resident_bytes_peak", broker.and_then(|cost| cost.resident_peak).into()),
+        ("broker_resident_bytes_before", broker.map(|usage| usage.resident_before).into()),
+        ("broker_resident_bytes", broker.map(|usage| usage.resident_after).into()),
+        ("broker_resident_bytes_peak", broker.and_then(|usage| usage.resident_peak).into()),
         ("broker_growth_bytes_per_each", row.growth_per_item().into()),
-        ("broker_dirtied_bytes", broker.and_then(|cost| cost.dirtied_bytes).into()),
-        ("broker_passed_bytes", broker.and_then(|cost| cost.write_call_bytes).into()),
+        ("broker_dirtied_bytes", broker.and_then(|usage| usage.dirtied_bytes).into()),
+        ("broker_passed_bytes", broker.and_then(|usage| usage.write_call_bytes).into()),
         ("disk_written_bytes", row.device_written_bytes.into()),
         ("disk_written_bytes_per_published_byte", row.written_per_body_byte().into()),
-        ("folder_bytes", folder.map(|folder| folder.end_bytes).into()),
-        ("folder_bytes_peak", folder.map(|folder| folder.peak_bytes).into()),
+        ("folder_bytes", data_dir_size.map(|size| size.end_bytes).into()),
+        ("folder_bytes_peak", data_dir_size.map(|size| size.peak_bytes).into()),
         ("latency_p50_ns", latency.map(|latency| latency.p50).into()),
         ("latency_p99_ns", latency.map(|latency| latency.p99).into()),
         ("latency_p999_ns", latency.map(|latency| latency.p999).into()),
         ("latency_max_ns", latency.map(|latency| latency.max).into()),
         ("own_cpu_share", generator.map(|generator| generator.running_fraction).into()),
-        ("own_cpu_micros_per_each", row.generator_micros_per_done().into()),
+        ("own_cpu_micros_per_each", row.generator_micros_per_operation().into()),
         ("own_waited_share", generator.map(|generator| generator.waiting_fraction).into()),
-        ("void", row.void().into()),
+        ("void", row.invalid_reason().into()),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! A blocking connection of the stream protocol.
+//! A blocking client for the RabbitMQ stream protocol.
 
 use crate::BenchError;
 use crate::blocking::Socket;
@@ -25,6 +25,7 @@ pub(super) mod key {
     pub(super) const TUNE: u16 = 0x14;
     pub(super) const OPEN: u16 = 0x15;
     pub(super) const CLOSE: u16 = 0x16;
+    /// The bit that is set in the key of every response.
     pub(super) const RESPONSE: u16 = 0x8000;
 }
 
@@ -75,7 +76,7 @@ impl Client {
 
         // The SASL data has a four-byte length, of which `text` writes the lower half.
         client.call(plain.bytes(&[0, 0]).text(&login), "--user and --password")?;
-        let (key::TUNE, &[a, b, c, d, ..]) = client.next("Tune")? else {
+        let (key::TUNE, &[a, b, c, d, ..]) = client.read_frame("Tune")? else {
             return Err(BenchError::Malformed("no Tune frame"));
         };
 
@@ -96,8 +97,9 @@ impl Client {
     pub(super) fn call(&mut self, request: Frame, what: &'static str) -> Result<(), BenchError> {
         self.send(request)?;
         loop {
-            // A response begins with a four-byte correlation ID and a two-byte code.
-            if let (key::RESPONSE.., &[_, _, _, _, _, code, ..]) = self.next(what)? {
+            // A response begins with a four-byte correlation ID and a two-byte code. All defined
+            // codes fit in the low byte.
+            if let (key::RESPONSE.., &[_, _, _, _, _, code, ..]) = self.read_frame(what)? {
                 if code != RESPONSE_OK {
                     return Err(BenchError::Denied { what, code });
                 }
@@ -107,7 +109,7 @@ impl Client {
     }
 
     /// Reads the next frame, and returns its key and content. A `Close` frame is an error.
-    pub(super) fn next(&mut self, awaited: &str) -> Result<(u16, &[u8]), BenchError> {
+    pub(super) fn read_frame(&mut self, awaited: &str) -> Result<(u16, &[u8]), BenchError> {
         let size = self.0.read_size(awaited)?;
         // A frame begins with its key and version, of two bytes each.
         let [high, low, _, _, content @ ..] = self.0.read(size, awaited)? else {

@@ -1,4 +1,6 @@
-//! Publishes with amqprs, without message IDs. The library has no future for each message, so the
+//! Measures the rate of confirmed publishes with the amqprs library. Messages have no IDs.
+//!
+//! The library does not return a future for each confirm, so the
 //! program tracks the last acknowledged delivery tag.
 
 use amqprs::callbacks::ChannelCallback;
@@ -32,11 +34,11 @@ async fn main() -> Outcome {
         Ok(sequence)
     };
 
-    let confirmed = async |sequence| {
+    let wait_for_confirm = async |sequence| {
         last_ack.wait_for(|last| *last >= sequence).await?;
         Ok(())
     };
-    load.run(publish, confirmed).await
+    load.run(publish, wait_for_confirm).await
 }
 
 /// Reports the last acknowledged delivery tag. A nack or a close drops the sender, which ends the

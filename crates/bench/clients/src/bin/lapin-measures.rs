@@ -19,10 +19,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// The most unconfirmed messages on a connection. Few clients allow more.
-const WINDOW: usize = 1000;
+/// The maximum number of unconfirmed messages on a connection. Few clients allow more.
+const UNCONFIRMED_MAX: usize = 1000;
 /// The maximum number of messages that may be published but not yet delivered.
-const BACKLOG: usize = 10_000;
+const UNDELIVERED_MAX: usize = 10_000;
 const BODY: [u8; 100] = [b'm'; 100];
 const TRANSIENT: u8 = 1;
 const PERSISTENT: u8 = 2;
@@ -51,7 +51,7 @@ async fn main() -> Result<(), Failure> {
         queue: format!("bench.lapin.{}", std::process::id()).into(),
     });
 
-    let setup = load.channel().await?;
+    let setup = load.connect().await?;
     load.declare(&setup).await?;
     let figures = load.clone().measure().await;
     let options = QueueDeleteOptions::default();
@@ -86,7 +86,7 @@ impl Load {
         ])
     }
 
-    async fn channel(&self) -> Result<Channel, Failure> {
+    async fn connect(&self) -> Result<Channel, Failure> {
         let connection = Connection::connect(&self.uri, ConnectionProperties::default()).await?;
         Ok(connection.create_channel().await?)
     }
@@ -105,7 +105,7 @@ impl Load {
     }
 
     async fn open_confirm_channel(&self) -> Result<Channel, Failure> {
-        let channel = self.channel().await?;
+        let channel = self.connect().await?;
         channel
             .confirm_select(ConfirmSelectOptions::default())
             .await?;
@@ -115,7 +115,7 @@ impl Load {
     async fn publish(
         &self,
         channel: &Channel,
-        mode: u8,
+        delivery_mode: u8,
     ) -> Result<lapin::PublisherConfirm, Failure> {
         Ok(channel
             .basic_publish(
@@ -123,13 +123,17 @@ impl Load {
                 self.queue.clone(),
                 BasicPublishOptions::default(),
                 &BODY,
-                BasicProperties::default().with_delivery_mode(mode),
+                BasicProperties::default().with_delivery_mode(delivery_mode),
             )
             .await?)
     }
 
     /// Measures confirmed messages per second, with pipelined publishes on each connection.
-    async fn confirm_rate(self: Arc<Self>, connections: u32, mode: u8) -> Result<f64, Failure> {
+    async fn confirm_rate(
+        self: Arc<Self>,
+        connections: u32,
+        delivery_mode: u8,
+    ) -> Result<f64, Failure> {
         let mut channels = Vec::new();
         for _ in 0..connections {
             channels.push(self.open_confirm_channel().await?);
@@ -137,7 +141,7 @@ impl Load {
         let start = Instant::now();
         let tasks: Vec<_> = channels
             .into_iter()
-            .map(|channel| tokio::spawn(self.clone().pipeline(channel, mode, start)))
+            .map(|channel| tokio::spawn(self.clone().pipeline(channel, delivery_mode, start)))
             .collect();
         let mut confirmed = 0;
         for task in tasks {
@@ -146,26 +150,28 @@ impl Load {
         Ok(f64::from(confirmed) / start.elapsed().as_secs_f64())
     }
 
-    /// Publishes with at most [`WINDOW`] unconfirmed messages until the time is up. Returns the
-    /// number of confirmed messages.
+    /// Publishes with at most [`UNCONFIRMED_MAX`] unconfirmed messages until the time is up.
+    /// Returns the number of confirmed messages.
     async fn pipeline(
         self: Arc<Self>,
         channel: Channel,
-        mode: u8,
+        delivery_mode: u8,
         start: Instant,
     ) -> Result<u32, Failure> {
         let mut unconfirmed = VecDeque::new();
         let mut confirmed = 0;
         while start.elapsed() < self.time {
-            unconfirmed.push_back(self.publish(&channel, mode).await?);
-            if unconfirmed.len() >= WINDOW
+            unconfirmed.push_back(self.publish(&channel, delivery_mode).await?);
+            if unconfirmed.len() >= UNCONFIRMED_MAX
                 && let Some(oldest) = unconfirmed.pop_front()
             {
-                confirmed += acknowledged(oldest.await?)?;
+                require_ack(oldest.await?)?;
+                confirmed += 1;
             }
         }
         for confirm in unconfirmed {
-            confirmed += acknowledged(confirm.await?)?;
+            require_ack(confirm.await?)?;
+            confirmed += 1;
         }
         Ok(confirmed)
     }
@@ -177,19 +183,19 @@ impl Load {
         let mut times = Vec::new();
         while start.elapsed() < self.time {
             let sent = Instant::now();
-            // The first wait is for the send, and the second for the confirm.
-            acknowledged(self.publish(&channel, PERSISTENT).await?.await?)?;
+            let confirm = self.publish(&channel, PERSISTENT).await?;
+            require_ack(confirm.await?)?;
             times.push(sent.elapsed());
         }
         median_micros(times)
     }
 
-    async fn consumer(&self) -> Result<lapin::Consumer, Failure> {
+    async fn start_consumer(&self) -> Result<lapin::Consumer, Failure> {
         let options = BasicConsumeOptions {
             no_ack: true,
             ..BasicConsumeOptions::default()
         };
-        let channel = self.channel().await?;
+        let channel = self.connect().await?;
         Ok(channel
             .basic_consume(
                 self.queue.clone(),
@@ -203,8 +209,8 @@ impl Load {
     /// Measures the median time in µs from the publish of one message to its delivery on another
     /// connection.
     async fn end_to_end_p50(&self) -> Result<f64, Failure> {
-        let mut consumer = self.consumer().await?;
-        let channel = self.channel().await?;
+        let mut consumer = self.start_consumer().await?;
+        let channel = self.connect().await?;
         let start = Instant::now();
         let mut times = Vec::new();
         while start.elapsed() < self.time {
@@ -221,9 +227,9 @@ impl Load {
 
     /// Measures delivered messages per second, published on one connection and consumed on another.
     async fn end_to_end_rate(self: &Arc<Self>) -> Result<f64, Failure> {
-        let mut consumer = self.consumer().await?;
-        let channel = self.channel().await?;
-        let permits = Arc::new(Semaphore::new(BACKLOG));
+        let mut consumer = self.start_consumer().await?;
+        let channel = self.connect().await?;
+        let permits = Arc::new(Semaphore::new(UNDELIVERED_MAX));
         let load = self.clone();
         let publisher_permits = permits.clone();
         let publisher = tokio::spawn(async move {
@@ -253,10 +259,9 @@ impl Load {
     }
 }
 
-/// Returns a count of 1 for an ack, and an error for anything else.
-fn acknowledged(confirmation: Confirmation) -> Result<u32, Failure> {
+fn require_ack(confirmation: Confirmation) -> Result<(), Failure> {
     match confirmation {
-        Confirmation::Ack(_) => Ok(1),
+        Confirmation::Ack(_) => Ok(()),
         Confirmation::Nack(_) | Confirmation::NotRequested => Err("a message was refused".into()),
     }
 }

@@ -1,4 +1,4 @@
-//! Publishes with lapin, without message IDs.
+//! Measures the rate of confirmed publishes with the lapin library. Messages have no IDs.
 
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::{BasicProperties, Connection, ConnectionProperties, PublisherConfirm};
@@ -18,11 +18,11 @@ async fn main() -> Outcome {
         let sent = channel.basic_publish("".into(), QUEUE.into(), options, BODY, properties);
         Ok(sent.await?)
     };
-    let confirmed = async |confirm: PublisherConfirm| {
+    let wait_for_confirm = async |confirm: PublisherConfirm| {
         if !confirm.await?.is_ack() {
             return Err("got a nack".into());
         }
         Ok(())
     };
-    load.run(publish, confirmed).await
+    load.run(publish, wait_for_confirm).await
 }

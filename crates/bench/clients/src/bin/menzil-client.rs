@@ -1,5 +1,5 @@
-//! Publishes with the defaults of `menzil-client`: every message is mandatory, gets an ID and is
-//! kept until its confirm.
+//! Measures the rate of confirmed publishes with `menzil-client`. With its default options, every
+//! message is mandatory, gets an ID and is kept until its confirm.
 
 use menzil_bench_clients::{BODY, Load, Outcome, QUEUE};
 use menzil_client::{ConnectOptions, Message, Publisher, PublisherOptions};
