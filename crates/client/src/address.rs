@@ -50,7 +50,7 @@ const ESCAPING_ADVICE: &str =
 
 impl Address {
     pub(crate) fn parse(url: &str) -> Result<Self, Error> {
-        Self::read(url).map_err(|reason| Error::invalid(format!("invalid URL: {reason}")))
+        Self::parse_parts(url).map_err(|reason| Error::invalid(format!("invalid URL: {reason}")))
     }
 
     /// The mechanisms to log in with, the preferred one first.
@@ -62,32 +62,32 @@ impl Address {
         }
     }
 
-    fn read(text: &str) -> Result<Self, String> {
-        let url = AmqpUrl::split(text, Syntax::WithQuery).map_err(describe)?;
-        let (user, password) = url.credentials().map_err(describe)?;
-        let (host, port) = url.host_and_port().map_err(describe)?;
+    fn parse_parts(text: &str) -> Result<Self, String> {
+        let url = AmqpUrl::split(text, Syntax::WithQuery).map_err(describe_error)?;
+        let (user, password) = url.credentials().map_err(describe_error)?;
+        let (host, port) = url.host_and_port().map_err(describe_error)?;
         let mut address = Self {
             host: host.to_owned(),
             port,
             user,
             password,
-            virtual_host: url.vhost_or("/").map_err(describe)?,
+            virtual_host: url.vhost_or("/").map_err(describe_error)?,
             tls: url.is_tls.then(TlsFiles::default),
             ..Self::default()
         };
         if address.virtual_host.len() > 255 {
             return Err("the virtual host has more than 255 bytes".into());
         }
-        for (name, value) in url.parameters().map_err(describe)? {
-            address.set(name, value)?;
+        for (name, value) in url.parameters().map_err(describe_error)? {
+            address.apply_parameter(name, value)?;
         }
         Ok(address)
     }
 
     /// Applies one query parameter.
-    fn set(&mut self, name: &str, value: String) -> Result<(), String> {
-        // The errors in `number` and `tls` are returned only by the parameters that need those
-        // values.
+    fn apply_parameter(&mut self, name: &str, value: String) -> Result<(), String> {
+        // `number` and `tls` are results. Only a parameter that needs one of them returns its
+        // error.
         let number = value.parse::<u32>().map(u64::from);
         let number = number.map_err(|_| format!("{name} must be a whole number"));
         let tls = self
@@ -122,7 +122,7 @@ impl Address {
     }
 }
 
-fn describe(error: UrlError) -> String {
+fn describe_error(error: UrlError) -> String {
     match error {
         UrlError::MissingScheme | UrlError::UnknownScheme => SYNTAX_ADVICE.to_owned(),
         UrlError::MissingHost | UrlError::InvalidHost => {

@@ -1,8 +1,9 @@
 //! An AMQP connection that uses one channel at a time.
+//! The caller queues frames with `send`, awaits `transfer` to perform the I/O, and then calls
+//! `receive` until it returns `None`.
 //!
-//! Its owner queues frames with `send`, awaits `transfer`, and then takes everything that
-//! `receive` has. Invariant: every channel has a new number, and frames of other channels are
-//! discarded, so nothing from an old channel reaches the owner.
+//! Invariant: each channel has the next channel number, and frames of other channels are discarded,
+//! so nothing from the previous channel reaches the caller.
 
 mod handshake;
 mod input;
@@ -59,6 +60,7 @@ impl Connection {
         topology: &[Declaration],
         requests: &[Method<'_>],
     ) -> Result<(), Error> {
+        // Channel numbers cycle from 1 to `channel_max`.
         self.channel = self.channel % self.channel_max + 1;
         self.content = None;
         let open = Method::ChannelOpen(ChannelOpen { out_of_band: b"" });
@@ -109,7 +111,8 @@ impl Connection {
         self.is_menzil() || (is_rabbitmq && is_version_4)
     }
 
-    /// Whether the broker is Menzil. This checks `platform`, because `product` is configurable.
+    /// Whether the broker is Menzil. Menzil's `product` property is configurable, so this checks
+    /// the `platform` property, which Menzil sets to `Rust`.
     pub(crate) fn is_menzil(&self) -> bool {
         let platform = self.server_property(b"platform");
         matches!(platform, Some(Value::LongString(b"Rust")))
@@ -164,7 +167,7 @@ impl Connection {
         self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES - CONTENT_HEADER_BYTES
     }
 
-    /// Whether enough is queued for one write.
+    /// Whether so much output is queued that the caller should write it before queuing more.
     pub(crate) fn is_full(&self) -> bool {
         self.socket.is_full()
     }
@@ -186,7 +189,8 @@ impl Connection {
             .map(|(_, value)| value)
     }
 
-    /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.
+    /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it
+    /// all.
     pub(crate) async fn close(mut self) -> Result<(), Error> {
         let close = Method::ConnectionClose(ConnectionClose {
             reply_code: REPLY_SUCCESS,
