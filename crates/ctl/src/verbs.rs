@@ -221,32 +221,14 @@ impl Context {
     /// Fails unless the server is the node `wanted`, so that a script for another machine cannot
     /// change this one.
     pub(crate) fn require_node(&self, wanted: &str) -> Result<(), Error> {
-        /// Returns the host of `NAME@HOST`: an IP address, or a host name without its domain.
-        fn host(node: &str) -> Option<&str> {
-            let (_, host) = node.split_once('@')?;
-            if host.parse::<IpAddr>().is_ok() {
-                return Some(host);
-            }
-            host.split('.').next()
-        }
-
         let status = match cluster_status::fetch_cluster_status(self) {
             Ok(Some(cluster)) => cluster,
             Ok(None) | Err(_) => self.client.get(&["overview"])?,
         };
         let connected = value_text(field(&status, "node"));
-        let is_member = |node: &Value| field(node, "name") == wanted;
-        // Cluster members can share a host, so the part before `@` must match too. The name
-        // `rabbit` is always accepted, because scripts for RabbitMQ use it for every node.
-        let is_name_wrong = field(&status, "enabled") == true
-            && ![connected.split('@').next(), Some("rabbit")].contains(&wanted.split('@').next());
-        let is_other =
-            wanted != connected && array_items(field(&status, "nodes")).iter().any(is_member);
-        let fix = if is_other || is_name_wrong {
+        let fix = if names_other_member(&status, &connected, wanted) {
             "select that member with --url or --data-dir"
-        } else if [None, Some("localhost"), host(&connected)].contains(&host(wanted))
-            || self.client.folder().is_some() && has_local_address(wanted)
-        {
+        } else if self.names_connected_host(&connected, wanted) {
             return Ok(());
         } else {
             "use --url to reach another host"
@@ -254,6 +236,16 @@ impl Context {
         Err(Exit::Unavailable.with_message(format!(
             "connected to node {connected:?}, not {wanted:?}; {fix}"
         )))
+    }
+
+    /// Whether the node name `wanted` refers to the host of the node `connected`.
+    fn names_connected_host(&self, connected: &str, wanted: &str) -> bool {
+        let wanted_host = node_host(wanted);
+        if matches!(wanted_host, None | Some("localhost")) || wanted_host == node_host(connected) {
+            return true;
+        }
+        let is_server_local = self.client.folder().is_some();
+        is_server_local && has_local_address(wanted)
     }
 
     /// Returns a suffix for messages, such as ` on node menzil@host1`. It is empty outside a
@@ -301,6 +293,31 @@ impl Context {
             .get(&["vhosts", name])
             .or_not_found(Exit::Unavailable, &format!("vhost {name:?}"))
     }
+}
+
+/// Whether the node name `wanted` refers to a cluster member other than `connected`.
+fn names_other_member(status: &Value, connected: &str, wanted: &str) -> bool {
+    let is_listed = array_items(field(status, "nodes"))
+        .iter()
+        .any(|node| field(node, "name") == wanted);
+    if is_listed && wanted != connected {
+        return true;
+    }
+
+    // Cluster members can share a host, so the part before `@` must match too. The name
+    // `rabbit` is always accepted, because scripts for RabbitMQ use it for every node.
+    let is_clustered = field(status, "enabled") == true;
+    let accepted_prefixes = [connected.split('@').next(), Some("rabbit")];
+    is_clustered && !accepted_prefixes.contains(&wanted.split('@').next())
+}
+
+/// Returns the host of `NAME@HOST`: an IP address, or a host name without its domain.
+fn node_host(node: &str) -> Option<&str> {
+    let (_, host) = node.split_once('@')?;
+    if host.parse::<IpAddr>().is_ok() {
+        return Some(host);
+    }
+    host.split('.').next()
 }
 
 /// Whether a node name such as `rabbit@10.0.0.5` has an address of this machine.

@@ -18,12 +18,13 @@ pub(super) enum Tab {
 pub(super) struct Column {
     /// The column heading. Pressing its first letter sorts the list by this column.
     pub(super) title: &'static str,
-    /// The path of its field in the API's objects.
+    /// The dotted path of the column's field in the API's objects.
     pub(super) field: &'static str,
     pub(super) format: Format,
     /// The width in terminal cells. The first column also takes any width that the others leave.
     pub(super) width: usize,
-    /// The order in which a narrow terminal drops columns, highest first. Rank 0 is never dropped.
+    /// The order in which a narrow terminal drops columns, highest first. A column with
+    /// priority 0 is never dropped.
     pub(super) drop_priority: u8,
 }
 
@@ -102,14 +103,14 @@ const fn column(
     field: &'static str,
     format: Format,
     width: usize,
-    rank: u8,
+    drop_priority: u8,
 ) -> Column {
     Column {
         title,
         field,
         format,
         width,
-        drop_priority: rank,
+        drop_priority,
     }
 }
 

@@ -46,7 +46,7 @@ impl SnapshotFetcher {
     }
 
     /// Requests one update. If the selected page no longer exists, the result has the first page.
-    pub(super) fn fetch(&mut self, mut selection: PageQuery) -> Result<Snapshot, Error> {
+    pub(super) fn fetch(&mut self, mut query: PageQuery) -> Result<Snapshot, Error> {
         let (mut overview, missing) = self.client.get_partial("overview")?;
         subtract_streams(&mut overview);
         if self.findings_due <= Instant::now() {
@@ -54,31 +54,34 @@ impl SnapshotFetcher {
             self.findings = field(&report, "findings").as_array().cloned();
             self.findings_due = Instant::now() + FINDINGS_INTERVAL;
         }
-        let (page, missing_rows) = match self.page(&selection) {
-            Err(error) if error.status == Some(400) && selection.page > 0 => {
-                selection.page = 0;
-                self.page(&selection)?
+        let (page, missing_rows) = match self.fetch_page(&query) {
+            // The API responds with 400 to a page beyond the end of the list.
+            Err(error) if error.status == Some(400) && query.page > 0 => {
+                query.page = 0;
+                self.fetch_page(&query)?
             }
             other => other?,
         };
+
+        // A response without pagination is a plain array.
         let rows = array_items(page.get("items").unwrap_or(&page));
         let count = field(&page, "filtered_count").as_u64();
         Ok(Snapshot {
             overview,
             missing: missing.or(missing_rows),
             findings: self.findings.clone(),
-            rows: rows.iter().take(selection.page_size).cloned().collect(),
+            rows: rows.iter().take(query.page_size).cloned().collect(),
             total_rows: count
                 .and_then(|count| count.try_into().ok())
                 .unwrap_or(rows.len()),
-            query: selection,
+            query,
             taken_at: Instant::now(),
         })
     }
 
     /// Requests the selected page. Returns it with a description of any missing cluster parts.
-    fn page(&self, selection: &PageQuery) -> Result<(Value, Option<String>), Error> {
-        let fields: Vec<_> = selection
+    fn fetch_page(&self, query: &PageQuery) -> Result<(Value, Option<String>), Error> {
+        let fields: Vec<_> = query
             .tab
             .columns()
             .iter()
@@ -86,21 +89,21 @@ impl SnapshotFetcher {
             .collect();
         // A server that has findings also has `search`, which matches a connection's application
         // and user as well as its name.
-        let searches = self.findings.is_some() && selection.tab == Tab::Connections;
-        let option = if searches { "search" } else { "name" };
-        let streams = if selection.excludes_streams() {
+        let uses_search = self.findings.is_some() && query.tab == Tab::Connections;
+        let filter_parameter = if uses_search { "search" } else { "name" };
+        let streams = if query.excludes_streams() {
             "&streams=exclude"
         } else {
             ""
         };
         let target = format!(
-            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID_FIELD},{AGE_LOWER_BOUND_FIELD}{streams}",
-            selection.tab.title().to_lowercase(),
-            selection.page + 1,
-            selection.page_size,
-            selection.sort.field,
-            selection.is_descending,
-            encode_path(&[&selection.filter]),
+            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{filter_parameter}={}&use_regex=false&columns={},{CLIENT_ID_FIELD},{AGE_LOWER_BOUND_FIELD}{streams}",
+            query.tab.title().to_lowercase(),
+            query.page + 1,
+            query.page_size,
+            query.sort.field,
+            query.is_descending,
+            encode_path(&[&query.filter]),
             fields.join(","),
         );
         self.client.get_partial(&target)
@@ -109,7 +112,7 @@ impl SnapshotFetcher {
 
 /// Takes the messages that streams retain out of the totals of queued messages.
 fn subtract_streams(overview: &mut Value) {
-    for (total, part) in [
+    for (total_pointer, streams_path) in [
         (
             "/queue_totals/messages_ready",
             "queue_totals.messages_in_streams",
@@ -119,12 +122,12 @@ fn subtract_streams(overview: &mut Value) {
             "queue_totals.messages_in_streams_details.rate",
         ),
     ] {
-        if let Some(part) = field(overview, part).as_f64()
-            && let Some(total) = overview.pointer_mut(total)
-            && let Some(whole) = total.as_f64()
+        if let Some(in_streams) = field(overview, streams_path).as_f64()
+            && let Some(total) = overview.pointer_mut(total_pointer)
+            && let Some(with_streams) = total.as_f64()
         {
-            // Rounding removes the error of adding up the rates of several nodes.
-            *total = (((whole - part) * 1000.0).round() / 1000.0).into();
+            // Round to three decimals, to remove the floating-point error of summed rates.
+            *total = (((with_streams - in_streams) * 1000.0).round() / 1000.0).into();
         }
     }
 }

@@ -12,24 +12,25 @@ pub(super) type Span = StyledContent<String>;
 pub(super) struct Line(pub(super) Vec<Span>);
 
 impl Line {
-    /// Renders the line with its escape sequences, cut or padded to that many cells.
-    pub(super) fn render(&self, mut cells: usize) -> String {
+    /// Renders the line with its escape sequences, truncated or padded to `width` terminal cells.
+    pub(super) fn render(&self, width: usize) -> String {
+        let mut free_cells = width;
         let mut rendered = String::new();
         let mut is_full = false;
         for span in &self.0 {
             let mut text = String::new();
             for character in span.content().chars() {
                 let needed = display_width(character.encode_utf8(&mut [0; 4]));
-                if is_full || needed > cells {
+                if is_full || needed > free_cells {
                     is_full = true;
                     break;
                 }
-                cells -= needed;
+                free_cells -= needed;
                 text.push(character);
             }
             rendered += &span.style().apply(text).to_string();
         }
-        rendered + &" ".repeat(cells)
+        rendered + &" ".repeat(free_cells)
     }
 }
 

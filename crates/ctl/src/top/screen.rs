@@ -1,8 +1,8 @@
 //! Lays out the lines of `menzil top`, for a terminal or as plain text.
 //!
 //! From top to bottom, the screen has a status line, a summary, the tabs, a table and a help line.
-//! The summary includes a *finding*, which is a problem that `menzil doctor` reports. A parameter
-//! named `cells` is a width in terminal cells.
+//! The summary includes a *finding*, which is a problem that `menzil doctor` reports. Widths are
+//! measured in terminal cells.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -12,17 +12,17 @@ use serde_json::Value;
 
 use super::cell::{Format, display_width, truncate_to_width};
 use super::columns::{Column, Tab};
-use super::line::Line;
-use super::view::View;
+use super::line::{Line, Span};
+use super::view::{PageQuery, View};
 use crate::output::{escape_for_terminal, field, join, value_text};
 
-/// The height of the summary. It is omitted if the terminal has under `SUMMARY_FROM_HEIGHT` lines.
 const SUMMARY_LINES: usize = 4;
+/// A terminal with fewer lines than this does not show the summary.
 const SUMMARY_FROM_HEIGHT: usize = 12;
 /// The status line, the tabs, the column titles and the help line.
 const FIXED_LINES: usize = 4;
 /// The time after which the status line reports that a request is still waiting.
-const SLOW: Duration = Duration::from_secs(2);
+const SLOW_REQUEST_AGE: Duration = Duration::from_secs(2);
 const HELP: &str = "q quit  Tab list  first letter: sort  / filter  ↑↓ page  Space pause";
 
 /// A label, the field's path in the overview, and its format.
@@ -60,46 +60,51 @@ pub(super) fn visible_row_count(height: usize) -> usize {
     height.saturating_sub(FIXED_LINES + summary)
 }
 
-/// Returns all lines of the screen. `waited` is the age of the request in flight.
+/// Returns all lines of the screen.
 pub(super) fn render_screen(
     view: &View,
-    cells: usize,
+    width: usize,
     height: usize,
-    waited: Duration,
+    pending_request_age: Duration,
 ) -> Vec<Line> {
-    let mut lines = vec![status(view, waited)];
+    let mut lines = vec![status_line(view, pending_request_age)];
     if height >= SUMMARY_FROM_HEIGHT {
-        lines.extend(summary(view));
-        lines.push(findings(view, cells).unwrap_or_default());
+        lines.extend(summary_lines(view));
+        lines.push(findings_line(view, width).unwrap_or_default());
     }
-    lines.push(tabs(view));
-    lines.extend(table(view, &fitting_columns(view, cells)));
+    lines.push(tabs_line(view));
+    lines.extend(table_lines(view, &fitting_columns(view, width)));
     lines.resize(height.saturating_sub(1), Line::default());
-    lines.push(help(view, cells));
+    lines.push(help_line(view, width));
     lines
 }
 
 /// Returns the lines for non-interactive output, which has all columns and truncates no text.
 pub(super) fn render_snapshot(view: &View) -> Vec<Line> {
-    let widest = |column: &'static Column| {
-        let values = view
-            .snapshot
-            .rows
-            .iter()
-            .map(|row| display_width(&column.cell_text(row)));
-        (column, values.fold(column.title.len() + 1, usize::max) + 1)
-    };
-    let columns: Vec<_> = view.query.tab.columns().iter().map(widest).collect();
-    let mut lines = vec![status(view, Duration::ZERO)];
-    lines.extend(summary(view));
-    lines.extend(findings(view, usize::MAX));
+    let columns: Vec<_> = view
+        .query
+        .tab
+        .columns()
+        .iter()
+        .map(|column| (column, untruncated_width(column, &view.snapshot.rows)))
+        .collect();
+    let mut lines = vec![status_line(view, Duration::ZERO)];
+    lines.extend(summary_lines(view));
+    lines.extend(findings_line(view, usize::MAX));
     lines.push(Line::default());
-    lines.push(format!("{} {}", view.query.tab.title(), range(view)).into());
-    lines.extend(table(view, &columns));
+    lines.push(format!("{} {}", view.query.tab.title(), row_range_text(view)).into());
+    lines.extend(table_lines(view, &columns));
     lines
 }
 
-fn status(view: &View, waited: Duration) -> Line {
+/// Returns the width that fits the title and every value of a column, plus one cell of padding.
+fn untruncated_width(column: &Column, rows: &[Value]) -> usize {
+    let title_with_sort_arrow = column.title.len() + 1;
+    let value_widths = rows.iter().map(|row| display_width(&column.cell_text(row)));
+    value_widths.fold(title_with_sort_arrow, usize::max) + 1
+}
+
+fn status_line(view: &View, pending_request_age: Duration) -> Line {
     let age = view.snapshot.taken_at.elapsed().as_secs();
     if let Some(error) = &view.error {
         let error = escape_for_terminal(&error.to_string());
@@ -108,7 +113,7 @@ fn status(view: &View, waited: Duration) -> Line {
             .bold()
             .into();
     }
-    if waited > SLOW {
+    if pending_request_age > SLOW_REQUEST_AGE {
         return format!("No update for {age} s: waiting for the server")
             .dark_yellow()
             .bold()
@@ -121,10 +126,15 @@ fn status(view: &View, waited: Duration) -> Line {
             .bold()
             .into();
     }
-    let part = |name| escape_for_terminal(&value_text(field(&view.snapshot.overview, name)));
-    let product = format!("{} {}", part("product_name"), part("product_version"));
+    let overview_text =
+        |name| escape_for_terminal(&value_text(field(&view.snapshot.overview, name)));
+    let product = format!(
+        "{} {}",
+        overview_text("product_name"),
+        overview_text("product_version")
+    );
     let paused = if view.is_paused { "Paused  " } else { "" };
-    let node = format!("  {}", part("node")).stylize();
+    let node = format!("  {}", overview_text("node")).stylize();
     Line(vec![
         paused.to_owned().dark_yellow().bold(),
         product.bold(),
@@ -132,7 +142,7 @@ fn status(view: &View, waited: Duration) -> Line {
     ])
 }
 
-fn summary(view: &View) -> [Line; 3] {
+fn summary_lines(view: &View) -> [Line; 3] {
     SUMMARY.map(|(title, figures)| {
         let mut line = Line::from(format!("{title:<10}"));
         for (label, path, format) in figures {
@@ -154,7 +164,7 @@ fn summary(view: &View) -> [Line; 3] {
 
 /// Formats the first serious finding, or else the first finding. Returns `None` if the server does
 /// not provide findings.
-fn findings(view: &View, cells: usize) -> Option<Line> {
+fn findings_line(view: &View, width: usize) -> Option<Line> {
     const TITLE: &str = "Findings  ";
     let findings = view.snapshot.findings.as_ref()?;
     let is_serious = |finding: &Value| field(finding, "severity") == "serious";
@@ -173,7 +183,7 @@ fn findings(view: &View, cells: usize) -> Option<Line> {
     );
     let message = truncate_to_width(
         &escape_for_terminal(&message),
-        cells.saturating_sub(TITLE.len()),
+        width.saturating_sub(TITLE.len()),
     );
     let message = if is_serious(first) {
         message.dark_red()
@@ -183,7 +193,7 @@ fn findings(view: &View, cells: usize) -> Option<Line> {
     Some(Line(vec![TITLE.to_owned().stylize(), message]))
 }
 
-fn tabs(view: &View) -> Line {
+fn tabs_line(view: &View) -> Line {
     let tab = |(number, tab): (u8, Tab)| {
         if tab == view.query.tab {
             format!("[{number} {}]", tab.title()).dark_cyan().bold()
@@ -193,23 +203,24 @@ fn tabs(view: &View) -> Line {
     };
     let tabs = (1..).zip(Tab::ALL).map(tab);
     Line(
-        tabs.chain([format!("  {}", range(view)).stylize()])
+        tabs.chain([format!("  {}", row_range_text(view)).stylize()])
             .collect(),
     )
 }
 
 /// Describes which rows are shown, as in `21-40 of 135`.
-fn range(view: &View) -> String {
+fn row_range_text(view: &View) -> String {
     let snapshot = &view.snapshot;
     let shown = &view.snapshot.query;
-    let before = shown.page * shown.page_size;
+    let earlier_rows = shown.page * shown.page_size;
     let count = |number: usize| Format::Count.format_value(&number.into());
     let range = match snapshot.rows.len() {
         _ if shown.tab != view.query.tab => return "loading".to_owned(),
         0 if snapshot.missing.is_some() => "unknown".to_owned(),
         0 => "none".to_owned(),
         rows => {
-            let [first, last, total] = [before + 1, before + rows, snapshot.total_rows].map(count);
+            let [first, last, total] =
+                [earlier_rows + 1, earlier_rows + rows, snapshot.total_rows].map(count);
             format!("{first}-{last} of {total}")
         }
     };
@@ -222,72 +233,77 @@ fn range(view: &View) -> String {
     }
 }
 
-/// Returns the columns that fit, with their widths. Columns are dropped from the highest rank down,
-/// except for the name and the sort column. The name takes the remaining width.
-fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
+/// Returns the columns that fit, with their widths. The column with the highest `drop_priority` is
+/// dropped first. The name and the sort column always stay, and the name takes the remaining width.
+fn fitting_columns(view: &View, width: usize) -> Vec<(&'static Column, usize)> {
     let columns = view.query.tab.columns();
-    let mut kept: Vec<_> = columns
+    let mut visible: Vec<_> = columns
         .iter()
         .map(|column| (column, column.width))
         .collect();
-    let other_columns_width = |kept: &[(&Column, usize)]| -> usize {
-        kept.iter().skip(1).map(|(_, width)| width + 1).sum()
+    let other_columns_width = |visible: &[(&Column, usize)]| -> usize {
+        // Each column after the name is preceded by a space.
+        visible.iter().skip(1).map(|(_, width)| width + 1).sum()
     };
     let is_optional = |column: &&Column| column.drop_priority > 0 && *column != view.query.sort;
     let mut optional: Vec<_> = columns.iter().rev().filter(is_optional).collect();
     optional.sort_by_key(|column| Reverse(column.drop_priority));
 
-    let name_min = columns.first().map_or(0, |name| name.width);
+    let name_width_min = columns.first().map_or(0, |name| name.width);
     for column in optional {
-        if name_min + other_columns_width(&kept) > cells {
-            kept.retain(|(other, _)| *other != column);
+        if name_width_min + other_columns_width(&visible) > width {
+            visible.retain(|(other, _)| *other != column);
         }
     }
-    let left = cells.saturating_sub(other_columns_width(&kept));
-    if let Some((_, name_width)) = kept.first_mut() {
-        *name_width = left.max(1);
+    let remaining_width = width.saturating_sub(other_columns_width(&visible));
+    if let Some((_, name_width)) = visible.first_mut() {
+        *name_width = remaining_width.max(1);
     }
-    kept
+    visible
 }
 
-/// The column titles and the rows.
-fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
-    let selection = &view.query;
+/// Returns the line of column titles, followed by the rows.
+fn table_lines(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
+    let query = &view.query;
     let snapshot = &view.snapshot;
-    let line = |value: &dyn Fn(&Column) -> String| {
-        let padded = |(column, cells): &(&Column, usize)| {
-            let value = truncate_to_width(&value(column), *cells);
-            let padding = " ".repeat(cells.saturating_sub(display_width(&value)));
-            if column.format.is_number() {
-                padding + &value
-            } else {
-                value + &padding
-            }
-        };
-        join(columns.iter().map(padded), " ").stylize()
-    };
-    let titles = line(
-        &|column| match (column == selection.sort, selection.is_descending) {
-            (false, _) => column.title.to_owned(),
-            (true, true) => format!("{}↓", column.title),
-            (true, false) => format!("{}↑", column.title),
-        },
-    );
+    let titles = table_row(columns, &|column| title_with_sort_arrow(column, query));
     let mut lines = vec![titles.reverse()];
     // After a change of tab, the rows belong to the previous tab until the server responds.
-    if snapshot.query.tab == selection.tab {
+    if snapshot.query.tab == query.tab {
         let rows = snapshot
             .rows
             .iter()
-            .map(|row| line(&|column| column.cell_text(row)));
+            .map(|row| table_row(columns, &|column| column.cell_text(row)));
         lines.extend(rows.map(|row| if view.error.is_some() { row.dim() } else { row }));
     }
     lines.into_iter().map(Line::from).collect()
 }
 
-fn help(view: &View, cells: usize) -> Line {
+fn title_with_sort_arrow(column: &Column, query: &PageQuery) -> String {
+    if column != query.sort {
+        return column.title.to_owned();
+    }
+    let arrow = if query.is_descending { '↓' } else { '↑' };
+    format!("{}{arrow}", column.title)
+}
+
+/// Lays out one row, with numbers aligned to the right and text to the left.
+fn table_row(columns: &[(&Column, usize)], text_of: &dyn Fn(&Column) -> String) -> Span {
+    let padded_texts = columns.iter().map(|&(column, width)| {
+        let text = truncate_to_width(&text_of(column), width);
+        let padding = " ".repeat(width.saturating_sub(display_width(&text)));
+        if column.format.is_number() {
+            padding + &text
+        } else {
+            text + &padding
+        }
+    });
+    join(padded_texts, " ").stylize()
+}
+
+fn help_line(view: &View, width: usize) -> Line {
     if !view.is_editing_filter {
-        return truncate_to_width(HELP, cells).dim().into();
+        return truncate_to_width(HELP, width).dim().into();
     }
     Line(vec![
         "Filter: ".to_owned().bold(),

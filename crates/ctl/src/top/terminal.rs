@@ -29,19 +29,19 @@ enum Event {
 }
 
 /// Runs until `q` or a signal, and restores the terminal.
-pub(super) fn run(view: View, mut source: SnapshotFetcher, interval: Duration) -> io::Result<()> {
+pub(super) fn run(view: View, mut fetcher: SnapshotFetcher, interval: Duration) -> io::Result<()> {
     let (sender, events) = mpsc::sync_channel(EVENTS_MAX);
-    let (requests, selections) = mpsc::sync_channel(1);
+    let (requests, queries) = mpsc::sync_channel(1);
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGQUIT, SIGTERM])?;
-    forward(&sender, move || {
+    spawn_event_source(&sender, move || {
         signals.forever().next().map(|_| Event::Stop)
     });
-    forward(&sender, move || {
-        let selection = selections.recv().ok()?;
-        Some(Event::Response(Box::new(source.fetch(selection))))
+    spawn_event_source(&sender, move || {
+        let query = queries.recv().ok()?;
+        Some(Event::Response(Box::new(fetcher.fetch(query))))
     });
     let mut terminal = Terminal::open()?;
-    forward(&sender, || {
+    spawn_event_source(&sender, || {
         // Any event other than a key is treated as a resize, which only causes a redraw.
         let key = event::read().ok()?.as_key_event();
         Some(key.map_or(Event::Resize, Event::Key))
@@ -53,7 +53,7 @@ pub(super) fn run(view: View, mut source: SnapshotFetcher, interval: Duration) -
 #[derive(Default)]
 struct Terminal {
     size: (u16, u16),
-    shown: Vec<Line>,
+    lines_on_screen: Vec<Line>,
 }
 
 impl Terminal {
@@ -65,23 +65,23 @@ impl Terminal {
         Ok(opened)
     }
 
-    /// Writes the lines that have changed. `lines` gets the width and the height.
-    fn draw(&mut self, lines: impl FnOnce(usize, usize) -> Vec<Line>) -> io::Result<()> {
+    /// Writes the lines that have changed. `render` receives the terminal's width and height.
+    fn draw(&mut self, render: impl FnOnce(usize, usize) -> Vec<Line>) -> io::Result<()> {
         let mut out = Vec::new();
-        let (cells, height) = terminal::size()?;
-        if self.size != (cells, height) {
-            self.size = (cells, height);
-            self.shown = Vec::new();
+        let (width, height) = terminal::size()?;
+        if self.size != (width, height) {
+            self.size = (width, height);
+            self.lines_on_screen = Vec::new();
             queue!(out, Clear(ClearType::All))?;
         }
-        let lines = lines(cells.into(), height.into());
+        let lines = render(width.into(), height.into());
         for (row, line) in (0..height).zip(&lines) {
-            if self.shown.get(usize::from(row)) != Some(line) {
+            if self.lines_on_screen.get(usize::from(row)) != Some(line) {
                 queue!(out, cursor::MoveTo(0, row))?;
-                out.extend(line.render(cells.into()).bytes());
+                out.extend(line.render(width.into()).bytes());
             }
         }
-        self.shown = lines;
+        self.lines_on_screen = lines;
         io::stdout().write_all(&out)?;
         io::stdout().flush()
     }
@@ -96,7 +96,10 @@ impl Drop for Terminal {
 }
 
 /// Starts a thread that sends each result of `next` to the event loop. `None` stops the program.
-fn forward(sender: &SyncSender<Event>, mut next: impl FnMut() -> Option<Event> + Send + 'static) {
+fn spawn_event_source(
+    sender: &SyncSender<Event>,
+    mut next: impl FnMut() -> Option<Event> + Send + 'static,
+) {
     let sender = sender.clone();
     thread::spawn(move || while sender.send(next().unwrap_or(Event::Stop)).is_ok() {});
 }
@@ -110,16 +113,18 @@ fn event_loop(
 ) -> io::Result<()> {
     let mut requested = view.query.clone();
     let mut in_flight_since: Option<Instant> = None;
-    let mut due = Instant::now() + interval;
+    let mut next_update_at = Instant::now() + interval;
     loop {
         let waited = in_flight_since.map_or(Duration::ZERO, |since| since.elapsed());
-        terminal.draw(|cells, height| {
+        terminal.draw(|width, height| {
             view.resize(screen::visible_row_count(height));
-            screen::render_screen(&view, cells, height, waited)
+            screen::render_screen(&view, width, height, waited)
         })?;
         // A failed update is retried even while the view is paused.
-        let is_due = due <= Instant::now() && (!view.is_paused || view.error.is_some());
-        if in_flight_since.is_none() && (is_due || view.query != requested) {
+        let is_updating = !view.is_paused || view.error.is_some();
+        let is_due = next_update_at <= Instant::now() && is_updating;
+        let needs_request = is_due || view.query != requested;
+        if needs_request && in_flight_since.is_none() {
             requested = view.query.clone();
             requests.send(requested.clone()).map_err(io::Error::other)?;
             in_flight_since = Some(Instant::now());
@@ -132,14 +137,14 @@ fn event_loop(
                 }
             }
             Ok(Event::Key(key)) => {
-                if !view.handle_key(key.code) {
+                if view.handle_key(key.code).is_break() {
                     return Ok(());
                 }
             }
             Ok(Event::Response(result)) => {
                 view.update(&requested, *result);
                 in_flight_since = None;
-                due = Instant::now() + interval;
+                next_update_at = Instant::now() + interval;
             }
             Ok(Event::Resize) | Err(_) => {}
         }

@@ -1,4 +1,6 @@
-//! What `menzil top` shows, and how keys change it.
+//! The state of the `menzil top` screen, and the keys that change it.
+
+use std::ops::ControlFlow;
 
 use crossterm::event::KeyCode;
 
@@ -10,7 +12,7 @@ use crate::error::Error;
 const PAGE_SIZE_MAX: usize = 500;
 const FILTER_BYTES_MAX: usize = 255;
 
-/// One page of one list.
+/// The parameters of a request for one page of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PageQuery {
     pub(super) tab: Tab,
@@ -50,8 +52,9 @@ impl PageQuery {
 }
 
 pub(super) struct View {
-    /// What the user has asked for. The snapshot follows once the server responds.
+    /// The page that the user has selected.
     pub(super) query: PageQuery,
+    /// The data on screen. It belongs to an earlier query until the server responds.
     pub(super) snapshot: Snapshot,
     /// Why the last update failed.
     pub(super) error: Option<Error>,
@@ -74,18 +77,14 @@ impl View {
     pub(super) fn update(&mut self, requested: &PageQuery, result: Result<Snapshot, Error>) {
         match result {
             // The user paused while this update was in flight, so the old rows stay on screen.
-            Ok(snapshot)
-                if self.is_paused
-                    && snapshot.query == self.snapshot.query
-                    && self.query == snapshot.query =>
-            {
+            Ok(snapshot) if self.is_paused && self.is_refresh(&snapshot) => {
                 self.error = None;
             }
             Ok(snapshot) => {
                 self.snapshot = snapshot;
                 self.error = None;
                 // The list may have shrunk. Correct the page, unless the user has changed the
-                // selection since the request.
+                // query since the request.
                 if self.query == *requested {
                     self.query.page = self.snapshot.query.page.min(self.last_page());
                 }
@@ -94,49 +93,54 @@ impl View {
         }
     }
 
-    /// Changes the page size to `rows`, and selects the page that contains the former top row.
-    pub(super) fn resize(&mut self, rows: usize) {
-        let selection = &mut self.query;
-        let page_size = rows.clamp(1, PAGE_SIZE_MAX);
-        selection.page = selection.page * selection.page_size / page_size;
-        selection.page_size = page_size;
+    /// Whether `snapshot` is for the page that is both on screen and still selected.
+    fn is_refresh(&self, snapshot: &Snapshot) -> bool {
+        snapshot.query == self.snapshot.query && snapshot.query == self.query
     }
 
-    /// Handles a key. Returns false if the key ends the program.
-    pub(super) fn handle_key(&mut self, key: KeyCode) -> bool {
+    /// Changes the page size to `rows`, and selects the page that contains the former top row.
+    pub(super) fn resize(&mut self, rows: usize) {
+        let query = &mut self.query;
+        let page_size = rows.clamp(1, PAGE_SIZE_MAX);
+        query.page = query.page * query.page_size / page_size;
+        query.page_size = page_size;
+    }
+
+    /// Handles a key. Returns `Break` if the key ends the program.
+    pub(super) fn handle_key(&mut self, key: KeyCode) -> ControlFlow<()> {
         if self.is_editing_filter {
             self.edit_filter(key);
-            return true;
+            return ControlFlow::Continue(());
         }
         let page = self.query.page;
         let last_page = self.last_page();
         #[expect(clippy::wildcard_enum_match_arm, reason = "other keys do nothing")]
         match key {
-            KeyCode::Char('q') => return false,
+            KeyCode::Char('q') => return ControlFlow::Break(()),
             KeyCode::Char(' ') => self.is_paused = !self.is_paused,
             KeyCode::Char('/') => self.is_editing_filter = true,
             KeyCode::Esc => self.edit_filter(key),
-            KeyCode::Char('1') => self.show(Tab::Queues),
-            KeyCode::Char('2') => self.show(Tab::Connections),
-            KeyCode::Char('3') => self.show(Tab::Exchanges),
-            KeyCode::Tab | KeyCode::Right => self.show(self.query.tab.next()),
+            KeyCode::Char('1') => self.select_tab(Tab::Queues),
+            KeyCode::Char('2') => self.select_tab(Tab::Connections),
+            KeyCode::Char('3') => self.select_tab(Tab::Exchanges),
+            KeyCode::Tab | KeyCode::Right => self.select_tab(self.query.tab.next()),
             // There are three tabs, so two steps forward select the previous one.
-            KeyCode::BackTab | KeyCode::Left => self.show(self.query.tab.next().next()),
+            KeyCode::BackTab | KeyCode::Left => self.select_tab(self.query.tab.next().next()),
             KeyCode::Down | KeyCode::PageDown => self.query.page = last_page.min(page + 1),
             KeyCode::Up | KeyCode::PageUp => self.query.page = page.saturating_sub(1),
             KeyCode::Home => self.query.page = 0,
             KeyCode::End => self.query.page = last_page,
-            KeyCode::Char(letter) => self.sort(letter.to_ascii_uppercase()),
+            KeyCode::Char(letter) => self.sort_by_initial(letter.to_ascii_uppercase()),
             _ => {}
         }
-        true
+        ControlFlow::Continue(())
     }
 
     fn last_page(&self) -> usize {
         self.snapshot.total_rows.saturating_sub(1) / self.query.page_size
     }
 
-    fn show(&mut self, tab: Tab) {
+    fn select_tab(&mut self, tab: Tab) {
         if tab != self.query.tab {
             self.query = PageQuery::new(tab, self.query.page_size);
         }
@@ -144,15 +148,15 @@ impl View {
 
     /// Sorts by the column whose title starts with `letter`, or reverses the order if the list is
     /// already sorted by it.
-    fn sort(&mut self, letter: char) {
-        let selection = &mut self.query;
-        let mut columns = selection.tab.columns().iter();
+    fn sort_by_initial(&mut self, letter: char) {
+        let query = &mut self.query;
+        let mut columns = query.tab.columns().iter();
         match columns.find(|column| column.title.starts_with(letter)) {
-            Some(column) if column == selection.sort => {
-                selection.is_descending = !selection.is_descending;
-                selection.page = 0;
+            Some(column) if column == query.sort => {
+                query.is_descending = !query.is_descending;
+                query.page = 0;
             }
-            Some(column) => selection.sort_by(column),
+            Some(column) => query.sort_by(column),
             None => {}
         }
     }

@@ -76,23 +76,11 @@ pub(crate) struct Fields {
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let done = match self {
+        let confirmation = match self {
             Self::List { kind, columns } => return list(context, &kind, &columns),
             Self::Export { file } => return objects::export(context, &file),
             Self::Import { file } => return objects::import(context, &file),
-            Self::Get(fields) => {
-                let defaults =
-                    json!({"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"});
-                let messages =
-                    fields.send(context, "POST", "queues/:vhost/:queue/get", &defaults)?;
-                show(
-                    context,
-                    &messages,
-                    &[],
-                    "routing_key exchange message_count payload payload_encoding redelivered",
-                );
-                return Ok(());
-            }
+            Self::Get(fields) => return get_messages(context, &fields),
             Self::Publish(fields) => return publish(context, &fields),
             Self::Declare(object) => object.declare(context)?,
             Self::Delete(object) => object.delete(context)?,
@@ -110,7 +98,7 @@ impl Verb {
                 format!("{kind} closed")
             }
         };
-        context.output.print_info(&done);
+        context.output.print_info(&confirmation);
         Ok(())
     }
 }
@@ -169,22 +157,7 @@ impl Fields {
             arguments.insert("x-queue-type".to_owned(), kind);
         }
 
-        let mut parts = Vec::new();
-        for part in template.split('/') {
-            let Some(key) = part.strip_prefix(':') else {
-                parts.push(part.to_owned());
-                continue;
-            };
-            match fields.remove(key) {
-                Some(name) => parts.push(encode_path(&[&value_text(&name)])),
-                None if key == "vhost" => parts.push(encode_path(&[context.vhost()])),
-                None => {
-                    return Err(Exit::Usage
-                        .with_message(format!("the field {key} is required: add {key}=VALUE")));
-                }
-            }
-        }
-
+        let path = take_path(context, template, &mut fields)?;
         let body = match (method, fields.keys().next()) {
             ("DELETE", Some(key)) => {
                 return Err(
@@ -194,13 +167,37 @@ impl Fields {
             ("DELETE", None) => String::new(),
             _ => Value::from(fields).to_string(),
         };
-        context.client.send(
-            context.client.request(method, &parts.join("/")),
-            body.as_bytes(),
-        )
+        context
+            .client
+            .send(context.client.request(method, &path), body.as_bytes())
     }
 }
 
+/// Builds a path by replacing each `:field` in `template`, and removes those fields from `fields`.
+fn take_path(
+    context: &Context,
+    template: &str,
+    fields: &mut Map<String, Value>,
+) -> Result<String, Error> {
+    let mut segments = Vec::new();
+    for segment in template.split('/') {
+        let Some(key) = segment.strip_prefix(':') else {
+            segments.push(segment.to_owned());
+            continue;
+        };
+        match fields.remove(key) {
+            Some(name) => segments.push(encode_path(&[&value_text(&name)])),
+            None if key == "vhost" => segments.push(encode_path(&[context.vhost()])),
+            None => {
+                return Err(Exit::Usage
+                    .with_message(format!("the field {key} is required: add {key}=VALUE")));
+            }
+        }
+    }
+    Ok(segments.join("/"))
+}
+
+/// Parses `FIELD=VALUE`, and converts the value to the type and spelling that the API expects.
 fn parse_field(word: &str) -> Result<(String, Value), String> {
     let (key, value) = word.split_once('=').ok_or("expected FIELD=VALUE")?;
     let value = match (key, value) {
@@ -221,8 +218,17 @@ fn parse_field(word: &str) -> Result<(String, Value), String> {
     Ok((key.to_owned(), value))
 }
 
+fn get_messages(context: &Context, fields: &Fields) -> Result<(), Error> {
+    let defaults = json!({"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"});
+    let messages = fields.send(context, "POST", "queues/:vhost/:queue/get", &defaults)?;
+    let columns = "routing_key exchange message_count payload payload_encoding redelivered";
+    print_objects(context, &messages, &[], columns);
+    Ok(())
+}
+
 fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
-    // These are only defaults: a `payload` field replaces the empty string.
+    // Without a `payload` field, the body comes from standard input. With one, `send` replaces
+    // the empty default by the field's value.
     let (payload, encoding) = if fields.pairs.iter().any(|(key, _)| key == "payload") {
         (String::new(), "string")
     } else {
@@ -254,8 +260,8 @@ fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> 
         .iter()
         .find(|(name, _)| *name == kind)
         .map_or("", |(_, defaults)| defaults);
-    let mut found = context.client.get(&[&kind.replace('_', "-")])?;
-    if let (Some(vhost), Some(objects)) = (&context.vhost, found.as_array_mut()) {
+    let mut response = context.client.get(&[&kind.replace('_', "-")])?;
+    if let (Some(vhost), Some(objects)) = (&context.vhost, response.as_array_mut()) {
         objects.retain(|object| {
             object
                 .get("vhost")
@@ -263,22 +269,22 @@ fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> 
                 .is_none_or(|name| name == vhost)
         });
     }
-    show(context, &found, columns, defaults);
+    print_objects(context, &response, columns, defaults);
     Ok(())
 }
 
 /// Prints one object or a list as a table. If the user has chosen no columns, it uses the
 /// space-separated `defaults`, or prints the whole response if the format is JSON.
-fn show(context: &Context, found: &Value, chosen: &[String], defaults: &str) {
-    let columns: Vec<&str> = match chosen {
-        [] if context.output.is_json() => return print_line(&found.to_string()),
+fn print_objects(context: &Context, response: &Value, chosen_columns: &[String], defaults: &str) {
+    let columns: Vec<&str> = match chosen_columns {
+        [] if context.output.is_json() => return print_line(&response.to_string()),
         [] => defaults.split(' ').collect(),
-        chosen => chosen.iter().map(String::as_str).collect(),
+        chosen_columns => chosen_columns.iter().map(String::as_str).collect(),
     };
-    let objects = if found.is_array() {
-        array_items(found)
+    let objects = if response.is_array() {
+        array_items(response)
     } else {
-        std::slice::from_ref(found)
+        std::slice::from_ref(response)
     };
     let row = |object| {
         columns

@@ -25,36 +25,42 @@ pub(super) enum BulkAction {
     Delete { if_empty: bool, if_unused: bool },
 }
 
+/// The totals of the matching queues that were not skipped.
+#[derive(Default)]
+struct Totals {
+    queues: u64,
+    messages: u64,
+    failures: u64,
+}
+
 impl Selection {
-    /// Applies the change to each matching queue, and prints a table of the results. Without
+    /// Applies the action to each matching queue, and prints a table of the results. Without
     /// `--yes`, it prints a preview and fails. Once the server is unreachable, no further queue is
     /// tried.
-    pub(super) fn apply(&self, context: &Context, change: BulkAction) -> Result<(), Error> {
-        let queues = self.queues(context)?;
+    pub(super) fn apply(&self, context: &Context, action: BulkAction) -> Result<(), Error> {
+        let queues = self.fetch_matching_queues(context)?;
         let mut rows = Vec::new();
-        let mut selected = 0_u64;
-        let mut messages = 0;
-        let mut failed = 0_u64;
+        let mut totals = Totals::default();
         let mut is_reachable = true;
         for queue in &queues {
             let name = field(queue, "name");
-            let count = field(queue, change.message_count_field());
-            let result = if let Some(reason) = change.reason_to_skip(queue) {
+            let count = field(queue, action.message_count_field());
+            let result = if let Some(reason) = action.reason_to_skip(queue) {
                 format!("skipped: {reason}")
             } else {
-                selected += 1;
-                messages += count.as_u64().unwrap_or(0);
+                totals.queues += 1;
+                totals.messages += count.as_u64().unwrap_or(0);
                 if !self.yes {
-                    format!("would be {}", change.past_tense())
+                    format!("would be {}", action.past_tense())
                 } else if !is_reachable {
-                    failed += 1;
+                    totals.failures += 1;
                     "not tried".to_owned()
-                } else if let Err(error) = change.send(context, &value_text(name)) {
-                    failed += 1;
+                } else if let Err(error) = action.send(context, &value_text(name)) {
+                    totals.failures += 1;
                     is_reachable = !error.is_unanswered && error.exit != Exit::Timeout;
                     format!("failed: {error}")
                 } else {
-                    change.past_tense().to_owned()
+                    action.past_tense().to_owned()
                 }
             };
             rows.push(vec![name.clone(), count.clone(), json!(result)]);
@@ -63,28 +69,43 @@ impl Selection {
         context
             .output
             .print_table(&["name", "messages", "result"], &rows);
-        let past_tense = change.past_tense();
-        match (selected, failed) {
+        self.report_totals(context, action, &totals)
+    }
+
+    /// Returns an error if the run was only a preview, or if the action failed for any queue.
+    fn report_totals(
+        &self,
+        context: &Context,
+        action: BulkAction,
+        totals: &Totals,
+    ) -> Result<(), Error> {
+        let &Totals {
+            queues,
+            messages,
+            failures,
+        } = totals;
+        let past_tense = action.past_tense();
+        match (queues, failures) {
             (0, _) => context
                 .output
                 .print_notice("No queue that matches can be changed"),
             (_, 0) if self.yes => {}
             (_, 0) => {
                 return Err(Exit::Usage.with_message(format!(
-                    "nothing was changed; with --yes, {selected} queues and {messages} messages \
+                    "nothing was changed; with --yes, {queues} queues and {messages} messages \
                      would be {past_tense}; that run selects and counts them again{}",
-                    change.further_loss()
+                    action.side_effect_warning()
                 )));
             }
             _ => {
-                let reason = format!("{failed} of {selected} queues could not be {past_tense}");
+                let reason = format!("{failures} of {queues} queues could not be {past_tense}");
                 return Err(Exit::Unavailable.with_message(reason));
             }
         }
         Ok(())
     }
 
-    fn queues(&self, context: &Context) -> Result<Vec<Value>, Error> {
+    fn fetch_matching_queues(&self, context: &Context) -> Result<Vec<Value>, Error> {
         let client = &context.client;
         let vhost = context.vhost();
         let query = "sort=name&columns=name,type,exclusive,consumers,messages,messages_ready";
@@ -111,7 +132,7 @@ impl BulkAction {
 
     /// Returns the end of the preview's message, which warns of losses that its table does not
     /// show.
-    fn further_loss(self) -> &'static str {
+    fn side_effect_warning(self) -> &'static str {
         match self {
             Self::Purge => "",
             Self::Delete { .. } => {
@@ -121,7 +142,7 @@ impl BulkAction {
         }
     }
 
-    /// The field that counts the messages which the change destroys.
+    /// The field that counts the messages which the action destroys.
     fn message_count_field(self) -> &'static str {
         match self {
             Self::Purge => "messages_ready",
@@ -142,7 +163,8 @@ impl BulkAction {
         }
     }
 
-    /// Applies the change to a queue. The server checks the conditions again, since the list may be old.
+    /// Applies the action to a queue. The server checks the conditions again, because the queue may
+    /// have changed since it was listed.
     fn send(self, context: &Context, name: &str) -> Result<(), Error> {
         let queue = encode_path(&["queues", context.vhost(), name]);
         let route = match self {
@@ -154,18 +176,18 @@ impl BulkAction {
         };
         let client = &context.client;
         let delete = |route: &str| client.send(client.request("DELETE", route), &[]);
-        let answer = if matches!(self, Self::Delete { if_empty: true, .. }) {
+        let response = if matches!(self, Self::Delete { if_empty: true, .. }) {
             // `if-empty` ignores unacknowledged messages, so add the stricter
             // `if-messages-at-most`. A cluster that is not fully upgraded refuses that option with
             // 400, and the request is repeated without it. A queue that has messages gives 409
             // instead.
             match delete(&format!("{route}&if-messages-at-most=0")) {
                 Err(error) if error.status == Some(400) => delete(&route),
-                answer => answer,
+                response => response,
             }
         } else {
             delete(&route)
         };
-        answer.map(drop).or_not_found(Exit::Data, "such queue")
+        response.map(drop).or_not_found(Exit::Data, "such queue")
     }
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs as _};
+use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
@@ -89,24 +90,24 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
         // Each check yields the message to print if it passes.
-        let health = |names: &[&str], passed| {
+        let check_health = |names: &[&str], success_message| {
             client
                 .get(&[&["health", "checks"], names].concat())
-                .map(|_| passed)
+                .map(|_| success_message)
         };
-        let passed = match self {
+        let success_message = match self {
             Self::CheckRunning => client
                 .get(&["whoami"])
                 .map(|_| "The server is fully booted and running"),
             Self::Ping => client.get(&["whoami"]).map(|_| "Ping succeeded"),
-            Self::CheckInService => health(&["is-in-service"], "The server is in service"),
-            Self::CheckAlarms => health(&["alarms"], "The server reported no alarms"),
+            Self::CheckInService => check_health(&["is-in-service"], "The server is in service"),
+            Self::CheckAlarms => check_health(&["alarms"], "The server reported no alarms"),
             Self::CheckLocalAlarms => {
-                health(&["local-alarms"], "The server reported no local alarms")
+                check_health(&["local-alarms"], "The server reported no local alarms")
             }
-            Self::CheckBackup => health(&["backup"], "The backup is up to date"),
-            Self::CheckVirtualHosts => health(&["virtual-hosts"], "All vhosts are running"),
-            Self::CheckIfNodeIsQuorumCritical => health(
+            Self::CheckBackup => check_health(&["backup"], "The backup is up to date"),
+            Self::CheckVirtualHosts => check_health(&["virtual-hosts"], "All vhosts are running"),
+            Self::CheckIfNodeIsQuorumCritical => check_health(
                 &["node-is-quorum-critical"],
                 "The node is not critical for any quorum",
             ),
@@ -121,17 +122,19 @@ impl Verb {
                 } else {
                     &one_vhost
                 };
-                health(path, "All queues have a leader")
+                check_health(path, "All queues have a leader")
             }
-            Self::CheckIfMetadataStoreIsInitialized => health(
+            Self::CheckIfMetadataStoreIsInitialized => check_health(
                 &["metadata-store", "initialized"],
                 "The metadata store is initialized",
             ),
-            Self::HasReachedTargetClusterSize => health(
+            Self::HasReachedTargetClusterSize => check_health(
                 &["reached-target-cluster-size"],
                 "The target cluster size has been reached",
             ),
-            Self::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => check_sync(context),
+            Self::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => {
+                check_initial_sync(context)
+            }
             Self::CheckIfAnyDeprecatedFeaturesAreUsed => {
                 let used = client.get(&["deprecated-features", "used"])?;
                 fail_if_any("deprecated features are in use", &names(array_items(&used)))?;
@@ -152,29 +155,29 @@ impl Verb {
                     "Nothing to check: Menzil stores no policies with mirroring keys",
                 )
             }
-            Self::CheckPortListener { number } => health(
+            Self::CheckPortListener { number } => check_health(
                 &["port-listener", &number.to_string()],
                 "A listener is active on that port",
             ),
-            Self::CheckProtocolListener { protocol } => health(
+            Self::CheckProtocolListener { protocol } => check_health(
                 &["protocol-listener", &protocol],
                 "A listener is active for that protocol",
             ),
             Self::CheckPortConnectivity { address } => connect_to_all(context, address.as_deref())
                 .map(|()| "Successfully connected to all ports"),
-            Self::CheckCertificateExpiration { within, unit } => health(
+            Self::CheckCertificateExpiration { within, unit } => check_health(
                 &["certificate-expiration", &within.to_string(), &unit],
                 "No certificate expires within that period",
             ),
         }?;
         context
             .output
-            .print_result(&json!({"result": "ok"}), &[passed.to_owned()]);
+            .print_result(&json!({"result": "ok"}), &[success_message.to_owned()]);
         Ok(())
     }
 }
 
-fn check_sync(context: &Context) -> Result<&'static str, Error> {
+fn check_initial_sync(context: &Context) -> Result<&'static str, Error> {
     let Some(vhosts) = cluster_status::vhosts_with_learners(context)? else {
         return Ok("Nothing to check: the server is not a member of a Menzil cluster");
     };
@@ -183,15 +186,19 @@ fn check_sync(context: &Context) -> Result<&'static str, Error> {
 }
 
 /// Selects the success message of a check that can fail only on RabbitMQ: `on_menzil` if the server
-/// is Menzil, and otherwise `passed`.
+/// is Menzil, and otherwise `success_message`.
 fn message_for_product(
     context: &Context,
-    passed: &'static str,
+    success_message: &'static str,
     on_menzil: &'static str,
 ) -> Result<&'static str, Error> {
     let overview = context.client.get(&["overview"])?;
     let is_menzil = field(&overview, "product_name") == "Menzil";
-    Ok(if is_menzil { on_menzil } else { passed })
+    Ok(if is_menzil {
+        on_menzil
+    } else {
+        success_message
+    })
 }
 
 fn names(objects: &[serde_json::Value]) -> Vec<String> {
@@ -208,7 +215,19 @@ fn fail_if_any(problem: &str, names: &[String]) -> Result<(), Error> {
     Err(Exit::Unavailable.with_message(format!("these {problem}: {names:?}")))
 }
 
-/// Opens a TCP connection to each listener. If a host has several addresses, one must accept.
+/// Tries the addresses of `host` in order. If none accepts, it returns the last error.
+fn connect_to_any_address(host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
+    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
+    for address in (host, port).to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, timeout) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+/// Opens a TCP connection to each listener.
 fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
     for listener in listeners(&context.whole_overview()?) {
         let interface = value_text(field(&listener, "interface"));
@@ -216,15 +235,7 @@ fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
         let port: u16 = value_text(field(&listener, "port"))
             .parse()
             .unwrap_or_default();
-        let connected = (host, port).to_socket_addrs().and_then(|addresses| {
-            let mut outcome = Err(io::ErrorKind::AddrNotAvailable.into());
-            for address in addresses {
-                outcome =
-                    outcome.or_else(|_| TcpStream::connect_timeout(&address, context.timeout));
-            }
-            outcome
-        });
-        connected.map_err(|error| {
+        connect_to_any_address(host, port, context.timeout).map_err(|error| {
             Exit::Unavailable.with_message(format!("port {port} of {host:?}: {error}"))
         })?;
     }

@@ -55,20 +55,10 @@ impl Verb {
                 cluster_status::print_replicas(context, queue.as_deref())
             }
             Self::MetadataStoreStatus => cluster_status::print_catalog_replicas(context),
-            Self::TransferLeadership { queue, to } => transfer(context, &queue, &to),
+            Self::TransferLeadership { queue, to } => move_leader_of_queue(context, &queue, &to),
             Self::MoveLeader { to } => move_leader(context, &to)
                 .or_not_found(Exit::Data, &format!("vhost {:?}", context.vhost())),
-            Self::AwaitOnlineQuorumPlusOne => {
-                output.print_banner("Waiting until the node is not critical for any quorum");
-                if !poll_until(context.timeout, || {
-                    passes_health_check(context, "node-is-quorum-critical")
-                })? {
-                    return Err(
-                        Exit::Timeout.with_message("the node is still critical for a quorum")
-                    );
-                }
-                Ok(())
-            }
+            Self::AwaitOnlineQuorumPlusOne => await_spare_quorum(context),
             Self::Eval { expression } => {
                 let passed = passes_health_check(context, health_check_path(&expression)?)?;
                 output.print_result(
@@ -81,9 +71,22 @@ impl Verb {
     }
 }
 
+/// Waits until every quorum would survive the loss of this node.
+fn await_spare_quorum(context: &Context) -> Result<(), Error> {
+    context
+        .output
+        .print_banner("Waiting until the node is not critical for any quorum");
+    // Despite its name, this check passes when the node is not critical.
+    let can_stop = || passes_health_check(context, "node-is-quorum-critical");
+    if !poll_until(context.timeout, can_stop)? {
+        return Err(Exit::Timeout.with_message("the node is still critical for a quorum"));
+    }
+    Ok(())
+}
+
 /// Checks that the queue exists, and moves the leader of its virtual host. All queues of a virtual
 /// host share one leader.
-fn transfer(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
+fn move_leader_of_queue(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
     let found = client.get(&["queues", vhost, queue]);
@@ -101,7 +104,7 @@ fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
     let is_moved = poll_until(context.timeout, || {
         match client.post(&["cluster", "transfers"], &request) {
             Err(error) if error.status == Some(503) => Ok(false),
-            other => other.map(|answer| field(&answer, "moved") == true),
+            other => other.map(|response| field(&response, "moved") == true),
         }
     })?;
     if !is_moved {

@@ -25,7 +25,7 @@ const REPLICA_COLUMNS: [&str; 7] = [
 type Section = (&'static str, Vec<String>);
 
 pub(super) fn show(context: &Context) -> Result<(), Error> {
-    let (status, more) = match fetch_cluster_status(context)? {
+    let (status, detail_sections) = match fetch_cluster_status(context)? {
         Some(cluster) => member_status(context, cluster)?,
         None => single_node_status(context)?,
     };
@@ -35,10 +35,12 @@ pub(super) fn show(context: &Context) -> Result<(), Error> {
         ("Disk Nodes", text_list(&status, "disk_nodes")),
         ("Running Nodes", text_list(&status, "running_nodes")),
     ];
-    sections.extend(more);
+    sections.extend(detail_sections);
     let banner = format!("Cluster status of node {}", text_field(&status, "node"));
     context.output.print_banner(&banner);
-    context.output.print_result(&status, &lines(sections));
+    context
+        .output
+        .print_result(&status, &format_sections(sections));
     Ok(())
 }
 
@@ -48,22 +50,22 @@ fn member_status(context: &Context, cluster: Value) -> Result<(Value, Vec<Sectio
     let listeners = array_items(field(&cluster, "nodes"))
         .iter()
         .flat_map(|node| array_items(field(node, "listeners")));
-    // Build the fields of `/api/overview` that `summary` reads.
+    // Build the fields of `/api/overview` that `rabbitmqctl_status` reads.
     let overview = json!({
         "cluster_name": field(&cluster, "cluster_name"),
         "listeners": listeners.cloned().collect::<Value>(),
     });
-    let mut status = summary(&overview, array_items(&nodes));
+    let mut status = rabbitmqctl_status(&overview, array_items(&nodes));
     let mut sections = Vec::from(node_sections(&status));
     sections.push((
         "Resources",
         array_items(field(&cluster, "nodes"))
             .iter()
-            .map(resources)
+            .map(resources_line)
             .collect(),
     ));
     sections.extend(group_sections(&cluster));
-    extend(&mut status, cluster);
+    merge_fields(&mut status, cluster);
     Ok((status, sections))
 }
 
@@ -71,11 +73,11 @@ fn member_status(context: &Context, cluster: Value) -> Result<(Value, Vec<Sectio
 fn single_node_status(context: &Context) -> Result<(Value, Vec<Section>), Error> {
     let (node_status, details) = node::status(context, None)?;
     let client = &context.client;
-    let mut status = summary(
+    let mut status = rabbitmqctl_status(
         &client.get(&["overview"])?,
         array_items(&client.get(&["nodes"])?),
     );
-    extend(&mut status, node_status);
+    merge_fields(&mut status, node_status);
     Ok((status, vec![("Status", details)]))
 }
 
@@ -86,7 +88,7 @@ pub(super) fn fetch_cluster_status(context: &Context) -> Result<Option<Value>, E
 }
 
 /// Builds the object that `rabbitmqctl cluster_status --formatter json` prints.
-fn summary(overview: &Value, nodes: &[Value]) -> Value {
+fn rabbitmqctl_status(overview: &Value, nodes: &[Value]) -> Value {
     let running: Vec<_> = nodes.iter().filter(|node| is_running(node)).collect();
     let by_node = |value: &dyn Fn(&Value) -> Value| -> Value {
         let pairs = running
@@ -94,33 +96,18 @@ fn summary(overview: &Value, nodes: &[Value]) -> Value {
             .map(|node| (text_field(node, "name"), value(node)));
         pairs.collect()
     };
-    let alarms = running.iter().flat_map(|node| {
-        node::active_alarms(node).into_iter().map(|mut alarm| {
-            extend(&mut alarm, json!({"node": field(node, "name")}));
-            alarm
-        })
-    });
+    let alarms = running.iter().copied().flat_map(alarms_with_node_name);
     let partitions = nodes
         .iter()
         .filter(|node| !array_items(field(node, "partitions")).is_empty())
         .map(|node| (text_field(node, "name"), field(node, "partitions").clone()));
     let listeners = by_node(&|node| {
-        let view = json!({"node": field(node, "name"), "listeners": field(overview, "listeners")});
-        node::listeners(&view).into()
+        let node_overview =
+            json!({"node": field(node, "name"), "listeners": field(overview, "listeners")});
+        node::listeners(&node_overview).into()
     });
-    let versions = by_node(&|node| {
-        json!({
-            "rabbitmq_name": field(node, "product_name"),
-            "rabbitmq_version": field(node, "rabbitmq_version"),
-            "product_version": field(node, "product_version"),
-            "erlang_version": "",
-        })
-    });
-    let maintenance = by_node(&|node| match field(node, "being_drained").as_bool() {
-        Some(true) => "marked for maintenance".into(),
-        Some(false) => "not under maintenance".into(),
-        None => "unknown".into(),
-    });
+    let versions = by_node(&node_versions);
+    let maintenance = by_node(&maintenance_status);
     json!({
         "cluster_name": field(overview, "cluster_name"),
         "disk_nodes": nodes.iter().map(|node| text_field(node, "name")).collect::<Value>(),
@@ -135,8 +122,33 @@ fn summary(overview: &Value, nodes: &[Value]) -> Value {
     })
 }
 
-fn node_sections(summary: &Value) -> [Section; 4] {
-    let by_node = |name| field(summary, name).as_object().into_iter().flatten();
+fn maintenance_status(node: &Value) -> Value {
+    match field(node, "being_drained").as_bool() {
+        Some(true) => "marked for maintenance".into(),
+        Some(false) => "not under maintenance".into(),
+        None => "unknown".into(),
+    }
+}
+
+fn node_versions(node: &Value) -> Value {
+    json!({
+        "rabbitmq_name": field(node, "product_name"),
+        "rabbitmq_version": field(node, "rabbitmq_version"),
+        "product_version": field(node, "product_version"),
+        "erlang_version": "",
+    })
+}
+
+fn alarms_with_node_name(node: &Value) -> Vec<Value> {
+    let mut alarms = node::active_alarms(node);
+    for alarm in &mut alarms {
+        merge_fields(alarm, json!({"node": field(node, "name")}));
+    }
+    alarms
+}
+
+fn node_sections(status: &Value) -> [Section; 4] {
+    let by_node = |name| field(status, name).as_object().into_iter().flatten();
     let versions = by_node("versions").map(|(node, versions)| {
         let product = text_field(versions, "rabbitmq_name");
         let version = text_field(versions, "product_version");
@@ -144,7 +156,7 @@ fn node_sections(summary: &Value) -> [Section; 4] {
     });
     let maintenance = by_node("maintenance_status")
         .map(|(node, status)| format!("Node: {node}, status: {}", value_text(status)));
-    let alarms = array_items(field(summary, "alarms")).iter().map(|alarm| {
+    let alarms = array_items(field(status, "alarms")).iter().map(|alarm| {
         format!(
             "Node: {}, {} alarm",
             text_field(alarm, "node"),
@@ -153,7 +165,7 @@ fn node_sections(summary: &Value) -> [Section; 4] {
     });
     let listeners = by_node("listeners").flat_map(|(node, listeners)| {
         let lines = array_items(listeners).iter().map(node::format_listener);
-        // Each line starts with "Interface", which is no longer the first word here.
+        // Write the leading word "Interface" in lower case, because it follows the node's name.
         lines.map(move |line| format!("Node: {node}, {}", line.replacen('I', "i", 1)))
     });
     [
@@ -164,7 +176,7 @@ fn node_sections(summary: &Value) -> [Section; 4] {
     ]
 }
 
-fn resources(node: &Value) -> String {
+fn resources_line(node: &Value) -> String {
     let size = |name| field(field(node, "usage"), name).as_f64().map(format_bytes);
     let usage = |name, limit| match (size(name), size(limit)) {
         (Some(current), Some(limit)) => format!("{current} (limit {limit})"),
@@ -220,7 +232,7 @@ fn group_line(title: &str, group: &Value) -> String {
     )
 }
 
-fn lines(sections: Vec<Section>) -> Vec<String> {
+fn format_sections(sections: Vec<Section>) -> Vec<String> {
     let mut lines = Vec::new();
     for (heading, section) in sections {
         lines.extend([heading.to_owned(), String::new()]);
@@ -230,6 +242,7 @@ fn lines(sections: Vec<Section>) -> Vec<String> {
         lines.extend(section);
         lines.push(String::new());
     }
+    // No blank line follows the last section.
     lines.pop();
     lines
 }
@@ -301,6 +314,7 @@ pub(super) fn print_catalog_replicas(context: &Context) -> Result<(), Error> {
     let group = if let Some(cluster) = fetch_cluster_status(context)? {
         field(&cluster, "catalog").clone()
     } else {
+        // A single node is shown as a group with one member.
         let name = context.node_name()?;
         json!({"leader": name, "members": [name], "online": [name]})
     };
@@ -355,8 +369,8 @@ fn text_list(object: &Value, name: &str) -> Vec<String> {
         .collect()
 }
 
-fn extend(object: &mut Value, more: Value) {
-    if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
-        object.extend(more);
+fn merge_fields(object: &mut Value, new_fields: Value) {
+    if let (Some(object), Value::Object(new_fields)) = (object.as_object_mut(), new_fields) {
+        object.extend(new_fields);
     }
 }

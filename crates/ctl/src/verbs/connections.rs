@@ -57,31 +57,31 @@ fn list_by_protocol(
     let columns = selection.resolve(columns)?;
     let banner = format!("Listing {} connections", protocols.join(" and "));
     context.output.print_banner(&banner);
-    let extra_fields = ["protocol", "vhost", CLIENT_ID];
+    let extra_fields = ["protocol", "vhost", CLIENT_ID_FIELD];
     let mut connections = fetch(context, &["connections"], &columns, &extra_fields)?;
     connections.retain(|connection| {
         let protocol = value_text(field(connection, "protocol"));
         protocols.iter().any(|name| protocol.starts_with(name))
     });
-    if columns
+    let shows_sessions = columns
         .iter()
-        .any(|column| column.path.starts_with("session."))
-    {
+        .any(|column| column.path.starts_with("session."));
+    if shows_sessions {
         add_sessions(context, &mut connections)?;
     }
     show(context, &columns, connections.iter());
     Ok(())
 }
 
-const CLIENT_ID: &str = "client_properties.client_id";
+const CLIENT_ID_FIELD: &str = "client_properties.client_id";
 
 /// Adds each connection's MQTT session as the field `session`, matched by virtual host and client
 /// ID.
 fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Error> {
-    let key = |object: &Value, id| {
+    let key = |object: &Value, client_id_field| {
         (
             value_text(field(object, "vhost")),
-            value_text(field(object, id)),
+            value_text(field(object, client_id_field)),
         )
     };
     let sessions = context.client.get(&["mqtt", "sessions"])?;
@@ -90,7 +90,7 @@ fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Erro
         .map(|object| (key(object, "client_id"), object))
         .collect();
     for connection in connections {
-        if let Some(session) = sessions.get(&key(connection, CLIENT_ID)) {
+        if let Some(session) = sessions.get(&key(connection, CLIENT_ID_FIELD)) {
             add_field(connection, "session", Value::clone(session));
         }
     }
@@ -105,22 +105,24 @@ fn list_stream_connections(context: &Context, selection: &ColumnSelection) -> Re
     } else {
         selection.resolve(&STREAM_CONNECTIONS)?
     };
-    let vhost = (context.vhost.is_some() || !context.is_rabbitmq_tool).then(|| context.vhost());
+    let covers_all_vhosts = context.is_rabbitmq_tool && context.vhost.is_none();
+    let vhost = (!covers_all_vhosts).then(|| context.vhost());
     let scope = vhost.map(|name| format!(" for vhost {name}"));
     let banner = format!("Listing stream connections{}", scope.unwrap_or_default());
     context.output.print_banner(&banner);
-    let list = |kind: &str, columns: &[Column], extra_fields: &str| {
-        let names: Vec<_> = ["stream", kind].into_iter().chain(vhost).collect();
-        fetch(context, &names, columns, &[extra_fields])
+
+    let fetch_stream_objects = |kind: &str, columns: &[Column], extra_fields: &str| {
+        let route: Vec<_> = ["stream", kind].into_iter().chain(vhost).collect();
+        fetch(context, &route, columns, &[extra_fields])
     };
-    let mut connections = list("connections", &columns, "name")?;
+    let mut connections = fetch_stream_objects("connections", &columns, "name")?;
     // The API has no count of subscriptions, so count the consumers of each connection.
     if columns.iter().any(|column| column.name == "subscriptions") {
-        let owner = "connection_details.name";
+        let connection_field = "connection_details.name";
         let mut counts = BTreeMap::<_, u64>::new();
-        for consumer in list("consumers", &[], owner)? {
+        for consumer in fetch_stream_objects("consumers", &[], connection_field)? {
             *counts
-                .entry(value_text(field(&consumer, owner)))
+                .entry(value_text(field(&consumer, connection_field)))
                 .or_default() += 1;
         }
         for connection in &mut connections {

@@ -10,8 +10,8 @@ use super::units::{Unit, parse_unit};
 use crate::error::{Error, Exit};
 use crate::output::{array_items, field, print_warning, value_text};
 
-/// The commands that `report` runs once, and those that it runs for each virtual host.
-const REPORT: [&str; 7] = [
+/// The commands that `report` runs once.
+const GLOBAL_REPORT_COMMANDS: [&str; 7] = [
     "status",
     "cluster_status",
     "environment",
@@ -20,7 +20,8 @@ const REPORT: [&str; 7] = [
     "list_channels --verbose",
     "list_global_parameters",
 ];
-const REPORT_OF_VHOST: [&str; 5] = [
+/// The commands that `report` runs for each virtual host.
+const VHOST_REPORT_COMMANDS: [&str; 5] = [
     "list_queues name type durable auto_delete exclusive arguments policy messages_ready \
      messages_unacknowledged message_bytes consumers memory leader members online",
     "list_exchanges --verbose",
@@ -75,45 +76,13 @@ impl Verb {
         match self {
             Self::Observer { interval } => crate::top::run_observer(client.clone(), interval)?,
             Self::Report => report(context)?,
-            Self::Environment => environment(context, "settings", " = ", Value::to_string)?,
-            Self::OsEnv => environment(context, "variables", "=", value_text)?,
-            Self::DiscoverPeers => {
-                output.print_banner("Discovering peers");
-                let environment = client.get(&["environment"])?;
-                let peers = field(&environment, "settings.cluster_peers");
-                let mut lines: Vec<_> = array_items(peers).iter().map(value_text).collect();
-                if lines.is_empty() {
-                    lines.push("No peers discovered".to_owned());
-                }
-                output.print_result(peers, &lines);
-            }
-            Self::MemoryBreakdown { unit } => memory(context, unit)?,
-            Self::MessageSizeStats => message_sizes(context)?,
-            Self::Certificates => {
-                let node = context.node_name()?;
-                output.print_banner(&format!("Certificates of node {node}"));
-                let node = client.get(&["nodes", &node])?;
-                let certificates = array_items(field(&node, "certificates"));
-                output.print_keyed_table(
-                    "certificates",
-                    &["subject", "issuer", "expires_at"],
-                    certificates,
-                );
-            }
-            Self::IsBooting => {
-                let is_booting =
-                    !super::cluster::passes_health_check(context, "metadata-store/initialized")?;
-                let state = if is_booting {
-                    "booting"
-                } else {
-                    "fully booted"
-                };
-                let message = format!("The server is {state}");
-                output.print_result(
-                    &json!({"result": is_booting, "message": message}),
-                    &[message],
-                );
-            }
+            Self::Environment => print_environment(context, "settings", " = ", Value::to_string)?,
+            Self::OsEnv => print_environment(context, "variables", "=", value_text)?,
+            Self::DiscoverPeers => print_peers(context)?,
+            Self::MemoryBreakdown { unit } => print_memory_breakdown(context, unit)?,
+            Self::MessageSizeStats => print_message_sizes(context)?,
+            Self::Certificates => print_certificates(context)?,
+            Self::IsBooting => print_boot_state(context)?,
             Self::ResetStatsDb { all } => {
                 output.print_banner("Resetting statistics");
                 if all {
@@ -127,40 +96,85 @@ impl Verb {
     }
 }
 
+fn print_boot_state(context: &Context) -> Result<(), Error> {
+    let output = &context.output;
+    let is_booting = !super::cluster::passes_health_check(context, "metadata-store/initialized")?;
+    let state = if is_booting {
+        "booting"
+    } else {
+        "fully booted"
+    };
+    let message = format!("The server is {state}");
+    output.print_result(
+        &json!({"result": is_booting, "message": message}),
+        &[message],
+    );
+    Ok(())
+}
+
+fn print_certificates(context: &Context) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let node = context.node_name()?;
+    output.print_banner(&format!("Certificates of node {node}"));
+    let node = client.get(&["nodes", &node])?;
+    let certificates = array_items(field(&node, "certificates"));
+    output.print_keyed_table(
+        "certificates",
+        &["subject", "issuer", "expires_at"],
+        certificates,
+    );
+    Ok(())
+}
+
+fn print_peers(context: &Context) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.print_banner("Discovering peers");
+    let environment = client.get(&["environment"])?;
+    let peers = field(&environment, "settings.cluster_peers");
+    let mut lines: Vec<_> = array_items(peers).iter().map(value_text).collect();
+    if lines.is_empty() {
+        lines.push("No peers discovered".to_owned());
+    }
+    output.print_result(peers, &lines);
+    Ok(())
+}
+
 /// Runs the commands of a report, and continues if one fails. The parameters of virtual hosts are
 /// omitted, because their URIs have passwords.
 fn report(context: &Context) -> Result<(), Error> {
-    let run = |context: &Context, line: &str| {
-        let words = ["ctl"].into_iter().chain(line.split_whitespace());
-        let matches = super::Verb::parser().try_get_matches_from(words);
-        let verb = matches
-            .and_then(|matches| super::Verb::from_arg_matches(&matches))
-            .map_err(|error| Exit::SOFTWARE.with_message(error));
-        if let Err(error) = verb.and_then(|verb| verb.run(context)) {
-            let name = line.split(' ').next().unwrap_or_default();
-            print_warning(&format!(
-                "menzil: warning: the report lacks {name}: {error}"
-            ));
-        }
-        context.output.print_info("");
-    };
     let vhosts = context.client.get(&["vhosts"])?;
-    for line in REPORT {
-        run(context, line);
+    for line in GLOBAL_REPORT_COMMANDS {
+        run_report_command(context, line);
     }
     let mut context = context.clone();
     for vhost in array_items(&vhosts) {
         context.vhost = Some(value_text(field(vhost, "name")));
-        for line in REPORT_OF_VHOST {
-            run(&context, line);
+        for line in VHOST_REPORT_COMMANDS {
+            run_report_command(&context, line);
         }
     }
     Ok(())
 }
 
+/// Runs one command of a report. A failure is printed as a warning.
+fn run_report_command(context: &Context, line: &str) {
+    let words = ["ctl"].into_iter().chain(line.split_whitespace());
+    let matches = super::Verb::parser().try_get_matches_from(words);
+    let verb = matches
+        .and_then(|matches| super::Verb::from_arg_matches(&matches))
+        .map_err(|error| Exit::SOFTWARE.with_message(error));
+    if let Err(error) = verb.and_then(|verb| verb.run(context)) {
+        let name = line.split(' ').next().unwrap_or_default();
+        print_warning(&format!(
+            "menzil: warning: the report lacks {name}: {error}"
+        ));
+    }
+    context.output.print_info("");
+}
+
 /// Prints the server's `settings` or `variables`, as selected by `part`. Each line has a name, the
 /// separator and the formatted value.
-fn environment(
+fn print_environment(
     context: &Context,
     part: &str,
     separator: &str,
@@ -183,7 +197,7 @@ fn environment(
     Ok(())
 }
 
-fn memory(context: &Context, unit: Unit) -> Result<(), Error> {
+fn print_memory_breakdown(context: &Context, unit: Unit) -> Result<(), Error> {
     let node = context.node_name()?;
     let banner = format!("Reporting memory breakdown on node {node}");
     context.output.print_banner(&banner);
@@ -210,10 +224,37 @@ fn memory(context: &Context, unit: Unit) -> Result<(), Error> {
 
 /// Prints the number of messages in each size range. The source is a Prometheus histogram, whose
 /// buckets are cumulative and are reported separately for each protocol.
-fn message_sizes(context: &Context) -> Result<(), Error> {
+fn print_message_sizes(context: &Context) -> Result<(), Error> {
     context
         .output
         .print_banner("Gathering message size statistics");
+    let buckets = fetch_size_histogram(context)?;
+    let total = buckets.values().max().copied().unwrap_or(0);
+    let mut lower_bound = 0;
+    let mut previous_cumulative = 0;
+    let mut rows = Vec::new();
+    for (bound, cumulative) in buckets {
+        let range = match bound {
+            u64::MAX => format!("{lower_bound} B or more"),
+            _ => format!("{lower_bound} B - {bound} B"),
+        };
+        let count = cumulative.saturating_sub(previous_cumulative);
+        rows.push(vec![
+            json!(range),
+            json!(count),
+            json!(percentage(count, total)),
+        ]);
+        lower_bound = bound.saturating_add(1);
+        previous_cumulative = cumulative;
+    }
+    let columns = ["Message Size", "Count", "Percentage"];
+    context.output.print_table(&columns, &rows);
+    Ok(())
+}
+
+/// Returns the cumulative message count for each upper bound in bytes, summed over all protocols.
+/// The bound `u64::MAX` stands for infinity.
+fn fetch_size_histogram(context: &Context) -> Result<BTreeMap<u64, u64>, Error> {
     let mut buckets = BTreeMap::<u64, u64>::new();
     for line in context.client.metrics()?.lines() {
         if let Some(series) = line.strip_prefix("rabbitmq_message_size_bytes_bucket{")
@@ -224,27 +265,7 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
             *buckets.entry(bound).or_default() += count.parse().unwrap_or(0);
         }
     }
-    let total = buckets.values().max().copied().unwrap_or(0);
-    let mut least = 0;
-    let mut counted = 0;
-    let mut rows = Vec::new();
-    for (bound, cumulative) in buckets {
-        let range = match bound {
-            u64::MAX => format!("{least} B or more"),
-            _ => format!("{least} B - {bound} B"),
-        };
-        let count = cumulative.saturating_sub(counted);
-        rows.push(vec![
-            json!(range),
-            json!(count),
-            json!(percentage(count, total)),
-        ]);
-        least = bound.saturating_add(1);
-        counted = cumulative;
-    }
-    let columns = ["Message Size", "Count", "Percentage"];
-    context.output.print_table(&columns, &rows);
-    Ok(())
+    Ok(buckets)
 }
 
 /// Parses the bound of a bucket, such as `100.0` or `1e+06`. Returns `None` for `+Inf`.
@@ -256,11 +277,10 @@ fn parse_bound(text: &str) -> Option<u64> {
 /// Returns a percentage with two decimals, or 0 if `whole` is 0.
 fn percentage(part: u64, whole: u64) -> f64 {
     let hundredths = (u128::from(part) * 10_000).checked_div(whole.into());
-    f64::from(
-        hundredths
-            .and_then(|hundredths| u32::try_from(hundredths).ok())
-            .unwrap_or(0),
-    ) / 100.0
+    let hundredths = hundredths
+        .and_then(|hundredths| u32::try_from(hundredths).ok())
+        .unwrap_or(0);
+    f64::from(hundredths) / 100.0
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! The single active consumer groups of the stream protocol.
+//!
+//! A group consists of the consumers of one stream that share a name, called the *reference*. Only
+//! one member receives messages at a time.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +51,7 @@ impl Verb {
                 let columns = selection.resolve(&CONSUMER_GROUPS)?;
                 output.print_banner("Listing stream consumer groups");
                 let mut rows = Vec::new();
-                for (Group { stream, reference }, members) in groups(context)? {
+                for (Group { stream, reference }, members) in fetch_groups(context)? {
                     rows.push(json!({
                         "partition_index": partition_index(context, &stream, &members)?,
                         "stream": stream,
@@ -61,11 +64,16 @@ impl Verb {
             Self::ListStreamGroupConsumers { group, selection } => {
                 let columns = selection.resolve(&GROUP_CONSUMERS)?;
                 output.print_banner("Listing group consumers");
-                let rows: Vec<_> = group.members(context)?.iter().map(member_row).collect();
+                let rows: Vec<_> = group
+                    .fetch_members(context)?
+                    .iter()
+                    .map(member_row)
+                    .collect();
                 show(context, &columns, rows.iter());
             }
             Self::ActivateStreamConsumer(group) => {
-                group.members(context)?;
+                // The server activates consumers by itself, so only check that the group exists.
+                group.fetch_members(context)?;
                 output.print_result(&json!({"result": "ok"}), &["OK".to_owned()]);
             }
         }
@@ -74,8 +82,8 @@ impl Verb {
 }
 
 impl Group {
-    fn members(&self, context: &Context) -> Result<Vec<Value>, Error> {
-        groups(context)?.remove(self).ok_or_else(|| {
+    fn fetch_members(&self, context: &Context) -> Result<Vec<Value>, Error> {
+        fetch_groups(context)?.remove(self).ok_or_else(|| {
             let stream = context.named("stream", &self.stream);
             Exit::Unavailable.with_message(format!("{stream} has no group {:?}", self.reference))
         })
@@ -83,7 +91,7 @@ impl Group {
 }
 
 /// Fetches the stream consumers of the virtual host, and returns the members of each group.
-fn groups(context: &Context) -> Result<BTreeMap<Group, Vec<Value>>, Error> {
+fn fetch_groups(context: &Context) -> Result<BTreeMap<Group, Vec<Value>>, Error> {
     let vhost = context.vhost();
     let consumers = context.client.get(&["stream", "consumers", vhost]);
     let mut groups = BTreeMap::<_, Vec<_>>::new();

@@ -11,6 +11,7 @@ use super::{Context, parse_json};
 use crate::error::{Error, Exit, NotFoundExt as _};
 use crate::output::{array_items, field, value_text};
 
+// Each link is defined by a runtime parameter. These are the parameters' component names.
 const SHOVEL: &str = "shovel";
 const BRIDGE: &str = "mqtt-bridge";
 const UPSTREAM: &str = "federation-upstream";
@@ -88,22 +89,20 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
         let vhost = context.vhost();
-        let list = |route| {
-            let mut names = vec![route];
-            names.extend(context.vhost.as_deref());
-            client.get(&names)
-        };
-        let change = |action: &str, kind, name: &str, request: &dyn Fn() -> Result<(), Error>| {
-            let named = context.named(kind, name);
-            context.output.print_banner(&format!("{action} {named}"));
-            request().or_not_found(Exit::Unavailable, &named)
-        };
-        // A link is defined by a runtime parameter, whose route also pauses and resumes it.
-        let put = |action, component, name: &str, verb| {
-            change(action, component, name, &|| {
-                client.put(&["parameters", component, vhost, name, verb], &json!({}))
+        let pause = |component, name: &str| {
+            run_with_banner(context, "Pausing", component, name, &|| {
+                client.put(&["parameters", component, vhost, name, "pause"], &json!({}))
             })
         };
+        let resume = |component, name: &str| {
+            run_with_banner(context, "Resuming", component, name, &|| {
+                client.put(
+                    &["parameters", component, vhost, name, "resume"],
+                    &json!({}),
+                )
+            })
+        };
+
         match self {
             Self::ListLinks => overview::list(context),
             Self::ShowLink { name } => overview::show(context, &name),
@@ -112,11 +111,15 @@ impl Verb {
                 context.output.print_banner("Listing shovels");
                 let columns =
                     "vhost name type state src_uri dest_uri forwarded rate lag blocked reason";
-                print_table(context, columns, array_items(&list("shovels")?))
+                print_table(
+                    context,
+                    columns,
+                    array_items(&fetch_list(context, "shovels")?),
+                )
             }
             Self::FederationStatus { only_down } => {
                 context.output.print_banner("Listing federation links");
-                let mut links = array_items(&list("federation-links")?).to_vec();
+                let mut links = array_items(&fetch_list(context, "federation-links")?).to_vec();
                 links.retain(|link| !only_down || field(link, "status") != "running");
                 let columns =
                     "id vhost exchange queue upstream status uri forwarded rate lag blocked error";
@@ -131,43 +134,74 @@ impl Verb {
                     array_items(&client.get(&["mqtt", "bridges"])?),
                 )
             }
-            Self::PauseBridge { name } => put("Pausing", BRIDGE, &name, "pause"),
-            Self::ResumeBridge { name } => put("Resuming", BRIDGE, &name, "resume"),
-            Self::PauseShovel { name } => put("Pausing", SHOVEL, &name, "pause"),
-            Self::ResumeShovel { name } => put("Resuming", SHOVEL, &name, "resume"),
-            Self::PauseFederationUpstream { name } => put("Pausing", UPSTREAM, &name, "pause"),
-            Self::ResumeFederationUpstream { name } => put("Resuming", UPSTREAM, &name, "resume"),
-            Self::PauseFederationSet { name } => put("Pausing", UPSTREAM_SET, &name, "pause"),
-            Self::ResumeFederationSet { name } => put("Resuming", UPSTREAM_SET, &name, "resume"),
-            Self::RestartShovel { name } => change("Restarting", SHOVEL, &name, &|| {
-                client.delete(&["shovels", "vhost", vhost, &name, "restart"])
-            }),
-            Self::DeleteShovel { name, force } => {
-                change("Deleting", SHOVEL, &name, &|| match client
-                    .delete(&["shovels", "vhost", vhost, &name])
-                {
-                    // The server refuses with 405 to delete a shovel that is marked `internal`.
-                    // Deleting its parameter still works.
-                    Err(error) if force && error.status == Some(405) => {
-                        client.delete(&["parameters", SHOVEL, vhost, &name])
-                    }
-                    other => other,
+            Self::PauseBridge { name } => pause(BRIDGE, &name),
+            Self::ResumeBridge { name } => resume(BRIDGE, &name),
+            Self::PauseShovel { name } => pause(SHOVEL, &name),
+            Self::ResumeShovel { name } => resume(SHOVEL, &name),
+            Self::PauseFederationUpstream { name } => pause(UPSTREAM, &name),
+            Self::ResumeFederationUpstream { name } => resume(UPSTREAM, &name),
+            Self::PauseFederationSet { name } => pause(UPSTREAM_SET, &name),
+            Self::ResumeFederationSet { name } => resume(UPSTREAM_SET, &name),
+            Self::RestartShovel { name } => {
+                run_with_banner(context, "Restarting", SHOVEL, &name, &|| {
+                    client.delete(&["shovels", "vhost", vhost, &name, "restart"])
                 })
             }
-            Self::RestartFederationLink { id } => {
-                let links = list("federation-links")?;
-                let link = array_items(&links)
-                    .iter()
-                    .find(|link| *field(link, "id") == id);
-                let link = link.ok_or_else(|| {
-                    Exit::Unavailable.with_message(format!("there is no federation link {id:?}"))
-                })?;
-                let [vhost, node] = ["vhost", "node"].map(|key| value_text(field(link, key)));
-                context
-                    .output
-                    .print_banner(&format!("Restarting federation link {id}"));
-                client.delete(&["federation-links", "vhost", &vhost, &id, &node, "restart"])
+            Self::DeleteShovel { name, force } => {
+                run_with_banner(context, "Deleting", SHOVEL, &name, &|| {
+                    delete_shovel(context, &name, force)
+                })
             }
+            Self::RestartFederationLink { id } => restart_federation_link(context, &id),
         }
     }
+}
+
+fn restart_federation_link(context: &Context, id: &str) -> Result<(), Error> {
+    let client = &context.client;
+    let links = fetch_list(context, "federation-links")?;
+    let link = array_items(&links)
+        .iter()
+        .find(|link| *field(link, "id") == id);
+    let link = link.ok_or_else(|| {
+        Exit::Unavailable.with_message(format!("there is no federation link {id:?}"))
+    })?;
+    let [vhost, node] = ["vhost", "node"].map(|key| value_text(field(link, key)));
+    context
+        .output
+        .print_banner(&format!("Restarting federation link {id}"));
+    client.delete(&["federation-links", "vhost", &vhost, id, &node, "restart"])
+}
+
+fn delete_shovel(context: &Context, name: &str, force: bool) -> Result<(), Error> {
+    let client = &context.client;
+    let vhost = context.vhost();
+    match client.delete(&["shovels", "vhost", vhost, name]) {
+        // The server refuses with 405 to delete a shovel that is marked `internal`. Deleting the
+        // shovel's parameter still works.
+        Err(error) if force && error.status == Some(405) => {
+            client.delete(&["parameters", SHOVEL, vhost, name])
+        }
+        other => other,
+    }
+}
+
+/// Fetches a list for the selected virtual host, or for all virtual hosts if none is selected.
+fn fetch_list(context: &Context, list_name: &str) -> Result<Value, Error> {
+    let mut route = vec![list_name];
+    route.extend(context.vhost.as_deref());
+    context.client.get(&route)
+}
+
+/// Announces an action on a link and sends its request. The error for a 404 names the link.
+fn run_with_banner(
+    context: &Context,
+    action: &str,
+    component: &str,
+    name: &str,
+    request: &dyn Fn() -> Result<(), Error>,
+) -> Result<(), Error> {
+    let subject = context.named(component, name);
+    context.output.print_banner(&format!("{action} {subject}"));
+    request().or_not_found(Exit::Unavailable, &subject)
 }

@@ -121,111 +121,158 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let vhost = context.vhost();
         let defaults = ColumnSelection::default();
-        let list_global = |kind: &str, columns: &Columns, selection: &ColumnSelection| {
-            list(
-                context,
-                &kind.replace('-', " "),
-                &[kind],
-                columns,
-                selection,
-            )
-        };
-        let list_in_vhost = |kind: &str, columns: &Columns, selection: &ColumnSelection| {
-            let title = format!("{} for vhost {vhost}", kind.replace('-', " "));
-            list(context, &title, &[kind, vhost], columns, selection)
-                .or_not_found(Exit::Data, &format!("vhost {vhost:?}"))
-        };
-        let list_permissions = |owner: &str, name: &str, kind: &str, columns| {
-            let subject = format!("{owner} {name:?}");
-            let title = format!("{} for {subject}", kind.replace('-', " "));
-            list(
-                context,
-                &title,
-                &[&format!("{owner}s"), name, kind],
-                &Columns::all_by_default(columns),
-                &defaults,
-            )
-            .or_not_found(Exit::Unavailable, &subject)
-        };
 
         match self {
-            Self::ListExchanges(selection) => list_in_vhost("exchanges", &EXCHANGES, &selection),
-            Self::ListBindings(selection) => list_in_vhost("bindings", &BINDINGS, &selection),
-            Self::ListConsumers(selection) => list_in_vhost("consumers", &CONSUMERS, &selection),
-            Self::ListConnections(selection) => {
-                list_global("connections", &CONNECTIONS, &selection)
+            Self::ListExchanges(selection) => {
+                list_in_vhost(context, "exchanges", &EXCHANGES, &selection)
             }
-            Self::ListChannels(selection) => list_global("channels", &CHANNELS, &selection),
-            Self::ListVhosts(selection) => list_global("vhosts", &VHOSTS, &selection),
+            Self::ListBindings(selection) => {
+                list_in_vhost(context, "bindings", &BINDINGS, &selection)
+            }
+            Self::ListConsumers(selection) => {
+                list_in_vhost(context, "consumers", &CONSUMERS, &selection)
+            }
+            Self::ListConnections(selection) => {
+                list_global(context, "connections", &CONNECTIONS, &selection)
+            }
+            Self::ListChannels(selection) => {
+                list_global(context, "channels", &CHANNELS, &selection)
+            }
+            Self::ListVhosts(selection) => list_global(context, "vhosts", &VHOSTS, &selection),
             Self::ListUsers => list_global(
+                context,
                 "users",
                 &Columns::all_by_default("user=name tags"),
                 &defaults,
             ),
-            Self::ListPermissions => {
-                list_permissions("vhost", vhost, "permissions", "user configure write read")
-            }
+            Self::ListPermissions => list_permissions(
+                context,
+                "vhost",
+                vhost,
+                "permissions",
+                "user configure write read",
+            ),
             Self::ListTopicPermissions => list_permissions(
+                context,
                 "vhost",
                 vhost,
                 "topic-permissions",
                 "user exchange write read",
             ),
-            Self::ListUserPermissions { user } => {
-                list_permissions("user", &user, "permissions", "vhost configure write read")
-            }
+            Self::ListUserPermissions { user } => list_permissions(
+                context,
+                "user",
+                &user,
+                "permissions",
+                "vhost configure write read",
+            ),
             Self::ListUserTopicPermissions { user } => list_permissions(
+                context,
                 "user",
                 &user,
                 "topic-permissions",
                 "vhost exchange write read",
             ),
-            Self::ListPolicies => list_in_vhost("policies", &POLICIES, &defaults),
-            Self::ListOperatorPolicies => list_in_vhost("operator-policies", &POLICIES, &defaults),
-            Self::ListParameters => parameters(context),
+            Self::ListPolicies => list_in_vhost(context, "policies", &POLICIES, &defaults),
+            Self::ListOperatorPolicies => {
+                list_in_vhost(context, "operator-policies", &POLICIES, &defaults)
+            }
+            Self::ListParameters => list_parameters(context),
             Self::ListGlobalParameters => list_global(
+                context,
                 "global-parameters",
                 &Columns::all_by_default("name value"),
                 &defaults,
             ),
             Self::ListVhostLimits { global: true } => list_global(
+                context,
                 "vhost-limits",
                 &Columns::all_by_default("vhost limits=value"),
                 &defaults,
             ),
-            Self::ListVhostLimits { global: false } => limits(context, "vhost", vhost),
+            Self::ListVhostLimits { global: false } => list_limits(context, "vhost", vhost),
             Self::ListUserLimits { user: None, .. } => list_global(
+                context,
                 "user-limits",
                 &Columns::all_by_default("user limits=value"),
                 &defaults,
             ),
             Self::ListUserLimits {
                 user: Some(user), ..
-            } => limits(context, "user", &user),
+            } => list_limits(context, "user", &user),
             Self::ListFeatureFlags(selection) => {
-                list_global("feature-flags", &FEATURE_FLAGS, &selection)
+                list_global(context, "feature-flags", &FEATURE_FLAGS, &selection)
             }
             Self::ListDeprecatedFeatures { used, selection } => {
-                let mut names = vec!["deprecated-features"];
+                let mut route = vec!["deprecated-features"];
                 if used {
-                    names.push("used");
+                    route.push("used");
                 }
                 let title = "deprecated features";
-                list(context, title, &names, &DEPRECATED_FEATURES, &selection)
+                list(context, title, &route, &DEPRECATED_FEATURES, &selection)
             }
-            Self::ListPoliciesWithClassicQueueMirroring => list_mirrored(context, "policies"),
+            Self::ListPoliciesWithClassicQueueMirroring => {
+                list_mirroring_policies(context, "policies")
+            }
             Self::ListOperatorPoliciesWithClassicQueueMirroring => {
-                list_mirrored(context, "operator-policies")
+                list_mirroring_policies(context, "operator-policies")
             }
         }
     }
 }
 
-/// Fetches and prints a list. `names` are the segments of its path in the API.
+/// Prints the objects of one kind from all virtual hosts. `kind` is the list's name in the API.
+fn list_global(
+    context: &Context,
+    kind: &str,
+    columns: &Columns,
+    selection: &ColumnSelection,
+) -> Result<(), Error> {
+    let title = kind.replace('-', " ");
+    list(context, &title, &[kind], columns, selection)
+}
+
+/// Prints the objects of one kind from the selected virtual host.
+fn list_in_vhost(
+    context: &Context,
+    kind: &str,
+    columns: &Columns,
+    selection: &ColumnSelection,
+) -> Result<(), Error> {
+    let vhost = context.vhost();
+    let title = format!("{} for vhost {vhost}", kind.replace('-', " "));
+    list(context, &title, &[kind, vhost], columns, selection)
+        .or_not_found(Exit::Data, &format!("vhost {vhost:?}"))
+}
+
+/// Prints the permissions of a user or virtual host. `scope` is `user` or `vhost`, and `kind`
+/// is `permissions` or `topic-permissions`.
+fn list_permissions(
+    context: &Context,
+    scope: &str,
+    name: &str,
+    kind: &str,
+    columns: &'static str,
+) -> Result<(), Error> {
+    let subject = format!("{scope} {name:?}");
+    let title = format!("{} for {subject}", kind.replace('-', " "));
+    let route = [&format!("{scope}s"), name, kind];
+    let columns = Columns::all_by_default(columns);
+    list(
+        context,
+        &title,
+        &route,
+        &columns,
+        &ColumnSelection::default(),
+    )
+    .or_not_found(Exit::Unavailable, &subject)
+}
+
+/// Fetches and prints a list. `route` has the segments of its path in the API.
 pub(super) fn list(
     context: &Context,
     title: &str,
-    names: &[&str],
+    route: &[&str],
     columns: &Columns,
     selection: &ColumnSelection,
 ) -> Result<(), Error> {
@@ -234,16 +281,16 @@ pub(super) fn list(
     show(
         context,
         &columns,
-        fetch(context, names, &columns, &[])?.iter(),
+        fetch(context, route, &columns, &[])?.iter(),
     );
     Ok(())
 }
 
-/// Fetches the objects at the path made of `names`. It requests only the fields that `columns`
+/// Fetches the objects at `route`. It requests only the fields that `columns`
 /// display, and the `extra_fields` that the caller needs.
 pub(super) fn fetch(
     context: &Context,
-    names: &[&str],
+    route: &[&str],
     columns: &[Column],
     extra_fields: &[&str],
 ) -> Result<Vec<Value>, Error> {
@@ -252,7 +299,7 @@ pub(super) fn fetch(
         paths.chain(extra_fields.iter().copied()).map(str::to_owned),
         ",",
     );
-    let target = format!("{}?columns={fields}", encode_path(names));
+    let target = format!("{}?columns={fields}", encode_path(route));
     let client = &context.client;
     let mut objects = client.send(client.request("GET", &target), &[])?;
     Ok(objects
@@ -275,7 +322,7 @@ pub(super) fn mirroring_policies(context: &Context, kind: &str) -> Result<Vec<Va
     Ok(policies)
 }
 
-fn list_mirrored(context: &Context, kind: &str) -> Result<(), Error> {
+fn list_mirroring_policies(context: &Context, kind: &str) -> Result<(), Error> {
     let output = &context.output;
     output.print_banner("Listing policies with classic queue mirroring");
     show(
@@ -298,13 +345,13 @@ pub(super) fn show<'v>(
             .map(|column| column.format_cell(object, is_json))
             .collect()
     };
-    let names: Vec<_> = columns.iter().map(|column| column.name).collect();
+    let headings: Vec<_> = columns.iter().map(|column| column.name).collect();
     context
         .output
-        .print_table(&names, &objects.map(row).collect::<Vec<_>>());
+        .print_table(&headings, &objects.map(row).collect::<Vec<_>>());
 }
 
-fn parameters(context: &Context) -> Result<(), Error> {
+fn list_parameters(context: &Context) -> Result<(), Error> {
     let vhost = context.vhost();
     context
         .output
@@ -315,20 +362,21 @@ fn parameters(context: &Context) -> Result<(), Error> {
         .filter(|parameter| field(parameter, "vhost") == vhost);
     show(
         context,
-        &Columns::all_by_default("component name value").select(&[])?,
+        &Columns::all_by_default("component name value").all(),
         in_vhost,
     );
     Ok(())
 }
 
-fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
+fn list_limits(context: &Context, scope: &str, name: &str) -> Result<(), Error> {
     context
         .output
-        .print_banner(&format!("Listing limits for {owner} {name:?}"));
-    let limits = limits_of(context, owner, name)?;
+        .print_banner(&format!("Listing limits for {scope} {name:?}"));
+    let limits = limits_of(context, scope, name)?;
     // If there are no limits, Ansible's modules expect an empty line for a virtual host, but `{}`
     // for a user.
-    if limits == json!({}) && owner == "vhost" && !context.output.is_json() {
+    let is_unlimited_vhost = limits == json!({}) && scope == "vhost";
+    if is_unlimited_vhost && !context.output.is_json() {
         print_line("");
     } else {
         context.output.print_result(&limits, &[limits.to_string()]);
@@ -336,11 +384,12 @@ fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the limits of a user or virtual host as an object. `owner` is `user` or `vhost`.
-pub(super) fn limits_of(context: &Context, owner: &str, name: &str) -> Result<Value, Error> {
-    let found = context.client.get(&[&format!("{owner}-limits"), name]);
-    let found = found.or_not_found(Exit::Data, &format!("{owner} {name:?}"))?;
-    Ok(found
+/// Returns the limits of a user or virtual host as an object. `scope` is `user` or `vhost`.
+pub(super) fn limits_of(context: &Context, scope: &str, name: &str) -> Result<Value, Error> {
+    let response = context.client.get(&[&format!("{scope}-limits"), name]);
+    let response = response.or_not_found(Exit::Data, &format!("{scope} {name:?}"))?;
+    // The response is an array, which is empty if no limit is set.
+    Ok(response
         .pointer("/0/value")
         .cloned()
         .unwrap_or_else(|| json!({})))

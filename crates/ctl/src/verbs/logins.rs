@@ -50,23 +50,23 @@ pub(crate) enum Verb {
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let Context { client, output, .. } = context;
-        let track = |enabled: bool| {
+        let set_source_tracking = |enabled: bool| {
             let route = ["auth", "attempts", &context.node_name()?, "source"];
             client.put(&route, &json!({"enabled": enabled}))
         };
         match self {
-            Self::ListNodeAuthAttemptStats { by_source } => attempts(context, by_source),
+            Self::ListNodeAuthAttemptStats { by_source } => list_login_attempts(context, by_source),
             Self::ResetNodeAuthAttemptMetrics => {
                 output.print_banner("Resetting the counts of login attempts");
                 client.delete(&["auth", "attempts", &context.node_name()?])
             }
             Self::EnableAuthAttemptSourceTracking => {
                 output.print_banner("Counting login attempts by source");
-                track(true)
+                set_source_tracking(true)
             }
             Self::DisableAuthAttemptSourceTracking => {
                 output.print_banner("No longer counting login attempts by source");
-                track(false)
+                set_source_tracking(false)
             }
             Self::ClearAuthBackendCache => {
                 output.print_banner("Clearing the cached permissions of all connections");
@@ -79,19 +79,19 @@ impl Verb {
                 pem_file,
             } => {
                 output.print_banner(&format!("Adding OAuth 2 signing key {name:?}"));
-                let file = pem_file
+                let pem_from_file = pem_file
                     .as_deref()
                     .map(read_file)
                     .transpose()?
                     .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-                let body = json!({"key": json.or(pem).or(file)});
+                let body = json!({"key": json.or(pem).or(pem_from_file)});
                 client.put(&["auth", "signing-keys", &name], &body)
             }
         }
     }
 }
 
-fn attempts(context: &Context, by_source: bool) -> Result<(), Error> {
+fn list_login_attempts(context: &Context, by_source: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let node = context.node_name()?;
     output.print_banner(&format!("Listing login attempts for node {node}"));

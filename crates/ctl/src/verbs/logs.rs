@@ -1,4 +1,4 @@
-//! The server's log and its events.
+//! Commands that print the server's log, and events such as the creation of a queue.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use crate::output::{array_items, field, print_warning, value_text};
 const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const EVENTS_PER_POLL: u64 = 10_000;
+const QUEUED_EVENTS_MAX: u64 = EVENTS_PER_POLL * 10;
 /// The expiry of the temporary event queue, so that it is removed even if the command is killed.
 const QUEUE_EXPIRY_MS: u64 = 60_000;
 
@@ -61,7 +62,7 @@ impl Verb {
         match self {
             Self::LogLocation { .. } => {
                 output.print_banner("Log file location");
-                let log = log_after(context, u64::MAX)?;
+                let log = fetch_log_metadata(context)?;
                 let path = field(&log, "file").as_str().unwrap_or("<stderr>");
                 output.print_result(
                     &json!({"result": "ok", "paths": [path]}),
@@ -71,7 +72,7 @@ impl Verb {
             }
             Self::LogTail { number } => {
                 output.print_banner(&format!("Last {number} log lines"));
-                let mut lines = lines_of(&log_after(context, 0)?);
+                let mut lines = lines_of(&fetch_log_after(context, 0)?);
                 lines.drain(..lines.len().saturating_sub(number));
                 output.print_result(&json!(lines), &lines);
                 Ok(())
@@ -85,11 +86,11 @@ impl Verb {
 }
 
 impl Period {
-    /// Prints what `next` returns until the period ends or standard output is closed.
+    /// Prints what `poll_lines` returns until the period ends or standard output is closed.
     fn follow(
         &self,
         context: &Context,
-        mut next: impl FnMut() -> Result<Vec<String>, Error>,
+        mut poll_lines: impl FnMut() -> Result<Vec<String>, Error>,
     ) -> Result<(), Error> {
         let began = Instant::now();
         let duration = self.duration.map(Duration::from_secs);
@@ -97,7 +98,7 @@ impl Period {
             // Check the time first, so that one last poll follows the end of the period.
             let is_over = duration.is_some_and(|duration| began.elapsed() >= duration);
             let print = |line: &String| context.output.print_text_line(line);
-            if next()?.iter().try_for_each(print).is_err() || is_over {
+            if poll_lines()?.iter().try_for_each(print).is_err() || is_over {
                 return Ok(());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -105,9 +106,13 @@ impl Period {
     }
 }
 
+/// Fetches the log's file name and the number of its last line, without any lines.
+fn fetch_log_metadata(context: &Context) -> Result<Value, Error> {
+    fetch_log_after(context, u64::MAX)
+}
+
 /// Fetches the log lines after line `number`. With 0, it returns all lines that the server keeps.
-/// With `u64::MAX`, it returns only the file name and the number of the last line.
-fn log_after(context: &Context, number: u64) -> Result<Value, Error> {
+fn fetch_log_after(context: &Context, number: u64) -> Result<Value, Error> {
     let client = &context.client;
     client.send(client.request("GET", &format!("log?after={number}")), &[])
 }
@@ -120,17 +125,17 @@ fn lines_of(log: &Value) -> Vec<String> {
 }
 
 fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
-    let last_of = |log: &Value| field(log, "last").as_u64().unwrap_or(0);
-    let mut last = last_of(&log_after(context, u64::MAX)?);
+    let last_line_number = |log: &Value| field(log, "last").as_u64().unwrap_or(0);
+    let mut last_seen = last_line_number(&fetch_log_metadata(context)?);
     context.output.print_banner("Streaming the log");
     period.follow(context, || {
-        let log = log_after(context, last)?;
+        let log = fetch_log_after(context, last_seen)?;
         let lines = lines_of(&log);
-        let missed = last_of(&log).saturating_sub(last + lines.len() as u64);
+        let missed = last_line_number(&log).saturating_sub(last_seen + lines.len() as u64);
         if missed > 0 {
             print_warning(&format!("menzil: warning: {missed} lines were skipped"));
         }
-        last = last_of(&log);
+        last_seen = last_line_number(&log);
         Ok(lines)
     })
 }
@@ -139,14 +144,7 @@ fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
 /// queue if the server lacks that route.
 fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<(), Error> {
     let client = &context.client;
-    let exchanges = fetch(context, &["exchanges"], &[], &["name", "vhost"])?;
-    let exchange = exchanges
-        .iter()
-        .find(|exchange| field(exchange, "name") == EVENT_EXCHANGE)
-        .ok_or_else(|| {
-            Exit::Unavailable.with_message("the server publishes no events; set event_virtual_host")
-        })?;
-    let vhost = &value_text(field(exchange, "vhost"));
+    let vhost = &find_event_vhost(context)?;
     let Some(mut page) = client.get(&["events", vhost]).optional()? else {
         return follow_event_queue(context, period, pattern, vhost);
     };
@@ -164,8 +162,8 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
         }
         Ok(event_lines(field(&page, "events"), "headers", pattern))
     });
-    // A 404 during polling means that the current leader lacks the route. The rest of the period
-    // then uses a queue.
+    // A 404 during polling means that the virtual host's leader is now a node that lacks the route.
+    // The rest of the period then uses a queue.
     if outcome.optional()?.is_some() {
         return Ok(());
     }
@@ -174,12 +172,24 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
         "menzil: warning: events may have been skipped, because the leader has no route for them",
     );
     let elapsed_seconds = began.elapsed().as_secs();
-    let rest = Period {
+    let remaining_period = Period {
         duration: period
             .duration
             .map(|seconds| seconds.saturating_sub(elapsed_seconds)),
     };
-    follow_event_queue(context, &rest, pattern, vhost)
+    follow_event_queue(context, &remaining_period, pattern, vhost)
+}
+
+/// Returns the virtual host in which the server publishes its events.
+fn find_event_vhost(context: &Context) -> Result<String, Error> {
+    let exchanges = fetch(context, &["exchanges"], &[], &["name", "vhost"])?;
+    let exchange = exchanges
+        .iter()
+        .find(|exchange| field(exchange, "name") == EVENT_EXCHANGE)
+        .ok_or_else(|| {
+            Exit::Unavailable.with_message("the server publishes no events; set event_virtual_host")
+        })?;
+    Ok(value_text(field(exchange, "vhost")))
 }
 
 /// Formats each event whose type matches `pattern` as JSON. The type is the routing key with
@@ -203,19 +213,22 @@ fn follow_event_queue(
     vhost: &str,
 ) -> Result<(), Error> {
     let client = &context.client;
-    let queue = &format!("ctl.events.{:016x}", RandomState::new().hash_one(0_u8));
+    let random_suffix = RandomState::new().hash_one(0_u8);
+    let queue = &format!("ctl.events.{random_suffix:016x}");
     let arguments = json!({
         "x-queue-type": "classic",
         "x-expires": QUEUE_EXPIRY_MS,
-        "x-max-length": EVENTS_PER_POLL * 10,
+        "x-max-length": QUEUED_EVENTS_MAX,
     });
     let definition = json!({"durable": true, "arguments": arguments});
     client.put(&["queues", vhost, queue], &definition)?;
     let binding = ["bindings", vhost, "e", EVENT_EXCHANGE, "q", queue];
     client.post(&binding, &json!({"routing_key": "#"}))?;
-    let get = json!({"count": EVENTS_PER_POLL, "ackmode": "ack_requeue_false", "encoding": "auto"});
+
+    let get_request =
+        json!({"count": EVENTS_PER_POLL, "ackmode": "ack_requeue_false", "encoding": "auto"});
     let outcome = period.follow(context, || {
-        let messages = client.post(&["queues", vhost, queue, "get"], &get)?;
+        let messages = client.post(&["queues", vhost, queue, "get"], &get_request)?;
         Ok(event_lines(&messages, "properties.headers", pattern))
     });
     let deleted = client.delete(&["queues", vhost, queue]);

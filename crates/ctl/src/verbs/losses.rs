@@ -1,4 +1,4 @@
-//! The indirect losses that the help of several commands names.
+//! Warnings about indirect message loss, which the help texts of several commands share.
 
 /// For the commands that stop, restart, change or delete a shovel or federation link.
 pub(super) const LINK_WARNING: &str = "\

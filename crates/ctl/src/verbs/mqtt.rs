@@ -54,7 +54,7 @@ impl Verb {
         let client = &context.client;
         let vhost = context.vhost();
         // This describes the object that the error names if the server answers with 404.
-        let mut named = format!("vhost {vhost:?}");
+        let mut subject = format!("vhost {vhost:?}");
         let result = match self {
             Self::ListMqttSessions(selection) => {
                 let title = format!("MQTT sessions for vhost {vhost}");
@@ -67,39 +67,39 @@ impl Verb {
                 )
             }
             Self::ListMqttSubscriptions { client_id } => {
-                named = context.named("MQTT session", &client_id);
+                subject = context.named("MQTT session", &client_id);
                 context
                     .output
-                    .print_banner(&format!("Listing subscriptions of {named}"));
-                subscriptions(context, &client_id)
+                    .print_banner(&format!("Listing subscriptions of {subject}"));
+                list_subscriptions(context, &client_id)
             }
             Self::DeleteMqttSession { client_id } => {
-                named = context.named("MQTT session", &client_id);
-                context.output.print_banner(&format!("Deleting {named}"));
+                subject = context.named("MQTT session", &client_id);
+                context.output.print_banner(&format!("Deleting {subject}"));
                 client.delete(&["mqtt", "sessions", vhost, &client_id])
             }
             Self::DeleteMqttSessions { away_seconds } => {
-                delete(context, "sessions", &format!("away_seconds={away_seconds}"))
+                delete_matching(context, "sessions", &format!("away_seconds={away_seconds}"))
             }
-            Self::ListRetained { filter, selection } => retained(context, &filter, &selection),
-            Self::DeleteRetained { filter } => delete(
+            Self::ListRetained { filter, selection } => list_retained(context, &filter, &selection),
+            Self::DeleteRetained { filter } => delete_matching(
                 context,
                 "retained",
                 &format!("filter={}", encode_path(&[&filter])),
             ),
         };
-        result.or_not_found(Exit::Data, &named)
+        result.or_not_found(Exit::Data, &subject)
     }
 }
 
-fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
+fn list_subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
     let session = context
         .client
         .get(&["mqtt", "sessions", context.vhost(), client_id])?;
-    let shown = array_items(field(&session, "subscription_details"));
-    show(context, &MQTT_SUBSCRIPTIONS.select(&[])?, shown.iter());
+    let subscriptions = array_items(field(&session, "subscription_details"));
+    show(context, &MQTT_SUBSCRIPTIONS.all(), subscriptions.iter());
     let count = field(&session, "subscriptions");
-    if *count != shown.len() {
+    if *count != subscriptions.len() {
         context.output.print_info(&format!(
             "The list is truncated: the session has {count} subscriptions."
         ));
@@ -107,7 +107,11 @@ fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn retained(context: &Context, filter: &str, selection: &ColumnSelection) -> Result<(), Error> {
+fn list_retained(
+    context: &Context,
+    filter: &str,
+    selection: &ColumnSelection,
+) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
     let columns = selection.resolve(&RETAINED)?;
@@ -120,6 +124,7 @@ fn retained(context: &Context, filter: &str, selection: &ColumnSelection) -> Res
         encode_path(&[filter])
     );
     let mut pages = Vec::new();
+    // An empty cursor requests the first page.
     let mut next = Some(String::new());
     while let Some(after) = next {
         let cursor = json!({"after": after}).to_string();
@@ -138,7 +143,7 @@ fn retained(context: &Context, filter: &str, selection: &ColumnSelection) -> Res
 }
 
 /// Deletes the `sessions` or `retained` messages that `query` selects, and prints their number.
-fn delete(context: &Context, kind: &str, query: &str) -> Result<(), Error> {
+fn delete_matching(context: &Context, kind: &str, query: &str) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let target = format!("{}?{query}", encode_path(&["mqtt", kind, context.vhost()]));
     let result = client.send(client.request("DELETE", &target), &[])?;

@@ -88,7 +88,7 @@ impl Verb {
                     .output
                     .print_record_header(&["topic", "topics_below", "payload"]);
                 print_levels(context, &prefix, 0, depth.into())
-                    .or_not_found(Exit::Data, &vhost(context))
+                    .or_not_found(Exit::Data, &describe_vhost(context))
             }
         }
     }
@@ -112,7 +112,7 @@ impl Publish {
         let response = context
             .client
             .post(&["mqtt", "publish", context.vhost()], &message)
-            .or_not_found(Exit::Data, &vhost(context))?;
+            .or_not_found(Exit::Data, &describe_vhost(context))?;
         if context.output.is_json() {
             print_line(&response.to_string());
         } else if field(&response, "routed") == false {
@@ -133,25 +133,25 @@ impl Subscribe {
         let request = json!({"filters": self.filters, "retained": !self.no_retained});
         let created = client.post(&["mqtt", "subscriptions", context.vhost()], &request);
         let id = value_text(field(
-            &created.or_not_found(Exit::Data, &vhost(context))?,
+            &created.or_not_found(Exit::Data, &describe_vhost(context))?,
             "id",
         ));
         context
             .output
             .print_banner(&format!("Subscribed to {}", self.filters.join(", ")));
         context.output.print_record_header(&["topic", "payload"]);
-        let outcome = self.print(context, &id);
+        let outcome = self.print_messages(context, &id);
         // A failure is ignored, because an unused subscription expires on the server.
         let _ = client.delete(&["mqtt", "subscriptions", context.vhost(), &id]);
         outcome
     }
 
     /// Prints until a limit is reached, a signal arrives or standard output is closed.
-    fn print(&self, context: &Context, id: &str) -> Result<(), Error> {
+    fn print_messages(&self, context: &Context, id: &str) -> Result<(), Error> {
         let began = Instant::now();
-        let is_stopped = stop_flag();
+        let is_stopped = register_stop_signals();
         let mut remaining = self.count.unwrap_or(usize::MAX);
-        let mut dropped = 0;
+        let mut reported_drops = 0;
         let target = ["mqtt", "subscriptions", context.vhost(), id, "get"];
         loop {
             // Check the time first, so that one last poll follows the end of the period.
@@ -159,25 +159,30 @@ impl Subscribe {
                 .duration
                 .is_some_and(|seconds| began.elapsed().as_secs() >= seconds);
             let batch = context.client.post(&target, &json!({}))?;
-            let total = field(&batch, "dropped").as_u64().unwrap_or(0);
-            if total > dropped {
+            let total_drops = field(&batch, "dropped").as_u64().unwrap_or(0);
+            if total_drops > reported_drops {
                 print_warning(&format!(
                     "menzil: warning: {} messages were dropped; use a narrower filter",
-                    total - dropped
+                    total_drops - reported_drops
                 ));
-                dropped = total;
+                reported_drops = total_drops;
             }
             for message in array_items(field(&batch, "messages"))
                 .iter()
                 .take(remaining)
             {
-                let cells = vec![field(message, "topic").clone(), payload(message).into()];
+                let cells = vec![
+                    field(message, "topic").clone(),
+                    format_payload(message).into(),
+                ];
                 if context.output.print_record(message, cells).is_err() {
                     return Ok(());
                 }
                 remaining -= 1;
             }
-            if remaining == 0 || is_over || is_stopped.load(Ordering::Relaxed) {
+
+            let is_limit_reached = remaining == 0 || is_over;
+            if is_limit_reached || is_stopped.load(Ordering::Relaxed) {
                 return Ok(());
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -186,9 +191,10 @@ impl Subscribe {
 }
 
 /// Returns a flag that the first SIGINT or SIGTERM sets. A second signal ends the process.
-fn stop_flag() -> Arc<AtomicBool> {
+fn register_stop_signals() -> Arc<AtomicBool> {
     let flag = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
+        // The first handler ends the process if the flag is already set, so it must run first.
         let _ = signal_hook::flag::register_conditional_default(signal, Arc::clone(&flag));
         let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
     }
@@ -204,24 +210,14 @@ fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) ->
         "mqtt/retained/{vhost}/tree?truncate={PREVIEW_BYTES}&prefix={}",
         encode_path(&[prefix])
     );
+    // An empty cursor requests the first page.
     let mut next = Some(String::new());
     while let Some(after) = next {
         let request = client.request("GET", &format!("{target}&after={}", encode_path(&[&after])));
         let page = client.send(request, &[])?;
         for level in array_items(field(&page, "items")) {
             let topic = format!("{prefix}{}", value_text(field(level, "name")));
-            if context.output.is_json() {
-                let mut object = level.as_object().cloned().unwrap_or_default();
-                object.insert("topic".to_owned(), topic.as_str().into());
-                print_line(&Value::Object(object).to_string());
-            } else if context.output.is_csv() {
-                // A closed pipe is not an error.
-                let _ = context
-                    .output
-                    .print_record(level, level_cells(&topic, level));
-            } else {
-                print_line(&format!("{}{}", "  ".repeat(indent), level_line(level)));
-            }
+            print_level(context, &topic, level, indent);
             if indent + 1 < depth && field(level, "topics_below") != 0 {
                 print_levels(context, &format!("{topic}/"), indent + 1, depth)?;
             }
@@ -231,9 +227,24 @@ fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) ->
     Ok(())
 }
 
+fn print_level(context: &Context, topic: &str, level: &Value, indent: usize) {
+    if context.output.is_json() {
+        let mut object = level.as_object().cloned().unwrap_or_default();
+        object.insert("topic".to_owned(), topic.into());
+        print_line(&Value::Object(object).to_string());
+    } else if context.output.is_csv() {
+        // A closed pipe is not an error.
+        let _ = context
+            .output
+            .print_record(level, level_cells(topic, level));
+    } else {
+        print_line(&format!("{}{}", "  ".repeat(indent), level_line(level)));
+    }
+}
+
 fn level_cells(topic: &str, level: &Value) -> Vec<Value> {
     let retained = field(level, "retained");
-    let value = (!retained.is_null()).then(|| payload(retained));
+    let value = (!retained.is_null()).then(|| format_payload(retained));
     vec![
         topic.into(),
         field(level, "topics_below").clone(),
@@ -246,6 +257,7 @@ fn level_cells(topic: &str, level: &Value) -> Vec<Value> {
 fn level_line(level: &Value) -> String {
     let name = escape_for_terminal(&value_text(field(level, "name")));
     let name = if name.is_empty() { "\"\"" } else { &name };
+    // The server sets the field `more` if the count is only a lower bound.
     let more = if field(level, "more") == true {
         "over "
     } else {
@@ -260,12 +272,12 @@ fn level_line(level: &Value) -> String {
     if retained.is_null() {
         format!("{name}{below}")
     } else {
-        format!("{name}{below} = {}", payload(retained))
+        format!("{name}{below} = {}", format_payload(retained))
     }
 }
 
 /// Formats a payload on one line. The size is added if the payload is hidden, binary or truncated.
-fn payload(message: &Value) -> String {
+fn format_payload(message: &Value) -> String {
     let content = field(message, "content");
     let bytes = field(message, "payload_bytes");
     let shown = value_text(field(content, "payload"));
@@ -280,7 +292,7 @@ fn payload(message: &Value) -> String {
     }
 }
 
-fn vhost(context: &Context) -> String {
+fn describe_vhost(context: &Context) -> String {
     format!("vhost {:?}", context.vhost())
 }
 

@@ -193,21 +193,11 @@ impl Verb {
             Self::StopApp(options) => stop_app(context, options)?,
             Self::Reset => reset(context, "maintenance/reset")?,
             Self::ForceReset => reset(context, "maintenance/reset?force=true")?,
-            Self::Stop(Stop { no_wait, force, .. }) => stop(context, !no_wait, force)?,
+            Self::Stop(options) => stop(context, &options)?,
             Self::SuspendListeners { force } => refuse_connections(context, force)?,
-            Self::DeactivateFreeDiskSpaceMonitoring => monitor_disk(context, false)?,
-            Self::ActivateFreeDiskSpaceMonitoring => monitor_disk(context, true)?,
-            Self::SetLogLevel { level } => {
-                // Map RabbitMQ's levels to the nearest ones that Menzil has.
-                let level = match level.as_str() {
-                    "warning" => "warn",
-                    "notice" => "info",
-                    "critical" | "alert" | "emergency" | "none" => "error",
-                    other => other,
-                };
-                output.print_banner(&format!("Setting log level to {level}"));
-                client.put(&["log-level"], &json!({"level": level}))?;
-            }
+            Self::DeactivateFreeDiskSpaceMonitoring => set_disk_monitoring(context, false)?,
+            Self::ActivateFreeDiskSpaceMonitoring => set_disk_monitoring(context, true)?,
+            Self::SetLogLevel { level } => set_log_level(context, &level)?,
             Self::Revive => {
                 output.print_banner(&format!(
                     "Accepting connections again{}",
@@ -215,37 +205,53 @@ impl Verb {
                 ));
                 client.delete(&["maintenance"])?;
             }
-            Self::SetVmMemoryHighWatermark { limit } => {
-                let is_share = |word: &str| word.parse().is_ok_and(|share: f64| share <= 1.0);
-                let limit = match limit.as_slice() {
-                    [share] if is_share(share) => number_or_string(share),
-                    [word, size] if word == "absolute" => number_or_string(size),
-                    _ => {
-                        return Err(Exit::Usage
-                            .with_message("expected a fraction up to 1, or `absolute SIZE`"));
-                    }
-                };
-                output.print_banner(&format!("Setting memory threshold to {limit}"));
-                client.put(&["watermarks"], &json!({"memory_high_watermark": limit}))?;
-            }
-            Self::SetDiskFreeLimit { limit } => {
-                let limit = match limit.as_slice() {
-                    [size] => number_or_string(size),
-                    [word, share] if word == "mem_relative" => {
-                        json!({word: number_or_string(share)})
-                    }
-                    _ => {
-                        return Err(
-                            Exit::Usage.with_message("expected a size, or `mem_relative FACTOR`")
-                        );
-                    }
-                };
-                output.print_banner(&format!("Setting disk free limit to {limit}"));
-                client.put(&["watermarks"], &json!({"disk_free_limit": limit}))?;
-            }
+            Self::SetVmMemoryHighWatermark { limit } => set_memory_watermark(context, &limit)?,
+            Self::SetDiskFreeLimit { limit } => set_disk_free_limit(context, &limit)?,
         }
         Ok(())
     }
+}
+
+fn set_log_level(context: &Context, level: &str) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    // Map RabbitMQ's levels to the nearest ones that Menzil has.
+    let level = match level {
+        "warning" => "warn",
+        "notice" => "info",
+        "critical" | "alert" | "emergency" | "none" => "error",
+        other => other,
+    };
+    output.print_banner(&format!("Setting log level to {level}"));
+    client.put(&["log-level"], &json!({"level": level}))
+}
+
+fn set_memory_watermark(context: &Context, arguments: &[String]) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let is_fraction = |word: &str| word.parse().is_ok_and(|fraction: f64| fraction <= 1.0);
+    let limit = match arguments {
+        [fraction] if is_fraction(fraction) => number_or_string(fraction),
+        [word, size] if word == "absolute" => number_or_string(size),
+        _ => {
+            return Err(Exit::Usage.with_message("expected a fraction up to 1, or `absolute SIZE`"));
+        }
+    };
+    output.print_banner(&format!("Setting memory threshold to {limit}"));
+    client.put(&["watermarks"], &json!({"memory_high_watermark": limit}))
+}
+
+fn set_disk_free_limit(context: &Context, arguments: &[String]) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let limit = match arguments {
+        [size] => number_or_string(size),
+        [word, factor] if word == "mem_relative" => {
+            json!({word: number_or_string(factor)})
+        }
+        _ => {
+            return Err(Exit::Usage.with_message("expected a size, or `mem_relative FACTOR`"));
+        }
+    };
+    output.print_banner(&format!("Setting disk free limit to {limit}"));
+    client.put(&["watermarks"], &json!({"disk_free_limit": limit}))
 }
 
 /// Converts text to a JSON number if it is one. Other text, such as `2GiB`, becomes a string.
@@ -276,7 +282,7 @@ fn enable_feature_flag(context: &Context, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn monitor_disk(context: &Context, is_on: bool) -> Result<(), Error> {
+fn set_disk_monitoring(context: &Context, is_on: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let action = if is_on { "Activating" } else { "Deactivating" };
     output.print_banner(&format!("{action} free disk space monitoring"));
@@ -339,24 +345,32 @@ fn reset(context: &Context, target: &str) -> Result<(), Error> {
     }
 }
 
-/// Stops the server. With `waits`, it then waits for the lock of the data directory, which the
-/// server holds until its last checkpoint is written.
-fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
+fn stop(context: &Context, options: &Stop) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.print_banner(&format!("Stopping the server{}", context.on_member()));
-    let target = if force { "stop?force=true" } else { "stop" };
+    let target = if options.force {
+        "stop?force=true"
+    } else {
+        "stop"
+    };
     client.send(client.request("POST", target), b"{}")?;
-    if !waits {
+    if options.no_wait {
         return Ok(());
     }
-    let Some(folder) = &client.folder else {
+    wait_for_data_dir_lock(context)
+}
+
+/// Waits for the lock of the data directory, which the server holds until its last checkpoint is
+/// written.
+fn wait_for_data_dir_lock(context: &Context) -> Result<(), Error> {
+    let Some(data_dir) = &context.client.folder else {
         return Ok(());
     };
-    let lock = folder.join("lock");
+    let lock = data_dir.join("lock");
     // Taking a file lock has no timeout, so it runs on a thread.
-    let (sender, freed) = mpsc::channel();
+    let (sender, lock_result) = mpsc::channel();
     std::thread::spawn(move || sender.send(File::open(lock).and_then(|file| file.lock_shared())));
-    freed
+    lock_result
         .recv_timeout(context.timeout)
         .map_err(|_| Exit::Timeout.with_message("timed out waiting for the server to stop"))?
         .map_err(|error| {
@@ -400,8 +414,15 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
         "listeners": listeners,
     });
 
-    let word = |path| value_text(field(&status, path));
-    let size = |path| match (field(&status, path).as_u64(), unit) {
+    let lines = status_lines(&status, unit);
+    Ok((status, lines))
+}
+
+fn status_lines(status: &Value, unit: Option<Unit>) -> Vec<String> {
+    let alarms = array_items(field(status, "alarms"));
+    let listeners = array_items(field(status, "listeners"));
+    let text = |path| value_text(field(status, path));
+    let size = |path| match (field(status, path).as_u64(), unit) {
         (None, _) => "?".to_owned(),
         (Some(bytes), None) => format!("{} MiB", bytes >> 20),
         (Some(bytes), Some(unit)) => unit.format(bytes),
@@ -409,15 +430,15 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
     let mut lines = vec![
         format!(
             "{} version: {}",
-            word("product_name"),
-            word("product_version")
+            text("product_name"),
+            text("product_version")
         ),
-        format!("RabbitMQ version: {}", word("rabbitmq_version")),
-        format!("Node name: {}", word("node")),
-        format!("OS PID: {}", word("pid")),
-        format!("Uptime (seconds): {}", word("uptime")),
-        format!("Is under maintenance?: {}", word("is_under_maintenance")),
-        alarms_line(&alarms),
+        format!("RabbitMQ version: {}", text("rabbitmq_version")),
+        format!("Node name: {}", text("node")),
+        format!("OS PID: {}", text("pid")),
+        format!("Uptime (seconds): {}", text("uptime")),
+        format!("Is under maintenance?: {}", text("is_under_maintenance")),
+        alarms_line(alarms),
         format!(
             "Memory used: {}, watermark {}",
             size("memory.total.rss"),
@@ -428,12 +449,12 @@ pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Ve
             size("disk_free"),
             size("disk_free_limit")
         ),
-        format!("Connection count: {}", word("totals.connection_count")),
-        format!("Queue count: {}", word("totals.queue_count")),
-        format!("Message count: {}", word("totals.message_count")),
+        format!("Connection count: {}", text("totals.connection_count")),
+        format!("Queue count: {}", text("totals.queue_count")),
+        format!("Message count: {}", text("totals.message_count")),
     ];
     lines.extend(listeners.iter().map(format_listener));
-    Ok((status, lines))
+    lines
 }
 
 /// Returns the listeners of the node that answered, with rabbitmqctl's field names.

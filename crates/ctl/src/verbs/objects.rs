@@ -208,7 +208,7 @@ impl Verb {
             }
             Self::CloseConnection { name, reason } => {
                 output.print_banner(&format!("Closing connection {name:?}"));
-                close(context, &["connections", &name], &reason)
+                send_close_request(context, &["connections", &name], &reason)
                     .or_not_found(Exit::Data, &format!("connection {name:?}"))
             }
             Self::CloseAllConnections {
@@ -217,27 +217,17 @@ impl Verb {
                 limit,
                 delay_ms,
             } => {
-                let open = if global {
-                    client.get(&["connections"])?
+                let route: &[&str] = if global {
+                    &["connections"]
                 } else {
-                    client.get(&["vhosts", vhost, "connections"])?
+                    &["vhosts", vhost, "connections"]
                 };
-                let open =
-                    array_items(&open)
-                        .iter()
-                        .take(if limit == 0 { usize::MAX } else { limit });
-                output.print_banner(&format!("Closing {} connections", open.len()));
-                for connection in open {
-                    let name = value_text(field(connection, "name"));
-                    // A connection that has closed since it was listed is not an error.
-                    close(context, &["connections", &name], &reason).optional()?;
-                    std::thread::sleep(Duration::from_millis(delay_ms));
-                }
-                Ok(())
+                let count_max = if limit == 0 { usize::MAX } else { limit };
+                close_listed_connections(context, route, &reason, count_max, delay_ms)
             }
             Self::CloseAllUserConnections { user, reason } => {
                 output.print_banner(&format!("Closing connections of user {user:?}"));
-                close(context, &["connections", "username", &user], &reason)
+                send_close_request(context, &["connections", "username", &user], &reason)
             }
             Self::ExportDefinitions { file } => export(context, &file),
             Self::ImportDefinitions {
@@ -249,8 +239,30 @@ impl Verb {
     }
 }
 
-fn close(context: &Context, names: &[&str], reason: &str) -> Result<(), Error> {
-    let request = context.client.request("DELETE", &encode_path(names));
+/// Closes up to `count_max` of the connections that `route` lists, and pauses after each one.
+fn close_listed_connections(
+    context: &Context,
+    route: &[&str],
+    reason: &str,
+    count_max: usize,
+    delay_ms: u64,
+) -> Result<(), Error> {
+    let response = context.client.get(route)?;
+    let connections = array_items(&response).iter().take(count_max);
+    context
+        .output
+        .print_banner(&format!("Closing {} connections", connections.len()));
+    for connection in connections {
+        let name = value_text(field(connection, "name"));
+        // A connection that has closed since it was listed is not an error.
+        send_close_request(context, &["connections", &name], reason).optional()?;
+        std::thread::sleep(Duration::from_millis(delay_ms));
+    }
+    Ok(())
+}
+
+fn send_close_request(context: &Context, route: &[&str], reason: &str) -> Result<(), Error> {
+    let request = context.client.request("DELETE", &encode_path(route));
     // A header value must not contain control characters. Passing bytes permits non-ASCII text.
     let reason = reason.replace(char::is_control, " ");
     context
@@ -293,6 +305,27 @@ fn replay(
 
 /// Fails with the reasons if a replay has missed messages, or left some in the queue.
 fn check_replay_complete(response: &Value) -> Result<(), Error> {
+    let unmoved = describe_unmoved_messages(response);
+    let mut problems = Vec::new();
+    if let Some(missing @ 1..) = field(response, "missing").as_u64() {
+        problems.push(format!(
+            "{missing} were delivered or removed before the replay reached them"
+        ));
+    }
+    if !unmoved.is_empty() {
+        problems.push(format!(
+            "{unmoved}; they remain in the queue{}",
+            refusal_lines(response)
+        ));
+    }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(Exit::Data.with_message(problems.join(". ")))
+}
+
+/// Lists how many messages a replay has left in the queue for each reason.
+fn describe_unmoved_messages(response: &Value) -> String {
     let reasons = [
         (
             "unroutable",
@@ -310,28 +343,13 @@ fn check_replay_complete(response: &Value) -> Result<(), Error> {
     let reasons = reasons
         .into_iter()
         .filter(|(key, _)| field(response, key).as_u64() > Some(0));
-    let staying = join(
+    join(
         reasons.map(|(key, reason)| format!("{} {reason}", field(response, key))),
         ", ",
-    );
-    let mut problems = Vec::new();
-    if let Some(missing @ 1..) = field(response, "missing").as_u64() {
-        problems.push(format!(
-            "{missing} were delivered or removed before the replay reached them"
-        ));
-    }
-    if !staying.is_empty() {
-        problems.push(format!(
-            "{staying}; they remain in the queue{}",
-            refusal_lines(response)
-        ));
-    }
-    if problems.is_empty() {
-        return Ok(());
-    }
-    Err(Exit::Data.with_message(problems.join(". ")))
+    )
 }
 
+/// Warns about replayed messages that did not reach all of their destinations.
 fn warn_of_missed_targets(response: &Value) {
     if let Some(count) = field(response, "incomplete").as_u64() {
         print_warning(&format!(
@@ -362,13 +380,13 @@ fn refusal_lines(response: &Value) -> String {
 
 /// Returns the route for the selected virtual host's definitions, or for all if none is selected.
 fn definitions_path(context: &Context) -> String {
-    let mut names = vec!["definitions"];
-    names.extend(context.vhost.as_deref());
-    encode_path(&names)
+    let mut route = vec!["definitions"];
+    route.extend(context.vhost.as_deref());
+    encode_path(&route)
 }
 
-/// Writes the definitions as the server sends them. They contain password hashes, so only its
-/// owner can read a new file.
+/// Writes the definitions as the server sends them. They contain password hashes, so a new file
+/// is readable only by its owner.
 pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     if context.output.is_csv() && file == "-" {
         return Err(Exit::Usage.with_message("definitions are JSON: omit --formatter csv"));

@@ -78,29 +78,9 @@ impl Verb {
                 let password = secret
                     .map_or_else(ask_password, Ok)
                     .map_err(|reason| Exit::Usage.with_message(reason))?;
-                if password.is_empty() {
-                    return Err(Exit::Usage.with_message("the password must not be empty"));
-                }
-                let hash = match algorithm {
-                    Algorithm::Sha256 => salted_hash::<Sha256>(&password),
-                    Algorithm::Sha512 => salted_hash::<Sha512>(&password),
-                };
-                // Scripts read the hash from the second line, so a first line is needed. Unlike
-                // RabbitMQ's, it does not contain the password.
-                output.print_info("Will hash password");
-                output.print_result(&json!({"result": "ok", "value": hash}), &[hash]);
+                print_password_hash(output, &password, algorithm)?;
             }
-            Self::Autocomplete { prefix } => {
-                let parser = super::Verb::parser();
-                let prefix = prefix.unwrap_or_default();
-                let names: BTreeSet<_> = parser
-                    .get_subcommands()
-                    .flat_map(|command| command.get_all_aliases().chain([command.get_name()]))
-                    .filter(|name| name.starts_with(&prefix))
-                    .collect();
-                let lines: Vec<_> = names.into_iter().map(str::to_owned).collect();
-                output.print_result(&json!(lines), &lines);
-            }
+            Self::Autocomplete { prefix } => print_completions(output, &prefix.unwrap_or_default()),
             Self::ListCommands => list_commands(output),
             Self::TlsVersions => {
                 output.print_banner("Listing the supported TLS versions");
@@ -118,11 +98,40 @@ impl Verb {
             }
             Self::ResolveHostname {
                 hostname, family, ..
-            } => resolve(output, &hostname, family.ends_with('6'))?,
-            Self::ListNetworkInterfaces { .. } => interfaces(output)?,
+            } => {
+                let is_ipv6 = family.ends_with('6');
+                resolve_hostname(output, &hostname, is_ipv6)?;
+            }
+            Self::ListNetworkInterfaces { .. } => list_interfaces(output)?,
         }
         Ok(())
     }
+}
+
+fn print_password_hash(output: &Output, password: &str, algorithm: Algorithm) -> Result<(), Error> {
+    if password.is_empty() {
+        return Err(Exit::Usage.with_message("the password must not be empty"));
+    }
+    let hash = match algorithm {
+        Algorithm::Sha256 => salted_hash::<Sha256>(password),
+        Algorithm::Sha512 => salted_hash::<Sha512>(password),
+    };
+    // Scripts read the hash from the second line, so a first line is needed. Unlike
+    // RabbitMQ's, it does not contain the password.
+    output.print_info("Will hash password");
+    output.print_result(&json!({"result": "ok", "value": hash}), &[hash]);
+    Ok(())
+}
+
+fn print_completions(output: &Output, prefix: &str) {
+    let parser = super::Verb::parser();
+    let names: BTreeSet<_> = parser
+        .get_subcommands()
+        .flat_map(|command| command.get_all_aliases().chain([command.get_name()]))
+        .filter(|name| name.starts_with(prefix))
+        .collect();
+    let lines: Vec<_> = names.into_iter().map(str::to_owned).collect();
+    output.print_result(&json!(lines), &lines);
 }
 
 /// Prints all supported commands. Unlike `--help`, it includes hidden commands and aliases.
@@ -142,33 +151,40 @@ fn list_commands(output: &Output) {
     output.print_result(&json!(commands), &lines.collect::<Vec<_>>());
 }
 
-/// Converts the name of a cipher suite from the spelling of rustls to that of OpenSSL.
+/// Converts the name of a cipher suite from the spelling of rustls to OpenSSL's. For example,
+/// `TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256` becomes `ECDHE-RSA-AES128-GCM-SHA256`.
 fn openssl_name(name: &str) -> String {
     let Some((key_exchange, cipher)) = name.split_once("_WITH_") else {
         return name.replace("TLS13_", "TLS_");
     };
+    // OpenSSL omits the hash from the names of the ChaCha20-Poly1305 suites of TLS 1.2.
     let cipher = cipher.replace("AES_", "AES").replace("1305_SHA256", "1305");
     format!("{}_{cipher}", key_exchange.trim_start_matches("TLS_")).replace('_', "-")
 }
 
-fn resolve(output: &Output, hostname: &str, is_ipv6: bool) -> Result<(), Error> {
+fn resolve_hostname(output: &Output, hostname: &str, is_ipv6: bool) -> Result<(), Error> {
     let family = if is_ipv6 { "IPv6" } else { "IPv4" };
     output.print_banner(&format!("Resolving {hostname} to {family} addresses"));
-    let found = (hostname, 0).to_socket_addrs().into_iter().flatten();
-    let found: BTreeSet<_> = found
+    // The resolver requires a port, which is not used.
+    let addresses = (hostname, 0).to_socket_addrs().into_iter().flatten();
+    let addresses: BTreeSet<_> = addresses
         .filter(|address| address.is_ipv6() == is_ipv6)
         .map(|address| address.ip().to_string())
         .collect();
-    if found.is_empty() {
+    if addresses.is_empty() {
         return Err(Exit::Data.with_message(format!("{hostname:?} has no {family} address")));
     }
-    let value =
-        json!({"result": "ok", "hostname": hostname, "address_family": family, "addresses": found});
-    output.print_result(&value, &Vec::from_iter(found));
+    let value = json!({
+        "result": "ok",
+        "hostname": hostname,
+        "address_family": family,
+        "addresses": addresses,
+    });
+    output.print_result(&value, &Vec::from_iter(addresses));
     Ok(())
 }
 
-fn interfaces(output: &Output) -> Result<(), Error> {
+fn list_interfaces(output: &Output) -> Result<(), Error> {
     output.print_banner("Listing network interfaces");
     let mut interfaces = BTreeMap::<_, Vec<_>>::new();
     for interface in

@@ -76,7 +76,7 @@ impl Verb {
                 vhost_pattern,
                 queue_pattern,
             } => {
-                let vhosts = select(context, &kind, &vhost_pattern, &queue_pattern)?;
+                let vhosts = select_vhosts(context, &kind, &vhost_pattern, &queue_pattern)?;
                 rebalance(context, vhosts.as_deref())
             }
         }
@@ -95,7 +95,7 @@ pub(super) fn offline_forget_message(node: &str) -> String {
 
 /// Returns the virtual hosts that match `vhost_pattern` and have a matching queue. Returns `None`
 /// if both patterns match everything, which selects the whole cluster.
-fn select(
+fn select_vhosts(
     context: &Context,
     kind: &str,
     vhost_pattern: &Regex,
@@ -114,9 +114,10 @@ fn select(
     for vhost in fetch(context, &["vhosts"], &[], &["name"])? {
         let name = value_text(field(&vhost, "name"));
         let queues = || fetch(context, &["queues", &name], &[], &["name", "type"]);
-        if vhost_pattern.is_match(&name)
-            && (matches_all(queue_pattern) || queues()?.iter().any(is_selected))
-        {
+        if !vhost_pattern.is_match(&name) {
+            continue;
+        }
+        if matches_all(queue_pattern) || queues()?.iter().any(is_selected) {
             selected.push(name);
         }
     }
@@ -138,24 +139,30 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
         return Ok(());
     }
 
-    let id = value_text(field(&removal, "id"));
-    let is_this_node = field(&removal, "is_this_node");
+    wait_for_removal(context, &removal)
+}
+
+fn wait_for_removal(context: &Context, removal: &Value) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let id = value_text(field(removal, "id"));
+    let is_this_node = field(removal, "is_this_node") == true;
     let mut progress = Value::Null;
     let mut has_stopped = false;
-    let mut waiting = Waiting::new();
+    let mut reporter = WaitReporter::new();
     let is_done = poll_until(context.timeout, || {
-        waiting.report(context, &progress);
+        reporter.report(context, &progress);
         match client.get(&["cluster", "removals", &id]) {
-            Ok(answer) => progress = answer,
+            Ok(response) => progress = response,
             // A removed node exits, so it stops responding if it is the node being polled.
-            Err(error) if is_this_node == true && error.is_unanswered => has_stopped = true,
+            Err(error) if is_this_node && error.is_unanswered => has_stopped = true,
+            // The cluster is temporarily unavailable, so keep polling.
             Err(error) if error.status == Some(503) => {}
             Err(error) => return Err(error),
         }
         Ok(has_stopped || field(&progress, "removed") == true)
     })?;
     if !is_done {
-        return Err(timed_out(&progress, "the removal continues"));
+        return Err(timeout_error(&progress, "the removal continues"));
     }
     output.print_info(if has_stopped {
         "The node has stopped. Confirm its removal with `cluster_status` on another node."
@@ -165,14 +172,14 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
     Ok(())
 }
 
-fn recover(context: &Context, vhost: &str, is_accepted: bool) -> Result<(), Error> {
+fn recover(context: &Context, vhost: &str, accept_data_loss: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    let request = json!({"vhost": vhost, "accept_data_loss": is_accepted});
-    let answer = client.post(&["cluster", "recoveries"], &request)?;
-    for loss in array_items(field(&answer, "warnings")) {
+    let request = json!({"vhost": vhost, "accept_data_loss": accept_data_loss});
+    let response = client.post(&["cluster", "recoveries"], &request)?;
+    for loss in array_items(field(&response, "warnings")) {
         print_warning(&format!("warning: {}", value_text(loss)));
     }
-    if !is_accepted {
+    if !accept_data_loss {
         return Err(Exit::Unavailable.with_message(
             "nothing was changed; if the lost nodes cannot be started again, repeat the command \
              with --accept-data-loss",
@@ -180,52 +187,66 @@ fn recover(context: &Context, vhost: &str, is_accepted: bool) -> Result<(), Erro
     }
     let done = "The virtual host is recovered. It has one copy until `cluster_status` shows more \
                 replicas online.";
-    output.print_result(&answer, &[done.to_owned()]);
+    output.print_result(&response, &[done.to_owned()]);
     Ok(())
 }
 
 /// Repeats the rebalancing request until the server reports a balanced cluster. Each request
 /// performs one step.
 fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> {
-    let Context { client, output, .. } = context;
-    output.print_banner(&match vhosts {
+    context.output.print_banner(&match vhosts {
         Some(names) => format!("Rebalancing the leaders of the vhosts {names:?}"),
         None => "Rebalancing leaders and replicas".to_owned(),
     });
-    let take_step = || match vhosts {
-        Some(names) => {
-            let request = json!({ "vhosts": names });
-            client.post(&["cluster", "rebalance", "leaders"], &request)
-        }
-        // RabbitMQ and release 0.1.0 have only the second route.
-        None => client
-            .post(&["cluster", "rebalance"], &json!({}))
-            .optional()?
-            .map_or_else(|| client.post(&["rebalance", "queues"], &json!({})), Ok),
-    };
 
-    let mut step = Value::Null;
-    let mut waiting = Waiting::new();
+    let mut progress = Value::Null;
+    let mut reporter = WaitReporter::new();
     let is_done = poll_until(context.timeout, || {
-        waiting.report(context, &step);
-        if !step.is_null() {
+        reporter.report(context, &progress);
+        let is_first_request = progress.is_null();
+        if !is_first_request {
             std::thread::sleep(STEP_PAUSE);
         }
-        step = match take_step() {
-            Ok(step) => step,
+        progress = match request_rebalance_step(context, vhosts) {
+            Ok(progress) => progress,
             Err(error) if error.status == Some(503) => {
                 json!({"balanced": false, "waiting_for": format!("a leader ({error})")})
             }
             Err(error) => return Err(error),
         };
         // A response without the field `balanced`, such as RabbitMQ's, counts as finished.
-        Ok(field(&step, "balanced") != false)
+        Ok(field(&progress, "balanced") != false)
     })?;
     if !is_done {
-        return Err(timed_out(&step, "run the command again to continue"));
+        return Err(timeout_error(
+            &progress,
+            "run the command again to continue",
+        ));
     }
 
-    let rows: Vec<_> = field(&step, "leaders")
+    print_rebalance_result(context, &progress);
+    Ok(())
+}
+
+fn request_rebalance_step(context: &Context, vhosts: Option<&[String]>) -> Result<Value, Error> {
+    let client = &context.client;
+    if let Some(names) = vhosts {
+        let request = json!({ "vhosts": names });
+        return client.post(&["cluster", "rebalance", "leaders"], &request);
+    }
+    match client
+        .post(&["cluster", "rebalance"], &json!({}))
+        .optional()?
+    {
+        Some(progress) => Ok(progress),
+        // RabbitMQ and Menzil 0.1.0 have only this route.
+        None => client.post(&["rebalance", "queues"], &json!({})),
+    }
+}
+
+fn print_rebalance_result(context: &Context, progress: &Value) {
+    let output = &context.output;
+    let rows: Vec<_> = field(progress, "leaders")
         .as_object()
         .into_iter()
         .flatten()
@@ -234,49 +255,52 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
     if !rows.is_empty() {
         output.print_table(&["node", "vhosts_led"], &rows);
     }
-    for (vhost, reason) in field(&step, "not_moved").as_object().into_iter().flatten() {
+    for (vhost, reason) in field(progress, "not_moved")
+        .as_object()
+        .into_iter()
+        .flatten()
+    {
         let reason = reason.as_str().unwrap_or_default();
         print_warning(&format!(
             "menzil: warning: vhost {vhost:?} was not moved: {reason}"
         ));
     }
-    Ok(())
 }
 
 /// Tells the user what a slow command waits for, whenever that changes.
-struct Waiting {
-    since: Instant,
-    reported: String,
+struct WaitReporter {
+    silent_since: Instant,
+    reported_cause: String,
 }
 
-impl Waiting {
+impl WaitReporter {
     fn new() -> Self {
         Self {
-            since: Instant::now(),
-            reported: String::new(),
+            silent_since: Instant::now(),
+            reported_cause: String::new(),
         }
     }
 
     fn report(&mut self, context: &Context, progress: &Value) {
-        let cause = cause(progress);
-        if self.since.elapsed() >= NOTICE_DELAY && cause != self.reported {
+        let cause = wait_cause(progress);
+        if self.silent_since.elapsed() >= NOTICE_DELAY && cause != self.reported_cause {
             context.output.print_info(&format!("Waiting for {cause}"));
-            self.since = Instant::now();
-            cause.clone_into(&mut self.reported);
+            self.silent_since = Instant::now();
+            cause.clone_into(&mut self.reported_cause);
         }
     }
 }
 
 /// Returns what the operation is waiting for. If the server has not said, it names the leader of
 /// the catalog, the Raft group that holds the cluster's metadata.
-fn cause(progress: &Value) -> &str {
-    let groups = field(progress, "waiting_for").as_str();
-    groups.unwrap_or("the catalog's leader")
+fn wait_cause(progress: &Value) -> &str {
+    let cause = field(progress, "waiting_for").as_str();
+    cause.unwrap_or("the catalog's leader")
 }
 
-fn timed_out(progress: &Value, outcome: &str) -> Error {
+fn timeout_error(progress: &Value, outcome: &str) -> Error {
     Exit::Timeout.with_message(format!(
         "timed out waiting for {}; {outcome}",
-        cause(progress)
+        wait_cause(progress)
     ))
 }

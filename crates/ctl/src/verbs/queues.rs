@@ -68,24 +68,27 @@ impl Verb {
                 // Scripts for rabbitmqctl expect two lines before the table.
                 output.print_banner(&format!("Timeout: {}.0 seconds", context.timeout.as_secs()));
                 output.print_banner(&format!("Listing queues for vhost {vhost}"));
-                list(context, &columns, &selection, offline)
+                list_queues(context, &columns, &selection, offline)
             }
             Self::ListUnresponsiveQueues { selection, .. } => {
                 let columns = selection.resolve(&UNRESPONSIVE_QUEUES)?;
                 output.print_banner(&format!("Listing unresponsive queues for vhost {vhost}"));
-                list(context, &columns, &selection, true)
+                let offline = true;
+                list_queues(context, &columns, &selection, offline)
             }
             Self::Peek { queue, position } => peek(context, &queue, position),
             Self::ListPoliciesThatMatch { name, object_type } => {
-                matching_policies(context, &object_type, &name)
+                print_matching_policies(context, &object_type, &name)
             }
-            Self::ConsistentHashExchangeRingState { exchange } => ring(context, &exchange),
+            Self::ConsistentHashExchangeRingState { exchange } => {
+                print_hash_ring(context, &exchange)
+            }
         }
     }
 }
 
 /// Prints the queues of the virtual host. `offline` selects the queues that are not running.
-fn list(
+fn list_queues(
     context: &Context,
     columns: &[Column],
     selection: &ColumnSelection,
@@ -113,27 +116,38 @@ fn list(
         queues.retain(|queue| is_down(&value_text(field(queue, "state"))) == offline);
     }
 
-    // Some columns need further requests for each queue. Those are sent only if the column is
-    // selected and the queue can have a value for it.
-    let wants = |start: &str| columns.iter().any(|column| column.name.starts_with(start));
-    for queue in &mut queues {
-        let is_exclusive = field(queue, "exclusive") == true;
-        if wants("owner_pid") && is_exclusive
-            || wants("exclusive_consumer") && field(queue, "consumers") == 1
-        {
-            add_clients(context, queue)?;
-        }
-        let has_head = field(queue, "messages") != 0 && field(queue, "type") != "stream";
-        if wants("head_message") && has_head && !is_exclusive {
-            add_head_timestamp(context, queue)?;
-        }
-    }
+    add_detail_fields(context, columns, &mut queues)?;
     show(context, columns, queues.iter());
     Ok(())
 }
 
-/// Adds the queue's owner and exclusive consumer, which the API's list of queues omits.
-fn add_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
+/// Adds the fields that need further requests for each queue. A request is sent only if its column
+/// is selected and the queue can have a value for it.
+fn add_detail_fields(
+    context: &Context,
+    columns: &[Column],
+    queues: &mut [Value],
+) -> Result<(), Error> {
+    let shows_column = |prefix: &str| columns.iter().any(|column| column.name.starts_with(prefix));
+    for queue in queues {
+        let is_exclusive = field(queue, "exclusive") == true;
+        let needs_owner = shows_column("owner_pid") && is_exclusive;
+        let needs_consumer = shows_column("exclusive_consumer") && field(queue, "consumers") == 1;
+        if needs_owner || needs_consumer {
+            add_exclusive_clients(context, queue)?;
+        }
+        let has_head = field(queue, "messages") != 0 && field(queue, "type") != "stream";
+        let can_read_head = has_head && !is_exclusive;
+        if shows_column("head_message") && can_read_head {
+            add_head_timestamp(context, queue)?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds the connection that owns an exclusive queue, and the queue's exclusive consumer. The API's
+/// list of queues omits both.
+fn add_exclusive_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
     let name = value_text(field(queue, "name"));
     let details = context
         .client
@@ -156,7 +170,8 @@ fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error>
     let name = value_text(field(queue, "name"));
     let mut times = Vec::new();
     for state in ["ready", "unacknowledged"] {
-        let page = scan(context, &name, &format!("count=1&state={state}")).optional()?;
+        let page =
+            fetch_message_page(context, &name, &format!("count=1&state={state}")).optional()?;
         let time = page
             .as_ref()
             .and_then(|page| page.pointer("/messages/0/properties/timestamp"));
@@ -169,7 +184,7 @@ fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error>
 }
 
 /// Fetches a page of messages without consuming them. Each body is truncated to 64 bytes.
-fn scan(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
+fn fetch_message_page(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
     let route = encode_path(&["queues", context.vhost(), queue, "scan"]);
     let client = &context.client;
     client.send(
@@ -180,14 +195,46 @@ fn scan(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
 
 fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
     let output = &context.output;
-    let named = context.named("queue", queue);
-    output.print_banner(&format!("Peeking at {named} at position {position}"));
+    let subject = context.named("queue", queue);
+    output.print_banner(&format!("Peeking at {subject} at position {position}"));
+    let message = fetch_message_at(context, queue, position)?;
+
+    let mut fields = json!({
+        "payload (max 64 bytes)": field(&message, "payload"),
+        "exchange": field(&message, "exchange"),
+        "routing_keys": [field(&message, "routing_key")],
+    });
+    for (key, value) in field(&message, "properties")
+        .as_object()
+        .into_iter()
+        .flatten()
+    {
+        add_field(&mut fields, key, value.clone());
+    }
+    if output.is_json() {
+        output.print_result(&json!({"result": "ok", "message": fields}), &[]);
+    } else {
+        let rows: Vec<_> = fields
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(key, value)| vec![json!(key), value.clone()])
+            .collect();
+        output.print_table(&["keys", "values"], &rows);
+    }
+    Ok(())
+}
+
+/// Fetches the ready message at `position`, where 1 is the head of the queue.
+fn fetch_message_at(context: &Context, queue: &str, position: u64) -> Result<Value, Error> {
+    let subject = context.named("queue", queue);
     let mut remaining = position;
     let mut after = String::new();
     // The API cannot seek to a position, so read pages until one ends with the wanted message.
     let message = loop {
         let query = format!("count={}&after={after}", remaining.min(PAGE_MESSAGES_MAX));
-        let page = scan(context, queue, &query).or_not_found(Exit::Unavailable, &named)?;
+        let page =
+            fetch_message_page(context, queue, &query).or_not_found(Exit::Unavailable, &subject)?;
         let messages = array_items(field(&page, "messages"));
         remaining = remaining.saturating_sub(messages.len() as u64);
         match (messages.last(), field(&page, "next").as_str()) {
@@ -200,81 +247,59 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
             }
         }
     };
-
-    let mut shown = json!({
-        "payload (max 64 bytes)": field(&message, "payload"),
-        "exchange": field(&message, "exchange"),
-        "routing_keys": [field(&message, "routing_key")],
-    });
-    for (key, value) in field(&message, "properties")
-        .as_object()
-        .into_iter()
-        .flatten()
-    {
-        add_field(&mut shown, key, value.clone());
-    }
-    if output.is_json() {
-        output.print_result(&json!({"result": "ok", "message": shown}), &[]);
-    } else {
-        let rows: Vec<_> = shown
-            .as_object()
-            .into_iter()
-            .flatten()
-            .map(|(key, value)| vec![json!(key), value.clone()])
-            .collect();
-        output.print_table(&["keys", "values"], &rows);
-    }
-    Ok(())
+    Ok(message)
 }
 
 /// Prints the matching policies in order of precedence, so the first is the one that applies.
-fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Error> {
+fn print_matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
-    let named = context.named(kind, name);
-    let banner = format!("Listing policies that match {named}");
+    let subject = context.named(kind, name);
+    let banner = format!("Listing policies that match {subject}");
     context.output.print_banner(&banner);
-    let mut targets = vec!["all", "exchanges"];
+    let mut apply_to_values = vec!["all", "exchanges"];
     if kind == "queue" {
         let queue = client.get(&["queues", vhost, name]);
-        let queue_type = match field(&queue.or_not_found(Exit::Data, &named)?, "type").as_str() {
+        let queue_type = match field(&queue.or_not_found(Exit::Data, &subject)?, "type").as_str() {
             Some("quorum") => "quorum_queues",
             Some("stream") => "streams",
             _ => "classic_queues",
         };
-        targets = vec!["all", "queues", queue_type];
+        apply_to_values = vec!["all", "queues", queue_type];
     }
-    let mut found = Vec::new();
+    let mut matching = Vec::new();
     for policy in array_items(&client.get(&["policies", vhost])?) {
-        if targets
+        if apply_to_values
             .iter()
             .any(|target| field(policy, "apply-to") == *target)
         {
             let pattern = parse_pattern(&value_text(field(policy, "pattern")))
                 .map_err(|reason| Exit::Data.with_message(reason))?;
             if pattern.is_match(name) {
-                found.push(policy.clone());
+                matching.push(policy.clone());
             }
         }
     }
-    found.sort_by_key(|policy| Reverse(field(policy, "priority").as_i64()));
+    matching.sort_by_key(|policy| Reverse(field(policy, "priority").as_i64()));
     let columns: Vec<_> = POLICIES.all().iter().map(|column| column.name).collect();
     context
         .output
-        .print_keyed_table("policies", &columns, &found);
+        .print_keyed_table("policies", &columns, &matching);
     Ok(())
 }
 
 /// Prints a consistent hash exchange in the form of RabbitMQ's hash ring. Each queue gets as many
 /// indexes as its weight, which is the binding key of its first binding.
-fn ring(context: &Context, name: &str) -> Result<(), Error> {
+fn print_hash_ring(context: &Context, name: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
-    let named = context.named("consistent hash exchange", name);
-    context.output.print_banner(&format!("Inspecting {named}"));
+    let subject = context.named("consistent hash exchange", name);
+    context
+        .output
+        .print_banner(&format!("Inspecting {subject}"));
     let exchange = client.get(&["exchanges", vhost, name]).optional()?;
     if exchange.is_none_or(|exchange| field(&exchange, "type") != "x-consistent-hash") {
-        return Err(Exit::Data.with_message(format!("there is no {named}")));
+        return Err(Exit::Data.with_message(format!("there is no {subject}")));
     }
     let mut weights = BTreeMap::new();
     for binding in array_items(&client.get(&["exchanges", vhost, name, "bindings", "source"])?) {

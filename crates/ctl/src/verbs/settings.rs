@@ -9,6 +9,9 @@ use super::{Context, parse_json};
 use crate::commands::policy::{Policy, Scope, kind_name};
 use crate::error::{Error, Exit, NotFoundExt as _};
 
+const USER_LIMITS: [&str; 2] = ["max-connections", "max-channels"];
+const VHOST_LIMITS: [&str; 2] = ["max-connections", "max-queues"];
+
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
@@ -144,10 +147,10 @@ impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let Context { client, output, .. } = context;
         let vhost = context.vhost();
-        let clear = |subject: String, names: &[&str]| {
+        let clear = |subject: String, route: &[&str]| {
             output.print_banner(&format!("Clearing {subject}"));
             client
-                .delete(names)
+                .delete(route)
                 .or_not_found(Exit::Unavailable, &subject)
         };
         match self {
@@ -155,11 +158,11 @@ impl Verb {
                 output.print_banner(&format!("Adding vhost {:?}", metadata.name));
                 match client.get(&["vhosts", &metadata.name]).optional()? {
                     Some(_) => Ok(()),
-                    None => client.put(&["vhosts", &metadata.name], &metadata.given()),
+                    None => client.put(&["vhosts", &metadata.name], &metadata.request_body()),
                 }
             }
             Self::UpdateVhostMetadata(metadata) => {
-                update(context, &metadata.name, &metadata.given())
+                update_vhost(context, &metadata.name, &metadata.request_body())
             }
             Self::DeleteVhost { name } => {
                 output.print_banner(&format!("Deleting vhost {name:?}"));
@@ -167,31 +170,37 @@ impl Verb {
                     .delete(&["vhosts", &name])
                     .or_not_found(Exit::Data, &format!("vhost {name:?}"))
             }
-            Self::SetVhostTags { name, tags } => update(context, &name, &json!({"tags": tags})),
-            Self::EnableVhostDeletionProtection { name } => protect(context, &name, true),
-            Self::DisableVhostDeletionProtection { name } => protect(context, &name, false),
+            Self::SetVhostTags { name, tags } => {
+                update_vhost(context, &name, &json!({"tags": tags}))
+            }
+            Self::EnableVhostDeletionProtection { name } => {
+                set_deletion_protection(context, &name, true)
+            }
+            Self::DisableVhostDeletionProtection { name } => {
+                set_deletion_protection(context, &name, false)
+            }
             Self::RestartVhost => {
                 context.virtual_host(vhost)?;
                 let running = format!("Vhost {vhost:?} is already running");
                 output.print_result(&json!({"result": "ok"}), &[running]);
                 Ok(())
             }
-            Self::TraceOn => update(context, vhost, &json!({"tracing": true})),
-            Self::TraceOff => update(context, vhost, &json!({"tracing": false})),
-            Self::SetPolicy(policy) => set_policy(context, &policy, false),
-            Self::SetOperatorPolicy(policy) => set_policy(context, &policy, true),
-            Self::ClearPolicy { name } => clear_policy(context, &name, false),
-            Self::ClearOperatorPolicy { name } => clear_policy(context, &name, true),
-            Self::SetVhostLimits { definition } => {
-                change_limits(context, "vhost", vhost, &definition, "all")
+            Self::TraceOn => update_vhost(context, vhost, &json!({"tracing": true})),
+            Self::TraceOff => update_vhost(context, vhost, &json!({"tracing": false})),
+            Self::SetPolicy(policy) => set_policy(context, &policy, &policy_scope(context)),
+            Self::SetOperatorPolicy(policy) => {
+                set_policy(context, &policy, &operator_policy_scope(context))
             }
-            Self::ClearVhostLimits => change_limits(context, "vhost", vhost, &Map::new(), "all"),
+            Self::ClearPolicy { name } => clear_policy(context, &name, &policy_scope(context)),
+            Self::ClearOperatorPolicy { name } => {
+                clear_policy(context, &name, &operator_policy_scope(context))
+            }
+            Self::SetVhostLimits { definition } => replace_vhost_limits(context, &definition),
+            Self::ClearVhostLimits => replace_vhost_limits(context, &Map::new()),
             Self::SetUserLimits { user, definition } => {
-                change_limits(context, "user", &user, &definition, "none")
+                set_user_limits(context, &user, &definition)
             }
-            Self::ClearUserLimits { user, limit } => {
-                change_limits(context, "user", &user, &Map::new(), &limit)
-            }
+            Self::ClearUserLimits { user, limit } => clear_user_limits(context, &user, &limit),
             Self::SetParameter {
                 component,
                 name,
@@ -225,7 +234,7 @@ impl Verb {
 
 impl Metadata {
     /// Returns a request body with only the fields that the user has given.
-    fn given(&self) -> Value {
+    fn request_body(&self) -> Value {
         let fields = [
             ("description", &self.description),
             ("tags", &self.tags),
@@ -242,8 +251,21 @@ impl Metadata {
     }
 }
 
-/// Sets a policy, or an operator policy if `operator` is true.
-fn set_policy(context: &Context, policy: &Policy, operator: bool) -> Result<(), Error> {
+fn policy_scope(context: &Context) -> Scope {
+    Scope {
+        operator: false,
+        vhost: context.vhost().to_owned(),
+    }
+}
+
+fn operator_policy_scope(context: &Context) -> Scope {
+    Scope {
+        operator: true,
+        vhost: context.vhost().to_owned(),
+    }
+}
+
+fn set_policy(context: &Context, policy: &Policy, scope: &Scope) -> Result<(), Error> {
     let Policy {
         name,
         pattern,
@@ -251,83 +273,104 @@ fn set_policy(context: &Context, policy: &Policy, operator: bool) -> Result<(), 
         priority,
         ..
     } = policy;
-    let vhost = context.vhost().to_owned();
+    let vhost = &scope.vhost;
     context.output.print_banner(&format!(
         "Setting policy {name:?} for pattern \"{pattern}\" to \"{definition}\" with priority \
          \"{priority}\" for vhost {vhost:?}"
     ));
-    let scope = Scope { operator, vhost };
-    scope.set(&context.client, policy, "").map(drop)
+    let no_query = "";
+    scope.set(&context.client, policy, no_query).map(drop)
 }
 
-fn clear_policy(context: &Context, name: &str, operator: bool) -> Result<(), Error> {
-    let subject = context.named(kind_name(operator), name);
+fn clear_policy(context: &Context, name: &str, scope: &Scope) -> Result<(), Error> {
+    let subject = context.named(kind_name(scope.operator), name);
     context.output.print_banner(&format!("Clearing {subject}"));
-    let vhost = context.vhost().to_owned();
-    Scope { operator, vhost }.clear(&context.client, name)
+    scope.clear(&context.client, name)
 }
 
-fn protect(context: &Context, vhost: &str, is_on: bool) -> Result<(), Error> {
-    update(context, vhost, &json!({"protected_from_deletion": is_on}))
+fn set_deletion_protection(context: &Context, vhost: &str, is_on: bool) -> Result<(), Error> {
+    update_vhost(context, vhost, &json!({"protected_from_deletion": is_on}))
 }
 
 /// Changes some fields of a virtual host, and keeps the others.
-fn update(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> {
+fn update_vhost(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> {
     context
         .output
         .print_banner(&format!("Updating vhost {vhost:?} with {changes}"));
     // RabbitMQ can only replace the whole object, so these fields are read and sent back to it.
-    let kept = ["description", "tags", "default_queue_type", "tracing"];
-    let result = context.client.update(&["vhosts", vhost], changes, &kept);
+    let preserved_fields = ["description", "tags", "default_queue_type", "tracing"];
+    let result = context
+        .client
+        .update(&["vhosts", vhost], changes, &preserved_fields);
     result.or_not_found(Exit::Unavailable, &format!("vhost {vhost:?}"))
 }
 
-/// Sets the `new` limits of a user or virtual host. `owner` is `user` or `vhost`.
-///
-/// A virtual host loses all its other limits. A user loses only the limit that `cleared` names,
-/// which can also be `all` or `none`.
-fn change_limits(
+/// Replaces all limits in one request, so that concurrent commands cannot mix their limits.
+fn replace_vhost_limits(context: &Context, limits: &Map<String, Value>) -> Result<(), Error> {
+    let vhost = context.vhost();
+    begin_limit_change(context, "vhost", vhost)?;
+    check_limit_names("vhost", limits, &VHOST_LIMITS)?;
+
+    let route = ["parameters", "vhost-limits", vhost, "limits"];
+    if limits.is_empty() {
+        context.client.delete(&route).optional().map(drop)
+    } else {
+        context.client.put(&route, &json!({"value": limits}))
+    }
+}
+
+/// Sets the given limits of a user, and keeps the others.
+fn set_user_limits(
     context: &Context,
-    owner: &str,
-    name: &str,
-    new: &Map<String, Value>,
-    cleared: &str,
+    user: &str,
+    limits: &Map<String, Value>,
 ) -> Result<(), Error> {
-    let Context { client, output, .. } = context;
-    output.print_banner(&format!("Changing limits for {owner} {name:?}"));
-    let kind = format!("{owner}-limits");
-    let before = limits_of(context, owner, name)?;
-    let known = [
-        "max-connections",
-        if owner == "user" {
-            "max-channels"
-        } else {
-            "max-queues"
-        },
-    ];
-    // Validate first: each of a user's limits takes its own request, so a late error would leave
-    // a partial change.
-    if let Some(limit) = new.keys().find(|limit| !known.contains(&limit.as_str())) {
+    begin_limit_change(context, "user", user)?;
+    // Validate first: each limit takes its own request, so a late error would leave a partial
+    // change.
+    check_limit_names("user", limits, &USER_LIMITS)?;
+
+    for limit in USER_LIMITS {
+        if let Some(value) = limits.get(limit) {
+            context
+                .client
+                .put(&["user-limits", user, limit], &json!({"value": value}))?;
+        }
+    }
+    Ok(())
+}
+
+/// Clears the user's limit that is named `selected`, or every limit if `selected` is `all`.
+fn clear_user_limits(context: &Context, user: &str, selected: &str) -> Result<(), Error> {
+    let current_limits = begin_limit_change(context, "user", user)?;
+    for limit in USER_LIMITS {
+        let is_selected = selected == "all" || selected == limit;
+        if is_selected && current_limits.get(limit).is_some() {
+            context.client.delete(&["user-limits", user, limit])?;
+        }
+    }
+    Ok(())
+}
+
+/// Prints the banner, and returns the current limits. `scope` is `user` or `vhost`. It fails if
+/// the server does not find that user or virtual host.
+fn begin_limit_change(context: &Context, scope: &str, name: &str) -> Result<Value, Error> {
+    context
+        .output
+        .print_banner(&format!("Changing limits for {scope} {name:?}"));
+    limits_of(context, scope, name)
+}
+
+fn check_limit_names(
+    scope: &str,
+    limits: &Map<String, Value>,
+    known: &[&str],
+) -> Result<(), Error> {
+    if let Some(limit) = limits.keys().find(|limit| !known.contains(&limit.as_str())) {
         return Err(Exit::Unavailable.with_message(format!(
-            "unknown {owner} limit {limit:?}; the limits are {}",
+            "unknown {scope} limit {limit:?}; the limits are {}",
             known.join(" and ")
         )));
-    }
-    if owner == "vhost" {
-        // Replace all limits in one request, so that concurrent commands cannot mix their limits.
-        let parameter = ["parameters", "vhost-limits", name, "limits"];
-        return if new.is_empty() {
-            client.delete(&parameter).optional().map(drop)
-        } else {
-            client.put(&parameter, &json!({"value": new}))
-        };
-    }
-    for limit in known {
-        if let Some(value) = new.get(limit) {
-            client.put(&[&kind, name, limit], &json!({"value": value}))?;
-        } else if before.get(limit).is_some() && ["all", limit].contains(&cleared) {
-            client.delete(&[&kind, name, limit])?;
-        }
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use crate::output::{array_items, field, print_warning, value_text};
 /// The timeout of a promotion. It is long because the standby responds only after it has applied
 /// the rest of the backup.
 const PROMOTION_TIMEOUT: Duration = Duration::from_hours(24);
-const STARTUP_INTERVAL: Duration = Duration::from_millis(10);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -43,17 +43,18 @@ impl Verb {
 }
 
 fn status_lines(status: &Value) -> Vec<String> {
-    let known = |name| Some(value_text(field(status, name))).filter(|text| !text.is_empty());
+    let non_empty_field =
+        |name| Some(value_text(field(status, name))).filter(|text| !text.is_empty());
     let is_ready = field(status, "is_ready") == true;
     let ready = if is_ready { "yes" } else { "no" };
     let lag = field(status, "lag_seconds").as_f64();
     let rows = [
-        ("Standby of", known("url")),
-        ("Backup", known("backup")),
+        ("Standby of", non_empty_field("url")),
+        ("Backup", non_empty_field("backup")),
         ("Ready for promotion", Some(ready.to_owned())),
         ("Lag", lag.map(|seconds| format!("{seconds:.1} s"))),
-        ("Restored until", known("restored_until")),
-        ("Error", known("error")),
+        ("Restored until", non_empty_field("restored_until")),
+        ("Error", non_empty_field("error")),
     ];
     let line = |(label, value): (&str, Option<String>)| Some(format!("{label}: {}", value?));
     rows.into_iter().filter_map(line).collect()
@@ -65,20 +66,25 @@ fn promote(context: &Context) -> Result<(), Error> {
     let promotion_client = client
         .folder()
         .map(|dir| client_for_data_dir(dir, PROMOTION_TIMEOUT));
-    let answer = promotion_client
+    let response = promotion_client
         .as_ref()
         .unwrap_or(client)
         .post(&["standby", "promote"], &json!({}))?;
-    let until = value_text(field(&answer, "restored_until"));
-    output.print_result(&answer, &[format!("Restored until: {until}")]);
-    for message in array_items(field(&answer, "warnings")) {
+    let until = value_text(field(&response, "restored_until"));
+    output.print_result(&response, &[format!("Restored until: {until}")]);
+    for message in array_items(field(&response, "warnings")) {
         print_warning(&format!("menzil: warning: {}", value_text(message)));
     }
+    wait_for_promoted_server(context)
+}
+
+fn wait_for_promoted_server(context: &Context) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
     let is_up = || match client.get(&["whoami"]) {
         Err(error) if matches!(error.exit, Exit::Unavailable | Exit::Timeout) => Ok(false),
         other => other.map(|_| true),
     };
-    if !poll_every(STARTUP_INTERVAL, context.timeout, is_up)? {
+    if !poll_every(STARTUP_POLL_INTERVAL, context.timeout, is_up)? {
         return Err(Exit::Timeout.with_message(
             "the standby was promoted, but the server has not started yet; see its log, or wait \
              with `menzil ctl await_startup`",

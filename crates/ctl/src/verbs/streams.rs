@@ -17,6 +17,8 @@ use crate::commands::messages::conditions::Conditions;
 use crate::error::{Error, Exit, NotFoundExt as _};
 use crate::output::{array_items, field};
 
+const DEFAULT_PARTITIONS: u64 = 3;
+
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
@@ -112,7 +114,7 @@ pub(crate) struct SuperStream {
 impl SuperStream {
     /// Builds the body of the request that creates the super stream. An ISO 8601 age is converted
     /// to seconds, and any other age is left for the server to parse.
-    fn request(&self) -> Value {
+    fn request_body(&self) -> Value {
         let age = self.max_age.as_deref().map(|age| match iso_seconds(age) {
             Some(seconds) => format!("{seconds}s"),
             None => age.to_owned(),
@@ -125,8 +127,10 @@ impl SuperStream {
             ("initial-cluster-size", json!(self.initial_cluster_size)),
         ];
         let arguments = arguments.into_iter().filter(|(_, value)| !value.is_null());
+        // Binding keys determine the number of partitions, so they replace the default.
+        let default_partitions = self.binding_keys.is_none().then_some(DEFAULT_PARTITIONS);
         json!({
-            "partitions": self.partitions.or_else(|| self.binding_keys.is_none().then_some(3)),
+            "partitions": self.partitions.or(default_partitions),
             "binding-keys": self.binding_keys,
             "arguments": arguments.collect::<Value>(),
         })
@@ -156,34 +160,23 @@ impl Verb {
                 selection,
             )
         };
-        let named = self.object(context);
-        let announce = |action: &str| context.output.print_banner(&format!("{action} {named}"));
+        let subject = self.describe_subject(context);
+        let announce = |action: &str| context.output.print_banner(&format!("{action} {subject}"));
         let result = match self {
             Self::StreamStatus {
                 stream,
                 tracking: true,
             } => {
                 announce("Status of");
-                tracking(context, &stream, &["offset", "writer"])
+                print_tracking(context, &stream, &["offset", "writer"])
             }
             Self::StreamStatus { stream, .. } => {
                 announce("Status of");
-                let status = client.get(&["queues", vhost, &stream, "stream"]);
-                status.and_then(|status| {
-                    print_table(
-                        context,
-                        "first_offset next_offset first_time bytes",
-                        &[status],
-                    )
-                })
+                print_status(context, &stream)
             }
             Self::ListStreamReaders { stream } => {
                 announce("Listing readers of");
-                let status = client.get(&["queues", vhost, &stream, "stream"]);
-                let columns = "connection consumer_tag name active next_offset lag";
-                status.and_then(|status| {
-                    print_table(context, columns, array_items(field(&status, "readers")))
-                })
+                print_readers(context, &stream)
             }
             Self::ListStreamTracking {
                 stream,
@@ -200,7 +193,7 @@ impl Verb {
                 if !offset {
                     kinds.push("writer");
                 }
-                tracking(context, &stream, &kinds)
+                print_tracking(context, &stream, &kinds)
             }
             Self::ListStreamPublishers(selection) => {
                 list_in_vhost("publishers", &STREAM_PUBLISHERS, &selection)
@@ -210,16 +203,7 @@ impl Verb {
             }
             Self::TruncateStream { stream, before } => {
                 announce("Truncating");
-                let result = client.post(
-                    &["queues", vhost, &stream, "stream", "truncate"],
-                    &json!({"before": before}),
-                );
-                result.map(|result| {
-                    context.output.print_result(
-                        &result,
-                        &[format!("Removed: {}", field(&result, "removed"))],
-                    );
-                })
+                truncate(context, &stream, before)
             }
             Self::ResetOffset(reset) => {
                 announce("Resetting");
@@ -234,11 +218,11 @@ impl Verb {
                 search.run(context)
             }
             Self::TailStream { stream, filter } => messages::tail(context, &stream, &filter),
-            Self::AddSuperStream(new) => {
+            Self::AddSuperStream(super_stream) => {
                 announce("Adding");
                 client.put(
-                    &["stream", "super-streams", vhost, &new.name],
-                    &new.request(),
+                    &["stream", "super-streams", vhost, &super_stream.name],
+                    &super_stream.request_body(),
                 )
             }
             Self::DeleteSuperStream { name } => {
@@ -246,11 +230,11 @@ impl Verb {
                 client.delete(&["stream", "super-streams", vhost, &name])
             }
         };
-        result.or_not_found(Exit::Data, &named)
+        result.or_not_found(Exit::Data, &subject)
     }
 
     /// Names the object that the command acts on, for its banner and errors.
-    fn object(&self, context: &Context) -> String {
+    fn describe_subject(&self, context: &Context) -> String {
         match self {
             Self::StreamStatus { stream, .. }
             | Self::ListStreamReaders { stream }
@@ -281,8 +265,39 @@ impl Verb {
     }
 }
 
+fn print_status(context: &Context, stream: &str) -> Result<(), Error> {
+    let status = fetch_status(context, stream)?;
+    print_table(
+        context,
+        "first_offset next_offset first_time bytes",
+        &[status],
+    )
+}
+
+fn print_readers(context: &Context, stream: &str) -> Result<(), Error> {
+    let status = fetch_status(context, stream)?;
+    let columns = "connection consumer_tag name active next_offset lag";
+    print_table(context, columns, array_items(field(&status, "readers")))
+}
+
+fn fetch_status(context: &Context, stream: &str) -> Result<Value, Error> {
+    context
+        .client
+        .get(&["queues", context.vhost(), stream, "stream"])
+}
+
+fn truncate(context: &Context, stream: &str, before_offset: u64) -> Result<(), Error> {
+    let route = ["queues", context.vhost(), stream, "stream", "truncate"];
+    let response = context
+        .client
+        .post(&route, &json!({"before": before_offset}))?;
+    let line = format!("Removed: {}", field(&response, "removed"));
+    context.output.print_result(&response, &[line]);
+    Ok(())
+}
+
 /// Prints the stored offsets (`offset`) or publishing IDs (`writer`) of a stream, or both.
-fn tracking(context: &Context, stream: &str, kinds: &[&str]) -> Result<(), Error> {
+fn print_tracking(context: &Context, stream: &str, kinds: &[&str]) -> Result<(), Error> {
     let response = context
         .client
         .get(&["stream", context.vhost(), stream, "tracking"])?;

@@ -135,8 +135,13 @@ impl Verb {
                     "Setting tags for user {user:?} to [{}]",
                     tags.join(", ")
                 ));
-                let kept = ["password_hash", "hashing_algorithm"];
-                update(context, &user, &json!({"tags": tags.join(",")}), &kept)
+                let preserved_fields = ["password_hash", "hashing_algorithm"];
+                update_user(
+                    context,
+                    &user,
+                    &json!({"tags": tags.join(",")}),
+                    &preserved_fields,
+                )
             }
             Self::SetPermissions(permissions) => permissions.set(context, vhost),
             Self::SetPermissionsGlobally(permissions) => {
@@ -165,9 +170,9 @@ impl Verb {
             }
             Self::ClearTopicPermissions { user, exchange } => {
                 announce_and_check(context, "Clearing topic permissions", &user, vhost)?;
-                let mut names = vec!["topic-permissions", vhost, &user];
-                names.extend(exchange.as_deref());
-                client.delete(&names).optional().map(drop)
+                let mut route = vec!["topic-permissions", vhost, &user];
+                route.extend(exchange.as_deref());
+                client.delete(&route).optional().map(drop)
             }
         }
     }
@@ -195,8 +200,10 @@ impl Login {
         // Look the user up first, because older servers ignore the `If-None-Match` header that
         // `create` sends, and would overwrite the user.
         let client = &context.client;
-        let names = ["users", user];
-        if client.get(&names).optional()?.is_some() || !client.create(&names, &body)? {
+        let route = ["users", user];
+        let exists = client.get(&route).optional()?.is_some();
+        let is_created = !exists && client.create(&route, &body)?;
+        if !is_created {
             return Err(Exit::Exists.with_message(format!("User {user:?} already exists")));
         }
         context
@@ -253,12 +260,19 @@ fn announce_and_check(
 /// Sets the user's `password` or `password_hash`, as named by `key`. An empty hash disables
 /// password logins.
 fn set_secret(context: &Context, user: &str, key: &str, secret: &str) -> Result<(), Error> {
-    update(context, user, &json!({key: secret}), &["tags"])
+    update_user(context, user, &json!({key: secret}), &["tags"])
 }
 
-/// Changes some fields of a user. RabbitMQ can only replace the whole user, so the fields in `kept`
-/// are read and sent back to it.
-fn update(context: &Context, user: &str, changes: &Value, kept: &[&str]) -> Result<(), Error> {
-    let result = context.client.update(&["users", user], changes, kept);
+/// Changes some fields of a user. RabbitMQ can only replace the whole user, so the
+/// `preserved_fields` are read and sent back to it.
+fn update_user(
+    context: &Context,
+    user: &str,
+    changes: &Value,
+    preserved_fields: &[&str],
+) -> Result<(), Error> {
+    let result = context
+        .client
+        .update(&["users", user], changes, preserved_fields);
     result.or_not_found(Exit::NoUser, &format!("user {user:?}"))
 }

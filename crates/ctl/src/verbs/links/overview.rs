@@ -23,7 +23,7 @@ pub(super) fn list(context: &Context) -> Result<(), Error> {
 
 /// Prints the non-empty fields of a link, one on each line, followed by a table of its history.
 pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
-    let id = find(context, name)?;
+    let id = resolve_link_id(context, name)?;
     let mut link = context.client.get(&["links", context.vhost(), &id])?;
     if context.output.is_json() {
         context.output.print_result(&link, &[]);
@@ -35,12 +35,13 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
             .split(' ')
             .map(|name| (name, value_text(field(&link, name))))
     };
-    let ends = ["source", "destination"].map(|side| (side, end(field(&link, side))));
+    let endpoints =
+        ["source", "destination"].map(|side| (side, describe_endpoint(field(&link, side))));
     let rates = array_items(field(&link, "samples"))
         .iter()
         .map(|sample| format!("{:.0}", field(sample, "rate").as_f64().unwrap_or(0.0)));
     let fields = text_fields("id kind name upstream state since error")
-        .chain(ends)
+        .chain(endpoints)
         .chain(text_fields("lag forwarded dropped rate"))
         .chain([("rates_last_minute", rates.collect::<Vec<_>>().join(" "))])
         .chain(text_fields(
@@ -60,7 +61,7 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
 }
 
 pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Error> {
-    let id = find(context, name)?;
+    let id = resolve_link_id(context, name)?;
     context.output.print_banner(&format!("Changing {id}"));
     let client = &context.client;
     let request = client.request("PATCH", &encode_path(&["links", context.vhost(), &id]));
@@ -69,18 +70,18 @@ pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Er
 }
 
 /// Resolves a link's ID or name to its ID. It fails if no link matches, or if several do.
-fn find(context: &Context, name: &str) -> Result<String, Error> {
+fn resolve_link_id(context: &Context, name: &str) -> Result<String, Error> {
     let links = context.client.get(&["links", context.vhost()])?;
-    let ids = |key: &str| -> Vec<String> {
+    let ids_matching_by = |key: &str| -> Vec<String> {
         array_items(&links)
             .iter()
             .filter(|link| field(link, key) == name)
             .map(|link| value_text(field(link, "id")))
             .collect()
     };
-    let mut matching = ids("id");
+    let mut matching = ids_matching_by("id");
     if matching.is_empty() {
-        matching = ids("name");
+        matching = ids_matching_by("name");
     }
     match matching.as_slice() {
         [id] => Ok(id.clone()),
@@ -100,19 +101,19 @@ fn mark_unknown_lag(link: &mut Value) {
     }
 }
 
-/// Describes one end of a link, as in `amqp://west, queue orders`.
-fn end(end: &Value) -> String {
+/// Describes the source or destination of a link, as in `amqp://west, queue orders`.
+fn describe_endpoint(endpoint: &Value) -> String {
     let mut parts = Vec::new();
-    let uri = value_text(field(end, "uri"));
+    let uri = value_text(field(endpoint, "uri"));
     if !uri.is_empty() {
         parts.push(uri);
     }
     for name in ["exchange", "key", "queue"] {
-        if let Some(value) = field(end, name).as_str() {
+        if let Some(value) = field(endpoint, name).as_str() {
             parts.push(format!("{name} {value}"));
         }
     }
-    for filter in array_items(field(end, "topics")) {
+    for filter in array_items(field(endpoint, "topics")) {
         parts.push(format!("topic {}", value_text(filter)));
     }
     parts.join(", ")

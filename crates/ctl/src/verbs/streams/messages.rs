@@ -59,35 +59,36 @@ impl Search {
     /// first request do not extend the search.
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let mut start = self.from;
-        let mut found = Vec::new();
-        let mut first_end = None;
-        let mut seen = SeenStream::default();
+        let mut matches = Vec::new();
+        let mut initial_end_offset = None;
+        let mut identity = StreamIdentity::default();
         // The loop yields the offset at which to continue, if `--count` ended the search early.
-        let unsearched = loop {
-            let wanted = usize::from(self.count).saturating_sub(found.len());
+        let resume_offset = loop {
+            let wanted = usize::from(self.count).saturating_sub(matches.len());
             let count = wanted.min(PAGE_MESSAGES_MAX);
             let page = request_page(context, &self.stream, &self.filter, &start, count)?;
-            if seen.is_replaced_in(&page) {
+            if identity.detect_recreation(&page) {
                 return Err(Exit::Data.with_message("the stream was recreated; search it again"));
             }
-            found.extend_from_slice(array_items(field(&page, "messages")));
-            let next = number(&page, "next_offset");
-            let end = *first_end.get_or_insert_with(|| number(&page, "end_offset"));
-            if next >= end || number(&page, "scanned") == 0 {
+            matches.extend_from_slice(array_items(field(&page, "messages")));
+            let next_offset = number_field(&page, "next_offset");
+            let end_offset =
+                *initial_end_offset.get_or_insert_with(|| number_field(&page, "end_offset"));
+            if next_offset >= end_offset || number_field(&page, "scanned") == 0 {
                 break None;
             }
-            if found.len() >= usize::from(self.count) {
-                break Some(next);
+            if matches.len() >= usize::from(self.count) {
+                break Some(next_offset);
             }
-            start = Position::Offset(next);
+            start = Position::Offset(next_offset);
         };
         if context.output.is_json() {
-            context.output.print_result(&found.into(), &[]);
+            context.output.print_result(&matches.into(), &[]);
         } else {
-            print_table(context, COLUMNS, &found)?;
+            print_table(context, COLUMNS, &matches)?;
         }
-        if let Some(next) = unsearched {
-            let hint = format!("There may be more matches; continue with --from {next}");
+        if let Some(next_offset) = resume_offset {
+            let hint = format!("There may be more matches; continue with --from {next_offset}");
             context.output.print_notice(&hint);
         }
         Ok(())
@@ -96,7 +97,7 @@ impl Search {
 
 /// Prints a line for each new message that matches, until standard output is closed.
 pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Result<(), Error> {
-    // A request for zero messages at `next` only finds the current end of the stream.
+    // A request for zero messages at the position "next" only finds the current end of the stream.
     let page = request_page(
         context,
         stream,
@@ -104,12 +105,12 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
         &Position::Named("next".to_owned()),
         0,
     )?;
-    let mut next = number(&page, "next_offset");
-    let mut seen = SeenStream::of(&page);
-    let named = context.named("stream", stream);
+    let mut next_offset = number_field(&page, "next_offset");
+    let mut identity = StreamIdentity::from_page(&page);
+    let subject = context.named("stream", stream);
     context
         .output
-        .print_banner(&format!("Following {named} from offset {next}"));
+        .print_banner(&format!("Following {subject} from offset {next_offset}"));
     let columns: Vec<_> = COLUMNS.split(' ').collect();
     context.output.print_record_header(&columns);
     loop {
@@ -117,66 +118,70 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
             context,
             stream,
             filter,
-            &Position::Offset(next),
+            &Position::Offset(next_offset),
             PAGE_MESSAGES_MAX,
         )?;
-        if seen.is_replaced_in(&page) {
+        if identity.detect_recreation(&page) {
             print_warning("Warning: the stream was recreated; following it from its start");
-            next = 0;
+            next_offset = 0;
             continue;
         }
-        for message in array_items(field(&page, "messages")) {
-            let cells = columns.iter().map(|name| field(message, name).clone());
-            if context
-                .output
-                .print_record(message, cells.collect())
-                .is_err()
-            {
-                return Ok(());
-            }
+        if print_messages(context, &page, &columns).is_err() {
+            // Standard output is closed.
+            return Ok(());
         }
-        let end = number(&page, "end_offset");
-        let scanned = number(&page, "scanned");
-        let reached = number(&page, "next_offset");
-        let missed = reached.saturating_sub(next + scanned);
+
+        let end_offset = number_field(&page, "end_offset");
+        let scanned = number_field(&page, "scanned");
+        let page_end_offset = number_field(&page, "next_offset");
+        // The page starts later than requested if the stream no longer has the requested offset.
+        let missed = page_end_offset.saturating_sub(next_offset + scanned);
         if missed > 0 {
             print_warning(&format!(
                 "Warning: {missed} messages were removed before they were read"
             ));
         }
-        next = reached;
-        if next == end || scanned == 0 {
+        next_offset = page_end_offset;
+        if next_offset == end_offset || scanned == 0 {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-/// The stream that the previous page came from.
+fn print_messages(context: &Context, page: &Value, columns: &[&str]) -> std::io::Result<()> {
+    for message in array_items(field(page, "messages")) {
+        let cells = columns.iter().map(|name| field(message, name).clone());
+        context.output.print_record(message, cells.collect())?;
+    }
+    Ok(())
+}
+
+/// Identifies the stream that the previous page came from, to detect that it was recreated.
 #[derive(Default)]
-struct SeenStream {
+struct StreamIdentity {
     /// The stream's ID, or `None` for a server of release 0.3.0, which does not send it.
     id: Option<String>,
     /// The offset of the stream's end.
-    end: u64,
+    end_offset: u64,
 }
 
-impl SeenStream {
-    fn of(page: &Value) -> Self {
+impl StreamIdentity {
+    fn from_page(page: &Value) -> Self {
         Self {
             id: field(page, "stream_id").as_str().map(str::to_owned),
-            end: number(page, "end_offset"),
+            end_offset: number_field(page, "end_offset"),
         }
     }
 
     /// Returns whether the stream was deleted and recreated since the previous page, and remembers
     /// this page for the next call. A changed ID or a lower end offset reveals the recreation.
-    fn is_replaced_in(&mut self, page: &Value) -> bool {
-        let previous = std::mem::replace(self, Self::of(page));
-        self.end < previous.end
+    fn detect_recreation(&mut self, page: &Value) -> bool {
+        let previous = std::mem::replace(self, Self::from_page(page));
+        self.end_offset < previous.end_offset
             || matches!((&self.id, &previous.id), (Some(new), Some(old)) if new != old)
     }
 }
 
-fn number(page: &Value, name: &str) -> u64 {
+fn number_field(page: &Value, name: &str) -> u64 {
     field(page, name).as_u64().unwrap_or(0)
 }

@@ -71,7 +71,7 @@ impl Reset {
     pub(super) fn run(&self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
         let vhost = context.vhost();
-        let offset = [
+        let route = [
             "queues",
             vhost,
             &self.stream,
@@ -80,20 +80,20 @@ impl Reset {
             &self.reference,
         ];
         let mut body = match &self.resume_at {
-            None if self.delete => return client.delete(&offset),
-            None => return client.put(&offset, &json!({"offset": self.to})),
+            None if self.delete => return client.delete(&route),
+            None => return client.put(&route, &json!({"offset": self.to})),
             Some(Position::Named(word)) => json!({"to": word}),
             Some(Position::Offset(offset)) => json!({"offset": offset}),
             Some(Position::Time(time)) => json!({"time": time}),
         };
-        let reset = |body: &Value, is_dry_run: bool| {
-            let target = format!("{}/reset?dry_run={is_dry_run}", encode_path(&offset));
+        let reset = |body: &Value, query: &str| {
+            let target = format!("{}/reset?{query}", encode_path(&route));
             client.send(client.request("POST", &target), body.to_string().as_bytes())
         };
         if !self.yes {
-            let plan = reset(&body, true)?;
-            warn(&plan);
-            confirm(&format!("{} Reset the offset?", summary(&plan)), false)?;
+            let plan = reset(&body, "dry_run=true")?;
+            print_warnings(&plan);
+            confirm(&format!("{} Reset the offset?", summary(&plan)), self.yes)?;
             // Request the exact offset that the user confirmed, because `last` and `next` may have
             // moved since the dry run.
             let offset = field(&plan, "resume_offset");
@@ -103,9 +103,10 @@ impl Reset {
                 None => json!({"offset": offset}),
             };
         }
-        let result = reset(&body, false)?;
+        let result = reset(&body, "dry_run=false")?;
+        // Without `--yes`, the dry run has already printed the warnings.
         if self.yes {
-            warn(&result);
+            print_warnings(&result);
         }
         context.output.print_result(&result, &[summary(&result)]);
         Ok(())
@@ -118,7 +119,7 @@ fn summary(reset: &Value) -> String {
     format!("Resumes at offset {offset}. Messages skipped: {skipped}, repeated: {repeated}.")
 }
 
-fn warn(reset: &Value) {
+fn print_warnings(reset: &Value) {
     for message in array_items(field(reset, "warnings")) {
         print_warning(&format!("Warning: {}", value_text(message)));
     }
