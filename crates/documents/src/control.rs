@@ -1,7 +1,7 @@
 //! Lets the broker stop a running query, and limits the memory that all queries hold together.
 //!
-//! A query runs on one thread from start to end. Its [`QueryControl`] belongs to that thread, so it also
-//! reaches the waits and statements behind [`crate::sink::Sink`].
+//! A query runs on one thread from start to end. Its [`QueryControl`] is stored in a thread-local
+//! variable, so the database code behind [`crate::sink::Sink`] can check it without a parameter.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const GUARANTEED_BYTES: u64 = 8 << 20;
 
 /// The memory that all queries of this process hold.
-static HELD_BYTES: AtomicU64 = AtomicU64::new(0);
+static TOTAL_RESERVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     static CURRENT: RefCell<Option<QueryControl>> = const { RefCell::new(None) };
@@ -32,8 +32,9 @@ pub struct QueryControl(Arc<State>);
 struct State {
     user: Option<Arc<str>>,
     is_stopped: AtomicBool,
-    held_bytes: AtomicU64,
-    /// This query's view of the limit on [`HELD_BYTES`]. It applies only to the queries of users.
+    reserved_bytes: AtomicU64,
+    /// The limit on [`TOTAL_RESERVED_BYTES`] that `update_memory_limit` last computed for this
+    /// query. It is ignored for the broker's own reads, which have no user.
     shared_bytes_max: AtomicU64,
 }
 
@@ -54,6 +55,7 @@ impl QueryControl {
 
     /// Runs the query on this thread.
     pub fn run<T>(&self, query: impl FnOnce() -> T) -> T {
+        /// Restores the thread's previous handle, even if the query panics.
         struct Restore(Option<QueryControl>);
         impl Drop for Restore {
             fn drop(&mut self) {
@@ -72,7 +74,10 @@ impl QueryControl {
     /// Updates the memory limit from the process's current use and its high watermark. All queries
     /// together may hold half of the watermark, but may not take the process above it.
     pub fn update_memory_limit(&self, used_bytes: u64, watermark_bytes: u64) {
-        let available = HELD_BYTES.load(Relaxed).saturating_add(watermark_bytes);
+        // `used_bytes` includes the memory of queries, so that memory is added back.
+        let available = TOTAL_RESERVED_BYTES
+            .load(Relaxed)
+            .saturating_add(watermark_bytes);
         let bytes_max = available
             .saturating_sub(used_bytes)
             .min(watermark_bytes / 2);
@@ -122,8 +127,8 @@ impl MemoryReservation {
             return Ok(());
         }
         self.bytes += bytes;
-        let query_bytes = state.held_bytes.fetch_add(bytes, Relaxed) + bytes;
-        let total_bytes = HELD_BYTES.fetch_add(bytes, Relaxed) + bytes;
+        let query_bytes = state.reserved_bytes.fetch_add(bytes, Relaxed) + bytes;
+        let total_bytes = TOTAL_RESERVED_BYTES.fetch_add(bytes, Relaxed) + bytes;
         let is_limited = state.user.is_some() && query_bytes > GUARANTEED_BYTES;
         if is_limited && total_bytes > state.shared_bytes_max.load(Relaxed) {
             return Err(Error::Unavailable(format!(
@@ -142,8 +147,8 @@ impl MemoryReservation {
     fn release(&mut self, bytes: u64) {
         if bytes > 0 {
             self.bytes -= bytes;
-            self.control.0.held_bytes.fetch_sub(bytes, Relaxed);
-            HELD_BYTES.fetch_sub(bytes, Relaxed);
+            self.control.0.reserved_bytes.fetch_sub(bytes, Relaxed);
+            TOTAL_RESERVED_BYTES.fetch_sub(bytes, Relaxed);
         }
     }
 }

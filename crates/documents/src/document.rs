@@ -13,7 +13,7 @@ use base64ct::{Base64, Encoding};
 
 use self::json::Json;
 
-/// The size of a document as JSON, without the fields that the broker adds.
+/// The maximum size of a document as JSON, without the fields that the broker adds.
 pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -31,7 +31,7 @@ const RESERVED: [&str; 6] = [
     "_original",
 ];
 
-/// Where a message was published, as the rule that matched it names it.
+/// Where a message was published. The ingest rule that stores the message selects the variant.
 #[derive(Clone, Copy, Debug)]
 pub enum Source<'a> {
     /// An MQTT topic name.
@@ -109,21 +109,22 @@ fn parse(payload: &[u8]) -> Option<Json> {
     let mut text = String::with_capacity(payload.len());
     for chunk in payload.utf8_chunks() {
         text.push_str(chunk.valid());
+        // Bytes that are not valid UTF-8 are read as Latin-1.
         text.extend(chunk.invalid().iter().copied().map(char::from));
     }
     Json::parse(text.trim_end_matches(['\0', '\r', '\n']))
 }
 
-/// Starts the document of a JSON payload. Fields for which `is_added` is true would collide with
-/// the broker's fields, and move to `_original`. Like the functions below, this omits the closing
-/// brace, so that the broker's fields can be appended.
-fn from_json(json: Json, is_added: impl Fn(&str) -> bool) -> String {
+/// Starts the document of a JSON payload. Fields that would collide with the broker's fields move
+/// to `_original`. Like the functions below, this omits the closing brace, so that the broker's
+/// fields can be appended.
+fn from_json(json: Json, is_broker_field: impl Fn(&str) -> bool) -> String {
     if !json.text.starts_with('{') {
         let mut doc = json.text;
         doc.insert_str(0, r#"{"payload":"#);
         return doc;
     }
-    if !json.members().any(|(key, _)| is_added(key)) {
+    if !json.members().any(|(key, _)| is_broker_field(key)) {
         let mut doc = json.text;
         doc.pop();
         return doc;
@@ -132,7 +133,7 @@ fn from_json(json: Json, is_added: impl Fn(&str) -> bool) -> String {
     let mut doc = String::from("{");
     let mut original = Vec::new();
     for (key, member) in json.members() {
-        if is_added(key) {
+        if is_broker_field(key) {
             original.push(member);
         } else {
             doc.extend([member, ","]);
@@ -144,7 +145,7 @@ fn from_json(json: Json, is_added: impl Fn(&str) -> bool) -> String {
 
 /// The document of a payload that is not JSON.
 fn from_other(payload: &[u8]) -> String {
-    from_bytes(payload).unwrap_or_else(|| truncated(payload))
+    from_bytes(payload).unwrap_or_else(|| from_oversized(payload))
 }
 
 /// The document of a text or binary payload, if it fits.
@@ -165,7 +166,7 @@ fn from_bytes(payload: &[u8]) -> Option<String> {
 }
 
 /// The document of a payload that is too large: its first bytes and its size.
-fn truncated(payload: &[u8]) -> String {
+fn from_oversized(payload: &[u8]) -> String {
     let mut start = payload.get(..TRUNCATED_BYTES).unwrap_or(payload);
     // Text must not become binary because its last character was cut in two.
     if let Err(error) = str::from_utf8(start)
@@ -194,6 +195,7 @@ fn push_name<'a>(doc: &mut String, prefix: &str, name: &'a [u8]) -> Cow<'a, str>
     name
 }
 
+/// Converts a name to text. It replaces invalid UTF-8 and NUL, which PostgreSQL cannot store.
 fn name_text(name: &[u8]) -> Cow<'_, str> {
     let name = String::from_utf8_lossy(name);
     if name.contains('\0') {

@@ -2,7 +2,10 @@
 //!
 //! Every query is a pipeline of stages, which one evaluator runs. For a stored collection, the
 //! database first discards the documents that cannot match (`translate`), with the indexes and in
-//! the order that `plan` chooses. Invariant: neither the sink nor an index changes a result.
+//! the order that `plan` chooses.
+//!
+//! The database, SQLite or PostgreSQL, is called the *sink*. Invariant: a query has the same result
+//! in both sinks, with or without indexes.
 
 mod accumulator;
 mod arithmetic;
@@ -67,7 +70,7 @@ const INDEX_BYTES_MAX: usize = 128;
 /// Receives each document of a result as JSON.
 pub type EachDocument<'a> = dyn FnMut(&str) -> ControlFlow<()> + 'a;
 
-/// Passes documents to its argument until that breaks.
+/// A function that passes documents to a callback until the callback returns `Break`.
 pub type Generator<'a> = dyn FnMut(&mut dyn FnMut(Value) -> ControlFlow<()>) + 'a;
 
 /// Documents that a query can read.
@@ -92,22 +95,23 @@ impl Query {
             body.get(key)
                 .filter(|value| !matches!(value.as_object(), Some([])))
         };
-        let limit = optional_natural(&body, "limit")?.or(limit);
+        let limit = parse_optional_unsigned(&body, "limit")?.or(limit);
 
         let mut stages = Vec::new();
-        let mut near = None;
-        if let Some(filter) = filter_of(&body)? {
-            near = filter.near()?;
+        let mut distance_sort = None;
+        if let Some(filter) = parse_filter(&body)? {
+            distance_sort = filter.near()?;
             stages.push(Stage::from_filter(filter));
         }
         if let Some(keys) = non_empty("sort") {
             stages.push(Stage::Sort(Sort::parse("sort", keys)?));
-        } else if let Some(near) = near {
-            stages.push(Stage::Sort(Sort::by_distance(near)));
+        } else if let Some(distance_sort) = distance_sort {
+            stages.push(Stage::Sort(Sort::by_distance(distance_sort)));
         }
-        if let Some(skip) = optional_natural(&body, "skip")? {
+        if let Some(skip) = parse_optional_unsigned(&body, "skip")? {
             stages.push(Stage::Skip(skip));
         }
+        // As in MongoDB, a limit of 0 means no limit.
         if let Some(limit) = limit
             && limit > 0
         {
@@ -127,15 +131,15 @@ impl Query {
         if body.get("limit").is_some() {
             return Ok(None);
         }
-        let skip = optional_natural(&body, "skip")?.unwrap_or(0);
-        let filter = filter_of(&body)?.map(Stage::from_filter);
+        let skip = parse_optional_unsigned(&body, "skip")?.unwrap_or(0);
+        let filter = parse_filter(&body)?.map(Stage::from_filter);
         let next = [Stage::Skip(skip.saturating_add(limit)), Stage::Limit(1)];
         Ok(Some(Self::new(filter.into_iter().chain(next).collect())))
     }
 
     /// Parses `{filter}`. The result is the one document `{"count": n}`.
     pub fn count(body: &str) -> Result<Self, Error> {
-        let filter = filter_of(&syntax::parse_body(body, &["filter"])?)?.map(Stage::from_filter);
+        let filter = parse_filter(&syntax::parse_body(body, &["filter"])?)?.map(Stage::from_filter);
         let count = Stage::Count {
             name: "count".to_owned(),
             report_zero: true,
@@ -164,8 +168,8 @@ impl Query {
         }
     }
 
-    /// Streams the result in bounded memory. `each` may block: it holds no connection or
-    /// transaction of the sink meanwhile.
+    /// Streams the result in bounded memory. `each` may block: the query holds no connection or
+    /// transaction of the sink while it calls `each`.
     pub fn run(
         &self,
         documents: Documents<'_>,
@@ -198,13 +202,13 @@ impl Query {
     }
 }
 
-fn filter_of(body: &value::Value) -> Result<Option<Filter>, Error> {
+fn parse_filter(body: &value::Value) -> Result<Option<Filter>, Error> {
     body.get("filter")
         .map(|filter| Filter::parse("filter", filter))
         .transpose()
 }
 
-fn optional_natural(body: &value::Value, key: &str) -> Result<Option<u64>, Error> {
+fn parse_optional_unsigned(body: &value::Value, key: &str) -> Result<Option<u64>, Error> {
     body.get(key)
         .map(|value| syntax::parse_unsigned(key, value))
         .transpose()
@@ -218,7 +222,8 @@ pub fn create_index(sink: &dyn Sink, name: &CollectionName, path: &str) -> Resul
         return Err(syntax::operand_error("an index", &form));
     }
     if translate::column_for_path(&parsed).is_some() {
-        // A column always has an index, so it is enough to check that the collection exists.
+        // `_id` and `_received_at` have table columns, which are always indexed. It is enough to
+        // check that the collection exists.
         stored::collection_info(Table {
             sink,
             name,

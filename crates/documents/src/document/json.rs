@@ -21,6 +21,8 @@ const NUMBER_BYTES_MAX: usize = 40;
 /// Room for the fields that the broker adds, so that they seldom cause a second allocation.
 const SPARE_BYTES: usize = 128;
 
+const UNICODE_ESCAPE_BYTES: usize = r"\u0000".len();
+
 /// A JSON value in normal form.
 pub(super) struct Json {
     pub(super) text: String,
@@ -42,7 +44,7 @@ struct Member {
 struct Parser<'a> {
     rest: &'a str,
     json: Json,
-    values: usize,
+    value_count: usize,
 }
 
 impl Json {
@@ -55,9 +57,9 @@ impl Json {
         let mut parser = Parser {
             rest: input,
             json,
-            values: 0,
+            value_count: 0,
         };
-        parser.value(0)?;
+        parser.copy_value(0)?;
         parser.peek().is_none().then_some(parser.json)
     }
 
@@ -68,11 +70,13 @@ impl Json {
             .map(|member| (member.key(&self.text), member.text(&self.text)))
     }
 
-    /// Keeps the last of the members with the same key, in the object that begins at `first`.
-    fn remove_duplicates(&mut self, first: usize) -> Option<()> {
+    /// Removes duplicate keys from the object whose members start at index `first_member`. The last
+    /// occurrence of each key stays.
+    fn remove_duplicates(&mut self, first_member: usize) -> Option<()> {
         let text = &self.text;
+        // Comparing the lengths first avoids most comparisons of text.
         let key = |member: &Member| (member.colon - member.start, member.key(text));
-        let members = self.members.get_mut(first..)?;
+        let members = self.members.get_mut(first_member..)?;
         let start = members.first()?.start;
         // Among equal keys the last member sorts first, so `dedup_by_key` keeps it.
         members.sort_unstable_by(|a, b| key(a).cmp(&key(b)).then(b.start.cmp(&a.start)));
@@ -81,18 +85,18 @@ impl Json {
             return Some(());
         }
 
-        let mut kept = self.members.split_off(first);
-        kept.dedup_by_key(|member| key(member));
-        kept.sort_unstable_by_key(|member| member.start);
+        let mut unique_members = self.members.split_off(first_member);
+        unique_members.dedup_by_key(|member| key(member));
+        unique_members.sort_unstable_by_key(|member| member.start);
         // Write the object again without the duplicates, and adjust the members' positions.
         let mut object = String::new();
-        for member in kept {
-            let moved = member.start - start - object.len();
+        for member in unique_members {
+            let shift = member.start - start - object.len();
             object.extend([member.text(text), ","]);
             self.members.push(Member {
-                start: member.start - moved,
-                colon: member.colon - moved,
-                end: member.end - moved,
+                start: member.start - shift,
+                colon: member.colon - shift,
+                end: member.end - shift,
             });
         }
         object.pop();
@@ -112,68 +116,69 @@ impl Member {
 }
 
 impl<'a> Parser<'a> {
-    fn value(&mut self, depth: usize) -> Option<()> {
+    fn copy_value(&mut self, depth: usize) -> Option<()> {
         match self.peek()? {
-            b'{' if depth < DEPTH_MAX => self.object(depth),
-            b'[' if depth < DEPTH_MAX => self.array(depth),
-            b'"' => self.string(),
-            b't' => self.copy("true"),
-            b'f' => self.copy("false"),
-            b'n' if self.rest.starts_with("nu") => self.copy("null"),
+            b'{' if depth < DEPTH_MAX => self.copy_object(depth),
+            b'[' if depth < DEPTH_MAX => self.copy_array(depth),
+            b'"' => self.copy_string(),
+            b't' => self.copy_token("true"),
+            b'f' => self.copy_token("false"),
+            b'n' if self.rest.starts_with("nu") => self.copy_token("null"),
+            // NaN and infinity are accepted only inside an object or array.
             b'n' | b'N' | b'i' | b'I' | b'-' | b'+' if depth > 0 && self.copy_non_finite() => {
                 Some(())
             }
-            _ => self.number(),
+            _ => self.copy_number(),
         }?;
-        self.values += 1;
-        (self.values <= VALUES_MAX && self.json.text.len() <= DOCUMENT_BYTES_MAX).then_some(())
+        self.value_count += 1;
+        (self.value_count <= VALUES_MAX && self.json.text.len() <= DOCUMENT_BYTES_MAX).then_some(())
     }
 
-    fn object(&mut self, depth: usize) -> Option<()> {
-        self.copy("{")?;
+    fn copy_object(&mut self, depth: usize) -> Option<()> {
+        self.copy_token("{")?;
         if self.peek()? == b'}' {
-            return self.copy("}");
+            return self.copy_token("}");
         }
-        let first = self.json.members.len();
+        let first_member = self.json.members.len();
         loop {
             let start = self.json.text.len();
-            self.string()?;
+            self.copy_string()?;
             let colon = self.json.text.len();
-            self.copy(":")?;
-            self.value(depth + 1)?;
+            self.copy_token(":")?;
+            self.copy_value(depth + 1)?;
             let end = self.json.text.len();
             self.json.members.push(Member { start, colon, end });
-            if self.copy(",").is_none() {
+            if self.copy_token(",").is_none() {
                 break;
             }
         }
-        self.json.remove_duplicates(first)?;
+        self.json.remove_duplicates(first_member)?;
         if depth > 0 {
-            self.json.members.truncate(first);
+            self.json.members.truncate(first_member);
         }
-        self.copy("}")
+        self.copy_token("}")
     }
 
-    fn array(&mut self, depth: usize) -> Option<()> {
-        self.copy("[")?;
+    fn copy_array(&mut self, depth: usize) -> Option<()> {
+        self.copy_token("[")?;
         if self.peek()? != b']' {
-            self.value(depth + 1)?;
-            while self.copy(",").is_some() {
-                self.value(depth + 1)?;
+            self.copy_value(depth + 1)?;
+            while self.copy_token(",").is_some() {
+                self.copy_value(depth + 1)?;
             }
         }
-        self.copy("]")
+        self.copy_token("]")
     }
 
-    fn string(&mut self) -> Option<()> {
-        self.copy("\"")?;
+    fn copy_string(&mut self) -> Option<()> {
+        self.copy_token("\"")?;
         loop {
             let plain = self.take(self.rest.bytes().position(needs_escape)?)?;
             self.json.text.push_str(plain);
             match self.take(1)? {
                 "\"" => break,
                 "\\" => {
-                    let character = self.escape()?;
+                    let character = self.read_escape()?;
                     push_escaped(&mut self.json.text, character);
                 }
                 _ => return None,
@@ -184,7 +189,7 @@ impl<'a> Parser<'a> {
     }
 
     /// The character that the text after a backslash stands for.
-    fn escape(&mut self) -> Option<char> {
+    fn read_escape(&mut self) -> Option<char> {
         Some(match self.take(1)? {
             "\"" => '"',
             "\\" => '\\',
@@ -194,20 +199,21 @@ impl<'a> Parser<'a> {
             "n" => '\n',
             "r" => '\r',
             "t" => '\t',
-            "u" => self.unicode_escape()?,
+            "u" => self.read_unicode_escape()?,
             _ => return None,
         })
     }
 
-    fn unicode_escape(&mut self) -> Option<char> {
+    fn read_unicode_escape(&mut self) -> Option<char> {
         let mut code = code_unit(self.take(4)?)?;
         // A high surrogate and a low surrogate together are one character.
         if let (0xd800..0xdc00, Some(low @ 0xdc00..0xe000)) =
             (code, self.rest.strip_prefix("\\u").and_then(code_unit))
         {
-            self.take(6)?;
+            self.take(UNICODE_ESCAPE_BYTES)?;
             code = 0x1_0000 + ((code - 0xd800) << 10) + (low - 0xdc00);
         }
+        // PostgreSQL accepts neither NUL nor a lone surrogate, so both are replaced.
         if code == 0 {
             return Some(char::REPLACEMENT_CHARACTER);
         }
@@ -229,25 +235,25 @@ impl<'a> Parser<'a> {
         rest.is_some()
     }
 
-    fn number(&mut self) -> Option<()> {
+    fn copy_number(&mut self) -> Option<()> {
         let start = self.rest;
         self.skip(&['-']);
         if !self.skip(&['0']) {
-            self.digits()?;
+            self.skip_digits()?;
         }
         if self.skip(&['.']) {
-            self.digits()?;
+            self.skip_digits()?;
         }
         let mantissa = start.get(..start.len() - self.rest.len())?;
         if self.skip(&['e', 'E']) {
             self.skip(&['+', '-']);
-            self.digits()?;
+            self.skip_digits()?;
         }
         let number = start.get(..start.len() - self.rest.len())?;
         push_number(&mut self.json.text, number, mantissa)
     }
 
-    fn digits(&mut self) -> Option<()> {
+    fn skip_digits(&mut self) -> Option<()> {
         let count = self.rest.bytes().take_while(u8::is_ascii_digit).count();
         if count == 0 {
             return None;
@@ -268,7 +274,7 @@ impl<'a> Parser<'a> {
 
     /// Copies `token` to the output. Returns `None` if it is not the next token.
     #[inline]
-    fn copy(&mut self, token: &str) -> Option<()> {
+    fn copy_token(&mut self, token: &str) -> Option<()> {
         self.peek()?;
         self.rest = self.rest.strip_prefix(token)?;
         self.json.text.push_str(token);
@@ -304,18 +310,20 @@ pub(super) fn push_quoted(json: &mut String, text: &str) {
 
 /// How many bytes [`push_quoted`] appends.
 pub(super) fn quoted_bytes(text: &str) -> usize {
-    let escaped = |byte: u8| match short_escape(char::from(byte)) {
+    let escaped_bytes = |byte: u8| match short_escape(char::from(byte)) {
         Some(_) => 2,
-        None if byte < b' ' => 6,
+        None if byte < b' ' => UNICODE_ESCAPE_BYTES,
         None => 1,
     };
-    2 + text.bytes().map(escaped).sum::<usize>()
+    let quote_bytes = 2;
+    quote_bytes + text.bytes().map(escaped_bytes).sum::<usize>()
 }
 
 /// Writes a number as PostgreSQL prints it: without an exponent or a negative zero.
 fn push_number(json: &mut String, number: &str, mantissa: &str) -> Option<()> {
     let is_zero = !mantissa.bytes().any(|byte| matches!(byte, b'1'..=b'9'));
-    if number.len() == mantissa.len() && number.len() <= NUMBER_BYTES_MAX {
+    let has_exponent = number.len() != mantissa.len();
+    if !has_exponent && number.len() <= NUMBER_BYTES_MAX {
         let unsigned = number.trim_start_matches('-');
         json.push_str(if is_zero { unsigned } else { number });
     } else if is_zero {

@@ -26,29 +26,33 @@ impl Leaf<'_> {
     }
 }
 
-/// Calls `each` with every leaf and its dotted path, for which `path` is the buffer.
-pub(crate) fn for_each_leaf(json: &str, path: &mut String, each: &mut dyn FnMut(&str, Leaf<'_>)) {
+/// Calls `on_leaf` with every leaf and its dotted path, for which `path` is the buffer.
+pub(crate) fn for_each_leaf(
+    json: &str,
+    path: &mut String,
+    on_leaf: &mut dyn FnMut(&str, Leaf<'_>),
+) {
     path.clear();
-    let root = Value {
+    let root = LeafVisitor {
         path,
         is_root: true,
-        each,
+        on_leaf,
     };
-    // A document is valid JSON. If it is damaged, the leaves before the damage count.
+    // A document is valid JSON. If it is damaged, the leaves before the damage are still visited.
     let _ = root.deserialize(&mut serde_json::Deserializer::from_str(json));
 }
 
 /// Visits the leaves of the value at `path`.
-struct Value<'a> {
+struct LeafVisitor<'a> {
     path: &'a mut String,
     is_root: bool,
-    each: &'a mut dyn FnMut(&str, Leaf<'_>),
+    on_leaf: &'a mut dyn FnMut(&str, Leaf<'_>),
 }
 
 /// Appends a key to a path.
-struct Key<'a>(&'a mut String);
+struct KeyAppender<'a>(&'a mut String);
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for LeafVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<(), D::Error> {
@@ -56,7 +60,7 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
     }
 }
 
-impl<'de> serde::de::Visitor<'de> for Value<'_> {
+impl<'de> serde::de::Visitor<'de> for LeafVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -64,7 +68,7 @@ impl<'de> serde::de::Visitor<'de> for Value<'_> {
     }
 
     fn visit_f64<E>(self, number: f64) -> Result<(), E> {
-        (self.each)(self.path, Leaf::Number(number));
+        (self.on_leaf)(self.path, Leaf::Number(number));
         Ok(())
     }
 
@@ -79,12 +83,12 @@ impl<'de> serde::de::Visitor<'de> for Value<'_> {
     }
 
     fn visit_str<E>(self, text: &str) -> Result<(), E> {
-        (self.each)(self.path, Leaf::Text(text));
+        (self.on_leaf)(self.path, Leaf::Text(text));
         Ok(())
     }
 
     fn visit_unit<E>(self) -> Result<(), E> {
-        (self.each)(self.path, Leaf::Other);
+        (self.on_leaf)(self.path, Leaf::Other);
         Ok(())
     }
 
@@ -101,20 +105,20 @@ impl<'de> serde::de::Visitor<'de> for Value<'_> {
         if !self.is_root {
             self.path.push('.');
         }
-        let prefix = self.path.len();
-        while members.next_key_seed(Key(self.path))?.is_some() {
-            members.next_value_seed(Value {
+        let prefix_bytes = self.path.len();
+        while members.next_key_seed(KeyAppender(self.path))?.is_some() {
+            members.next_value_seed(LeafVisitor {
                 path: self.path,
                 is_root: false,
-                each: self.each,
+                on_leaf: self.on_leaf,
             })?;
-            self.path.truncate(prefix);
+            self.path.truncate(prefix_bytes);
         }
         Ok(())
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Key<'_> {
+impl<'de> DeserializeSeed<'de> for KeyAppender<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<(), D::Error> {
@@ -122,7 +126,7 @@ impl<'de> DeserializeSeed<'de> for Key<'_> {
     }
 }
 
-impl serde::de::Visitor<'_> for Key<'_> {
+impl serde::de::Visitor<'_> for KeyAppender<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

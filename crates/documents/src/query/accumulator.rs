@@ -28,19 +28,19 @@ pub(super) enum Accumulator {
     Push(Vec<Value>, usize),
     /// The values of `$addToSet`, and the memory that they use.
     AddToSet(BTreeSet<Value>, usize),
-    Top(Option<Box<RankedValue>>),
-    Bottom(Option<Box<RankedValue>>),
+    Top(Option<Box<Candidate>>),
+    Bottom(Option<Box<Candidate>>),
     Deviation(Variance),
 }
 
-/// A value with the sort keys of its document.
+/// The best value so far for `$top` or `$bottom`, with the sort values of its document.
 #[derive(Clone)]
-pub(super) struct RankedValue {
-    ranks: Vec<SortValue>,
+pub(super) struct Candidate {
+    sort_values: Vec<SortValue>,
     value: Value,
 }
 
-/// Whether a document is the first or the last of those that its group has had so far.
+/// Whether a document is the first or the last among the documents of its group so far.
 #[derive(Clone, Copy)]
 pub(super) struct GroupPosition {
     pub(super) is_first: bool,
@@ -63,7 +63,7 @@ pub(super) struct Variance {
     count: f64,
     mean: f64,
     /// The sum of the squared differences from the mean.
-    squares: f64,
+    squared_deviations: f64,
     is_sample: bool,
 }
 
@@ -88,12 +88,12 @@ impl Accumulator {
         })
     }
 
-    /// Adds the value of one document. `ranks` are its sort keys for `$top` and `$bottom`.
+    /// Adds the value of one document. Only `$top` and `$bottom` use its `sort_values`.
     pub(super) fn add(
         &mut self,
         value: Option<Value>,
-        place: GroupPosition,
-        ranks: Vec<SortValue>,
+        position: GroupPosition,
+        sort_values: Vec<SortValue>,
     ) {
         let is_missing = value.is_none();
         let mut value = value.unwrap_or_default();
@@ -104,10 +104,13 @@ impl Accumulator {
             Self::Min(_) | Self::Max(_) if value == Value::Null => {}
             Self::Min(Some(least)) if *least <= value => {}
             Self::Max(Some(most)) if *most >= value => {}
-            Self::First(_) if !place.is_first => {}
-            Self::Last(_) if !place.is_last => {}
-            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
-                *kept = Some(value);
+            Self::First(_) if !position.is_first => {}
+            Self::Last(_) if !position.is_last => {}
+            Self::Min(current)
+            | Self::Max(current)
+            | Self::First(current)
+            | Self::Last(current) => {
+                *current = Some(value);
             }
             Self::Push(..) | Self::AddToSet(..) if is_missing => {}
             Self::Push(values, bytes) => {
@@ -123,10 +126,10 @@ impl Accumulator {
                     *bytes += size;
                 }
             }
-            Self::Top(Some(kept)) if kept.ranks <= ranks => {}
-            Self::Bottom(Some(kept)) if kept.ranks >= ranks => {}
-            Self::Top(kept) | Self::Bottom(kept) => {
-                *kept = Some(Box::new(RankedValue { ranks, value }))
+            Self::Top(Some(current)) if current.sort_values <= sort_values => {}
+            Self::Bottom(Some(current)) if current.sort_values >= sort_values => {}
+            Self::Top(current) | Self::Bottom(current) => {
+                *current = Some(Box::new(Candidate { sort_values, value }));
             }
         }
     }
@@ -134,12 +137,13 @@ impl Accumulator {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Sum(_) | Self::Average(_) | Self::Deviation(_) => 0,
-            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
-                kept.as_ref().map_or(0, Value::memory_bytes)
-            }
+            Self::Min(current)
+            | Self::Max(current)
+            | Self::First(current)
+            | Self::Last(current) => current.as_ref().map_or(0, Value::memory_bytes),
             Self::Push(_, bytes) | Self::AddToSet(_, bytes) => *bytes,
-            Self::Top(kept) | Self::Bottom(kept) => kept.as_ref().map_or(0, |kept| {
-                sort::sort_values_bytes(&kept.ranks) + kept.value.memory_bytes()
+            Self::Top(current) | Self::Bottom(current) => current.as_ref().map_or(0, |current| {
+                sort::sort_values_bytes(&current.sort_values) + current.value.memory_bytes()
             }),
         }
     }
@@ -149,12 +153,15 @@ impl Accumulator {
             Self::Sum(total) => total.sum(),
             Self::Average(total) => total.average(),
             Self::Deviation(variance) => variance.deviation(),
-            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
-                kept.unwrap_or_default()
-            }
+            Self::Min(current)
+            | Self::Max(current)
+            | Self::First(current)
+            | Self::Last(current) => current.unwrap_or_default(),
             Self::Push(values, _) => Value::Array(values),
             Self::AddToSet(values, _) => Value::Array(values.into_iter().collect()),
-            Self::Top(kept) | Self::Bottom(kept) => kept.map(|kept| kept.value).unwrap_or_default(),
+            Self::Top(current) | Self::Bottom(current) => {
+                current.map(|current| current.value).unwrap_or_default()
+            }
         }
     }
 }
@@ -165,7 +172,7 @@ impl Variance {
         let distance = number - self.mean;
         self.count += 1.0;
         self.mean += distance / self.count;
-        self.squares += distance * (number - self.mean);
+        self.squared_deviations += distance * (number - self.mean);
     }
 
     /// Returns the standard deviation, or null if there are too few numbers.
@@ -175,7 +182,7 @@ impl Variance {
         } else {
             self.count
         };
-        Value::from_f64((self.squares / divisor).sqrt())
+        Value::from_f64((self.squared_deviations / divisor).sqrt())
     }
 }
 
@@ -201,7 +208,7 @@ impl CompensatedSum {
         self.floats = Some(after);
     }
 
-    fn float(mut self) -> f64 {
+    fn total_as_float(mut self) -> f64 {
         self.add_float(self.integers as f64);
         self.floats.unwrap_or_default() + self.compensation
     }
@@ -212,10 +219,10 @@ impl CompensatedSum {
         {
             return Value::Number(exact);
         }
-        Value::from_f64(self.float())
+        Value::from_f64(self.total_as_float())
     }
 
     fn average(self) -> Value {
-        Value::from_f64(self.float() / self.count as f64)
+        Value::from_f64(self.total_as_float() / self.count as f64)
     }
 }

@@ -24,7 +24,7 @@ pub(super) enum Rounding {
 }
 
 impl Operand {
-    fn of(call: Call<'_>, position: usize) -> Result<Self, Error> {
+    fn from_argument(call: Call<'_>, position: usize) -> Result<Self, Error> {
         let Value::Number(number) = call.argument(position) else {
             return Err(call.argument_error(position, "numbers"));
         };
@@ -39,13 +39,24 @@ impl Operand {
         Self { integer, float }
     }
 
-    /// Applies `exact` if both operands are integers and it has a result, and `rounded` otherwise.
-    fn combine(self, other: Self, exact: Exact, rounded: fn(f64, f64) -> f64) -> Self {
+    fn from_integer(integer: i128) -> Self {
+        let unused_float = 0.0;
+        Self::new(Some(integer), unused_float)
+    }
+
+    /// Applies `on_integers` if both operands are integers and the result is exact. Otherwise it
+    /// applies `on_floats`.
+    fn combine(
+        self,
+        other: Self,
+        on_integers: IntegerOperation,
+        on_floats: fn(f64, f64) -> f64,
+    ) -> Self {
         let integer = match (self.integer, other.integer) {
-            (Some(a), Some(b)) => exact(a, b),
+            (Some(a), Some(b)) => on_integers(a, b),
             _ => None,
         };
-        Self::new(integer, rounded(self.float, other.float))
+        Self::new(integer, on_floats(self.float, other.float))
     }
 
     fn plus(self, other: Self) -> Self {
@@ -60,14 +71,14 @@ impl Operand {
         self.combine(other, i128::checked_rem, |a, b| a % b)
     }
 
-    fn value(self) -> Value {
-        let exact = self.integer.and_then(Number::from_i128);
-        exact.map_or_else(|| Value::from_f64(self.float), Value::Number)
+    fn into_value(self) -> Value {
+        let integer = self.integer.and_then(Number::from_i128);
+        integer.map_or_else(|| Value::from_f64(self.float), Value::Number)
     }
 }
 
 /// An operation on integers, which has no result if that would not be exact.
-type Exact = fn(i128, i128) -> Option<i128>;
+type IntegerOperation = fn(i128, i128) -> Option<i128>;
 
 pub(super) fn add(call: Call<'_>) -> OperatorResult {
     fold(call, 0, i128::checked_add, |a, b| a + b)
@@ -78,66 +89,80 @@ pub(super) fn multiply(call: Call<'_>) -> OperatorResult {
 }
 
 pub(super) fn subtract(call: Call<'_>) -> OperatorResult {
-    binary(call, i128::checked_sub, |a, b| a - b)
+    apply_binary(call, i128::checked_sub, |a, b| a - b)
 }
 
 pub(super) fn divide(call: Call<'_>) -> OperatorResult {
     check_divisor(call)?;
     // Division has no integer form: its result is always a float.
-    binary(call, |_, _| None, |a, b| a / b)
+    apply_binary(call, |_, _| None, |a, b| a / b)
 }
 
 pub(super) fn remainder(call: Call<'_>) -> OperatorResult {
     check_divisor(call)?;
-    binary(call, i128::checked_rem, |a, b| a % b)
+    apply_binary(call, i128::checked_rem, |a, b| a % b)
 }
 
 pub(super) fn power(call: Call<'_>) -> OperatorResult {
-    if Operand::of(call, 0)?.float == 0.0 && Operand::of(call, 1)?.float < 0.0 {
+    if Operand::from_argument(call, 0)?.float == 0.0 && Operand::from_argument(call, 1)?.float < 0.0
+    {
         return Err(call.argument_error(0, "a base other than 0 for a negative exponent"));
     }
-    binary(call, |a, b| a.checked_pow(b.try_into().ok()?), f64::powf)
+    apply_binary(call, |a, b| a.checked_pow(b.try_into().ok()?), f64::powf)
 }
 
 pub(super) fn square_root(call: Call<'_>) -> OperatorResult {
-    let float = Operand::of(call, 0)?.float;
+    let float = Operand::from_argument(call, 0)?.float;
     if float < 0.0 {
         return Err(call.argument_error(0, "a number that is not negative"));
     }
     Ok(Some(Value::from_f64(float.sqrt())))
 }
 
-/// Applies a function of one argument: `exact` to an integer, and `rounded` to a float.
+/// Applies a function of one argument: `on_integers` to an integer, and `on_floats` to a float.
 pub(super) fn apply_unary(
     call: Call<'_>,
-    exact: fn(i128) -> i128,
-    rounded: fn(f64) -> f64,
+    on_integers: fn(i128) -> i128,
+    on_floats: fn(f64) -> f64,
 ) -> OperatorResult {
-    let number = Operand::of(call, 0)?;
-    let result = Operand::new(number.integer.map(exact), rounded(number.float));
-    Ok(Some(result.value()))
+    let number = Operand::from_argument(call, 0)?;
+    let result = Operand::new(number.integer.map(on_integers), on_floats(number.float));
+    Ok(Some(result.into_value()))
 }
 
 /// Combines all arguments, beginning with `start`. The result is null if an argument is null.
-fn fold(call: Call<'_>, start: i128, exact: Exact, rounded: fn(f64, f64) -> f64) -> OperatorResult {
-    let mut result = Operand::new(Some(start), 0.0);
+fn fold(
+    call: Call<'_>,
+    start: i128,
+    on_integers: IntegerOperation,
+    on_floats: fn(f64, f64) -> f64,
+) -> OperatorResult {
+    let mut result = Operand::from_integer(start);
     for position in 0..call.argument_count() {
         if matches!(call.argument(position), Value::Null) {
             return Ok(Some(Value::Null));
         }
-        result = result.combine(Operand::of(call, position)?, exact, rounded);
+        result = result.combine(
+            Operand::from_argument(call, position)?,
+            on_integers,
+            on_floats,
+        );
     }
-    Ok(Some(result.value()))
+    Ok(Some(result.into_value()))
 }
 
-fn binary(call: Call<'_>, exact: Exact, rounded: fn(f64, f64) -> f64) -> OperatorResult {
-    let a = Operand::of(call, 0)?;
-    let b = Operand::of(call, 1)?;
-    Ok(Some(a.combine(b, exact, rounded).value()))
+fn apply_binary(
+    call: Call<'_>,
+    on_integers: IntegerOperation,
+    on_floats: fn(f64, f64) -> f64,
+) -> OperatorResult {
+    let a = Operand::from_argument(call, 0)?;
+    let b = Operand::from_argument(call, 1)?;
+    Ok(Some(a.combine(b, on_integers, on_floats).into_value()))
 }
 
 fn check_divisor(call: Call<'_>) -> Result<(), Error> {
-    if Operand::of(call, 1)?.float == 0.0 {
+    if Operand::from_argument(call, 1)?.float == 0.0 {
         return Err(call.argument_error(1, "a divisor other than 0"));
     }
     Ok(())
@@ -145,7 +170,7 @@ fn check_divisor(call: Call<'_>) -> Result<(), Error> {
 
 impl Rounding {
     pub(super) fn apply(self, call: Call<'_>) -> OperatorResult {
-        let number = Operand::of(call, 0)?;
+        let number = Operand::from_argument(call, 0)?;
         let requested = if call.argument_count() == 1 {
             Some(0)
         } else {
@@ -155,16 +180,16 @@ impl Rounding {
             return Err(call.argument_error(1, "-20 to 100 decimal places"));
         };
         let result = match usize::try_from(places) {
-            Ok(places) => Operand::new(number.integer, self.to_places(number.float, places)),
+            Ok(places) => Operand::new(number.integer, self.round_to_places(number.float, places)),
             // A negative number of places rounds to a multiple of a power of ten.
-            Err(_) => self.to_multiple(number, (places..0).map(|_| 10).product()),
+            Err(_) => self.round_to_multiple(number, (places..0).map(|_| 10).product()),
         };
-        Ok(Some(result.value()))
+        Ok(Some(result.into_value()))
     }
 
     /// Rounds to decimal places by formatting. That uses the float's exact value, which multiplying
     /// by a power of ten would change.
-    fn to_places(self, float: f64, places: usize) -> f64 {
+    fn round_to_places(self, float: f64, places: usize) -> f64 {
         let extra = match self {
             Self::HalfToEven => 0,
             Self::TowardZero => TRUNCATION_GUARD_DIGITS,
@@ -175,14 +200,14 @@ impl Rounding {
     }
 
     /// Rounds a number to a multiple of `unit`.
-    fn to_multiple(self, number: Operand, unit: i128) -> Operand {
-        let unit = Operand::new(Some(unit), 0.0);
+    fn round_to_multiple(self, number: Operand, unit: i128) -> Operand {
+        let unit = Operand::from_integer(unit);
         let remainder = number.remainder(unit);
         let toward_zero = number.minus(remainder);
-        // Modulo two units, an odd multiple leaves more than one unit.
+        // `toward_zero` is an odd multiple if the number modulo two units exceeds one unit.
         let is_odd_multiple = number.remainder(unit.plus(unit)).float.abs() > unit.float;
-        let against_half = (2.0 * remainder.float.abs()).total_cmp(&unit.float);
-        let rounds_away = against_half.is_gt() || (against_half.is_eq() && is_odd_multiple);
+        let compared_to_half = (2.0 * remainder.float.abs()).total_cmp(&unit.float);
+        let rounds_away = compared_to_half.is_gt() || (compared_to_half.is_eq() && is_odd_multiple);
         match self {
             Self::HalfToEven if rounds_away && number.float < 0.0 => toward_zero.minus(unit),
             Self::HalfToEven if rounds_away => toward_zero.plus(unit),

@@ -8,9 +8,9 @@ use crate::Error;
 use crate::control::{MemoryReservation, QueryControl};
 
 /// The most memory that a query's sorts and groups may hold.
-const HELD_MIB_MAX: u64 = 32;
+const STAGE_MIB_MAX: u64 = 32;
 /// The most memory that `$unwind` stages may hold. It fits the parsed form of the largest document.
-const UNWOUND_MIB_MAX: u64 = 64;
+const UNWIND_MIB_MAX: u64 = 64;
 
 /// The deadline is checked after this many steps. A step is at most one pass over a document.
 const STEPS_PER_CHECK: u32 = 32;
@@ -29,7 +29,7 @@ pub(super) struct QueryDeadline {
     control: QueryControl,
     steps: Cell<u32>,
     /// The first error, kept for callers that can return only a `bool`.
-    failure: OnceCell<Error>,
+    first_error: OnceCell<Error>,
 }
 
 /// Memory with a limit for each query.
@@ -40,14 +40,14 @@ pub(super) struct MemoryQuota {
 
 impl Budget {
     pub(super) fn new(deadline: Option<Instant>) -> Self {
-        let allowance = |mib_max| MemoryQuota {
+        let quota = |mib_max| MemoryQuota {
             memory: MemoryReservation::new(),
             mib_max,
         };
         Self {
             deadline: QueryDeadline::new(deadline),
-            stage_memory: allowance(HELD_MIB_MAX),
-            unwind_memory: allowance(UNWOUND_MIB_MAX),
+            stage_memory: quota(STAGE_MIB_MAX),
+            unwind_memory: quota(UNWIND_MIB_MAX),
         }
     }
 }
@@ -58,7 +58,7 @@ impl QueryDeadline {
             deadline,
             control: QueryControl::current(),
             steps: Cell::new(0),
-            failure: OnceCell::new(),
+            first_error: OnceCell::new(),
         }
     }
 
@@ -80,7 +80,7 @@ impl QueryDeadline {
         if self.steps.get().is_multiple_of(STEPS_PER_CHECK) {
             return self.record_result(self.check());
         }
-        self.failure.get().is_none()
+        self.first_error.get().is_none()
     }
 
     /// Whether `result` is a success. The first error is kept for [`QueryDeadline::result`].
@@ -88,12 +88,12 @@ impl QueryDeadline {
         let Err(error) = result else {
             return true;
         };
-        let _ = self.failure.set(error);
+        let _ = self.first_error.set(error);
         false
     }
 
     pub(super) fn result(&self) -> Result<(), Error> {
-        match self.failure.get() {
+        match self.first_error.get() {
             Some(error) => Err(error.clone()),
             None => Ok(()),
         }
@@ -101,11 +101,11 @@ impl QueryDeadline {
 }
 
 impl MemoryQuota {
-    /// Reserves memory for a stage. `fix` is the advice in the error if the limit is exceeded.
-    pub(super) fn reserve(&mut self, bytes: usize, stage: &str, fix: &str) -> Result<(), Error> {
+    /// Reserves memory for a stage. If the limit is exceeded, the error ends with `advice`.
+    pub(super) fn reserve(&mut self, bytes: usize, stage: &str, advice: &str) -> Result<(), Error> {
         if self.memory.bytes() + bytes as u64 > self.mib_max << 20 {
             return Err(invalid_query(format!(
-                "{stage} needs more than {} MiB of memory; {fix}",
+                "{stage} needs more than {} MiB of memory; {advice}",
                 self.mib_max
             )));
         }

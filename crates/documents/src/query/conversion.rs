@@ -1,4 +1,5 @@
-//! Functions of one value whose options are constants: casts, dates and the key of `$bucket`.
+//! The conversions that an expression can apply to one value: casts, truncating and formatting a
+//! date, and finding the value's bucket for `$bucket`. Their options are parsed once per query.
 
 use std::ops::RangeInclusive;
 
@@ -43,10 +44,10 @@ impl Function {
 
     pub(super) fn apply(&self, value: &Value) -> Result<Value, Error> {
         match self {
-            Self::Bucket(buckets) => buckets.key(value),
+            Self::Bucket(buckets) => buckets.lower_boundary(value),
             // All other functions turn null into null.
             _ if matches!(value, Value::Null) => Ok(Value::Null),
-            Self::Double => float(value).map(Value::from_f64).ok_or_else(|| {
+            Self::Double => cast_to_float(value).map(Value::from_f64).ok_or_else(|| {
                 type_error("$toDouble", "a number, or a string that holds one", value)
             }),
             Self::Int => to_integer("$toInt", value, i32::MIN.into()..=i32::MAX.into()),
@@ -77,13 +78,13 @@ fn to_date(operator: &str, value: &Value) -> Result<i64, Error> {
 }
 
 fn to_integer(operator: &str, value: &Value, range: RangeInclusive<i64>) -> Result<Value, Error> {
-    match integer(value) {
+    match cast_to_integer(value) {
         Some(integer) if range.contains(&integer) => Ok(Value::Number(integer.into())),
         Some(_) | None => Err(type_error(operator, "a whole number in its range", value)),
     }
 }
 
-fn float(value: &Value) -> Option<f64> {
+fn cast_to_float(value: &Value) -> Option<f64> {
     match value {
         Value::Number(number) => number.as_f64(),
         Value::Text(text) => text.parse().ok(),
@@ -92,14 +93,14 @@ fn float(value: &Value) -> Option<f64> {
     }
 }
 
-fn integer(value: &Value) -> Option<i64> {
+fn cast_to_integer(value: &Value) -> Option<i64> {
     if let Value::Text(text) = value {
         return text.parse().ok();
     }
     if let Some(integer) = value.as_i64() {
         return Some(integer);
     }
-    i64::try_from(truncate(float(value)?)).ok()
+    i64::try_from(truncate(cast_to_float(value)?)).ok()
 }
 
 impl Buckets {
@@ -109,9 +110,8 @@ impl Buckets {
             .and_then(Value::as_array)
             .unwrap_or_default()
             .iter()
-            .map(constant)
+            .map(parse_constant)
             .collect::<Result<Vec<_>, _>>()?;
-        // Values have the same rank if they have the same JSON type.
         let ascends = boundaries.is_sorted_by(|a, b| a.type_order() == b.type_order() && a < b);
         let (lowest, highest) = match boundaries.as_slice() {
             [lowest, .., highest] if ascends => (lowest, highest),
@@ -123,7 +123,7 @@ impl Buckets {
             }
         };
 
-        let default = options.get("default").map(constant).transpose()?;
+        let default = options.get("default").map(parse_constant).transpose()?;
         if default
             .as_ref()
             .is_some_and(|default| lowest <= default && default < highest)
@@ -137,7 +137,7 @@ impl Buckets {
     }
 
     /// The lower boundary of a value's bucket.
-    fn key(&self, value: &Value) -> Result<Value, Error> {
+    fn lower_boundary(&self, value: &Value) -> Result<Value, Error> {
         let upper = self
             .boundaries
             .partition_point(|boundary| boundary <= value);
@@ -155,7 +155,7 @@ impl Buckets {
     }
 }
 
-fn constant(value: &Value) -> Result<Value, Error> {
+fn parse_constant(value: &Value) -> Result<Value, Error> {
     let Expression::Literal(constant) = Expression::parse(value)? else {
         return Err(operand_error(
             "$bucket",

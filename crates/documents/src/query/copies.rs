@@ -1,4 +1,4 @@
-//! The indexes of a collection's copy on a cluster node.
+//! Updates the indexes of a *copy*, which is one cluster node's replica of a collection.
 
 use super::create_index;
 use crate::Error;
@@ -22,6 +22,7 @@ impl Copies {
             create_index(sink, name, path)?;
         }
         // The version is not incremented, because this repeats a change that was made elsewhere.
-        self.raise_index_version(name, 0, version)
+        let increment = 0;
+        self.raise_index_version(name, increment, version)
     }
 }

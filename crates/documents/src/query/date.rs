@@ -12,10 +12,10 @@ use super::syntax::{self, operand_error};
 use super::value::{Value, truncate};
 use crate::{Error, time};
 
-const DAY: i64 = 86_400_000;
+const DAY_MS: i64 = 86_400_000;
 /// 1 January 2000, which was a Saturday.
-const ORIGIN: i64 = 946_684_800_000;
-/// The days of the week, from the weekday of `ORIGIN`.
+const YEAR_2000_MS: i64 = 946_684_800_000;
+/// The days of the week, from the weekday of `YEAR_2000_MS`.
 const WEEKDAYS: [&str; 7] = [
     "saturday",
     "sunday",
@@ -27,17 +27,18 @@ const WEEKDAYS: [&str; 7] = [
 ];
 /// With `DATE_MAX`, this keeps all arithmetic within 64 bits.
 const BIN_SIZE_MAX: i64 = 100_000_000_000;
+/// The latest supported date, which is 100 million days after 1970.
 const DATE_MAX: i64 = 8_640_000_000_000_000;
 
 /// The intervals to whose start `$dateTrunc` truncates a date.
 pub(super) struct Bins {
-    length: Length,
-    /// The zone whose calendar `length` applies to. `None` for UTC.
+    length: BinLength,
+    /// The zone whose calendar `length` applies to. It is `None` for UTC and for units below a day.
     calendar: Option<TimeZone>,
 }
 
 #[derive(Clone, Copy)]
-enum Length {
+enum BinLength {
     Fixed { origin: i64, milliseconds: i64 },
     Months(i64),
 }
@@ -48,10 +49,10 @@ impl Bins {
         syntax::check_options("$dateTrunc", options, &keys)?;
         let zone = parse_timezone("$dateTrunc", options)?;
         let unit = options.get("unit").and_then(Value::as_str);
-        let is_local = !matches!(unit, Some("millisecond" | "second" | "minute" | "hour"));
-        let needs_calendar = is_local && zone != TimeZone::UTC;
+        let is_calendar_unit = !matches!(unit, Some("millisecond" | "second" | "minute" | "hour"));
+        let needs_calendar = is_calendar_unit && zone != TimeZone::UTC;
         Ok(Self {
-            length: Length::parse(options, from_local(&zone, ORIGIN))?,
+            length: BinLength::parse(options, from_local(&zone, YEAR_2000_MS))?,
             calendar: needs_calendar.then_some(zone),
         })
     }
@@ -59,16 +60,19 @@ impl Bins {
     /// The start of the bin that contains `date`.
     pub(super) fn bin_start(&self, date: i64) -> i64 {
         match &self.calendar {
-            Some(zone) => from_local(zone, self.length.start(date + offset(zone, date))),
-            None => self.length.start(date),
+            Some(zone) => from_local(
+                zone,
+                self.length.bin_start(date + utc_offset_ms(zone, date)),
+            ),
+            None => self.length.bin_start(date),
         }
     }
 }
 
-impl Length {
-    /// Parses the unit and size of the bins. `midnight` is the date at which the year 2000 began in
-    /// the time zone.
-    fn parse(options: &Value, midnight: i64) -> Result<Self, Error> {
+impl BinLength {
+    /// Parses the unit and size of the bins. `local_origin` is the date at which the year 2000
+    /// began in the time zone.
+    fn parse(options: &Value, local_origin: i64) -> Result<Self, Error> {
         let size = options
             .get("binSize")
             .map_or(Some(1), Value::as_i64)
@@ -80,14 +84,14 @@ impl Length {
             origin,
             milliseconds: unit.saturating_mul(size),
         };
-        let bins = match options.get("unit").and_then(Value::as_str) {
-            Some("millisecond") => fixed_length(midnight, 1),
-            Some("second") => fixed_length(midnight, 1000),
-            Some("minute") => fixed_length(midnight, 60_000),
-            Some("hour") => fixed_length(midnight, 3_600_000),
+        let length = match options.get("unit").and_then(Value::as_str) {
+            Some("millisecond") => fixed_length(local_origin, 1),
+            Some("second") => fixed_length(local_origin, 1000),
+            Some("minute") => fixed_length(local_origin, 60_000),
+            Some("hour") => fixed_length(local_origin, 3_600_000),
             // Days and weeks apply to dates that are already shifted to local time.
-            Some("day") => fixed_length(ORIGIN, DAY),
-            Some("week") => fixed_length(first_week(options.get("startOfWeek"))?, 7 * DAY),
+            Some("day") => fixed_length(YEAR_2000_MS, DAY_MS),
+            Some("week") => fixed_length(first_week_start(options.get("startOfWeek"))?, 7 * DAY_MS),
             Some("month") => Self::Months(size),
             Some("quarter") => Self::Months(3 * size),
             Some("year") => Self::Months(12 * size),
@@ -97,35 +101,41 @@ impl Length {
                 return Err(operand_error("$dateTrunc", form));
             }
         };
-        match bins {
-            Self::Fixed { milliseconds, .. } if milliseconds <= DATE_MAX => Ok(bins),
-            Self::Months(months) if months <= DATE_MAX / (31 * DAY) => Ok(bins),
+        match length {
+            Self::Fixed { milliseconds, .. } if milliseconds <= DATE_MAX => Ok(length),
+            Self::Months(months) if months <= DATE_MAX / (31 * DAY_MS) => Ok(length),
             Self::Fixed { .. } | Self::Months(_) => {
                 Err(operand_error("$dateTrunc", "a smaller binSize"))
             }
         }
     }
 
-    fn start(self, date: i64) -> i64 {
+    fn bin_start(self, date: i64) -> i64 {
         match self {
             Self::Fixed {
                 origin,
                 milliseconds,
             } => date - (date - origin).rem_euclid(milliseconds),
             Self::Months(months) => {
-                // 400 years have 4,800 months and 146,097 days. The estimate is off by at most one.
-                let estimate = ((date - ORIGIN).div_euclid(DAY) * 4800).div_euclid(146_097);
-                let month = [estimate + 1, estimate]
-                    .into_iter()
-                    .find(|month| month_start(*month) <= date)
-                    .unwrap_or(estimate - 1);
+                let month = month_containing(date);
                 month_start(month - month.rem_euclid(months))
             }
         }
     }
 }
 
-/// Whether a filter reads an ISO string that it compares with this field as a date.
+/// Returns the month of a date, counted from January 2000.
+fn month_containing(date: i64) -> i64 {
+    // 400 years have 4,800 months and 146,097 days. The estimate is off by at most one.
+    let days = (date - YEAR_2000_MS).div_euclid(DAY_MS);
+    let estimate = (days * 4800).div_euclid(146_097);
+    [estimate + 1, estimate]
+        .into_iter()
+        .find(|month| month_start(*month) <= date)
+        .unwrap_or(estimate - 1)
+}
+
+/// Whether the field holds a date. An ISO string that is compared with it is read as a date too.
 pub(super) fn is_time_field(path: &Path) -> bool {
     path.is_field("_received_at") || path.is_field("_time")
 }
@@ -164,11 +174,11 @@ fn month_start(month: i64) -> i64 {
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
     let days_before_march_2000 = 31 + 29;
     let days_since_march = (153 * month + 2) / 5;
-    ORIGIN + (days_before_march_2000 + 365 * year + leap_days + days_since_march) * DAY
+    YEAR_2000_MS + (days_before_march_2000 + 365 * year + leap_days + days_since_march) * DAY_MS
 }
 
 /// Returns the start of the first full week of 2000, for the option `startOfWeek`.
-fn first_week(start: Option<&Value>) -> Result<i64, Error> {
+fn first_week_start(start: Option<&Value>) -> Result<i64, Error> {
     let name = start
         .map_or(Some("sunday"), Value::as_str)
         .unwrap_or("")
@@ -176,7 +186,7 @@ fn first_week(start: Option<&Value>) -> Result<i64, Error> {
     for (days, weekday) in (0..).zip(WEEKDAYS) {
         let is_abbreviation = name.len() == 3 && weekday.starts_with(&name);
         if weekday == name || is_abbreviation {
-            return Ok(ORIGIN + days * DAY);
+            return Ok(YEAR_2000_MS + days * DAY_MS);
         }
     }
     Err(operand_error(
@@ -192,7 +202,7 @@ pub(super) fn parse_timezone(operator: &str, options: &Value) -> Result<TimeZone
 }
 
 /// How many milliseconds a zone is ahead of UTC.
-fn offset(zone: &TimeZone, date: i64) -> i64 {
+fn utc_offset_ms(zone: &TimeZone, date: i64) -> i64 {
     // A date outside the library's range uses the offset at the nearest end of that range.
     let nearest = if date < 0 {
         Timestamp::MIN
@@ -208,5 +218,8 @@ fn offset(zone: &TimeZone, date: i64) -> i64 {
 fn from_local(zone: &TimeZone, local: i64) -> i64 {
     let time = Timestamp::from_millisecond(local)
         .and_then(|time| zone.to_timestamp(TimeZone::UTC.to_datetime(time)));
-    time.map_or_else(|_| local - offset(zone, local), Timestamp::as_millisecond)
+    time.map_or_else(
+        |_| local - utc_offset_ms(zone, local),
+        Timestamp::as_millisecond,
+    )
 }

@@ -23,10 +23,10 @@ impl DateFormat {
         let name = "$dateToString";
         syntax::check_options(name, options, &["date", "format", "timezone", "onNull"])?;
         let zone = date::parse_timezone(name, options)?;
-        let default = if zone
+        let is_utc = zone
             .to_fixed_offset()
-            .is_ok_and(|offset| offset.seconds() == 0)
-        {
+            .is_ok_and(|offset| offset.seconds() == 0);
+        let default = if is_utc {
             "%Y-%m-%dT%H:%M:%S.%LZ"
         } else {
             "%Y-%m-%dT%H:%M:%S.%L"
@@ -63,7 +63,7 @@ impl DateFormat {
         let mut format = self.format.chars();
         while let Some(character) = format.next() {
             if character == '%' {
-                push(&mut text, format.next()?, local, offset.seconds())?;
+                push_specifier(&mut text, format.next()?, local, offset.seconds())?;
             } else {
                 text.push(character);
             }
@@ -73,7 +73,12 @@ impl DateFormat {
 }
 
 /// Appends the value of one of MongoDB's format specifiers. Returns `None` if it is unknown.
-fn push(text: &mut String, specifier: char, local: DateTime, offset_seconds: i32) -> Option<()> {
+fn push_specifier(
+    text: &mut String,
+    specifier: char,
+    local: DateTime,
+    offset_seconds: i32,
+) -> Option<()> {
     let minutes = offset_seconds / 60;
     let written = match specifier {
         'Y' => write!(text, "{:04}", local.year()),

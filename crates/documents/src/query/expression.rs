@@ -11,8 +11,8 @@ use super::value::Value;
 use crate::Error;
 
 /// The operators that have their own syntax, or do not evaluate all of their arguments.
-const SPECIAL: &str = "$and, $or, $cond, $switch, $ifNull, $convert, $toDouble, $toInt, $toLong, \
-                       $toDate, $dateTrunc, $dateToString, $literal";
+const SPECIAL_OPERATORS: &str = "$and, $or, $cond, $switch, $ifNull, $convert, $toDouble, \
+                                 $toInt, $toLong, $toDate, $dateTrunc, $dateToString, $literal";
 
 pub(super) enum Expression {
     Literal(Value),
@@ -45,8 +45,8 @@ pub(super) struct Conversion {
 impl Expression {
     pub(super) fn parse(value: &Value) -> Result<Self, Error> {
         match value {
-            Value::Text(text) if text.starts_with('$') => Self::reference(text),
-            Value::Object(_) if syntax::is_operator(value) => Self::operator(value),
+            Value::Text(text) if text.starts_with('$') => Self::parse_reference(text),
+            Value::Object(_) if syntax::is_operator(value) => Self::parse_operator(value),
             Value::Object(fields) => {
                 let fields = fields.iter().map(|(name, value)| {
                     let name = syntax::check_field_name("an expression", name)?;
@@ -54,7 +54,7 @@ impl Expression {
                 });
                 fields.collect::<Result<_, _>>().map(Self::Object)
             }
-            Value::Array(_) => Self::arguments(value).map(Self::Array),
+            Value::Array(_) => Self::parse_arguments(value).map(Self::Array),
             Value::Null | Value::Number(_) | Value::Text(_) | Value::Bool(_) => {
                 Ok(Self::Literal(value.clone()))
             }
@@ -71,12 +71,12 @@ impl Expression {
         Self::parse(value.ok_or_else(|| operand_error(operator, &format!("the key {key:?}")))?)
     }
 
-    fn optional(options: &Value, key: &str) -> Result<Option<Self>, Error> {
+    fn parse_optional(options: &Value, key: &str) -> Result<Option<Self>, Error> {
         options.get(key).map(Self::parse).transpose()
     }
 
     /// Parses the arguments of an operator. A single argument needs no array around it.
-    fn arguments(operand: &Value) -> Result<Vec<Self>, Error> {
+    fn parse_arguments(operand: &Value) -> Result<Vec<Self>, Error> {
         let arguments = operand
             .as_array()
             .unwrap_or_else(|| std::slice::from_ref(operand));
@@ -84,7 +84,7 @@ impl Expression {
     }
 
     /// Parses a string that starts with `$`, which is a field path or a variable.
-    fn reference(text: &str) -> Result<Self, Error> {
+    fn parse_reference(text: &str) -> Result<Self, Error> {
         match text {
             "$$ROOT" => return Ok(Self::Root),
             "$$REMOVE" => return Ok(Self::Missing),
@@ -99,7 +99,7 @@ impl Expression {
         }
     }
 
-    fn operator(value: &Value) -> Result<Self, Error> {
+    fn parse_operator(value: &Value) -> Result<Self, Error> {
         let Some((name, operand)) = syntax::single_field(value) else {
             let first = value.as_object().and_then(<[_]>::first);
             let name = first.map_or("", |(name, _)| name);
@@ -108,35 +108,35 @@ impl Expression {
         match name {
             "$literal" => Ok(Self::Literal(operand.clone())),
             "$date" => date::parse_literal(operand).map(Self::Literal),
-            "$and" => Self::arguments(operand).map(Self::And),
-            "$or" => Self::arguments(operand).map(Self::Or),
-            "$cond" => Self::condition(operand),
-            "$switch" => Self::switch(operand),
-            "$ifNull" => match Self::arguments(operand)? {
+            "$and" => Self::parse_arguments(operand).map(Self::And),
+            "$or" => Self::parse_arguments(operand).map(Self::Or),
+            "$cond" => Self::parse_cond(operand),
+            "$switch" => Self::parse_switch(operand),
+            "$ifNull" => match Self::parse_arguments(operand)? {
                 arguments if arguments.len() >= 2 => Ok(Self::IfNull(arguments)),
                 _ => Err(operand_error(name, "an array of at least 2 arguments")),
             },
             "$getField" => Self::parse_get_field(operand),
-            "$toDouble" => Self::cast(name, operand, Function::Double),
-            "$toInt" => Self::cast(name, operand, Function::Int),
-            "$toLong" => Self::cast(name, operand, Function::Long),
-            "$toDate" => Self::cast(name, operand, Function::Date),
-            "$convert" => Self::convert(name, operand, "input", Function::parse(operand)?),
+            "$toDouble" => Self::parse_cast(name, operand, Function::Double),
+            "$toInt" => Self::parse_cast(name, operand, Function::Int),
+            "$toLong" => Self::parse_cast(name, operand, Function::Long),
+            "$toDate" => Self::parse_cast(name, operand, Function::Date),
+            "$convert" => Self::parse_conversion(name, operand, "input", Function::parse(operand)?),
             "$dateTrunc" => {
                 let function = Function::Truncate(Bins::parse(operand)?);
-                Self::convert(name, operand, "date", function)
+                Self::parse_conversion(name, operand, "date", function)
             }
             "$dateToString" => {
                 let function = Function::Format(DateFormat::parse(operand)?);
-                Self::convert(name, operand, "date", function)
+                Self::parse_conversion(name, operand, "date", function)
             }
-            _ => Self::call(name, Self::arguments(operand)?),
+            _ => Self::new_call(name, Self::parse_arguments(operand)?),
         }
     }
 
-    fn call(name: &str, mut arguments: Vec<Self>) -> Result<Self, Error> {
+    fn new_call(name: &str, mut arguments: Vec<Self>) -> Result<Self, Error> {
         let operator = Operator::from_name(name).ok_or_else(|| {
-            let known = format!("{}, {SPECIAL}", Operator::names());
+            let known = format!("{}, {SPECIAL_OPERATORS}", Operator::names());
             unknown_name_error("expression", name, &known)
         })?;
         operator.check_argument_count(arguments.len())?;
@@ -160,14 +160,14 @@ impl Expression {
             && date::is_time_field(path)
             && let Some(time) = date::parse_iso_to_number(text)
         {
-            let is_number = Self::call("$isNumber", vec![Self::Field(path.clone())])?;
+            let is_number = Self::new_call("$isNumber", vec![Self::Field(path.clone())])?;
             let text = Box::new(Self::Literal(text.clone()));
             *self = Self::Switch(vec![(is_number, Self::Literal(time))], Some(text));
         }
         Ok(())
     }
 
-    fn condition(operand: &Value) -> Result<Self, Error> {
+    fn parse_cond(operand: &Value) -> Result<Self, Error> {
         let keys = ["if", "then", "else"];
         let arguments = if operand.as_object().is_some() {
             syntax::check_options("$cond", operand, &keys)?;
@@ -175,14 +175,14 @@ impl Expression {
                 .map(|key| Self::parse_required("$cond", operand, key))
                 .collect::<Result<_, _>>()?
         } else {
-            Self::arguments(operand)?
+            Self::parse_arguments(operand)?
         };
         let [test, then, otherwise] = <[Self; 3]>::try_from(arguments)
             .map_err(|_| operand_error("$cond", "[if, then, else]"))?;
         Ok(Self::Switch(vec![(test, then)], Some(Box::new(otherwise))))
     }
 
-    fn switch(operand: &Value) -> Result<Self, Error> {
+    fn parse_switch(operand: &Value) -> Result<Self, Error> {
         syntax::check_options("$switch", operand, &["branches", "default"])?;
         let branches = operand
             .get("branches")
@@ -198,28 +198,29 @@ impl Expression {
         }
         Ok(Self::Switch(
             cases,
-            Self::optional(operand, "default")?.map(Box::new),
+            Self::parse_optional(operand, "default")?.map(Box::new),
         ))
     }
 
     fn parse_get_field(operand: &Value) -> Result<Self, Error> {
         let name = "$getField";
-        let (field, input) = if operand.as_object().is_none() || syntax::is_operator(operand) {
+        let is_shorthand = operand.as_object().is_none() || syntax::is_operator(operand);
+        let (field, input) = if is_shorthand {
             (Self::parse(operand)?, Self::Root)
         } else {
             syntax::check_options(name, operand, &["field", "input"])?;
-            let input = Self::optional(operand, "input")?.unwrap_or(Self::Root);
+            let input = Self::parse_optional(operand, "input")?.unwrap_or(Self::Root);
             (Self::parse_required(name, operand, "field")?, input)
         };
         match (field, input) {
             (Self::Literal(Value::Text(field)), Self::Root) => Ok(Self::GetField(field)),
-            (field, input) => Self::call(name, vec![field, input]),
+            (field, input) => Self::new_call(name, vec![field, input]),
         }
     }
 
     /// Parses a cast such as `$toInt`. A cast of a constant is evaluated at once.
-    fn cast(name: &str, operand: &Value, function: Function) -> Result<Self, Error> {
-        let [input] = <[Self; 1]>::try_from(Self::arguments(operand)?)
+    fn parse_cast(name: &str, operand: &Value, function: Function) -> Result<Self, Error> {
+        let [input] = <[Self; 1]>::try_from(Self::parse_arguments(operand)?)
             .map_err(|_| operand_error(name, "one argument"))?;
         if let Self::Literal(value) = &input
             && let Ok(constant) = function.apply(value)
@@ -230,12 +231,17 @@ impl Expression {
     }
 
     /// Parses a conversion whose input is the option named `key`.
-    fn convert(name: &str, options: &Value, key: &str, function: Function) -> Result<Self, Error> {
+    fn parse_conversion(
+        name: &str,
+        options: &Value,
+        key: &str,
+        function: Function,
+    ) -> Result<Self, Error> {
         Ok(Self::Convert(Box::new(Conversion {
             input: Self::parse_required(name, options, key)?,
             function,
-            on_null: Self::optional(options, "onNull")?,
-            on_error: Self::optional(options, "onError")?,
+            on_null: Self::parse_optional(options, "onNull")?,
+            on_error: Self::parse_optional(options, "onError")?,
         })))
     }
 
@@ -274,16 +280,16 @@ impl Expression {
     }
 
     /// Adds the top-level fields that the expression reads, so that others need not be parsed.
-    pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
+    pub(super) fn add_needed_fields(&self, needed_fields: &mut NeededFields) {
         if let Self::Root = self {
-            *needs = NeededFields::ALL;
+            *needed_fields = NeededFields::ALL;
         } else if let Self::Field(path) = self {
-            needs.add(path.first());
+            needed_fields.add(path.first());
         } else if let Self::GetField(name) = self {
-            needs.add(name);
+            needed_fields.add(name);
         }
         for child in self.children() {
-            child.add_needed_fields(needs);
+            child.add_needed_fields(needed_fields);
         }
     }
 

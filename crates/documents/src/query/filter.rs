@@ -65,16 +65,17 @@ impl<T> LogicTree<T> {
     /// the conditions are tested, or whether the database has already tested some.
     pub(super) fn evaluate(&self, test: &dyn Fn(&T) -> Result<bool, Error>) -> Result<bool, Error> {
         // One false part decides `$and`, and one true part decides `$or`.
-        let (parts, decisive) = match self {
+        let (parts, deciding_result) = match self {
             Self::All(parts) => (parts, false),
             Self::Any(parts) => (parts, true),
-            Self::Not(part) => return part.evaluate(test).map(|holds| !holds),
+            Self::Not(part) => return part.evaluate(test).map(|is_met| !is_met),
             Self::Leaf(condition) => return test(condition),
         };
-        let mut result = Ok(!decisive);
+        let mut result = Ok(!deciding_result);
         for part in parts {
             match part.evaluate(test) {
-                Ok(holds) if holds == decisive => return Ok(decisive),
+                Ok(is_met) if is_met == deciding_result => return Ok(deciding_result),
+                // Keep the first error, in case no later part decides the result.
                 other => result = result.and(other),
             }
         }
@@ -120,15 +121,15 @@ impl Filter {
     pub(super) fn parse(operator: &str, filter: &Value) -> Result<Self, Error> {
         let parts = syntax::require_object(operator, filter)?
             .iter()
-            .map(|(key, operand)| Self::clause(key, operand));
+            .map(|(key, operand)| Self::parse_clause(key, operand));
         Ok(Self::All(parts.collect::<Result<_, _>>()?))
     }
 
-    fn clause(key: &str, operand: &Value) -> Result<Self, Error> {
+    fn parse_clause(key: &str, operand: &Value) -> Result<Self, Error> {
         match key {
-            "$and" => Ok(Self::All(Self::list(key, operand)?)),
-            "$or" => Ok(Self::Any(Self::list(key, operand)?)),
-            "$nor" => Ok(Self::Any(Self::list(key, operand)?).negated()),
+            "$and" => Ok(Self::All(Self::parse_list(key, operand)?)),
+            "$or" => Ok(Self::Any(Self::parse_list(key, operand)?)),
+            "$nor" => Ok(Self::Any(Self::parse_list(key, operand)?).negated()),
             "$expr" => Ok(Self::Leaf(Condition::Expression(Expression::parse(
                 operand,
             )?))),
@@ -142,11 +143,11 @@ impl Filter {
                 "$and, $or, $nor, $expr, $geoWithin, $near, or a field, as in \
                  {\"temp\": {\"$gt\": 8}}",
             )),
-            _ => Self::field(&Path::parse(key)?, operand),
+            _ => Self::parse_field(&Path::parse(key)?, operand),
         }
     }
 
-    fn list(operator: &str, operand: &Value) -> Result<Vec<Self>, Error> {
+    fn parse_list(operator: &str, operand: &Value) -> Result<Vec<Self>, Error> {
         let filters = operand
             .as_array()
             .filter(|filters| !filters.is_empty())
@@ -159,7 +160,7 @@ impl Filter {
     }
 
     /// Parses the conditions on one field. Only `_time` and `_received_at` accept dates.
-    fn field(path: &Path, operand: &Value) -> Result<Self, Error> {
+    fn parse_field(path: &Path, operand: &Value) -> Result<Self, Error> {
         let is_time = date::is_time_field(path);
         let converted = if is_time {
             Some(dates_to_numbers(operand)?)
@@ -167,33 +168,33 @@ impl Filter {
             None
         };
         let operand = converted.as_ref().unwrap_or(operand);
-        let tests = if syntax::is_operator(operand) {
+        let predicates = if syntax::is_operator(operand) {
             Predicate::parse_all(operand)?
         } else {
             Predicate::equals(operand)
         };
-        Ok(tests.map(&|test| {
-            if let Predicate::Within(shape) = test {
+        Ok(predicates.map(&|predicate| {
+            if let Predicate::Within(shape) = predicate {
                 Condition::Within(Some(path.clone()), shape)
             } else if is_time {
-                Condition::Field(path.clone(), test.with_numeric_times())
+                Condition::Field(path.clone(), predicate.with_numeric_times())
             } else {
-                Condition::Field(path.clone(), test)
+                Condition::Field(path.clone(), predicate)
             }
         }))
     }
 
     /// Adds the top-level fields that the filter reads, so that others need not be parsed.
-    pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
+    pub(super) fn add_needed_fields(&self, needed_fields: &mut NeededFields) {
         for condition in self.conditions() {
             match condition {
-                Condition::Field(path, _) => needs.add(path.first()),
+                Condition::Field(path, _) => needed_fields.add(path.first()),
                 Condition::Within(path, _) => {
                     for name in path.iter().map(Path::first).chain(["lat", "lon"]) {
-                        needs.add(name);
+                        needed_fields.add(name);
                     }
                 }
-                Condition::Expression(expression) => expression.add_needed_fields(needs),
+                Condition::Expression(expression) => expression.add_needed_fields(needed_fields),
             }
         }
     }
@@ -217,7 +218,8 @@ impl Filter {
         };
         let required = self.required_conditions().into_iter().find_map(near);
         let count = self.conditions().into_iter().filter_map(near).count();
-        if count > 1 || (count == 1 && required.is_none()) {
+        let has_optional_near = count == 1 && required.is_none();
+        if count > 1 || has_optional_near {
             return Err(invalid_query(
                 "a filter may have one $near, and not under $or, $nor or $not; use $geoWithin \
                  there",
@@ -245,7 +247,7 @@ fn dates_to_numbers(operand: &Value) -> Result<Value, Error> {
 }
 
 impl Predicate {
-    /// Extends the test to compare numbers with the times that its ISO strings stand for. The
+    /// Makes a predicate on ISO strings also match the same times stored as milliseconds. The
     /// comparison with strings remains, because a payload's own `_time` can be a string.
     fn with_numeric_times(mut self) -> Self {
         if let Self::In(values) = &mut self {
@@ -277,13 +279,13 @@ impl Predicate {
         if options.is_some() && operators.get("$regex").is_none() {
             return Err(operand_error("$options", "a $regex beside it"));
         }
-        let tests = operators
+        let predicates = operators
             .as_object()
             .unwrap_or_default()
             .iter()
             .filter(|(name, _)| name != "$options")
             .map(|(name, operand)| Self::parse(name, operand, options));
-        Ok(LogicTree::All(tests.collect::<Result<_, _>>()?))
+        Ok(LogicTree::All(predicates.collect::<Result<_, _>>()?))
     }
 
     fn parse(
@@ -291,7 +293,9 @@ impl Predicate {
         operand: &Value,
         options: Option<&Value>,
     ) -> Result<LogicTree<Self>, Error> {
-        if name == "$date" || syntax::single_field(operand).is_some_and(|(key, _)| key == "$date") {
+        let has_date_operand = syntax::single_field(operand).is_some_and(|(key, _)| key == "$date");
+        // On the time fields, `dates_to_numbers` has already replaced every `$date`.
+        if name == "$date" || has_date_operand {
             return Err(invalid_query(
                 "$date works only on _received_at and _time; write the time as the field has it, \
                  or use $expr with $toDate",
@@ -307,8 +311,8 @@ impl Predicate {
             "$ne" => Self::equals(operand).negated(),
             "$gt" | "$gte" => LogicTree::Leaf(compare(Ordering::Greater, name == "$gte")),
             "$lt" | "$lte" => LogicTree::Leaf(compare(Ordering::Less, name == "$lte")),
-            "$in" => Self::one_of(name, operand)?,
-            "$nin" => Self::one_of(name, operand)?.negated(),
+            "$in" => Self::parse_in(name, operand)?,
+            "$nin" => Self::parse_in(name, operand)?.negated(),
             "$exists" => match syntax::parse_flag(operand) {
                 Some(true) => LogicTree::Leaf(Self::Exists),
                 Some(false) => LogicTree::Leaf(Self::Exists).negated(),
@@ -324,7 +328,7 @@ impl Predicate {
                     "an object of operators, such as {\"$gt\": 8}",
                 ));
             }
-            "$elemMatch" => LogicTree::Leaf(Self::element(operand)?),
+            "$elemMatch" => LogicTree::Leaf(Self::parse_elem_match(operand)?),
             "$geoWithin" | "$near" | "$nearSphere" => {
                 LogicTree::Leaf(Self::Within(Shape::parse(name, operand)?))
             }
@@ -340,7 +344,7 @@ impl Predicate {
         LogicTree::Leaf(Self::In(vec![operand.with_sorted_fields().into_owned()]))
     }
 
-    fn one_of(name: &str, operand: &Value) -> Result<LogicTree<Self>, Error> {
+    fn parse_in(name: &str, operand: &Value) -> Result<LogicTree<Self>, Error> {
         let values = operand
             .as_array()
             .ok_or_else(|| operand_error(name, "an array"))?;
@@ -362,10 +366,11 @@ impl Predicate {
     }
 
     /// Parses `$elemMatch`, whose operand tests either an element itself or its fields.
-    fn element(operand: &Value) -> Result<Self, Error> {
+    fn parse_elem_match(operand: &Value) -> Result<Self, Error> {
         let first = syntax::require_object("$elemMatch", operand)?.first();
-        let logical = first.is_some_and(|(name, _)| matches!(&**name, "$and" | "$or" | "$nor"));
-        if syntax::is_operator(operand) && !logical {
+        let starts_with_logical_operator =
+            first.is_some_and(|(name, _)| matches!(&**name, "$and" | "$or" | "$nor"));
+        if syntax::is_operator(operand) && !starts_with_logical_operator {
             return Ok(Self::Element(Box::new(Self::parse_all(operand)?)));
         }
         let filter = Filter::parse("$elemMatch", operand)?;

@@ -9,7 +9,7 @@ use super::value::Value;
 use crate::Error;
 
 /// The radius of the earth that MongoDB uses.
-const RADIUS_METRES: f64 = 6_378_100.0;
+const EARTH_RADIUS_METRES: f64 = 6_378_100.0;
 
 /// The margin by which a range of latitudes is widened, to allow for rounding.
 pub(super) const MARGIN_DEGREES: f64 = 1e-5;
@@ -55,10 +55,10 @@ pub(super) struct DistanceSort {
 
 impl Point {
     /// Reads a point from `[lon, lat]`, a `GeoJSON` point, or an object with `lon` and `lat`.
-    fn of(value: &Value) -> Option<Self> {
+    fn from_value(value: &Value) -> Option<Self> {
         Self::from_pair(value)
-            .or_else(|| Self::of_geojson(value))
-            .or_else(|| Self::of_fields(value))
+            .or_else(|| Self::from_geojson(value))
+            .or_else(|| Self::from_fields(value))
     }
 
     pub(super) fn from_pair(value: &Value) -> Option<Self> {
@@ -68,11 +68,11 @@ impl Point {
         Self::new(lon, lat)
     }
 
-    fn of_fields(value: &Value) -> Option<Self> {
+    fn from_fields(value: &Value) -> Option<Self> {
         Self::new(value.get("lon")?, value.get("lat")?)
     }
 
-    fn of_geojson(value: &Value) -> Option<Self> {
+    fn from_geojson(value: &Value) -> Option<Self> {
         if value.get("type")?.as_str()? != "Point" {
             return None;
         }
@@ -101,10 +101,12 @@ impl Point {
 impl Ring {
     fn parse(name: &str, operand: &Value) -> Result<Self, Error> {
         let radians = |key, default| match operand.get(key) {
-            Some(metres) => Some(metres.as_f64().filter(|metres| *metres >= 0.0)? / RADIUS_METRES),
+            Some(metres) => {
+                Some(metres.as_f64().filter(|metres| *metres >= 0.0)? / EARTH_RADIUS_METRES)
+            }
             None => Some(default),
         };
-        let centre = operand.get("$geometry").and_then(Point::of_geojson);
+        let centre = operand.get("$geometry").and_then(Point::from_geojson);
         let (Some(centre), Some(distance_min), Some(distance_max)) = (
             centre.filter(|point| point.has_valid_coordinates()),
             radians("$minDistance", 0.0),
@@ -129,31 +131,30 @@ impl Ring {
     /// Returns the distance of a point from the centre, or `None` if it is outside the ring.
     fn distance(self, point: Point) -> Option<f64> {
         let distance = self.centre.distance(point);
-        (point.has_valid_coordinates()
-            && (self.distance_min..=self.distance_max).contains(&distance))
-        .then_some(distance)
+        let is_in_range = (self.distance_min..=self.distance_max).contains(&distance);
+        (point.has_valid_coordinates() && is_in_range).then_some(distance)
     }
 }
 
 impl DistanceSort {
     /// The distance of a document's nearest position in the ring.
     pub(super) fn distance(&self, document: &Value) -> Option<f64> {
-        let mut values = Vec::new();
+        let mut points = Vec::new();
         if let Some(path) = &self.path {
             path.any_value(document, &mut |found| {
                 if let PathValue::Field(value) | PathValue::Element(value) = found {
                     // An array is either a list of points or one coordinate pair, so try both.
                     let items = value.as_array().unwrap_or_default().iter();
-                    values.extend(items.chain([value]).map(Point::of));
+                    points.extend(items.chain([value]).map(Point::from_value));
                 }
                 // Continue with the other values at the path.
                 false
             });
         }
-        if values.is_empty() {
-            values.push(Point::of_fields(document));
+        if points.is_empty() {
+            points.push(Point::from_fields(document));
         }
-        values
+        points
             .into_iter()
             .flatten()
             .filter_map(|point| self.ring.distance(point))
@@ -171,9 +172,9 @@ impl Shape {
         let (name, operand) = syntax::single_field(operand)
             .ok_or_else(|| operand_error(operator, &format!("an object with one of {known}")))?;
         match name {
-            "$box" => Self::of_corners(operand)
+            "$box" => Self::parse_box(operand)
                 .ok_or_else(|| operand_error(name, "two corners: [[lon, lat], [lon, lat]]")),
-            "$centerSphere" => Self::of_centre(operand).ok_or_else(|| {
+            "$centerSphere" => Self::parse_sphere(operand).ok_or_else(|| {
                 let form = "[[lon, lat], radius], with lon from -180 to 180, lat from -90 to 90 \
                             and the radius in radians (kilometres / 6378.1)";
                 operand_error(name, form)
@@ -184,14 +185,14 @@ impl Shape {
         }
     }
 
-    fn of_corners(operand: &Value) -> Option<Self> {
+    fn parse_box(operand: &Value) -> Option<Self> {
         let [a, b] = operand.as_array()? else {
             return None;
         };
         Some(Self::Box(Point::from_pair(a)?, Point::from_pair(b)?))
     }
 
-    fn of_centre(operand: &Value) -> Option<Self> {
+    fn parse_sphere(operand: &Value) -> Option<Self> {
         let [centre, radius] = operand.as_array()? else {
             return None;
         };
@@ -202,12 +203,12 @@ impl Shape {
 
     /// Whether `value` is a point in the shape.
     pub(super) fn contains(&self, value: &Value) -> bool {
-        Point::of(value).is_some_and(|point| self.contains_point(point))
+        Point::from_value(value).is_some_and(|point| self.contains_point(point))
     }
 
     /// Whether the fields `lat` and `lon` of a document are in the shape.
     pub(super) fn contains_lat_lon_fields(&self, document: &Value) -> bool {
-        Point::of_fields(document).is_some_and(|point| self.contains_point(point))
+        Point::from_fields(document).is_some_and(|point| self.contains_point(point))
     }
 
     fn contains_point(&self, point: Point) -> bool {

@@ -1,7 +1,7 @@
 //! The stages `$group` and `$bucket`, which return their groups in the order of their keys.
 //!
-//! A `$group` can take over the `$sort` before it. Each group then remembers the sort keys of its
-//! first and last document, so no documents are held.
+//! A `$sort` directly before a `$group` can be merged into it. Each group then remembers only the
+//! sort values of its first and last document, so the documents need not be buffered and sorted.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,18 +17,19 @@ use super::syntax::{self, operand_error, unknown_name_error};
 use super::value::Value;
 use crate::Error;
 
-/// The memory that the tree needs for an entry, besides its contents.
+/// The memory that a `BTreeMap` needs for an entry, besides its contents.
 const ENTRY_BYTES: usize = 96;
 const MEMORY_ADVICE: &str =
     "narrow the $match, or use fewer groups, for example with a larger binSize";
 
+/// A parsed `$group` or `$bucket` stage.
 pub(super) struct Group {
     pub(super) key: Expression,
-    /// The order of `$first` and `$last`, if it is not that of the input.
+    /// The merged `$sort`, which `$first` and `$last` follow. Without it, they use the input order.
     pub(super) order: Option<Sort>,
     outputs: Vec<Output>,
     /// The top-level fields that must be parsed from each document.
-    needs: NeededFields,
+    needed_fields: NeededFields,
 }
 
 /// The one document of each group that determines all outputs.
@@ -52,17 +53,17 @@ struct Output {
 pub(super) struct Grouper<'a> {
     group: &'a Group,
     /// The state of each group, by the group's key.
-    held: BTreeMap<Value, State>,
+    states: BTreeMap<Value, GroupState>,
     /// Whether `_id` orders documents with equal sort keys, instead of their arrival.
     pub(super) breaks_ties_by_id: bool,
     /// Whether the documents arrive in the order of the group's sort.
     pub(super) is_sorted: bool,
 }
 
-struct State {
+struct GroupState {
     accumulators: Box<[Accumulator]>,
-    /// The sort keys of the first and the last document.
-    rank_bounds: Option<Box<[Vec<SortValue>; 2]>>,
+    /// The sort values of the first and the last document.
+    sort_bounds: Option<Box<[Vec<SortValue>; 2]>>,
 }
 
 impl Group {
@@ -81,6 +82,7 @@ impl Group {
         let value = Expression::parse_required("$bucket", operand, "groupBy")?;
         let key = value.with_conversion(Function::Bucket(Buckets::parse(operand)?));
         let Some(output) = operand.get("output") else {
+            // The default output is `{"count": {"$sum": 1}}`.
             let sum = Value::Object(vec![("$sum".to_owned(), Value::Number(1.into()))]);
             return Self::new(key, [("count".to_owned(), sum)].iter());
         };
@@ -100,22 +102,22 @@ impl Group {
         let outputs: Vec<_> = outputs
             .map(|(name, value)| Output::parse(name, value))
             .collect::<Result<_, _>>()?;
-        let mut needs = NeededFields::default();
+        let mut needed_fields = NeededFields::default();
         for expression in outputs.iter().map(|output| &output.argument).chain([&key]) {
-            expression.add_needed_fields(&mut needs);
+            expression.add_needed_fields(&mut needed_fields);
         }
         for order in outputs.iter().filter_map(|output| output.order.as_ref()) {
-            order.add_needed_fields(&mut needs);
+            order.add_needed_fields(&mut needed_fields);
         }
         Ok(Self {
             key,
             order: None,
             outputs,
-            needs,
+            needed_fields,
         })
     }
 
-    /// Takes over the preceding `$sort` and returns `None`. If an output such as `$push` needs all
+    /// Merges the preceding `$sort` and returns `None`. If an output such as `$push` needs all
     /// documents in order, the sort is returned instead, and must run as a separate stage.
     pub(super) fn try_merge_sort(&mut self, sort: Sort) -> Option<Sort> {
         let needs_full_order = |output: &Output| {
@@ -124,7 +126,7 @@ impl Group {
         if self.outputs.iter().any(needs_full_order) {
             return Some(sort);
         }
-        sort.add_needed_fields(&mut self.needs);
+        sort.add_needed_fields(&mut self.needed_fields);
         self.order = Some(sort);
         None
     }
@@ -152,13 +154,13 @@ impl Group {
 
     /// Evaluates the group's key. As in MongoDB, a missing value becomes null unless the key has
     /// several fields.
-    fn key_in(&self, scope: &mut Scope<'_>) -> Result<Value, Error> {
+    fn evaluate_key(&self, scope: &mut Scope<'_>) -> Result<Value, Error> {
         if let Expression::Object(fields) = &self.key
-            && let [(name, only)] = fields.as_slice()
+            && let [(name, expression)] = fields.as_slice()
         {
             return Ok(Value::Object(vec![(
                 name.clone(),
-                scope.evaluate_or_null(only)?,
+                scope.evaluate_or_null(expression)?,
             )]));
         }
         scope.evaluate_or_null(&self.key)
@@ -195,33 +197,41 @@ impl Output {
     }
 }
 
-impl State {
-    /// Records a document's sort keys (its ranks), and returns whether it is now the group's first
+impl GroupState {
+    fn new(group: &Group) -> Self {
+        let accumulators = group.outputs.iter().map(|output| output.initial.clone());
+        Self {
+            accumulators: accumulators.collect(),
+            sort_bounds: None,
+        }
+    }
+
+    /// Records a document's sort values, and returns whether it is now the group's first
     /// or last document. With equal keys, the document that arrived earlier comes first.
-    fn place(&mut self, ranks: Vec<SortValue>) -> GroupPosition {
-        let Some([first, last]) = self.rank_bounds.as_deref_mut() else {
-            self.rank_bounds = Some(Box::new([ranks.clone(), ranks]));
+    fn update_sort_bounds(&mut self, sort_values: Vec<SortValue>) -> GroupPosition {
+        let Some([first, last]) = self.sort_bounds.as_deref_mut() else {
+            self.sort_bounds = Some(Box::new([sort_values.clone(), sort_values]));
             return GroupPosition {
                 is_first: true,
                 is_last: true,
             };
         };
-        let is_first = ranks < *first;
-        let is_last = ranks >= *last;
+        let is_first = sort_values < *first;
+        let is_last = sort_values >= *last;
         if is_first {
-            *first = ranks;
+            *first = sort_values;
         } else if is_last {
-            *last = ranks;
+            *last = sort_values;
         }
         GroupPosition { is_first, is_last }
     }
 
-    fn rank_bounds_bytes(&self) -> usize {
-        self.rank_bounds
+    fn sort_bounds_bytes(&self) -> usize {
+        self.sort_bounds
             .as_deref()
             .into_iter()
             .flatten()
-            .map(|ranks| size_of::<Vec<SortValue>>() + sort::sort_values_bytes(ranks))
+            .map(|sort_values| size_of::<Vec<SortValue>>() + sort::sort_values_bytes(sort_values))
             .sum()
     }
 }
@@ -230,7 +240,7 @@ impl<'a> Grouper<'a> {
     pub(super) fn new(group: &'a Group) -> Self {
         Self {
             group,
-            held: BTreeMap::new(),
+            states: BTreeMap::new(),
             breaks_ties_by_id: false,
             is_sorted: false,
         }
@@ -242,46 +252,40 @@ impl<'a> Grouper<'a> {
         budget: &mut Budget,
     ) -> Result<(), Error> {
         let group = self.group;
-        let fields = document.parse_fields(&self.group.needs)?;
+        let fields = document.parse_fields(&self.group.needed_fields)?;
         let mut scope = Scope::new(&fields, &budget.deadline);
         let memory = &mut budget.stage_memory;
 
-        let entry = self.held.entry(group.key_in(&mut scope)?);
+        let entry = self.states.entry(group.evaluate_key(&mut scope)?);
         // In input order, each new document is the last of its group so far.
-        let mut place = GroupPosition {
+        let mut position = GroupPosition {
             is_first: matches!(entry, Entry::Vacant(_)),
             is_last: true,
         };
-        if place.is_first {
+        if position.is_first {
             memory.reserve(entry_bytes(entry.key(), group), "$group", MEMORY_ADVICE)?;
         }
-        let state = entry.or_insert_with(|| State {
-            accumulators: group
-                .outputs
-                .iter()
-                .map(|output| output.initial.clone())
-                .collect(),
-            rank_bounds: None,
-        });
+        let state = entry.or_insert_with(|| GroupState::new(group));
 
         if !self.is_sorted
             && let Some(order) = &group.order
         {
-            memory.release(state.rank_bounds_bytes());
-            place = state.place(order.sort_values(&fields, self.breaks_ties_by_id));
-            memory.reserve(state.rank_bounds_bytes(), "$group", MEMORY_ADVICE)?;
+            memory.release(state.sort_bounds_bytes());
+            position = state.update_sort_bounds(order.sort_values(&fields, self.breaks_ties_by_id));
+            memory.reserve(state.sort_bounds_bytes(), "$group", MEMORY_ADVICE)?;
         }
 
         for (accumulator, output) in state.accumulators.iter_mut().zip(&group.outputs) {
             let value = scope.evaluate(&output.argument)?;
-            // `$top` and `$bottom` have their own sort keys, and do not break ties by `_id`.
-            let ranks = output
+            // `$top` and `$bottom` have their own sort keys.
+            let ties_by_id = false;
+            let sort_values = output
                 .order
                 .as_ref()
-                .map(|order| order.sort_values(&fields, false));
+                .map(|order| order.sort_values(&fields, ties_by_id));
             // Charge the accumulator's new size in place of its old one.
             memory.release(accumulator.bytes());
-            accumulator.add(value, place, ranks.unwrap_or_default());
+            accumulator.add(value, position, sort_values.unwrap_or_default());
             memory.reserve(accumulator.bytes(), "$group", MEMORY_ADVICE)?;
         }
         Ok(())
@@ -289,8 +293,8 @@ impl<'a> Grouper<'a> {
 
     /// Takes the next document of the result.
     pub(super) fn pop(&mut self, budget: &mut MemoryQuota) -> Option<Document<'static>> {
-        let (key, state) = self.held.pop_first()?;
-        budget.release(entry_bytes(&key, self.group) + state.rank_bounds_bytes());
+        let (key, state) = self.states.pop_first()?;
+        budget.release(entry_bytes(&key, self.group) + state.sort_bounds_bytes());
         let mut fields = vec![("_id".to_owned(), key)];
         for (accumulator, output) in state.accumulators.into_iter().zip(&self.group.outputs) {
             budget.release(accumulator.bytes());

@@ -43,28 +43,31 @@ impl NeededFields {
         if self.names.len() == NEEDED_NAMES_MAX {
             self.includes_all = true;
         }
-        if !self.has(name) {
+        if !self.includes(name) {
             self.names.push(name.to_owned());
         }
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn includes(&self, name: &str) -> bool {
         self.includes_all || self.names.iter().any(|needed| needed == name)
     }
 }
 
 impl Document<'_> {
-    /// The document with at least the fields in `needs`.
-    pub(super) fn parse_fields(&self, needs: &NeededFields) -> Result<Cow<'_, Value>, Error> {
+    /// The document with at least the fields in `needed_fields`.
+    pub(super) fn parse_fields(
+        &self,
+        needed_fields: &NeededFields,
+    ) -> Result<Cow<'_, Value>, Error> {
         match self {
-            Self::Text(text) => parse_stored(text, needs).map(Cow::Owned),
+            Self::Text(text) => parse_stored(text, needed_fields).map(Cow::Owned),
             Self::Value(value) => Ok(Cow::Borrowed(value)),
         }
     }
 
-    pub(super) fn into_value(self, needs: &NeededFields) -> Result<Value, Error> {
+    pub(super) fn into_value(self, needed_fields: &NeededFields) -> Result<Value, Error> {
         match self {
-            Self::Text(text) => parse_stored(&text, needs),
+            Self::Text(text) => parse_stored(&text, needed_fields),
             Self::Value(value) => Ok(value),
         }
     }
@@ -91,9 +94,9 @@ impl Document<'_> {
     }
 }
 
-fn parse_stored(text: &str, needs: &NeededFields) -> Result<Value, Error> {
+fn parse_stored(text: &str, needed_fields: &NeededFields) -> Result<Value, Error> {
     let mut value = serde_json::Deserializer::from_str(text)
-        .deserialize_any(Reader(needs))
+        .deserialize_any(ValueVisitor(needed_fields))
         .map_err(|error| Error::Unavailable(format!("a stored document is unreadable: {error}")))?;
     // SQLite and PostgreSQL return fields in different orders.
     value.sort_fields();
@@ -101,9 +104,9 @@ fn parse_stored(text: &str, needs: &NeededFields) -> Result<Value, Error> {
 }
 
 /// Reads a value. If it is an object, only the needed fields are kept.
-struct Reader<'a>(&'a NeededFields);
+struct ValueVisitor<'a>(&'a NeededFields);
 
-impl<'de> Visitor<'de> for Reader<'_> {
+impl<'de> Visitor<'de> for ValueVisitor<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -144,7 +147,7 @@ impl<'de> Visitor<'de> for Reader<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
         let mut fields = Vec::new();
-        while let Some(name) = map.next_key_seed(Name(self.0))? {
+        while let Some(name) = map.next_key_seed(FieldNameVisitor(self.0))? {
             match name {
                 Some(name) => fields.push((name, map.next_value()?)),
                 None => _ = map.next_value::<IgnoredAny>()?,
@@ -155,9 +158,9 @@ impl<'de> Visitor<'de> for Reader<'_> {
 }
 
 /// Reads a field name, and copies it only if the field is needed.
-struct Name<'a>(&'a NeededFields);
+struct FieldNameVisitor<'a>(&'a NeededFields);
 
-impl<'de> DeserializeSeed<'de> for Name<'_> {
+impl<'de> DeserializeSeed<'de> for FieldNameVisitor<'_> {
     type Value = Option<String>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
@@ -165,7 +168,7 @@ impl<'de> DeserializeSeed<'de> for Name<'_> {
     }
 }
 
-impl Visitor<'_> for Name<'_> {
+impl Visitor<'_> for FieldNameVisitor<'_> {
     type Value = Option<String>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -173,13 +176,13 @@ impl Visitor<'_> for Name<'_> {
     }
 
     fn visit_str<E>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.0.has(name).then(|| name.to_owned()))
+        Ok(self.0.includes(name).then(|| name.to_owned()))
     }
 }
 
 impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Reader(&NeededFields::ALL))
+        deserializer.deserialize_any(ValueVisitor(&NeededFields::ALL))
     }
 }
 

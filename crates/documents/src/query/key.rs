@@ -1,8 +1,12 @@
-//! The *key* of a path: one SQL value per document, on which indexes and filters are built.
+//! Builds the SQL for *keys*. A key is the SQL value that represents one field of a document in an
+//! index or a filter. The field is named by a dotted path into the JSON column `doc`.
 //!
-//! Keys sort as `IndexKey` does. They round numbers to floats and cut strings short, which keeps their
-//! order. Every document with an array anywhere on the path has the key `Array`. The expression is
-//! part of the stored format: an index is used only if a query repeats it exactly.
+//! Keys sort in the order of `IndexKey`. Numbers are rounded to floats and strings are truncated,
+//! so different values can share a key, but their order is never reversed. A document with an array
+//! anywhere on the path has the key `Array`.
+//!
+//! The SQL expression of a key is part of the stored format, because a database uses an index only
+//! if the query repeats the index's expression exactly.
 
 use sea_query::{Expr, ExprTrait};
 
@@ -43,25 +47,29 @@ pub(super) fn fill_sql_template<const N: usize>(
 impl IndexKey {
     /// The key as a bound value.
     pub(super) fn to_sql(&self, dialect: Dialect) -> Expr {
-        let bound =
+        let text_parameter =
             |text: String| fill_sql_template(dialect, "CAST({} AS text)", [Expr::val(text)]);
         let tag = match (self, dialect) {
             (Self::Number(number), Dialect::Sqlite) => {
                 // SQLite reads the operand as it reads documents, so that both round alike. The
                 // literal 9e999 overflows to infinity, and adding 0.0 makes the result a float.
                 let text = format!("{number:e}").replace("inf", "9e999");
-                return fill_sql_template(dialect, "json_extract({}, '$') + 0.0", [bound(text)]);
+                return fill_sql_template(
+                    dialect,
+                    "json_extract({}, '$') + 0.0",
+                    [text_parameter(text)],
+                );
             }
             (Self::Number(number), Dialect::Postgres) => {
                 // This is the encoding of `postgres_number`.
                 let bits = number.abs().to_bits();
-                return bound(if *number < 0.0 {
+                return text_parameter(if *number < 0.0 {
                     format!("m{:016x}", !bits)
                 } else {
                     format!("n{bits:016x}")
                 });
             }
-            (Self::Text(text), _) => return text_key(dialect, bound(text.clone())),
+            (Self::Text(text), _) => return text_key(dialect, text_parameter(text.clone())),
             // The other keys are single letters, which sort after all numbers and strings.
             (Self::Missing, _) => b't',
             (Self::Null, _) => b'u',
@@ -81,13 +89,13 @@ impl IndexKey {
 pub(super) fn path_key_sql(dialect: Dialect, path: &Path) -> Expr {
     let parts = path.parts();
     let parents = (1..parts.len()).filter_map(|length| parts.get(..length));
-    let mut key = of_value(dialect, parts);
+    let mut key = value_key_sql(dialect, parts);
     // Wrap the key in a test for an array at each parent, with the outermost parent tested first.
     for parent in parents.rev() {
-        let kind = type_at(dialect, parent);
+        let json_type = type_at(dialect, parent);
         let array = IndexKey::Array.to_sql(dialect);
         let template = "CASE WHEN {} = 'array' THEN {} ELSE {} END";
-        key = fill_sql_template(dialect, template, [kind, array, key]);
+        key = fill_sql_template(dialect, template, [json_type, array, key]);
     }
     match dialect {
         Dialect::Sqlite => key,
@@ -99,15 +107,15 @@ pub(super) fn path_key_sql(dialect: Dialect, path: &Path) -> Expr {
 ///
 /// In SQLite, numbers sort before text and text before blobs. In PostgreSQL, every key is text
 /// whose first letter is its type.
-fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
+fn value_key_sql(dialect: Dialect, parts: &[String]) -> Expr {
     let missing = IndexKey::Missing.to_sql(dialect);
     let null = IndexKey::Null.to_sql(dialect);
     let false_key = IndexKey::Bool(false).to_sql(dialect);
     let true_key = IndexKey::Bool(true).to_sql(dialect);
     let object = IndexKey::Object.to_sql(dialect);
     let array = IndexKey::Array.to_sql(dialect);
-    let kind = type_at(dialect, parts);
-    let others = "WHEN 'null' THEN {} WHEN 'object' THEN {} WHEN 'array' THEN {} ELSE {} END";
+    let json_type = type_at(dialect, parts);
+    let common_cases = "WHEN 'null' THEN {} WHEN 'object' THEN {} WHEN 'array' THEN {} ELSE {} END";
     match dialect {
         Dialect::Sqlite => {
             let value = fill_sql_template(dialect, "json_extract(doc, {})", [sqlite_path(parts)]);
@@ -115,11 +123,11 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
             let text = text_key(dialect, value);
             let template = format!(
                 "CASE {{}} WHEN 'integer' THEN {{}} WHEN 'real' THEN {{}} WHEN 'text' THEN {{}} \
-                 WHEN 'false' THEN {{}} WHEN 'true' THEN {{}} {others}"
+                 WHEN 'false' THEN {{}} WHEN 'true' THEN {{}} {common_cases}"
             );
             let real = number.clone();
             let arguments = [
-                kind, number, real, text, false_key, true_key, null, object, array, missing,
+                json_type, number, real, text, false_key, true_key, null, object, array, missing,
             ];
             fill_sql_template(dialect, &template, arguments)
         }
@@ -138,10 +146,11 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
             );
             let template = format!(
                 "CASE {{}} WHEN 'number' THEN {{}} WHEN 'string' THEN {{}} \
-                 WHEN 'boolean' THEN CASE WHEN CAST({{}} AS boolean) THEN {{}} ELSE {{}} END {others}"
+                 WHEN 'boolean' THEN CASE WHEN CAST({{}} AS boolean) THEN {{}} ELSE {{}} END \
+                 {common_cases}"
             );
             let arguments = [
-                kind, number, text, value, true_key, false_key, null, object, array, missing,
+                json_type, number, text, value, true_key, false_key, null, object, array, missing,
             ];
             fill_sql_template(dialect, &template, arguments)
         }
@@ -159,7 +168,8 @@ fn text_key(dialect: Dialect, text: Expr) -> Expr {
 
 /// Encodes a number as text that sorts numerically: `n` and the float's bits in hexadecimal, or `m`
 /// and the inverted bits if it is negative. The number is clamped first, because PostgreSQL's cast
-/// fails outside a float's range.
+/// fails outside a float's range. A magnitude below 2.5e-324 is too small for a float, and is
+/// encoded as zero.
 fn postgres_number(number: Expr) -> Expr {
     let bits = "encode(float8send(CAST(least(abs($1), 1.7976931348623157e308) AS float8)), 'hex')";
     let template = format!(

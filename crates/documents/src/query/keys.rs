@@ -1,11 +1,12 @@
-//! The keys that a condition accepts.
+//! Computes the index keys that a filter condition accepts, so that the database can preselect
+//! documents.
 //!
-//! Invariant: a document that meets the condition has one of these keys, or the key `Array`.
+//! A *key* is the SQL value that represents a document's field in an index (see the module `key`).
+//! Numbers sort first, then strings, then `Missing` and the other types. Keys round numbers and
+//! truncate strings, so different values can share a key. A set of keys is *exact* if every
+//! document with one of those keys meets the condition.
 //!
-//! A key is the SQL value that stands for a document's field in an index (see the module `key`).
-//! Keys round numbers and shorten strings, so different values can share one. They sort as numbers,
-//! then strings, then `Missing` and the other types. A set of keys is exact if every document with
-//! one of them meets the condition.
+//! Invariant: a document that meets the condition has a key in the set, or the key `Array`.
 
 use std::cmp::Ordering;
 
@@ -48,13 +49,27 @@ impl KeyBound {
     pub(super) fn new(key: IndexKey, included: bool) -> Self {
         Self { key, included }
     }
+
+    fn inclusive(key: IndexKey) -> Self {
+        Self {
+            key,
+            included: true,
+        }
+    }
+
+    fn exclusive(key: IndexKey) -> Self {
+        Self {
+            key,
+            included: false,
+        }
+    }
 }
 
 impl KeySet {
-    /// Returns the keys that a test accepts, and whether they are exact. Returns `None` if the test
+    /// Returns the keys that a predicate accepts, and whether they are exact. Returns `None` if it
     /// cannot be expressed as keys.
-    pub(super) fn from_predicate(test: &Predicate) -> Option<(Self, bool)> {
-        match test {
+    pub(super) fn from_predicate(predicate: &Predicate) -> Option<(Self, bool)> {
+        match predicate {
             Predicate::In(values) => Self::equal_to(values),
             Predicate::Compare {
                 operand,
@@ -65,10 +80,13 @@ impl KeySet {
                 &pattern.prefix.text,
                 pattern.prefix.is_sufficient,
             )),
-            Predicate::Topic(filter) => match filter.exact_topic() {
-                Some(topic) => Self::equal_to(&[Value::Text(topic.to_owned())]),
-                None => Some(Self::starting_with(filter.prefix(), false)),
-            },
+            Predicate::Topic(filter) => {
+                if let Some(topic) = filter.exact_topic() {
+                    return Self::equal_to(&[Value::Text(topic.to_owned())]);
+                }
+                let is_prefix_sufficient = false;
+                Some(Self::starting_with(filter.prefix(), is_prefix_sufficient))
+            }
             // Only arrays pass these tests, and the key `Array` is always implied.
             Predicate::Size(_) | Predicate::Element(_) | Predicate::ElementFields(_) => {
                 Some((Self::Points(Vec::new()), true))
@@ -78,8 +96,8 @@ impl KeySet {
     }
 
     pub(super) fn numbers(low: f64, high: f64) -> Self {
-        let end = |number| KeyBound::new(IndexKey::Number(number), true);
-        Self::Range(end(low), end(high))
+        let bound = |number| KeyBound::inclusive(IndexKey::Number(number));
+        Self::Range(bound(low), bound(high))
     }
 
     pub(super) fn all_numbers() -> Self {
@@ -92,25 +110,26 @@ impl KeySet {
         Self::Range(low, high)
     }
 
-    /// The keys of the strings with a prefix. `exact` stays true if no other string has them.
-    fn starting_with(prefix: &str, exact: bool) -> (Self, bool) {
+    /// Returns the keys of the strings with a prefix, and whether the keys are exact.
+    fn starting_with(prefix: &str, is_prefix_sufficient: bool) -> (Self, bool) {
+        // PostgreSQL's text cannot hold NUL, and `char::MAX` has no successor to end the range.
         let usable = prefix
             .chars()
             .take_while(|character| !matches!(*character, '\0' | char::MAX));
         let first: String = usable.take(TEXT_CHARS_MAX).collect();
-        let exact = exact && first == prefix;
+        let is_exact = is_prefix_sufficient && first == prefix;
         // The range ends at the prefix with its last character incremented.
         let mut stem = first.clone();
         let next = stem.pop().and_then(|last| (last..=char::MAX).nth(1));
-        let beyond = next.map_or(IndexKey::Missing, |next| {
+        let upper_key = next.map_or(IndexKey::Missing, |next| {
             IndexKey::Text(format!("{stem}{next}"))
         });
         (
             Self::Range(
-                KeyBound::new(IndexKey::Text(first), true),
-                KeyBound::new(beyond, false),
+                KeyBound::inclusive(IndexKey::Text(first)),
+                KeyBound::exclusive(upper_key),
             ),
-            exact,
+            is_exact,
         )
     }
 
@@ -121,8 +140,8 @@ impl KeySet {
         let mut keys = Vec::new();
         let mut all_exact = true;
         for value in values {
-            let (key, exact) = value_to_key(value)?;
-            all_exact &= exact;
+            let (key, is_exact) = value_to_key(value)?;
+            all_exact &= is_exact;
             // A comparison with null also matches a missing field.
             if key == IndexKey::Null {
                 keys.push(IndexKey::Missing);
@@ -136,7 +155,7 @@ impl KeySet {
 
     /// Returns the keys on one side of an operand, and whether they decide the comparison.
     fn compared_with(operand: &Value, side: Ordering, or_equal: bool) -> Option<(Self, bool)> {
-        let (key, exact) = value_to_key(operand)?;
+        let (key, is_exact) = value_to_key(operand)?;
         let all_of_type = match key {
             IndexKey::Number(_) | IndexKey::Text(_) => {
                 let (low, high) = if matches!(key, IndexKey::Text(_)) {
@@ -146,13 +165,13 @@ impl KeySet {
                 };
                 // An inexact key is shared by values on both sides of the operand, so it is
                 // included.
-                let end = KeyBound::new(key, or_equal || !exact);
+                let bound = KeyBound::new(key, or_equal || !is_exact);
                 let (low, high) = if side.is_gt() {
-                    (end, high)
+                    (bound, high)
                 } else {
-                    (low, end)
+                    (low, bound)
                 };
-                return Some((Self::Range(low, high), exact));
+                return Some((Self::Range(low, high), is_exact));
             }
             IndexKey::Object => return Some((Self::Points(vec![key]), false)),
             IndexKey::Array => Vec::new(),
@@ -176,6 +195,7 @@ impl KeySet {
     pub(super) fn column_range(&self) -> ColumnRange {
         match self {
             Self::Points(keys) => {
+                // The range stays empty if no key is an integer.
                 let mut first = i64::MAX;
                 let mut last = 0;
                 for value in keys.iter().filter_map(key_to_integer) {
@@ -224,7 +244,8 @@ pub(super) fn value_to_key(value: &Value) -> Option<(IndexKey, bool)> {
     })
 }
 
-/// The value of all documents with a key, if they have the same. A missing field counts as null.
+/// Returns the value that a key represents, or `None` if different values share the key. A missing
+/// field counts as null.
 pub(super) fn key_to_value(key: &IndexKey) -> Option<Value> {
     let value = match key {
         IndexKey::Number(number) => Value::from_f64(*number),
@@ -239,15 +260,15 @@ pub(super) fn key_to_value(key: &IndexKey) -> Option<Value> {
 
 fn number_range() -> (KeyBound, KeyBound) {
     (
-        KeyBound::new(IndexKey::Number(f64::NEG_INFINITY), true),
-        KeyBound::new(IndexKey::Text(String::new()), false),
+        KeyBound::inclusive(IndexKey::Number(f64::NEG_INFINITY)),
+        KeyBound::exclusive(IndexKey::Text(String::new())),
     )
 }
 
 fn text_range() -> (KeyBound, KeyBound) {
     (
-        KeyBound::new(IndexKey::Text(String::new()), true),
-        KeyBound::new(IndexKey::Missing, false),
+        KeyBound::inclusive(IndexKey::Text(String::new())),
+        KeyBound::exclusive(IndexKey::Missing),
     )
 }
 
@@ -256,33 +277,33 @@ pub(super) fn key_to_integer(key: &IndexKey) -> Option<i64> {
     let IndexKey::Number(number) = key else {
         return None;
     };
-    (number.fract() == 0.0).then(|| saturate(*number))
+    (number.fract() == 0.0).then(|| saturating_to_i64(*number))
 }
 
 /// The first and last integer in a range.
 pub(super) fn integer_bounds(low: &KeyBound, high: &KeyBound) -> ColumnRange {
     // Every other key sorts after the numbers.
-    let [from, to] = [low, high].map(|end| {
-        if let IndexKey::Number(number) = end.key {
+    let [from, to] = [low, high].map(|bound| {
+        if let IndexKey::Number(number) = bound.key {
             number
         } else {
             f64::INFINITY
         }
     });
     let first = if low.included {
-        saturate(from.ceil())
+        saturating_to_i64(from.ceil())
     } else {
-        saturate(from.floor()).saturating_add(1)
+        saturating_to_i64(from.floor()).saturating_add(1)
     };
     let last = if high.included {
-        saturate(to.floor())
+        saturating_to_i64(to.floor())
     } else {
-        saturate(to.ceil()).saturating_sub(1)
+        saturating_to_i64(to.ceil()).saturating_sub(1)
     };
     ColumnRange { first, last }
 }
 
-fn saturate(number: f64) -> i64 {
+fn saturating_to_i64(number: f64) -> i64 {
     let whole = truncate(number).max(i64::MIN.into());
     i64::try_from(whole).unwrap_or(i64::MAX)
 }

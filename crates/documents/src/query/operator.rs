@@ -1,4 +1,4 @@
-//! The expression operators that are functions of the values of their arguments.
+//! The aggregation operators that evaluate all of their arguments first, such as `$add` and `$eq`.
 
 use std::cmp::Ordering;
 
@@ -90,14 +90,14 @@ static OPERATORS: &[Operator] = &[
     }),
     Operator::new("$in", Arity::Two, contains),
     Operator::new("$size", Arity::One, |call| {
-        Ok(Some(Value::Number(call.array(0)?.len().into())))
+        Ok(Some(Value::Number(call.array_argument(0)?.len().into())))
     }),
-    Operator::propagating_null("$arrayElemAt", Arity::Two, element),
+    Operator::propagating_null("$arrayElemAt", Arity::Two, element_at),
     Operator::propagating_null("$first", Arity::One, |call| {
-        Ok(call.array(0)?.first().cloned())
+        Ok(call.array_argument(0)?.first().cloned())
     }),
     Operator::propagating_null("$last", Arity::One, |call| {
-        Ok(call.array(0)?.last().cloned())
+        Ok(call.array_argument(0)?.last().cloned())
     }),
     Operator::propagating_null("$split", Arity::Two, split),
     Operator::new("$concat", Arity::Any, concatenate),
@@ -140,7 +140,7 @@ impl Operator {
     }
 
     pub(super) fn check_argument_count(&self, count: usize) -> Result<(), Error> {
-        let form = match (self.arity, count) {
+        let expected = match (self.arity, count) {
             (Arity::One, 1) | (Arity::Two, 2) | (Arity::OneOrTwo, 1 | 2) | (Arity::Any, _) => {
                 return Ok(());
             }
@@ -148,7 +148,7 @@ impl Operator {
             (Arity::Two, _) => "an array of 2 arguments",
             (Arity::OneOrTwo, _) => "an array of 1 or 2 arguments",
         };
-        Err(operand_error(self.name, form))
+        Err(operand_error(self.name, expected))
     }
 
     pub(super) fn apply(&self, arguments: &[Option<Value>]) -> OperatorResult {
@@ -170,26 +170,26 @@ impl<'a> Call<'a> {
 
     /// An argument, with null for a missing field.
     pub(super) fn argument(self, position: usize) -> &'a Value {
-        self.present(position).unwrap_or(&Value::Null)
+        self.argument_if_present(position).unwrap_or(&Value::Null)
     }
 
-    /// The error for an argument that does not have this form.
-    pub(super) fn argument_error(self, position: usize, form: &str) -> Error {
-        type_error(self.name, form, self.argument(position))
+    /// Returns the error for an invalid argument. `expected` describes a valid one.
+    pub(super) fn argument_error(self, position: usize, expected: &str) -> Error {
+        type_error(self.name, expected, self.argument(position))
     }
 
     /// Returns an argument, or `None` if it is a missing field.
-    fn present(self, position: usize) -> Option<&'a Value> {
+    fn argument_if_present(self, position: usize) -> Option<&'a Value> {
         self.arguments.get(position)?.as_ref()
     }
 
-    fn array(self, position: usize) -> Result<&'a [Value], Error> {
+    fn array_argument(self, position: usize) -> Result<&'a [Value], Error> {
         self.argument(position)
             .as_array()
             .ok_or_else(|| self.argument_error(position, "an array"))
     }
 
-    fn text(self, position: usize) -> Result<&'a str, Error> {
+    fn text_argument(self, position: usize) -> Result<&'a str, Error> {
         self.argument(position)
             .as_str()
             .ok_or_else(|| self.argument_error(position, "a string"))
@@ -198,8 +198,8 @@ impl<'a> Call<'a> {
     /// Compares the two arguments. Unlike in a filter, types are compared too, and a missing field
     /// is less than null.
     fn order(self) -> Ordering {
-        let left = self.present(0).map(Value::with_sorted_fields);
-        let right = self.present(1).map(Value::with_sorted_fields);
+        let left = self.argument_if_present(0).map(Value::with_sorted_fields);
+        let right = self.argument_if_present(1).map(Value::with_sorted_fields);
         left.cmp(&right)
     }
 
@@ -214,15 +214,15 @@ pub(super) fn is_truthy(value: &Value) -> bool {
 }
 
 fn contains(call: Call<'_>) -> OperatorResult {
-    let wanted = call.present(0).map(Value::with_sorted_fields);
-    let mut items = call.array(1)?.iter();
+    let wanted = call.argument_if_present(0).map(Value::with_sorted_fields);
+    let mut items = call.array_argument(1)?.iter();
     let found = wanted.is_some_and(|wanted| items.any(|item| item.with_sorted_fields() == wanted));
     Ok(Some(Value::Bool(found)))
 }
 
 /// Implements `$arrayElemAt`. A negative position counts from the end.
-fn element(call: Call<'_>) -> OperatorResult {
-    let items = call.array(0)?;
+fn element_at(call: Call<'_>) -> OperatorResult {
+    let items = call.array_argument(0)?;
     let position = call
         .argument(1)
         .as_i64()
@@ -238,8 +238,8 @@ fn element(call: Call<'_>) -> OperatorResult {
 }
 
 fn split(call: Call<'_>) -> OperatorResult {
-    let text = call.text(0)?;
-    let separator = call.text(1)?;
+    let text = call.text_argument(0)?;
+    let separator = call.text_argument(1)?;
     if separator.is_empty() {
         return Err(call.argument_error(1, "a separator that is not empty"));
     }
@@ -257,14 +257,14 @@ fn concatenate(call: Call<'_>) -> OperatorResult {
         if matches!(call.argument(position), Value::Null) {
             return Ok(Some(Value::Null));
         }
-        text.push_str(call.text(position)?);
+        text.push_str(call.text_argument(position)?);
     }
     Ok(Some(Value::Text(text)))
 }
 
 fn get_field(call: Call<'_>) -> OperatorResult {
-    let name = call.text(0)?;
-    Ok(match call.present(1) {
+    let name = call.text_argument(0)?;
+    Ok(match call.argument_if_present(1) {
         Some(Value::Null) => Some(Value::Null),
         input => input.and_then(|input| input.get(name)).cloned(),
     })

@@ -73,7 +73,7 @@ impl Path {
         found.unwrap_or(&Value::Null)
     }
 
-    /// Whether `test` accepts any of the places where the path ends.
+    /// Whether `test` accepts any of the values that the path leads to.
     pub(super) fn any_value(
         &self,
         document: &Value,
@@ -81,13 +81,13 @@ impl Path {
     ) -> bool {
         // `$elemMatch` treats a nested array as an object whose field names are the positions.
         if let (Value::Array(items), Some((part, rest))) = (document, self.0.split_first()) {
-            return any(
+            return any_value_at(
                 parse_array_index(part).and_then(|index| items.get(index)),
                 rest,
                 test,
             );
         }
-        any(Some(document), &self.0, test)
+        any_value_at(Some(document), &self.0, test)
     }
 }
 
@@ -101,7 +101,7 @@ pub(super) fn parse_array_index(part: &str) -> Option<usize> {
 }
 
 /// Follows `parts` from `value`, and returns whether `test` accepts any value that they lead to.
-fn any(
+fn any_value_at(
     value: Option<&Value>,
     parts: &[String],
     test: &mut dyn FnMut(PathValue<'_>) -> bool,
@@ -113,17 +113,17 @@ fn any(
         return test(PathValue::Field(value));
     };
     let Value::Array(items) = value else {
-        return any(value.get(part), rest, test);
+        return any_value_at(value.get(part), rest, test);
     };
 
     // In an array, a part names a field of each object, and may also name a position.
     let mut objects = items.iter().filter(|item| item.as_object().is_some());
-    if objects.any(|item| any(Some(item), parts, test)) {
+    if objects.any(|item| any_value_at(Some(item), parts, test)) {
         return true;
     }
     match parse_array_index(part).and_then(|index| items.get(index)) {
         Some(item) if rest.is_empty() => test(PathValue::Element(item)),
-        Some(item @ (Value::Object(_) | Value::Array(_))) => any(Some(item), rest, test),
+        Some(item @ (Value::Object(_) | Value::Array(_))) => any_value_at(Some(item), rest, test),
         _ => false,
     }
 }

@@ -50,50 +50,25 @@ impl Pattern {
             .filter(|options| options.chars().all(|option| "imsxu".contains(option)))
             .ok_or_else(|| operand_error("$options", "a string of the letters i, m, s, x and u"))?;
 
-        let mut builder = RegexBuilder::new(pattern);
-        builder
-            .case_insensitive(options.contains('i'))
-            .multi_line(options.contains('m'))
-            .dot_matches_new_line(options.contains('s'))
-            .ignore_whitespace(options.contains('x'));
-        let unusable = |reason: String| {
-            let start: String = pattern.chars().take(100).collect();
-            let rest = if start == pattern { "" } else { "..." };
-            invalid_query(format!(
-                "$regex cannot use the pattern {start:?}{rest}: {reason}"
-            ))
-        };
-
-        // The library does not report a pattern's compiled size, so double the size limit until the
-        // pattern fits.
-        let mut states = STATES_MIN;
-        let regex = loop {
-            match builder.size_limit(states * STATE_BYTES).build() {
-                Ok(regex) => break regex,
-                Err(_) if states < STATES_MAX => states *= 2,
-                Err(error) if error.to_string().contains("size limit") => {
-                    return Err(unusable(format!(
-                        "{error} of {} KiB; use smaller repetition counts",
-                        (STATES_MAX * STATE_BYTES) >> 10
-                    )));
-                }
-                Err(error) => return Err(unusable(error.to_string())),
-            }
-        };
+        let (regex, states) = compile(pattern, options)?;
 
         let groups_max = GROUP_STATES_MAX / states;
+        // `captures_len` also counts the implicit group of the whole match.
         if regex.captures_len() - 1 > groups_max {
-            return Err(unusable(format!(
-                "a pattern of this size may have {groups_max} capture groups; write (?:...) \
-                 instead of (...)"
-            )));
+            return Err(unusable_pattern_error(
+                pattern,
+                &format!(
+                    "a pattern of this size may have {groups_max} capture groups; write (?:...) \
+                     instead of (...)"
+                ),
+            ));
         }
 
         // These options change the meaning of a literal or of the anchor.
         let prefix = if options.contains(['i', 'm', 'x']) {
             Prefix::default()
         } else {
-            prefix(pattern).unwrap_or_default()
+            literal_prefix(pattern).unwrap_or_default()
         };
         Ok(Self {
             regex,
@@ -103,16 +78,16 @@ impl Pattern {
     }
 
     /// Whether the pattern matches a text. Also returns false if the query must end, in which case
-    /// the clock has the reason.
-    pub(super) fn is_match(&self, text: &str, clock: &QueryDeadline) -> bool {
+    /// `deadline` stores the error.
+    pub(super) fn is_match(&self, text: &str, deadline: &QueryDeadline) -> bool {
         let is_short = text.len() <= UNCHECKED_VISITS_MAX / self.states;
-        if !is_short && !clock.record_result(self.check(text, clock)) {
+        if !is_short && !deadline.record_result(self.check_search_limits(text, deadline)) {
             return false;
         }
         self.regex.is_match(text)
     }
 
-    fn check(&self, text: &str, clock: &QueryDeadline) -> Result<(), Error> {
+    fn check_search_limits(&self, text: &str, deadline: &QueryDeadline) -> Result<(), Error> {
         let bytes_max = VISITS_MAX / self.states;
         if text.len() > bytes_max {
             return Err(invalid_query(format!(
@@ -122,12 +97,52 @@ impl Pattern {
                 text.len()
             )));
         }
-        clock.check()
+        deadline.check()
     }
 }
 
+/// Compiles a pattern. Returns it with its number of states, rounded up to a power of two.
+fn compile(pattern: &str, options: &str) -> Result<(Regex, usize), Error> {
+    let mut builder = RegexBuilder::new(pattern);
+    builder
+        .case_insensitive(options.contains('i'))
+        .multi_line(options.contains('m'))
+        .dot_matches_new_line(options.contains('s'))
+        .ignore_whitespace(options.contains('x'));
+
+    // The library does not report a pattern's compiled size, so double the size limit until the
+    // pattern fits.
+    let mut states = STATES_MIN;
+    let regex = loop {
+        match builder.size_limit(states * STATE_BYTES).build() {
+            Ok(regex) => break regex,
+            Err(_) if states < STATES_MAX => states *= 2,
+            Err(error) if error.to_string().contains("size limit") => {
+                return Err(unusable_pattern_error(
+                    pattern,
+                    &format!(
+                        "{error} of {} KiB; use smaller repetition counts",
+                        (STATES_MAX * STATE_BYTES) >> 10
+                    ),
+                ));
+            }
+            Err(error) => return Err(unusable_pattern_error(pattern, &error.to_string())),
+        }
+    };
+    Ok((regex, states))
+}
+
+fn unusable_pattern_error(pattern: &str, reason: &str) -> Error {
+    const QUOTED_CHARS_MAX: usize = 100;
+    let start: String = pattern.chars().take(QUOTED_CHARS_MAX).collect();
+    let ellipsis = if start == pattern { "" } else { "..." };
+    invalid_query(format!(
+        "$regex cannot use the pattern {start:?}{ellipsis}: {reason}"
+    ))
+}
+
 /// Returns the literal text that follows an anchor at the start of a pattern.
-fn prefix(pattern: &str) -> Option<Prefix> {
+fn literal_prefix(pattern: &str) -> Option<Prefix> {
     let anchored = pattern
         .strip_prefix('^')
         .or_else(|| pattern.strip_prefix(r"\A"));

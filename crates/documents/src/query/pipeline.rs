@@ -21,11 +21,11 @@ pub(super) type Flow = Result<ControlFlow<()>, Error>;
 
 pub(super) struct Pipeline<'a, 'b> {
     steps: Vec<Step<'a>>,
-    output: Output<'a, 'b>,
+    shared: SharedState<'a, 'b>,
 }
 
 /// The state that all steps share: the query's limits, and the receiver of its results.
-struct Output<'a, 'b> {
+struct SharedState<'a, 'b> {
     budget: Budget,
     each: &'a mut EachDocument<'b>,
 }
@@ -55,12 +55,12 @@ impl<'a, 'b> Pipeline<'a, 'b> {
             stages = later;
         }
         let budget = Budget::new(deadline);
-        let output = Output { budget, each };
-        Self { steps, output }
+        let shared = SharedState { budget, each };
+        Self { steps, shared }
     }
 
     pub(super) fn push(&mut self, document: Document<'_>) -> Flow {
-        push(&mut self.steps, document, &mut self.output)
+        push(&mut self.steps, document, &mut self.shared)
     }
 
     /// If the first stage is a count, adds the documents that the database has counted.
@@ -93,11 +93,11 @@ impl<'a, 'b> Pipeline<'a, 'b> {
     pub(super) fn finish(mut self) -> Result<(), Error> {
         let mut steps = self.steps.as_mut_slice();
         while let Some((step, later)) = steps.split_first_mut() {
-            let mut wanted = true;
+            let mut wants_more = true;
             // Unwanted documents are taken too, which releases their memory for later stages.
-            while let Some(document) = step.pop(&mut self.output.budget.stage_memory) {
-                if wanted {
-                    wanted = push(later, document, &mut self.output)?.is_continue();
+            while let Some(document) = step.pop(&mut self.shared.budget.stage_memory) {
+                if wants_more {
+                    wants_more = push(later, document, &mut self.shared)?.is_continue();
                 }
             }
             steps = later;
@@ -107,51 +107,65 @@ impl<'a, 'b> Pipeline<'a, 'b> {
 }
 
 /// Gives a document to the first of `steps`, or to the receiver if no step is left.
-fn push(steps: &mut [Step<'_>], document: Document<'_>, output: &mut Output<'_, '_>) -> Flow {
+fn push(steps: &mut [Step<'_>], document: Document<'_>, shared: &mut SharedState<'_, '_>) -> Flow {
     let Some((step, later)) = steps.split_first_mut() else {
-        return Ok((output.each)(&document.text()));
+        return Ok((shared.each)(&document.text()));
     };
-    output.budget.deadline.check()?;
+    shared.budget.deadline.check()?;
     match step {
-        Step::Match(filter, needs) => {
-            if filter.matches(&*document.parse_fields(needs)?, &output.budget.deadline)? {
-                return push(later, document, output);
+        Step::Match(filter, needed_fields) => {
+            if filter.matches(
+                &*document.parse_fields(needed_fields)?,
+                &shared.budget.deadline,
+            )? {
+                return push(later, document, shared);
             }
         }
-        Step::Skip(0) => return push(later, document, output),
-        Step::Skip(left) => *left -= 1,
+        Step::Skip(0) => return push(later, document, shared),
+        Step::Skip(remaining) => *remaining -= 1,
         Step::Limit(0) => return Ok(Break(())),
-        Step::Limit(left) => {
-            *left -= 1;
-            if push(later, document, output)?.is_break() || *left == 0 {
+        Step::Limit(remaining) => {
+            *remaining -= 1;
+            if push(later, document, shared)?.is_break() || *remaining == 0 {
                 return Ok(Break(()));
             }
         }
         Step::Project(projection) => {
-            let document = projection.apply(document, &output.budget.deadline)?;
-            return push(later, Document::Value(document), output);
+            let document = projection.apply(document, &shared.budget.deadline)?;
+            return push(later, Document::Value(document), shared);
         }
-        Step::Unwind(unwind) => {
-            let document = document.into_value(&NeededFields::ALL)?;
-            let bytes = unwind.held_bytes(&document);
-            let fix = "remove large fields with $project first, or use fewer $unwind stages";
-            output.budget.unwind_memory.reserve(bytes, "$unwind", fix)?;
-            let mut each = |document| push(later, Document::Value(document), output);
-            let flow = unwind.apply(document, &mut each);
-            output.budget.unwind_memory.release(bytes);
-            return flow;
-        }
-        Step::Sort(sorter) => sorter.push(document, &mut output.budget.stage_memory)?,
-        Step::Group(grouper) => grouper.push(&document, &mut output.budget)?,
+        Step::Unwind(unwind) => return push_unwound(unwind, later, document, shared),
+        Step::Sort(sorter) => sorter.push(document, &mut shared.budget.stage_memory)?,
+        Step::Group(grouper) => grouper.push(&document, &mut shared.budget)?,
         Step::Count(_, count) => *count.get_or_insert(0) += 1,
     }
     Ok(Continue(()))
 }
 
+/// Gives each document that `$unwind` produces to the `later` steps.
+fn push_unwound(
+    unwind: &Unwind,
+    later: &mut [Step<'_>],
+    document: Document<'_>,
+    shared: &mut SharedState<'_, '_>,
+) -> Flow {
+    let document = document.into_value(&NeededFields::ALL)?;
+    let bytes = unwind.held_bytes(&document);
+    let advice = "remove large fields with $project first, or use fewer $unwind stages";
+    shared
+        .budget
+        .unwind_memory
+        .reserve(bytes, "$unwind", advice)?;
+    let mut each = |document| push(later, Document::Value(document), shared);
+    let flow = unwind.apply(document, &mut each);
+    shared.budget.unwind_memory.release(bytes);
+    flow
+}
+
 impl<'a> Step<'a> {
     fn new(stage: &'a Stage, later: &[Stage]) -> Self {
         match stage {
-            Stage::Match(filter, needs) => Self::Match(filter, needs),
+            Stage::Match(filter, needed_fields) => Self::Match(filter, needed_fields),
             Stage::Sort(sort) => Self::Sort(Sorter::new(sort, stage::input_limit(later))),
             Stage::Skip(skip) => Self::Skip(*skip),
             Stage::Limit(limit) => Self::Limit(*limit),

@@ -1,7 +1,10 @@
 //! Decides how a stored collection is read: with which indexes, and in which order.
 //!
-//! The databases' planners are not asked, because `ORDER BY id LIMIT n` leads both to scan the
-//! primary key even where an index has the few documents that match.
+//! The fields `_id` and `_received_at` are copied to the table columns `id` and `received_at`,
+//! which are always indexed. Users can create indexes on other paths.
+//!
+//! The choice is not left to SQLite or PostgreSQL. With `ORDER BY id LIMIT n`, both scan the
+//! primary key even if another index would find the few documents that match.
 
 use super::filter::{Condition, Filter, Predicate};
 use super::geo::LatitudeRange;
@@ -61,7 +64,7 @@ impl<'a> Plan<'a> {
             rest = later;
         }
 
-        let mut lookups = filter.map_or_else(Vec::new, |filter| lookups(filter, indexes));
+        let mut lookups = filter.map_or_else(Vec::new, |filter| index_lookups(filter, indexes));
         // A range of `_id` limits every statement, instead of being a lookup.
         let mut ids = ColumnRange::ALL;
         lookups.retain(|lookup| match &lookup.keys {
@@ -116,22 +119,25 @@ impl IndexOrder {
 }
 
 /// Returns one lookup for each indexed path that the filter restricts, most selective first.
-fn lookups(filter: &Filter, indexes: &[String]) -> Vec<IndexLookup> {
-    let indexed = |path: &Path| {
+fn index_lookups(filter: &Filter, indexes: &[String]) -> Vec<IndexLookup> {
+    let is_indexed = |path: &Path| {
         translate::column_for_path(path).is_some() || indexes.contains(&path.parts().join("."))
     };
     let mut lookups: Vec<IndexLookup> = Vec::new();
     for new in filter
         .required_conditions()
         .into_iter()
-        .filter_map(IndexLookup::of)
+        .filter_map(IndexLookup::from_condition)
     {
-        match lookups.iter_mut().find(|old| old.path == new.path) {
-            Some(old) => {
-                old.keys.narrow(new.keys);
-                old.includes_texts |= new.includes_texts;
+        match lookups
+            .iter_mut()
+            .find(|existing| existing.path == new.path)
+        {
+            Some(existing) => {
+                existing.keys.narrow(new.keys);
+                existing.includes_texts |= new.includes_texts;
             }
-            None if indexed(&new.path) => lookups.push(new),
+            None if is_indexed(&new.path) => lookups.push(new),
             None => {}
         }
     }
@@ -158,7 +164,7 @@ impl IndexLookup {
         Self::new(path.clone(), KeySet::Points(Vec::new()))
     }
 
-    fn of(condition: &Condition) -> Option<Self> {
+    fn from_condition(condition: &Condition) -> Option<Self> {
         match condition {
             Condition::Field(path, Predicate::Time(numbers, _)) => {
                 let (keys, _) = KeySet::from_predicate(numbers)?;
@@ -168,8 +174,8 @@ impl IndexLookup {
                     includes_texts: true,
                 })
             }
-            Condition::Field(path, test) => {
-                let (keys, _) = KeySet::from_predicate(test)?;
+            Condition::Field(path, predicate) => {
+                let (keys, _) = KeySet::from_predicate(predicate)?;
                 Some(Self::new(path.clone(), keys))
             }
             Condition::Within(None, shape) => {

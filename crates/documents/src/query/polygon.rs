@@ -1,7 +1,8 @@
 //! The polygons of `$geoWithin`. A point on an edge is inside.
 //!
-//! The edges of a `$geometry` are arcs of great circles. The gnomonic projection around the
-//! polygon's centre makes them straight, so the same test serves for both kinds.
+//! A `$polygon` lies in a plane and has straight edges. A `$geometry` lies on the sphere, and its
+//! edges are arcs of great circles. The gnomonic projection around the polygon's centre makes
+//! those arcs straight, so one containment test serves for both operators.
 
 use super::geo::{LatitudeRange, MARGIN_DEGREES, Point};
 use super::syntax::operand_error;
@@ -13,6 +14,8 @@ const CORNERS_MAX: usize = 10_000;
 const TOLERANCE: f64 = 1e-12;
 /// The projection needs all corners in one hemisphere.
 const RADIUS_DEGREES_MAX: f64 = 89.0;
+/// The projection divides by a point's height above the base of the hemisphere, in earth radii.
+const HEIGHT_MIN: f64 = 1e-3;
 
 pub(super) struct Polygon {
     /// The centre of the projection. `None` if longitude and latitude are a plane.
@@ -59,7 +62,7 @@ impl Polygon {
         let is_valid =
             (1..=CORNERS_MAX).contains(&corners.count()) && geometry.get("crs").is_none();
         let parsed = if is_valid {
-            polygons.iter().map(Self::spherical).collect()
+            polygons.iter().map(Self::parse_spherical).collect()
         } else {
             None
         };
@@ -73,14 +76,14 @@ impl Polygon {
 
     /// Parses the rings of one polygon and projects them. Returns `None` if they are
     /// invalid or do not fit in one hemisphere.
-    fn spherical(rings: &Value) -> Option<Self> {
+    fn parse_spherical(rings: &Value) -> Option<Self> {
         let rings: Vec<_> = rings
             .as_array()?
             .iter()
             .map(parse_closed_ring)
             .collect::<Option<_>>()?;
         // Skip the first corner, which the last one repeats.
-        let centre = centre(rings.first()?.get(1..)?);
+        let centre = centroid(rings.first()?.get(1..)?);
         let distances = rings
             .iter()
             .flatten()
@@ -118,18 +121,18 @@ impl Polygon {
                 let ay = from_y - y;
                 let bx = to_x - x;
                 let by = to_y - y;
-                let cross = ax * by - ay * bx;
-                let is_near = |a: f64, b: f64| a.min(b) <= TOLERANCE && a.max(b) >= -TOLERANCE;
-                let is_on_edge = is_near(ax, bx)
-                    && is_near(ay, by)
-                    && cross.abs() <= TOLERANCE * (bx - ax).hypot(by - ay);
+                let cross_product = ax * by - ay * bx;
+                let spans_zero = |a: f64, b: f64| a.min(b) <= TOLERANCE && a.max(b) >= -TOLERANCE;
+                let is_on_edge = spans_zero(ax, bx)
+                    && spans_zero(ay, by)
+                    && cross_product.abs() <= TOLERANCE * (bx - ax).hypot(by - ay);
                 if is_on_edge {
                     return true;
                 }
 
                 // The ray is the positive half of the x axis.
                 let crosses_axis = (ay > 0.0) != (by > 0.0);
-                let is_to_the_right = (cross > 0.0) == (by > ay);
+                let is_to_the_right = (cross_product > 0.0) == (by > ay);
                 if crosses_axis && is_to_the_right {
                     is_inside = !is_inside;
                 }
@@ -153,7 +156,7 @@ fn parse_ring(corners: &Value) -> Option<Vec<Point>> {
 }
 
 /// The direction of the sum of the corners, as vectors from the centre of the earth.
-fn centre(corners: &[Point]) -> Point {
+fn centroid(corners: &[Point]) -> Point {
     let [x, y, z] = corners.iter().fold([0.0; 3], |[x, y, z], corner| {
         let lon = corner.lon.to_radians();
         let lat = corner.lat.to_radians();
@@ -177,5 +180,5 @@ fn project(centre: Point, point: Point) -> Option<[f64; 2]> {
     let (lon_sin, lon_cos) = (point.lon - centre.lon).to_radians().sin_cos();
     let height = centre_sin * lat_sin + centre_cos * lat_cos * lon_cos;
     let north = centre_cos * lat_sin - centre_sin * lat_cos * lon_cos;
-    (height > 1e-3).then(|| [lat_cos * lon_sin / height, north / height])
+    (height > HEIGHT_MIN).then(|| [lat_cos * lon_sin / height, north / height])
 }

@@ -14,29 +14,29 @@ const PATHS_MAX: usize = 1000;
 pub(super) struct Projection {
     change: Change,
     /// The top-level fields that must be parsed from each document.
-    needs: NeededFields,
+    needed_fields: NeededFields,
 }
 
 enum Change {
-    Include(Tree),
-    Exclude(Tree),
-    Add(Tree),
+    Include(PathTree),
+    Exclude(PathTree),
+    Add(PathTree),
     Replace(Expression),
 }
 
 /// The paths of a projection, with one level for each part.
 #[derive(Default)]
-struct Tree {
+struct PathTree {
     nodes: Vec<(String, Node)>,
     /// Whether a field is computed, at any depth.
-    computes: bool,
+    has_computed_fields: bool,
 }
 
 enum Node {
     /// A field that is named with a flag such as 1 or 0, to include or exclude it.
     Listed,
     Computed(Expression),
-    Nested(Tree),
+    Nested(PathTree),
 }
 
 /// One dotted path of a projection, with its flag or expression.
@@ -69,13 +69,13 @@ impl Projection {
 
         // The first field other than `_id` decides whether the listed fields are included or
         // excluded.
-        let inclusive = leaves
+        let is_inclusion = leaves
             .iter()
             .find(|leaf| !leaf.is_id_flag())
             .or_else(|| leaves.first())
             .is_some_and(Leaf::is_included);
         // `_id` is included unless the projection mentions it.
-        if inclusive && !leaves.iter().any(|leaf| leaf.path.first() == "_id") {
+        if is_inclusion && !leaves.iter().any(|leaf| leaf.path.first() == "_id") {
             leaves.insert(
                 0,
                 Leaf {
@@ -85,11 +85,17 @@ impl Projection {
             );
         }
 
-        let mut tree = Tree::default();
-        let mut read = NeededFields::default();
-        for leaf in &leaves {
+        Self::from_leaves(operator, &leaves, is_inclusion)
+    }
+
+    /// Builds a projection that either includes or excludes the paths in `leaves`.
+    fn from_leaves(operator: &str, leaves: &[Leaf<'_>], is_inclusion: bool) -> Result<Self, Error> {
+        let mut tree = PathTree::default();
+        let mut read_fields = NeededFields::default();
+        for leaf in leaves {
             let Leaf { path, value } = leaf;
-            if leaf.is_included() != inclusive {
+            if leaf.is_included() != is_inclusion {
+                // Only `_id` may have the opposite flag. Omitting it from the tree has that effect.
                 if leaf.is_id_flag() {
                     continue;
                 }
@@ -98,48 +104,51 @@ impl Projection {
                     path.parts().join(".")
                 )));
             }
-            read.add(path.first());
-            tree.add(operator, path, Node::parse(value, &mut read)?)?;
+            read_fields.add(path.first());
+            tree.add(operator, path, Node::parse(value, &mut read_fields)?)?;
         }
-        let (change, needs) = if inclusive {
-            (Change::Include(tree), read)
+        let (change, needed_fields) = if is_inclusion {
+            (Change::Include(tree), read_fields)
         } else {
             (Change::Exclude(tree), NeededFields::ALL)
         };
-        Ok(Self { change, needs })
+        Ok(Self {
+            change,
+            needed_fields,
+        })
     }
 
     /// Parses `$addFields` or `$set`.
     pub(super) fn parse_add_fields(operator: &str, operand: &Value) -> Result<Self, Error> {
         let mut leaves = Vec::new();
-        let mut tree = Tree::default();
+        let mut tree = PathTree::default();
         flatten(operator, "", operand, &mut leaves)?;
         for Leaf { path, value } in leaves {
             tree.add(operator, &path, Node::Computed(Expression::parse(value)?))?;
         }
         Ok(Self {
             change: Change::Add(tree),
-            needs: NeededFields::ALL,
+            needed_fields: NeededFields::ALL,
         })
     }
 
     /// Creates the projection of `$replaceRoot` or `$replaceWith`.
     pub(super) fn replace_root(root: Expression) -> Self {
-        let mut needs = NeededFields::default();
-        root.add_needed_fields(&mut needs);
+        let mut needed_fields = NeededFields::default();
+        root.add_needed_fields(&mut needed_fields);
         Self {
             change: Change::Replace(root),
-            needs,
+            needed_fields,
         }
     }
 
     pub(super) fn apply(
         &self,
         document: Document<'_>,
-        clock: &QueryDeadline,
+        deadline: &QueryDeadline,
     ) -> Result<Value, Error> {
-        let mut document = document.into_value(&self.needs)?;
-        let mut scope = Scope::new(&document, clock);
+        let mut document = document.into_value(&self.needed_fields)?;
+        let mut scope = Scope::new(&document, deadline);
         let (tree, mut result) = match &self.change {
             Change::Include(tree) => (tree, tree.include(&document).unwrap_or_default()),
             // The copy counts towards the size limit, so that a chain of stages cannot exceed it.
@@ -171,7 +180,8 @@ fn flatten<'a>(
     for (name, value) in syntax::require_object(operator, operand)? {
         let name = format!("{prefix}{name}");
         let path = Path::parse_plain(operator, &name)?;
-        if matches!(value.as_object(), Some([_, ..])) && !syntax::is_operator(value) {
+        let has_fields = matches!(value.as_object(), Some([_, ..]));
+        if has_fields && !syntax::is_operator(value) {
             flatten(operator, &format!("{name}."), value, leaves)?;
         } else if leaves.len() < PATHS_MAX {
             leaves.push(Leaf { path, value });
@@ -183,17 +193,17 @@ fn flatten<'a>(
 }
 
 impl Node {
-    fn parse(value: &Value, needs: &mut NeededFields) -> Result<Self, Error> {
+    fn parse(value: &Value, needed_fields: &mut NeededFields) -> Result<Self, Error> {
         if syntax::parse_flag(value).is_some() {
             return Ok(Self::Listed);
         }
         let expression = Expression::parse(value)?;
-        expression.add_needed_fields(needs);
+        expression.add_needed_fields(needed_fields);
         Ok(Self::Computed(expression))
     }
 }
 
-impl Tree {
+impl PathTree {
     fn get(&self, name: &str) -> Option<&Node> {
         self.nodes
             .iter()
@@ -213,7 +223,7 @@ impl Tree {
     /// Inserts a node at a path. Returns `None` if the path overlaps another.
     fn insert(&mut self, parts: &[String], node: Node) -> Option<()> {
         let (part, rest) = parts.split_first()?;
-        self.computes |= matches!(node, Node::Computed(_));
+        self.has_computed_fields |= matches!(node, Node::Computed(_));
         match self.nodes.iter_mut().find(|(key, _)| key == part) {
             Some((_, Node::Nested(tree))) => tree.insert(rest, node)?,
             Some(_) => return None,
@@ -248,14 +258,16 @@ impl Tree {
         if let Value::Array(items) = value {
             // If fields are computed, keep a null in place of a scalar element. `compute` later
             // replaces it by an object.
-            let placeholder = || self.computes.then_some(Value::Null);
+            let placeholder = || self.has_computed_fields.then_some(Value::Null);
             let items = items
                 .iter()
                 .filter_map(|item| self.include(item).or_else(placeholder));
             return Some(Value::Array(items.collect()));
         }
-        value.as_object()?;
-        let kept = self.nodes.iter().filter_map(|(name, node)| {
+        if !matches!(value, Value::Object(_)) {
+            return None;
+        }
+        let included = self.nodes.iter().filter_map(|(name, node)| {
             let value = match node {
                 Node::Listed => value.get(name)?.clone(),
                 Node::Nested(tree) => tree.include(value.get(name)?)?,
@@ -263,7 +275,7 @@ impl Tree {
             };
             Some((name.clone(), value))
         });
-        Some(Value::Object(kept.collect()))
+        Some(Value::Object(included.collect()))
     }
 
     /// Adds the computed fields to a document, or to what `include` kept of it.
@@ -281,9 +293,9 @@ impl Tree {
         for (name, node) in &self.nodes {
             let computed = match node {
                 Node::Computed(expression) => scope.evaluate(expression)?,
-                Node::Nested(tree) if tree.computes => {
-                    let kept = fields.iter_mut().find(|(key, _)| key == name);
-                    let mut nested = kept
+                Node::Nested(tree) if tree.has_computed_fields => {
+                    let included = fields.iter_mut().find(|(key, _)| key == name);
+                    let mut nested = included
                         .map(|(_, value)| std::mem::take(value))
                         .unwrap_or_default();
                     tree.compute(&mut nested, scope)?;

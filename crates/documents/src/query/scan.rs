@@ -1,10 +1,14 @@
-//! Reads the documents that may match, one page per statement.
+//! Reads the documents that may match a filter from the database, one page per SQL statement.
 //!
 //! Invariant: no statement is running while a document is passed on, and memory holds one page.
 //!
-//! A lookup is a search in one index, which is read in one of two ways. Probing fetches all its
-//! ids, up to a limit, and sorts them in memory. Merging has the database combine the ordered ids
-//! of a few keys, one batch at a time. If neither applies, the table is scanned.
+//! A *lookup* searches one index for some field values, called *keys*, and yields document ids. It
+//! is read in one of two ways:
+//!
+//! - *Probing* fetches all of the ids, up to a limit, and sorts them in memory.
+//! - *Merging* has the database combine the ordered ids of a few keys, one batch at a time.
+//!
+//! If neither applies, the table is scanned.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow::{Break, Continue};
@@ -29,15 +33,15 @@ const PAGE_ROWS_MAX: u64 = 8192;
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// The most ids that one statement lists.
 const BATCH_IDS_MAX: usize = 1000;
-/// An equality with up to this many keys is read in order from its index.
+/// The most keys that a lookup may have to be merged.
 const MERGED_KEYS_MAX: usize = 8;
-/// If such an equality has at most this many ids, they are sorted in memory instead, because
-/// PostgreSQL takes 2 ms to plan the ordered read.
+/// A lookup with at most this many ids is probed even if it could be merged, because PostgreSQL
+/// takes 2 ms to plan a merge.
 const UNMERGED_IDS_MAX: u64 = 32;
 /// The most ids that a probe fetches for a lookup that cannot be merged.
 const PROBED_IDS_MAX: u64 = 250_000;
 
-type Each<'a> = dyn FnMut(Document<'_>) -> Flow + 'a;
+type OnDocument<'a> = dyn FnMut(Document<'_>) -> Flow + 'a;
 
 pub(super) struct Scan<'a> {
     table: Table<'a>,
@@ -79,19 +83,12 @@ impl<'a> Scan<'a> {
     }
 
     /// Passes the documents to `each` in order, using the first lookup that is selective enough.
-    pub(super) fn run(mut self, lookups: &[IndexLookup], each: &mut Each<'_>) -> Flow {
+    pub(super) fn run(mut self, lookups: &[IndexLookup], each: &mut OnDocument<'_>) -> Flow {
         if self.order.time_descending.is_some() {
             return self.read_by_time(lookups, each);
         }
         for lookup in lookups {
-            let mergeable_keys = if let KeySet::Points(keys) = &lookup.keys
-                && keys.len() <= MERGED_KEYS_MAX
-                && translate::column_for_path(&lookup.path).is_none()
-            {
-                Some(keys)
-            } else {
-                None
-            };
+            let mergeable_keys = mergeable_keys(lookup);
             let ids_max = if mergeable_keys.is_some() {
                 UNMERGED_IDS_MAX
             } else {
@@ -113,7 +110,7 @@ impl<'a> Scan<'a> {
 
     /// Reads in the order of `received_at`. If a lookup finds few ids, the database sorts only
     /// those documents. Otherwise it follows the index of `received_at`.
-    fn read_by_time(&mut self, lookups: &[IndexLookup], each: &mut Each<'_>) -> Flow {
+    fn read_by_time(&mut self, lookups: &[IndexLookup], each: &mut OnDocument<'_>) -> Flow {
         for lookup in lookups {
             if lookup.path.is_field("_received_at") {
                 self.times = lookup.keys.column_range();
@@ -131,7 +128,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads the documents with one of a few keys, by merging their ids from the index.
-    fn read_merged(&mut self, path: &Path, keys: &[IndexKey], each: &mut Each<'_>) -> Flow {
+    fn read_merged(&mut self, path: &Path, keys: &[IndexKey], each: &mut OnDocument<'_>) -> Flow {
         let descending = self.order.id_descending;
         let mut limit = self.page_rows;
         loop {
@@ -149,7 +146,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    fn read_ids(&mut self, ids: &[i64], each: &mut Each<'_>) -> Flow {
+    fn read_ids(&mut self, ids: &[i64], each: &mut OnDocument<'_>) -> Flow {
         for batch in ids.chunks(BATCH_IDS_MAX) {
             let listed = Expr::col("id").is_in(batch.iter().copied());
             if self.read_pages(Some(&listed), each)?.is_break() {
@@ -160,9 +157,9 @@ impl<'a> Scan<'a> {
     }
 
     /// Reads all remaining pages. `id_filter`, if given, restricts them to a list of ids.
-    fn read_pages(&mut self, id_filter: Option<&Expr>, each: &mut Each<'_>) -> Flow {
+    fn read_pages(&mut self, id_filter: Option<&Expr>, each: &mut OnDocument<'_>) -> Flow {
         loop {
-            let (page, has_more) = self.page(id_filter)?;
+            let (page, has_more) = self.fetch_page(id_filter)?;
             // A document is in memory three times: as text, parsed, and in the result.
             let mut memory = MemoryReservation::new();
             memory.grow(3 * page.iter().map(String::len).sum::<usize>())?;
@@ -178,7 +175,7 @@ impl<'a> Scan<'a> {
     }
 
     /// The next documents, and whether more may follow.
-    fn page(&mut self, id_filter: Option<&Expr>) -> Result<(Vec<String>, bool), Error> {
+    fn fetch_page(&mut self, id_filter: Option<&Expr>) -> Result<(Vec<String>, bool), Error> {
         let mut page = Vec::new();
         let mut bytes = 0;
         let mut last_id = 0;
@@ -196,26 +193,40 @@ impl<'a> Scan<'a> {
 
         let has_more = bytes > PAGE_BYTES_MAX || page.len() as u64 == self.page_rows;
         if let Some(last) = page.last() {
-            if let Some(descending) = self.order.time_descending {
-                let time = received_at(last)?;
-                if descending {
-                    self.times.last = time;
-                } else {
-                    self.times.first = time;
-                }
-                self.position = Some(Position {
-                    received_at: time,
-                    id: last_id,
-                });
-            } else {
-                self.skip_past(last_id);
-            }
-            // Request only the rows that would fit if they were a quarter larger. PostgreSQL also
-            // transfers the rows that are not read.
-            let fitting = PAGE_BYTES_MAX * page.len() / (1 + bytes + bytes / 4);
-            self.page_rows = (fitting as u64).clamp(1, Ord::min(PAGE_ROWS_MAX, self.page_rows * 8));
+            self.advance_past_page(last_id, last)?;
+            self.adapt_page_rows(page.len(), bytes);
         }
         Ok((page, has_more))
+    }
+
+    /// Makes the next page start after the last document of the current page.
+    fn advance_past_page(&mut self, last_id: i64, last_document: &str) -> Result<(), Error> {
+        if let Some(descending) = self.order.time_descending {
+            let time = received_at(last_document)?;
+            if descending {
+                self.times.last = time;
+            } else {
+                self.times.first = time;
+            }
+            self.position = Some(Position {
+                received_at: time,
+                id: last_id,
+            });
+        } else {
+            self.skip_past(last_id);
+        }
+        Ok(())
+    }
+
+    /// Sets the next row limit from the size of the last page. PostgreSQL transfers even the rows
+    /// that are not read, so the limit leaves a margin for documents that are a quarter larger.
+    fn adapt_page_rows(&mut self, rows: usize, bytes: usize) {
+        const GROWTH_FACTOR_MAX: u64 = 8;
+        // Adding 1 prevents a division by zero.
+        let bytes_with_margin = 1 + bytes + bytes / 4;
+        let fitting_rows = PAGE_BYTES_MAX * rows / bytes_with_margin;
+        let rows_max = Ord::min(PAGE_ROWS_MAX, self.page_rows * GROWTH_FACTOR_MAX);
+        self.page_rows = (fitting_rows as u64).clamp(1, rows_max);
     }
 
     /// Continues after an id.
@@ -227,18 +238,21 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Builds the statement for the next page. The flags passed to `id_range_condition` and `column` say
-    /// whether the database may use that column's index.
+    /// Builds the statement for the next page.
     fn statement(&self, id_filter: Option<&Expr>) -> SelectStatement {
-        let by_id = id_filter.is_none() && self.order.time_descending.is_none();
+        let use_id_index = id_filter.is_none() && self.order.time_descending.is_none();
         let mut query = self.table.statement();
         query.column("id").expr(self.table.document_text_sql());
-        query.and_where(id_range_condition(self.ids, by_id));
+        query.and_where(id_range_condition(self.ids, use_id_index));
         query.and_where_option(id_filter.cloned());
         if let Some(descending) = self.order.time_descending {
-            let time = column_sql("received_at", id_filter.is_none());
+            let use_time_index = id_filter.is_none();
+            let time = column_sql("received_at", use_time_index);
             query.and_where(range_condition(time.clone(), self.times));
-            query.and_where_option(self.position.map(|position| self.after(position)));
+            query.and_where_option(
+                self.position
+                    .map(|position| self.unread_condition(position)),
+            );
             query.order_by_expr(time, sort_direction(descending));
         }
         query.and_where_option(self.condition.clone());
@@ -247,9 +261,10 @@ impl<'a> Scan<'a> {
     }
 
     /// Excludes the documents of the position's millisecond that have already been read.
-    fn after(&self, position: Position) -> Expr {
+    fn unread_condition(&self, position: Position) -> Expr {
         // Disable the index of `id`, so that the database keeps following `received_at`.
-        let column = column_sql("id", false);
+        let use_index = false;
+        let column = column_sql("id", use_index);
         let beyond = if self.order.id_descending {
             column.lt(position.id)
         } else {
@@ -257,6 +272,16 @@ impl<'a> Scan<'a> {
         };
         Expr::col("received_at").ne(position.received_at).or(beyond)
     }
+}
+
+/// Returns the keys of a lookup that can be merged. Merging applies only to the index of a JSON
+/// path, and not to the index of a table column.
+fn mergeable_keys(lookup: &IndexLookup) -> Option<&[IndexKey]> {
+    let KeySet::Points(keys) = &lookup.keys else {
+        return None;
+    };
+    let is_column = translate::column_for_path(&lookup.path).is_some();
+    (keys.len() <= MERGED_KEYS_MAX && !is_column).then_some(keys)
 }
 
 fn received_at(text: &str) -> Result<i64, Error> {

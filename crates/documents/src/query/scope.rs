@@ -15,47 +15,51 @@ const COPIED_DEPTH_MAX: usize = 150;
 /// The document that expressions read, and how much they have copied for it.
 pub(super) struct Scope<'a> {
     root: &'a Value,
-    clock: &'a QueryDeadline,
+    deadline: &'a QueryDeadline,
     copied_bytes: usize,
 }
 
 impl<'a> Scope<'a> {
-    pub(super) fn new(root: &'a Value, clock: &'a QueryDeadline) -> Self {
+    pub(super) fn new(root: &'a Value, deadline: &'a QueryDeadline) -> Self {
         Self {
             root,
-            clock,
+            deadline,
             copied_bytes: 0,
         }
     }
 
     /// The value of an expression, or `None` for a missing field.
     pub(super) fn evaluate(&mut self, expression: &Expression) -> Result<Option<Value>, Error> {
-        // `step` returns false once the query has timed out or been stopped.
-        if !self.clock.try_step() {
-            self.clock.result()?;
+        // `try_step` returns false once the query has timed out or been stopped.
+        if !self.deadline.try_step() {
+            self.deadline.result()?;
         }
         let value = match expression {
             Expression::Literal(value) => Some(value.clone()),
             Expression::Missing => None,
             Expression::Root => Some(self.root.clone()),
-            Expression::Field(path) => field(self.root, path.parts()),
+            Expression::Field(path) => value_at_path(self.root, path.parts()),
             Expression::GetField(name) => self.root.get(name).cloned(),
             Expression::Call(operator, arguments) => {
                 let arguments = arguments.iter().map(|argument| self.evaluate(argument));
                 operator.apply(&arguments.collect::<Result<Vec<_>, _>>()?)?
             }
-            Expression::And(expressions) => Some(Value::Bool(!self.any_is(false, expressions)?)),
-            Expression::Or(expressions) => Some(Value::Bool(self.any_is(true, expressions)?)),
-            // The remaining cases count their own memory, so they bypass `charge_copy`.
-            Expression::Object(fields) => return self.object(fields).map(Some),
-            Expression::Array(items) => return self.array(items).map(Some),
-            Expression::Switch(branches, default) => {
-                return self.switch(branches, default.as_deref());
+            Expression::And(expressions) => {
+                Some(Value::Bool(!self.any_evaluates_to(false, expressions)?))
             }
-            Expression::IfNull(expressions) => return self.first_present(expressions),
+            Expression::Or(expressions) => {
+                Some(Value::Bool(self.any_evaluates_to(true, expressions)?))
+            }
+            // The remaining cases count their own memory, so they bypass `track_value`.
+            Expression::Object(fields) => return self.evaluate_object(fields).map(Some),
+            Expression::Array(items) => return self.evaluate_array(items).map(Some),
+            Expression::Switch(branches, default) => {
+                return self.evaluate_switch(branches, default.as_deref());
+            }
+            Expression::IfNull(expressions) => return self.first_non_null(expressions),
             Expression::Convert(conversion) => return self.convert(conversion),
         };
-        value.map(|value| self.charge_copy(value)).transpose()
+        value.map(|value| self.track_value(value)).transpose()
     }
 
     pub(super) fn evaluate_or_null(&mut self, expression: &Expression) -> Result<Value, Error> {
@@ -66,7 +70,7 @@ impl<'a> Scope<'a> {
         Ok(is_truthy(&self.evaluate_or_null(expression)?))
     }
 
-    fn object(&mut self, fields: &[(String, Expression)]) -> Result<Value, Error> {
+    fn evaluate_object(&mut self, fields: &[(String, Expression)]) -> Result<Value, Error> {
         let mut object = Vec::with_capacity(fields.len());
         for (name, expression) in fields {
             self.track_memory(name.len())?;
@@ -77,14 +81,14 @@ impl<'a> Scope<'a> {
         Ok(Value::Object(object))
     }
 
-    fn array(&mut self, items: &[Expression]) -> Result<Value, Error> {
+    fn evaluate_array(&mut self, items: &[Expression]) -> Result<Value, Error> {
         self.track_memory(items.len() * size_of::<Value>())?;
         let items = items.iter().map(|item| self.evaluate_or_null(item));
         items.collect::<Result<_, _>>().map(Value::Array)
     }
 
     /// Whether any of the expressions has this truth value. Later ones are not evaluated.
-    fn any_is(&mut self, truth: bool, expressions: &[Expression]) -> Result<bool, Error> {
+    fn any_evaluates_to(&mut self, truth: bool, expressions: &[Expression]) -> Result<bool, Error> {
         for expression in expressions {
             if self.evaluate_condition(expression)? == truth {
                 return Ok(true);
@@ -93,7 +97,7 @@ impl<'a> Scope<'a> {
         Ok(false)
     }
 
-    fn switch(
+    fn evaluate_switch(
         &mut self,
         branches: &[(Expression, Expression)],
         default: Option<&Expression>,
@@ -108,7 +112,7 @@ impl<'a> Scope<'a> {
     }
 
     /// The first value that is neither null nor missing, or else the last.
-    fn first_present(&mut self, expressions: &[Expression]) -> Result<Option<Value>, Error> {
+    fn first_non_null(&mut self, expressions: &[Expression]) -> Result<Option<Value>, Error> {
         let mut value = None;
         for expression in expressions {
             value = self.evaluate(expression)?;
@@ -126,12 +130,12 @@ impl<'a> Scope<'a> {
         }
         match (conversion.function.apply(&input), &conversion.on_error) {
             (Err(_), Some(replacement)) => self.evaluate(replacement),
-            (result, _) => self.charge_copy(result?).map(Some),
+            (result, _) => self.track_value(result?).map(Some),
         }
     }
 
     /// Counts a new value towards the limits on depth and size, and returns it.
-    fn charge_copy(&mut self, value: Value) -> Result<Value, Error> {
+    fn track_value(&mut self, value: Value) -> Result<Value, Error> {
         if value.depth() > COPIED_DEPTH_MAX {
             return Err(invalid_query(format!(
                 "an expression is nested more than {COPIED_DEPTH_MAX} levels deep; simplify the \
@@ -161,13 +165,15 @@ pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
 
 /// Returns the value at a path. A path through an array gives an array of what its objects have at
 /// the rest of the path.
-fn field(value: &Value, parts: &[String]) -> Option<Value> {
+fn value_at_path(value: &Value, parts: &[String]) -> Option<Value> {
     let Some((part, rest)) = parts.split_first() else {
         return Some(value.clone());
     };
     let Value::Array(items) = value else {
-        return field(value.get(part)?, rest);
+        return value_at_path(value.get(part)?, rest);
     };
-    let found = items.iter().filter_map(|item| field(item.get(part)?, rest));
+    let found = items
+        .iter()
+        .filter_map(|item| value_at_path(item.get(part)?, rest));
     Some(Value::Array(found.collect()))
 }

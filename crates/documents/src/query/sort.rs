@@ -12,7 +12,7 @@ use super::value::Value;
 use crate::Error;
 
 const KEYS_MAX: usize = 32;
-/// The memory that the tree needs for an entry, besides its contents.
+/// The memory that a `BTreeMap` needs for an entry, besides its contents.
 const ENTRY_BYTES: usize = 160;
 
 pub(super) struct Sort {
@@ -21,7 +21,7 @@ pub(super) struct Sort {
     /// The origin of a sort by distance, from `$near`.
     near: Option<DistanceSort>,
     /// The top-level fields that must be parsed from each document.
-    needs: NeededFields,
+    needed_fields: NeededFields,
 }
 
 pub(super) struct SortKey {
@@ -41,11 +41,11 @@ pub(super) struct Sorter<'a> {
     sort: &'a Sort,
     /// The most documents that later stages can use.
     documents_max: u64,
-    arrivals: u64,
+    arrival_count: u64,
     /// Whether `_id` orders documents with equal keys, instead of their arrival.
     pub(super) breaks_ties_by_id: bool,
-    /// The documents with their sizes in memory, ordered by their ranks and then by arrival.
-    held: BTreeMap<(Vec<SortValue>, u64), (Document<'static>, usize)>,
+    /// The documents with their sizes in memory, ordered by sort values and then by arrival.
+    documents: BTreeMap<(Vec<SortValue>, u64), (Document<'static>, usize)>,
 }
 
 impl Sort {
@@ -72,25 +72,28 @@ impl Sort {
     }
 
     fn new(keys: Vec<SortKey>, near: Option<DistanceSort>) -> Self {
-        let mut needs = NeededFields::default();
+        let mut needed_fields = NeededFields::default();
         let sort = Self {
             keys,
             near,
-            needs: NeededFields::default(),
+            needed_fields: NeededFields::default(),
         };
-        sort.add_needed_fields(&mut needs);
-        Self { needs, ..sort }
+        sort.add_needed_fields(&mut needed_fields);
+        Self {
+            needed_fields,
+            ..sort
+        }
     }
 
-    pub(super) fn add_needed_fields(&self, needs: &mut NeededFields) {
+    pub(super) fn add_needed_fields(&self, needed_fields: &mut NeededFields) {
         // `_id` may be needed to break ties.
-        needs.add("_id");
+        needed_fields.add("_id");
         for key in &self.keys {
-            needs.add(key.path.first());
+            needed_fields.add(key.path.first());
         }
         if let Some(near) = &self.near {
             for name in near.path.iter().map(Path::first).chain(["lat", "lon"]) {
-                needs.add(name);
+                needed_fields.add(name);
             }
         }
     }
@@ -104,7 +107,7 @@ impl Sort {
         let id = ties_by_id.then(|| SortValue::Ascending(document.get("_id").cloned()));
         self.keys
             .iter()
-            .map(|key| key.rank(document))
+            .map(|key| key.sort_value(document))
             .chain(distance)
             .chain(id)
             .collect()
@@ -113,9 +116,9 @@ impl Sort {
 
 impl SortKey {
     /// An array sorts by its lowest element when ascending, and by its highest when descending.
-    fn rank(&self, document: &Value) -> SortValue {
+    fn sort_value(&self, document: &Value) -> SortValue {
         let mut found = Vec::new();
-        collect(document, self.path.parts(), &mut found);
+        collect_values(document, self.path.parts(), &mut found);
         if self.descending {
             SortValue::Descending(Reverse(found.into_iter().max().flatten().cloned()))
         } else {
@@ -125,24 +128,25 @@ impl SortKey {
 }
 
 /// Collects the values at a path, with `None` for an empty array and null for a missing field.
-fn collect<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Value>>) {
+fn collect_values<'a>(value: &'a Value, parts: &[String], found: &mut Vec<Option<&'a Value>>) {
     const NULL: &Value = &Value::Null;
     match (value.as_array(), parts.split_first()) {
         (None, None) => found.push(Some(value)),
-        (None, Some((part, rest))) => collect(value.get(part).unwrap_or(NULL), rest, found),
+        (None, Some((part, rest))) => collect_values(value.get(part).unwrap_or(NULL), rest, found),
         (Some([]), None) => found.push(None),
         (Some([]), Some(_)) => found.push(Some(NULL)),
         (Some(items), None) => found.extend(items.iter().map(Some)),
         (Some(items), Some((part, rest))) => {
             // The part is either a position in the array, or a field of each element.
             match path::parse_array_index(part).and_then(|index| items.get(index)) {
+                // A nested array that is selected by its position is compared as a whole.
                 Some(item @ Value::Array(nested)) if rest.is_empty() && !nested.is_empty() => {
                     found.push(Some(item));
                 }
-                Some(item) => collect(item, rest, found),
+                Some(item) => collect_values(item, rest, found),
                 None => {
                     for item in items {
-                        collect(item.get(part).unwrap_or(NULL), rest, found);
+                        collect_values(item.get(part).unwrap_or(NULL), rest, found);
                     }
                 }
             }
@@ -157,8 +161,8 @@ impl SortValue {
     }
 }
 
-pub(super) fn sort_values_bytes(ranks: &[SortValue]) -> usize {
-    ranks.iter().map(SortValue::bytes).sum()
+pub(super) fn sort_values_bytes(sort_values: &[SortValue]) -> usize {
+    sort_values.iter().map(SortValue::bytes).sum()
 }
 
 impl<'a> Sorter<'a> {
@@ -166,48 +170,49 @@ impl<'a> Sorter<'a> {
         Self {
             sort,
             documents_max,
-            arrivals: 0,
+            arrival_count: 0,
             breaks_ties_by_id: false,
-            held: BTreeMap::new(),
+            documents: BTreeMap::new(),
         }
     }
 
     pub(super) fn push(
         &mut self,
         document: Document<'_>,
-        budget: &mut MemoryQuota,
+        memory: &mut MemoryQuota,
     ) -> Result<(), Error> {
-        let fields = document.parse_fields(&self.sort.needs)?;
-        let ranks = self.sort.sort_values(&fields, self.breaks_ties_by_id);
-        if self.held.len() as u64 >= self.documents_max {
+        let fields = document.parse_fields(&self.sort.needed_fields)?;
+        let sort_values = self.sort.sort_values(&fields, self.breaks_ties_by_id);
+        if self.documents.len() as u64 >= self.documents_max {
             // The document replaces the last one, if it sorts before it.
-            let Some(last) = self.held.last_entry() else {
+            let Some(last) = self.documents.last_entry() else {
                 return Ok(());
             };
-            let (last_ranks, _) = last.key();
-            if ranks >= *last_ranks {
+            let (last_sort_values, _) = last.key();
+            if sort_values >= *last_sort_values {
                 return Ok(());
             }
             let (_, last_bytes) = last.remove();
-            budget.release(last_bytes);
+            memory.release(last_bytes);
         }
 
-        let bytes = ENTRY_BYTES + document.memory_bytes() + sort_values_bytes(&ranks);
-        budget.reserve(
+        let bytes = ENTRY_BYTES + document.memory_bytes() + sort_values_bytes(&sort_values);
+        memory.reserve(
             bytes,
             "the sort",
             "lower the limit and skip, narrow the filter, or sort by _id or _received_at",
         )?;
-        self.arrivals += 1;
+        self.arrival_count += 1;
         let entry = (document.into_owned(), bytes);
-        self.held.insert((ranks, self.arrivals), entry);
+        self.documents
+            .insert((sort_values, self.arrival_count), entry);
         Ok(())
     }
 
     /// Takes the next document of the result.
-    pub(super) fn pop(&mut self, budget: &mut MemoryQuota) -> Option<Document<'static>> {
-        let (_, (document, bytes)) = self.held.pop_first()?;
-        budget.release(bytes);
+    pub(super) fn pop(&mut self, memory: &mut MemoryQuota) -> Option<Document<'static>> {
+        let (_, (document, bytes)) = self.documents.pop_first()?;
+        memory.release(bytes);
         Some(document)
     }
 }

@@ -77,9 +77,9 @@ impl Stage {
     }
 
     pub(super) fn from_filter(filter: Filter) -> Self {
-        let mut needs = NeededFields::default();
-        filter.add_needed_fields(&mut needs);
-        Self::Match(filter, needs)
+        let mut needed_fields = NeededFields::default();
+        filter.add_needed_fields(&mut needed_fields);
+        Self::Match(filter, needed_fields)
     }
 }
 
@@ -90,16 +90,16 @@ pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
     let mut conditions = Vec::new();
     let mut sorts = Vec::new();
     for mut stage in stages {
-        if let Stage::Match(Filter::All(more), _) = stage {
-            conditions.extend(more);
+        if let Stage::Match(Filter::All(filters), _) = stage {
+            conditions.extend(filters);
         } else if let Stage::Sort(sort) = stage {
             sorts.push(sort);
         } else {
             if let Stage::Group(group) = &mut stage
                 && let Some(sort) = sorts.pop()
             {
-                let rejected = group.try_merge_sort(sort);
-                sorts.extend(rejected);
+                let unmerged_sort = group.try_merge_sort(sort);
+                sorts.extend(unmerged_sort);
             }
             flush(&mut conditions, &mut sorts, &mut simplified);
             simplified.push(stage);

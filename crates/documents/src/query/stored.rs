@@ -1,10 +1,13 @@
 //! Runs a pipeline on a stored collection.
 //!
 //! The filter is translated to SQL (a `SqlFilter`), which discards documents that cannot match. The
-//! others are tested again here. A `Walk` reads only the start of an index for a limited sort or a
-//! group, and a `Scan` serves all other queries.
+//! remaining documents are tested again here, and are read in one of two ways. A `Walk` reads only
+//! the needed part of an index, for a sort with a limit or for a group. A `Scan` serves all other
+//! queries.
 
 use std::ops::ControlFlow::Continue;
+
+use sea_query::Expr;
 
 use super::EachDocument;
 use super::budget::QueryDeadline;
@@ -55,7 +58,8 @@ fn starts_with_count(plan: &Plan<'_>) -> bool {
     matches!(plan.remaining_stages.first(), Some(Stage::Count { .. }))
 }
 
-/// Reads the documents that match the plan's filter, and pushes them into the pipeline.
+/// Translates the plan's filter to SQL, and gives the pipeline the matching documents or their
+/// count.
 fn feed(
     table: Table<'_>,
     collection: &CollectionInfo,
@@ -64,30 +68,44 @@ fn feed(
     pipeline: &mut Pipeline<'_, '_>,
 ) -> Result<(), Error> {
     let dialect = table.dialect();
-    let mut needs = NeededFields::default();
     let mut condition = None;
     if let Some(filter) = plan.filter {
-        filter.add_needed_fields(&mut needs);
-        let verdict = SqlFilter::from_filter(dialect, filter);
-        condition = Some(if verdict.is_exact && starts_with_count(plan) {
+        let sql_filter = SqlFilter::from_filter(dialect, filter);
+        condition = Some(if sql_filter.is_exact && starts_with_count(plan) {
             // The database counts what it can decide, and only the other documents are read.
-            let tally = table.count(&verdict, plan.lookups.first(), ids)?;
-            pipeline.add_count(tally.matching);
-            if tally.undecided == 0 {
+            let counts = table.count(&sql_filter, plan.lookups.first(), ids)?;
+            pipeline.add_count(counts.matching);
+            if counts.undecided == 0 {
                 return Ok(());
             }
             let undecided = "CASE WHEN {} IS NULL THEN TRUE ELSE FALSE END";
-            fill_sql_template(dialect, undecided, [verdict.expression])
+            fill_sql_template(dialect, undecided, [sql_filter.expression])
         } else {
-            verdict.candidate_condition(dialect)
+            sql_filter.candidate_condition(dialect)
         });
     }
 
-    let clock = QueryDeadline::new(table.deadline);
+    push_matching_documents(table, collection, plan, condition, ids, pipeline)
+}
+
+/// Reads the documents that SQL preselects, and pushes those that match into the pipeline.
+fn push_matching_documents(
+    table: Table<'_>,
+    collection: &CollectionInfo,
+    plan: &Plan<'_>,
+    condition: Option<Expr>,
+    ids: ColumnRange,
+    pipeline: &mut Pipeline<'_, '_>,
+) -> Result<(), Error> {
+    let mut needed_fields = NeededFields::default();
+    if let Some(filter) = plan.filter {
+        filter.add_needed_fields(&mut needed_fields);
+    }
+    let deadline = QueryDeadline::new(table.deadline);
     let matches = |document: &Document<'_>| match plan.filter {
-        Some(filter) if !filter.matches(&*document.parse_fields(&needs)?, &clock)? => {
+        Some(filter) if !filter.matches(&*document.parse_fields(&needed_fields)?, &deadline)? => {
             // A rejected document never reaches the pipeline, so check the time limit here.
-            clock.check().map(|()| false)
+            deadline.check().map(|()| false)
         }
         _ => Ok(true),
     };
@@ -123,6 +141,7 @@ fn feed(
         }
     };
     let wanted = stage::input_limit(plan.remaining_stages);
-    let scan = Scan::new(table, order.unwrap_or(plan.order), condition, ids, wanted);
+    let order = order.unwrap_or(plan.order);
+    let scan = Scan::new(table, order, condition, ids, wanted);
     scan.run(&plan.lookups, &mut each).map(drop)
 }

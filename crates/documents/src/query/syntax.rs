@@ -61,15 +61,15 @@ pub(super) fn invalid_query(text: impl Into<String>) -> Error {
     Error::Invalid(text.into())
 }
 
-/// Returns the error for a malformed operand. `form` describes what the operator expects.
-pub(super) fn operand_error(operator: &str, form: &str) -> Error {
-    invalid_query(format!("{operator} needs {form}"))
+/// Returns the error for a malformed operand. `expected` describes what the operator expects.
+pub(super) fn operand_error(operator: &str, expected: &str) -> Error {
+    invalid_query(format!("{operator} needs {expected}"))
 }
 
 /// The error for a value that an expression cannot use.
-pub(super) fn type_error(operator: &str, form: &str, value: &Value) -> Error {
+pub(super) fn type_error(operator: &str, expected: &str, value: &Value) -> Error {
     invalid_query(format!(
-        "{operator} needs {form}, but got {}; select the documents first with $match, or use \
+        "{operator} needs {expected}, but got {}; select the documents first with $match, or use \
          $cond, or $convert with onError",
         describe_value(value)
     ))

@@ -42,7 +42,7 @@ impl Table<'_> {
         self.sink.dialect()
     }
 
-    /// A statement without columns.
+    /// Starts a `SELECT` from the table. The caller adds the columns.
     pub(super) fn statement(self) -> SelectStatement {
         let table = self.name.to_string();
         match self.sink.schema() {
@@ -71,7 +71,7 @@ impl Table<'_> {
     }
 
     /// Selects only the ids of a statement. The sink expects a second column, which stays empty.
-    fn ids(self, query: &mut SelectStatement) -> Result<Vec<i64>, Error> {
+    fn select_ids(self, query: &mut SelectStatement) -> Result<Vec<i64>, Error> {
         let mut ids = Vec::new();
         self.select(query.column("id").expr(Expr::cust("''")), &mut |id, _| {
             ids.push(id.cast_signed());
@@ -81,7 +81,7 @@ impl Table<'_> {
     }
 
     pub(super) fn last_id(self) -> Result<Option<i64>, Error> {
-        let ids = self.ids(self.statement().order_by("id", Order::Desc).limit(1))?;
+        let ids = self.select_ids(self.statement().order_by("id", Order::Desc).limit(1))?;
         Ok(ids.first().copied())
     }
 
@@ -95,10 +95,11 @@ impl Table<'_> {
         let mut query = self.statement();
         query.and_where(translate::lookup_condition(self.dialect(), lookup));
         // Disable the index of `id`, so that the database uses the lookup's index.
+        let use_id_index = false;
         query
-            .and_where(id_range_condition(ids, false))
+            .and_where(id_range_condition(ids, use_id_index))
             .limit(max + 1);
-        let found = self.ids(&mut query)?;
+        let found = self.select_ids(&mut query)?;
         Ok((found.len() as u64 <= max).then_some(found))
     }
 
@@ -148,19 +149,22 @@ impl Table<'_> {
     ) -> Result<Vec<i64>, Error> {
         let dialect = self.dialect();
         let order = sort_direction(descending);
-        let indexed = key::path_key_sql(dialect, path);
-        let branch = |key: &IndexKey| {
+        let index_expression = key::path_key_sql(dialect, path);
+        let subquery_for_key = |key: &IndexKey| {
             let mut query = self.statement();
             let key = key.to_sql(dialect);
             match dialect {
-                Dialect::Sqlite => query.and_where(indexed.clone().eq(key)),
+                Dialect::Sqlite => query.and_where(index_expression.clone().eq(key)),
                 // Use BETWEEN instead of an equality. With an equality, the planner would drop the
                 // key from ORDER BY and might scan the primary key.
                 Dialect::Postgres => query
-                    .and_where(indexed.clone().between(key.clone(), key))
-                    .order_by_expr(indexed.clone(), order.clone()),
+                    .and_where(index_expression.clone().between(key.clone(), key))
+                    .order_by_expr(index_expression.clone(), order.clone()),
             };
-            query.column("id").and_where(id_range_condition(ids, true));
+            let use_id_index = true;
+            query
+                .column("id")
+                .and_where(id_range_condition(ids, use_id_index));
             query.order_by("id", order.clone()).limit(limit);
             Query::select()
                 .column("id")
@@ -168,22 +172,25 @@ impl Table<'_> {
                 .take()
         };
 
-        let mut branches = branch(&IndexKey::Array);
-        branches.unions(keys.iter().map(|key| (UnionType::Distinct, branch(key))));
+        let mut subqueries = subquery_for_key(&IndexKey::Array);
+        subqueries.unions(
+            keys.iter()
+                .map(|key| (UnionType::Distinct, subquery_for_key(key))),
+        );
         let mut query = Query::select();
-        self.ids(
+        self.select_ids(
             query
-                .from_subquery(branches, "_keys")
+                .from_subquery(subqueries, "_keys")
                 .order_by("id", order)
                 .limit(limit),
         )
     }
 
-    /// Counts documents in the database. `verdict` is the filter in SQL, which is NULL where it
-    /// cannot decide, so `count(verdict)` omits those documents.
+    /// Counts documents in the database. The filter's expression is NULL for a document that SQL
+    /// cannot decide, and SQL's `count(expression)` omits those documents.
     pub(super) fn count(
         self,
-        verdict: &SqlFilter,
+        filter: &SqlFilter,
         lookup: Option<&IndexLookup>,
         ids: ColumnRange,
     ) -> Result<MatchCounts, Error> {
@@ -192,29 +199,30 @@ impl Table<'_> {
         let decided = fill_sql_template(
             dialect,
             "CAST(count({}) AS text)",
-            [verdict.expression.clone()],
+            [filter.expression.clone()],
         );
         query
             .exprs([Expr::cust("count(*)"), decided])
             .and_where_option(lookup.map(|lookup| translate::lookup_condition(dialect, lookup)))
             .and_where(id_range_condition(ids, lookup.is_none()))
-            .and_where(verdict.candidate_condition(dialect));
+            .and_where(filter.candidate_condition(dialect));
 
-        let mut possible = 0;
+        let mut candidates = 0;
         let mut matching = 0;
         self.select(&query, &mut |count, decided| {
-            possible = count;
+            candidates = count;
             matching = decided.parse().unwrap_or(0);
             ControlFlow::Continue(())
         })?;
         Ok(MatchCounts {
             matching,
-            undecided: possible.saturating_sub(matching),
+            undecided: candidates.saturating_sub(matching),
         })
     }
 }
 
-/// A column, or an equal expression for which the planners cannot use its index.
+/// Returns a column. Without `use_index`, it returns `column + 0`, which has the same value but
+/// keeps the database from using the column's index.
 pub(super) fn column_sql(name: &'static str, use_index: bool) -> Expr {
     if use_index {
         Expr::col(name)
@@ -225,10 +233,10 @@ pub(super) fn column_sql(name: &'static str, use_index: bool) -> Expr {
 
 /// Restricts a column to a range. SQLite cannot evaluate `bound + 0` in advance, so it assumes that
 /// the range is narrow in every index, whether or not it has statistics.
-pub(super) fn range_condition(column: Expr, span: ColumnRange) -> Expr {
+pub(super) fn range_condition(column: Expr, range: ColumnRange) -> Expr {
     column.between(
-        plus_zero(Expr::val(span.first)),
-        plus_zero(Expr::val(span.last)),
+        plus_zero(Expr::val(range.first)),
+        plus_zero(Expr::val(range.last)),
     )
 }
 

@@ -32,7 +32,7 @@ pub(super) struct SqlFilter {
 /// A translation in progress, with counts of what it has used of the limits.
 struct Translator {
     dialect: Dialect,
-    exact: bool,
+    is_exact: bool,
     terms: usize,
     path_parts: usize,
     values: usize,
@@ -42,19 +42,19 @@ impl SqlFilter {
     pub(super) fn from_filter(dialect: Dialect, filter: &Filter) -> Self {
         let mut translator = Translator {
             dialect,
-            exact: true,
+            is_exact: true,
             terms: 0,
             path_parts: 0,
             values: 0,
         };
         Self {
-            expression: translator.filter(filter),
-            is_exact: translator.exact,
+            expression: translator.translate_filter(filter),
+            is_exact: translator.is_exact,
         }
     }
 
-    /// TRUE unless the document cannot match. The planners cannot see into it, so it does not
-    /// change their choice of index.
+    /// Returns a condition that is TRUE unless the document cannot match. The `CASE` hides the
+    /// filter from the database's planner, so that the filter does not affect the choice of index.
     pub(super) fn candidate_condition(&self, dialect: Dialect) -> Expr {
         let template = "CASE WHEN NOT {} THEN FALSE ELSE TRUE END";
         fill_sql_template(dialect, template, [self.expression.clone()])
@@ -62,13 +62,19 @@ impl SqlFilter {
 }
 
 impl Translator {
-    fn filter(&mut self, filter: &Filter) -> Expr {
+    fn translate_filter(&mut self, filter: &Filter) -> Expr {
         match filter {
             LogicTree::All(parts) => self.join(parts, "{} AND {}", "TRUE"),
             LogicTree::Any(parts) => self.join(parts, "{} OR {}", "FALSE"),
-            LogicTree::Not(part) => fill_sql_template(self.dialect, "NOT {}", [self.filter(part)]),
-            LogicTree::Leaf(Condition::Field(path, test)) => self.test(path, test),
-            LogicTree::Leaf(Condition::Within(path, shape)) => self.within(path.as_ref(), shape),
+            LogicTree::Not(part) => {
+                fill_sql_template(self.dialect, "NOT {}", [self.translate_filter(part)])
+            }
+            LogicTree::Leaf(Condition::Field(path, predicate)) => {
+                self.translate_predicate(path, predicate)
+            }
+            LogicTree::Leaf(Condition::Within(path, shape)) => {
+                self.translate_within(path.as_ref(), shape)
+            }
             LogicTree::Leaf(Condition::Expression(_)) => self.undecided(),
         }
     }
@@ -82,7 +88,7 @@ impl Translator {
                 terms.push(self.undecided());
                 break;
             }
-            terms.push(self.filter(part));
+            terms.push(self.translate_filter(part));
         }
         let joined = terms
             .into_iter()
@@ -90,19 +96,21 @@ impl Translator {
         joined.unwrap_or_else(|| Expr::cust(empty))
     }
 
-    fn test(&mut self, path: &Path, test: &Predicate) -> Expr {
-        if matches!(test, Predicate::Exists) {
+    fn translate_predicate(&mut self, path: &Path, predicate: &Predicate) -> Expr {
+        if matches!(predicate, Predicate::Exists) {
             let missing = self.has_key(path, &KeySet::Points(vec![IndexKey::Missing]));
             return fill_sql_template(self.dialect, "NOT {}", [missing]);
         }
-        if let Predicate::Time(numbers, texts) = test {
-            let either = [self.test(path, numbers), self.test(path, texts)];
+        if let Predicate::Time(numbers, texts) = predicate {
+            let either = [
+                self.translate_predicate(path, numbers),
+                self.translate_predicate(path, texts),
+            ];
             return fill_sql_template(self.dialect, "{} OR {}", either);
         }
-        // The flag says whether having one of the keys is sufficient for a match.
-        match KeySet::from_predicate(test) {
-            Some((keys, true)) => self.has_key(path, &keys),
-            Some((keys, false)) => {
+        match KeySet::from_predicate(predicate) {
+            Some((keys, is_sufficient)) if is_sufficient => self.has_key(path, &keys),
+            Some((keys, _)) => {
                 let necessary = self.has_key(path, &keys);
                 self.undecided_if(necessary)
             }
@@ -112,11 +120,11 @@ impl Translator {
 
     /// Translates a geographic condition. SQL only rules out documents by their field `lat`, and
     /// only if they have no position at `path`.
-    fn within(&mut self, path: Option<&Path>, shape: &Shape) -> Expr {
+    fn translate_within(&mut self, path: Option<&Path>, shape: &Shape) -> Expr {
         let LatitudeRange { south, north } = shape.latitudes();
         let mut necessary = self.has_key(&Path::from_field("lat"), &KeySet::numbers(south, north));
         if let Some(path) = path {
-            let exists = self.test(path, &Predicate::Exists);
+            let exists = self.translate_predicate(path, &Predicate::Exists);
             necessary = fill_sql_template(self.dialect, "{} OR {}", [necessary, exists]);
         }
         self.undecided_if(necessary)
@@ -149,7 +157,7 @@ impl Translator {
     }
 
     fn undecided(&mut self) -> Expr {
-        self.exact = false;
+        self.is_exact = false;
         Expr::cust("CAST(NULL AS boolean)")
     }
 }
@@ -189,10 +197,9 @@ pub(super) fn lookup_condition(dialect: Dialect, lookup: &IndexLookup) -> Expr {
     if let KeySet::Points(points) = keys {
         // With `OR`, PostgreSQL would read all of the index's matches before it applies a limit.
         let wanted = points.iter().chain([&IndexKey::Array]);
-        return fill_sql_template(
+        return parenthesize(
             dialect,
-            "{}",
-            [key.is_in(wanted.map(|point| point.to_sql(dialect)))],
+            key.is_in(wanted.map(|point| point.to_sql(dialect))),
         );
     }
     let array = key.clone().eq(IndexKey::Array.to_sql(dialect));
@@ -214,10 +221,14 @@ fn column_in(dialect: Dialect, column: &'static str, keys: &KeySet) -> Expr {
             Expr::col(column).is_in(values)
         }
         KeySet::Range(low, high) => {
-            let span = keys::integer_bounds(low, high);
-            Expr::col(column).between(span.first, span.last)
+            let range = keys::integer_bounds(low, high);
+            Expr::col(column).between(range.first, range.last)
         }
     };
+    parenthesize(dialect, condition)
+}
+
+fn parenthesize(dialect: Dialect, condition: Expr) -> Expr {
     fill_sql_template(dialect, "{}", [condition])
 }
 

@@ -13,7 +13,7 @@ pub(super) struct Unwind {
     /// The field that gets the element's position (`includeArrayIndex`).
     position: Option<Path>,
     /// Whether documents without elements are kept (`preserveNullAndEmptyArrays`).
-    preserve: bool,
+    preserves_empty: bool,
 }
 
 impl Unwind {
@@ -40,9 +40,9 @@ impl Unwind {
                 ));
             }
         };
-        let preserve = match operand.get("preserveNullAndEmptyArrays") {
+        let preserves_empty = match operand.get("preserveNullAndEmptyArrays") {
             None => false,
-            Some(Value::Bool(preserve)) => *preserve,
+            Some(Value::Bool(preserves_empty)) => *preserves_empty,
             Some(_) => {
                 return Err(operand_error(
                     "$unwind",
@@ -53,7 +53,7 @@ impl Unwind {
         Ok(Self {
             path: Path::parse_plain("$unwind", path)?,
             position,
-            preserve,
+            preserves_empty,
         })
     }
 
@@ -73,27 +73,29 @@ impl Unwind {
     pub(super) fn apply(&self, mut document: Value, each: &mut dyn FnMut(Value) -> Flow) -> Flow {
         let mut emit = |mut document: Value, position: Value| {
             if let Some(path) = &self.position {
-                set(&mut document, path.parts(), Some(position));
+                set_at_path(&mut document, path.parts(), Some(position));
             }
             each(document)
         };
 
         let parts = self.path.parts();
-        let items = match find(&mut document, parts) {
+        let items = match value_at_path_mut(&mut document, parts) {
             Some(Value::Array(items)) => std::mem::take(items),
-            None | Some(Value::Null) if !self.preserve => return Ok(ControlFlow::Continue(())),
+            None | Some(Value::Null) if !self.preserves_empty => {
+                return Ok(ControlFlow::Continue(()));
+            }
             // Any other value passes through unchanged, with null as its position.
             _ => return emit(document, Value::Null),
         };
-        if items.is_empty() && self.preserve {
+        if items.is_empty() && self.preserves_empty {
             // As in MongoDB, a preserved document loses its empty array.
-            set(&mut document, parts, None);
+            set_at_path(&mut document, parts, None);
             return emit(document, Value::Null);
         }
 
         for (position, item) in items.into_iter().enumerate() {
             let mut copy = document.clone();
-            set(&mut copy, parts, Some(item));
+            set_at_path(&mut copy, parts, Some(item));
             if emit(copy, Value::Number(position.into()))?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
@@ -103,7 +105,7 @@ impl Unwind {
 }
 
 /// The value at a path that leads through objects only.
-fn find<'a>(document: &'a mut Value, parts: &[String]) -> Option<&'a mut Value> {
+fn value_at_path_mut<'a>(document: &'a mut Value, parts: &[String]) -> Option<&'a mut Value> {
     parts.iter().try_fold(document, |value, part| {
         let Value::Object(fields) = value else {
             return None;
@@ -114,17 +116,17 @@ fn find<'a>(document: &'a mut Value, parts: &[String]) -> Option<&'a mut Value> 
 }
 
 /// Sets or removes the value at a path. Anything but an object on the way is replaced by one.
-fn set(target: &mut Value, parts: &[String], value: Option<Value>) {
+fn set_at_path(target: &mut Value, parts: &[String], value: Option<Value>) {
     let Some((part, rest)) = parts.split_first() else {
         return;
     };
     let value = if rest.is_empty() {
         value
     } else {
-        let mut nested = find(target, std::slice::from_ref(part))
+        let mut nested = value_at_path_mut(target, std::slice::from_ref(part))
             .map(std::mem::take)
             .unwrap_or_default();
-        set(&mut nested, rest, value);
+        set_at_path(&mut nested, rest, value);
         Some(nested)
     };
     if let Value::Object(fields) = target {

@@ -1,7 +1,8 @@
 //! JSON values in MongoDB's order.
 //!
 //! An object keeps its fields in order, because `sort` and the key of a `$group` depend on it.
-//! Invariant: the objects of a stored document are sorted by field name, so that both sinks agree.
+//! Invariant: the objects of a stored document are sorted by field name, so that SQLite and
+//! PostgreSQL give the same results.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
