@@ -1,9 +1,19 @@
-//! Numeric identifiers. Ids are never reused within a data directory, so a fact can refer
-//! unambiguously to an object that is deleted or not yet declared.
+//! Numeric identifiers of shards, queues, exchanges, connections and journal records.
 //!
-//! A *fact* is the content of a journal record. Two kinds of queue are hidden from clients: a
-//! *store* holds messages for an exchange, and a *backlog* holds messages until they are written to
-//! a document collection. The top two bits of a queue id mark these kinds.
+//! The id of a stored object is never reused within a data directory. A *fact* (the content of a
+//! journal record) therefore identifies its object even after that object has been deleted.
+//!
+//! The top two bits of a queue id distinguish ordinary queues from two kinds of hidden queue. A
+//! *store* holds the messages that an exchange retains or delays. A *backlog* holds messages until
+//! they are written to a *collection*, which is a set of documents in a database.
+//!
+//! ```text
+//! bit 63  bit 62  other bits
+//!   0       0     queue number   an ordinary queue
+//!   0       1     queue number   a backlog
+//!   1       0     exchange id    a store of retained messages
+//!   1       1     exchange id    a store of delayed messages
+//! ```
 
 use std::fmt;
 use std::num::NonZeroU16;
@@ -35,13 +45,13 @@ id! {
     ExchangeId(u64)
 }
 id! {
-    /// A network connection of this process. Never reused while the process lives.
+    /// Identifies a client connection. An id is never reused while the process runs.
     ConnectionId(u64)
 }
 
 impl ConnectionId {
-    /// Whether this is an in-process client of the HTTP API. Their ids count down from the maximum,
-    /// and those of sockets count up from 1.
+    /// Whether the HTTP API opened this connection inside the process. The ids of such connections
+    /// count down from `u64::MAX`, and the ids of network connections count up from 1.
     pub fn is_in_process(self) -> bool {
         self.0 > u64::MAX / 2
     }
@@ -52,7 +62,7 @@ id! {
     DeliveryTag(u64)
 }
 id! {
-    /// The position of an entry in its queue's order. Sequences start at 1 and may have gaps.
+    /// The position of a message in its queue's order. Sequences start at 1 and may have gaps.
     Sequence(u64)
 }
 
@@ -66,7 +76,7 @@ pub enum StorePurpose {
 }
 
 impl ShardId {
-    /// The shard that holds the node's catalog. Shards of virtual hosts start at 1.
+    /// The shard for node-wide definitions, such as users. Shards of virtual hosts start at 1.
     pub const CATALOG: Self = Self(0);
 }
 
@@ -74,11 +84,11 @@ impl QueueId {
     /// Returns the id of the hidden queue in which an exchange stores messages. It is derived from
     /// the exchange id, so no fact has to declare it. Ordinary queue ids never reach this range.
     pub fn store_of(exchange: ExchangeId, purpose: StorePurpose) -> Self {
-        let purpose = match purpose {
+        let purpose_flag = match purpose {
             StorePurpose::Retention => 0,
             StorePurpose::Delay => DELAY_FLAG,
         };
-        Self(STORE_FLAG | purpose | (exchange.0 & EXCHANGE_MASK))
+        Self(STORE_FLAG | purpose_flag | (exchange.0 & EXCHANGE_MASK))
     }
 
     /// Whether this is the hidden queue of an exchange.
@@ -98,8 +108,7 @@ impl QueueId {
         self.0 & (STORE_FLAG | BACKLOG_FLAG) == BACKLOG_FLAG
     }
 
-    /// Returns the allocated number, without the backlog flag. Not meaningful for an exchange's
-    /// hidden queue.
+    /// Returns the queue number of an ordinary queue or a backlog. A store has no queue number.
     pub fn number(self) -> u64 {
         self.0 & !BACKLOG_FLAG
     }

@@ -1,7 +1,8 @@
-//! Index types for facts and for journal records.
+//! Index types for journal records and for *facts*, the state changes that the records contain.
 //!
 //! On a single node, a fact and its record have the same index. In a cluster, each node's journal
-//! also holds votes and superseded entries, so a fact's index cannot be used to read its record.
+//! also holds Raft votes and superseded Raft entries, so the two indexes differ. Separate types
+//! prevent one from being used in place of the other.
 
 use super::fact::{Chunks, Origin};
 
@@ -23,7 +24,7 @@ impl Origin {
 }
 
 impl Chunks {
-    /// The facts that hold the body, in its order.
+    /// Returns the facts that hold the chunks of a large message body, in order.
     #[doc(hidden)]
     pub fn facts(self) -> impl Iterator<Item = FactIndex> {
         self.indexes().map(FactIndex)

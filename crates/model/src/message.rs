@@ -12,14 +12,14 @@ use crate::name::Name;
 
 /// A published message: envelope, properties and body. Cheap to share behind an `Arc`.
 ///
-/// The exchange, routing key, properties and a small body are copied into one allocation, or into
-/// the struct itself if they are short. A queued message of sixteen bytes therefore never pins a
-/// read buffer.
+/// The envelope and a small body are copied into one allocation, or into the struct itself if they
+/// are short. Without the copy, a small queued message would keep the connection's whole read
+/// buffer allocated.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
     data: Data,
     lengths: Lengths,
-    /// The chunks of a body that is not inline. Each fits in one journal chunk.
+    /// The chunks of a body that is not inline. Each fits in one journal record.
     chunks: Vec<Bytes>,
     body_bytes: u64,
 }
@@ -48,6 +48,11 @@ impl Lengths {
         Some(Self(
             exchange | routing_key << 8 | (properties as u64) << 16 | (notes as u64) << 40,
         ))
+    }
+
+    #[inline]
+    fn without_notes(exchange: usize, routing_key: usize, properties: usize) -> Option<Self> {
+        Self::new(exchange, routing_key, properties, 0)
     }
 
     #[inline]
@@ -99,20 +104,20 @@ impl Data {
             return Self::Long(Bytes::from(parts.concat()));
         }
         let mut bytes = [0; SHORT_BYTES_MAX];
-        fill(&mut bytes, parts);
+        copy_parts(&mut bytes, parts);
         let length = u8::try_from(length).unwrap_or(u8::MAX);
         Self::Short { length, bytes }
     }
 
     /// Overwrites the content, or returns false if that is not possible. A `Long` buffer is reused
     /// only for the same length, so that it takes no more memory than a new one would.
-    fn refill(&mut self, parts: [&[u8]; 4], new_length: usize) -> bool {
+    fn try_overwrite(&mut self, parts: [&[u8]; 4], new_length: usize) -> bool {
         match self {
             Self::Short { length, bytes } => {
                 if new_length > SHORT_BYTES_MAX {
                     return false;
                 }
-                fill(bytes, parts);
+                copy_parts(bytes, parts);
                 *length = u8::try_from(new_length).unwrap_or(u8::MAX);
                 true
             }
@@ -122,7 +127,7 @@ impl Data {
                 }
                 match std::mem::take(bytes).try_into_mut() {
                     Ok(mut unshared) => {
-                        fill(&mut unshared, parts);
+                        copy_parts(&mut unshared, parts);
                         *bytes = unshared.freeze();
                         true
                     }
@@ -146,7 +151,7 @@ impl Data {
 
 /// Concatenates the parts into `bytes`, truncating what does not fit.
 #[inline]
-fn fill(bytes: &mut [u8], parts: [&[u8]; 4]) {
+fn copy_parts(bytes: &mut [u8], parts: [&[u8]; 4]) {
     let mut rest = bytes;
     for part in parts {
         if part.is_empty() {
@@ -169,12 +174,13 @@ fn checked_lengths<'a>(
     routing_key: &[u8],
     properties: &'a [u8],
 ) -> (&'a [u8], Lengths) {
-    // A new message has no notes, so their length is 0.
-    let lengths = |properties| Lengths::new(exchange.len(), routing_key.len(), properties, 0);
-    match lengths(properties.len()) {
-        Some(found) => (properties, found),
-        None => (&[], lengths(0).unwrap_or(Lengths(0))),
+    if let Some(lengths) =
+        Lengths::without_notes(exchange.len(), routing_key.len(), properties.len())
+    {
+        return (properties, lengths);
     }
+    let without_properties = Lengths::without_notes(exchange.len(), routing_key.len(), 0);
+    (&[], without_properties.unwrap_or(Lengths(0)))
 }
 
 impl Message {
@@ -188,18 +194,19 @@ impl Message {
         inline_bytes_max: usize,
     ) -> Self {
         let body_bytes: usize = parts.iter().map(Bytes::len).sum();
-        let inline = body_bytes <= inline_bytes_max;
+        let is_inline = body_bytes <= inline_bytes_max;
         let exchange = exchange.as_bytes();
         let routing_key = routing_key.as_bytes();
         let (properties, lengths) = checked_lengths(exchange, routing_key, properties);
-        let inline_bytes = if inline { body_bytes } else { 0 };
+
+        let inline_bytes = if is_inline { body_bytes } else { 0 };
         let mut data = Vec::with_capacity(
             exchange.len() + routing_key.len() + properties.len() + inline_bytes,
         );
         data.extend_from_slice(exchange);
         data.extend_from_slice(routing_key);
         data.extend_from_slice(properties);
-        let chunks = if inline {
+        let chunks = if is_inline {
             for part in &parts {
                 data.extend_from_slice(part);
             }
@@ -207,6 +214,7 @@ impl Message {
         } else {
             parts
         };
+
         Self {
             data: if data.len() <= SHORT_BYTES_MAX {
                 Data::from_parts([&data, &[], &[], &[]])
@@ -247,11 +255,12 @@ impl Message {
         if exchange.len() > Name::BYTES_MAX || routing_key.len() > Name::BYTES_MAX {
             return false;
         }
-        let Some(lengths) = Lengths::new(exchange.len(), routing_key.len(), properties.len(), 0)
+        let Some(lengths) =
+            Lengths::without_notes(exchange.len(), routing_key.len(), properties.len())
         else {
             return false;
         };
-        if !self.chunks.is_empty() || !self.data.refill(parts, new_length) {
+        if !self.chunks.is_empty() || !self.data.try_overwrite(parts, new_length) {
             return false;
         }
         self.lengths = lengths;
@@ -282,12 +291,12 @@ impl Message {
     /// Creates a shared message that has only notes and a body. It reuses `spare` as
     /// [`Message::copied_into`] does.
     pub fn noted_into(spare: Option<Arc<Self>>, notes: &[u8], body: &[u8]) -> Arc<Self> {
-        // Copy the notes in place of the properties, with an empty exchange and routing key. They
-        // are then at the right offset, and only their length must move to the notes field.
+        // Without an envelope, the data is the notes followed by the body. Passing the notes as the
+        // properties produces the same bytes, so only the lengths need to be corrected afterwards.
         let mut message = Self::copied_into(spare, b"", b"", notes, body);
         let unshared = Arc::make_mut(&mut message);
-        unshared.lengths =
-            Lengths::new(0, 0, 0, unshared.lengths.properties()).unwrap_or(unshared.lengths);
+        let notes_length = unshared.lengths.properties();
+        unshared.lengths = Lengths::new(0, 0, 0, notes_length).unwrap_or(unshared.lengths);
         message
     }
 
@@ -314,7 +323,7 @@ impl Message {
         let lengths = Lengths::new(exchange, routing_key, properties, notes.len());
         let notes = if lengths.is_some() { notes } else { &[] };
         self.data = Data::from_parts([self.envelope(), notes, self.inline_body(), &[]]);
-        let without_notes = Lengths::new(exchange, routing_key, properties, 0);
+        let without_notes = Lengths::without_notes(exchange, routing_key, properties);
         self.lengths = lengths.or(without_notes).unwrap_or(self.lengths);
         self
     }
@@ -402,14 +411,14 @@ impl Message {
         self.body_bytes
     }
 
-    /// Whether the message has no separate allocation, so that any other short message can reuse
-    /// it.
+    /// Whether all the data is in the struct itself. [`Message::become_copied`] can overwrite such
+    /// a message with any other short one.
     #[inline]
     pub fn is_one_piece(&self) -> bool {
         matches!(self.data, Data::Short { .. }) && self.chunks.is_empty()
     }
 
-    /// Bytes of memory that the message pins: envelope, properties and body.
+    /// Returns the total size of the envelope, the notes and the body.
     #[inline]
     pub fn total_bytes(&self) -> u64 {
         let chunk_bytes: u64 = self.chunks.iter().map(|chunk| chunk.len() as u64).sum();

@@ -14,7 +14,7 @@ pub enum SharedStrategy {
     RoundRobin,
     /// The member with the fewest unacknowledged messages; ties rotate.
     LeastInFlight,
-    /// The member that has been connected longest. Messages wait while it is full.
+    /// The member that has been connected longest. Messages wait while it cannot accept more.
     Sticky,
 }
 
@@ -30,8 +30,9 @@ pub enum SessionLimit {
     Disconnect,
 }
 
-/// The response to a denied publish in MQTT versions before 5.0. A message that reports a bridge's
-/// connection state is acknowledged regardless.
+/// The response to a denied publish in MQTT versions before 5.0, which have no negative
+/// acknowledgement. A message in which a bridge reports its connection state is always
+/// acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Denied {
     /// The connection closes.

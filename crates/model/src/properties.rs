@@ -1,8 +1,9 @@
 //! Zero-copy parsing of the property list of a `basic` content header (AMQP 0-9-1 §4.2.6.1, class
 //! 60). Stored messages keep these bytes unchanged, whichever protocol wrote them.
 //!
-//! A message in the AMQP 1.0 format has an extension before the list, which no AMQP 0-9-1 client
-//! can send or receive (ADR 0032):
+//! A message in the AMQP 1.0 format has data that these properties cannot express. That data is
+//! stored before the flags, in an *extension*, which no AMQP 0-9-1 client can send or receive
+//! (ADR 0032):
 //!
 //! ```text
 //! stored properties := [0x00 0x02  size:u32  extension]  flags  list
@@ -84,6 +85,9 @@ const FLAGS_UNKNOWN: u16 = 0b11;
 /// The length of the marker and the size that precede an extension.
 const EXTENSION_HEADER_BYTES: usize = 6;
 
+/// The capacity that is reserved in case new properties are longer than those that they replace.
+const GROWTH_BYTES: usize = 64;
+
 impl<'a> Properties<'a> {
     /// The marker that starts an extension. These bytes are not valid property flags.
     pub const EXTENSION: [u8; 2] = [0x00, 0x02];
@@ -121,7 +125,7 @@ impl<'a> Properties<'a> {
     /// Encodes these properties, keeping the extension of the `stored` properties that they
     /// replace.
     pub fn replacing(&self, stored: &[u8]) -> Vec<u8> {
-        let mut out = Vec::with_capacity(stored.len() + 64);
+        let mut out = Vec::with_capacity(stored.len() + GROWTH_BYTES);
         let (extension, _) = Self::split(stored);
         out.put(extension);
         self.write(&mut out);
@@ -139,8 +143,8 @@ impl<'a> Properties<'a> {
         Properties::parse_with_header_names(bytes, |_| ()).map(|_| ())
     }
 
-    /// As [`Properties::parse`], and calls `each_name` with the name of each header. It is inlined,
-    /// so that properties which the caller does not use are only skipped.
+    /// Parses like [`Properties::parse`], and calls `each_name` with the name of each header.
+    /// Inlining lets the compiler avoid storing the properties that the caller does not use.
     #[doc(hidden)]
     #[inline]
     pub fn parse_with_header_names(

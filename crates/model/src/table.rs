@@ -112,15 +112,16 @@ pub(crate) fn check_fields(
     let mut reader = Reader::new(content);
     while !reader.is_empty() {
         each_name(reader.short_string()?);
-        // Most headers are long strings (type `S`), so they are skipped here directly.
+        // Most message headers are long strings (type `S`). Only their length needs to be checked,
+        // which is faster without a call to `check_value`.
         if let [b'S', rest @ ..] = reader.rest() {
             reader = Reader::new(rest);
             reader.long_string()?;
         } else {
             // Passing a copy lets the compiler keep `reader` itself in registers.
-            let mut value = reader;
-            check_value(&mut value, depth)?;
-            reader = value;
+            let mut value_reader = reader;
+            check_value(&mut value_reader, depth)?;
+            reader = value_reader;
         }
     }
     Ok(())

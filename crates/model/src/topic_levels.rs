@@ -6,7 +6,8 @@ use std::str::FromStr;
 /// The maximum length of a pattern.
 const PATTERN_BYTES_MAX: usize = 255;
 
-/// The names that a level cannot have, because documents, series or their metrics use them as keys.
+/// The names that a level cannot have. Extracted levels appear beside these built-in keys in stored
+/// documents, time series and metrics.
 const RESERVED: [&str; 13] = [
     "avg",
     "collection",
@@ -46,11 +47,13 @@ impl TopicLevels {
     /// Whether the pattern can extract a named level from some topic that matches the MQTT filter.
     pub fn can_extract_from(&self, filter: &str) -> bool {
         let mut has_name = false;
-        for (value, level) in filter.split('/').zip(&self.0) {
+        for (filter_level, level) in filter.split('/').zip(&self.0) {
             match level {
                 // `#` matches all remaining levels, and every pattern has at least one named level.
-                _ if value == "#" => return true,
-                Level::Literal(literal) if value != "+" && literal != value => return false,
+                _ if filter_level == "#" => return true,
+                Level::Literal(literal) if filter_level != "+" && literal != filter_level => {
+                    return false;
+                }
                 Level::Named(_) => has_name = true,
                 Level::Literal(_) | Level::Any => {}
             }
@@ -104,18 +107,12 @@ impl Level {
         let name = text
             .strip_prefix('{')
             .and_then(|rest| rest.strip_suffix('}'));
-        let is_word = |name: &str| {
-            name.starts_with(|first: char| first.is_ascii_alphabetic())
-                && name
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-        };
         match name {
             Some(name) if RESERVED.contains(&name) => Err(format!(
                 "a level cannot be named {name}: use a name other than {}",
                 RESERVED.join(", ")
             )),
-            Some(name) if is_word(name) => Ok(Self::Named(name.to_owned())),
+            Some(name) if is_identifier(name) => Ok(Self::Named(name.to_owned())),
             _ if text.contains(['{', '}']) => Err(format!(
                 "the level {text:?} is not valid: a name in braces must fill its level, begin with \
                  a letter, and have only ASCII letters, digits and `_`"
@@ -124,6 +121,14 @@ impl Level {
             _ => Ok(Self::Literal(text.to_owned())),
         }
     }
+}
+
+fn is_identifier(name: &str) -> bool {
+    let starts_with_letter = name.starts_with(|first: char| first.is_ascii_alphabetic());
+    starts_with_letter
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 #[cfg(test)]

@@ -170,8 +170,10 @@ impl Writer for Vec<u8> {
     }
 }
 
-/// Compares slices that are often empty. `==` would pass the dangling pointer of an empty `Vec` to
-/// `memcmp`, whose masked load of an unmapped page takes about 150 ns with AVX-512.
+/// Compares like `==`, but is faster for empty slices.
+///
+/// An empty `Vec` has a dangling pointer, which `==` passes to `memcmp`. The AVX-512 version of
+/// `memcmp` takes about 150 ns for such a pointer, although it compares no bytes.
 #[inline]
 pub fn is_same<T: PartialEq>(left: &[T], right: &[T]) -> bool {
     left.len() == right.len() && (left.is_empty() || left == right)

@@ -56,10 +56,10 @@ impl ApplyTo {
     }
 }
 
-/// A policy as it was set. The core validates it beforehand and interprets it.
+/// A policy as a user set it. `menzil-core` validates a policy before it is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyDefinition {
-    /// The name, unique among the virtual host's policies of the same kind.
+    /// The name, which is unique in the virtual host. Operator policies have a separate namespace.
     pub name: Name,
     /// Whether this is an operator policy, which constrains ordinary policies.
     pub is_operator: bool,
@@ -69,7 +69,7 @@ pub struct PolicyDefinition {
     pub apply_to: ApplyTo,
     /// The priority. The matching policy with the highest one applies.
     pub priority: i64,
-    /// Keys and values.
+    /// The settings that the policy applies, such as `max-length`.
     pub definition: Table,
 }
 

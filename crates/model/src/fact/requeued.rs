@@ -1,11 +1,14 @@
-//! Encoding of requeued entries.
-//!
-//! When a consumer disconnects, all its unacknowledged entries are requeued at once, without
-//! reserving journal space. To keep the fact small, entries with equal state and evenly spaced
-//! sequences are written as one run.
+//! The encoding of the fact (the content of a journal record) that lists requeued entries.
 //!
 //! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
-//! order. A *fact* is the content of a journal record, and its *tag* selects one of three layouts.
+//! order. A [`Returned`] describes one requeued entry.
+//!
+//! When a consumer disconnects, all its unacknowledged entries are requeued at once. No journal
+//! space is reserved for this, so the fact must be small. Entries that differ only in their evenly
+//! spaced sequences can therefore be written as one *run*.
+//!
+//! The first byte of the fact, its *tag*, selects one of three layouts: a list of entries, a list
+//! of entries with their message groups, or a list of runs.
 
 use super::decode::decode_time;
 use super::encode::encode_time;
@@ -16,16 +19,25 @@ use crate::{QueueId, Sequence};
 /// Maximum entries in a run-encoded fact, so that a few bytes cannot cause a large allocation.
 const RUN_ENTRIES_MAX: usize = 1024;
 
-/// Encodes the fact with its tag. Message groups are written only if an entry has one.
-pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
+/// Returns the tag of the layout in which to encode `entries`.
+fn choose_tag(entries: &[Returned]) -> u8 {
+    if entries.iter().any(|entry| entry.group.is_some()) {
+        return tag::RETURNED_GROUPED;
+    }
+    if entries.len() > RUN_ENTRIES_MAX {
+        return tag::RETURNED;
+    }
     // A run has two extra fields, so runs are used only if they average more than two entries.
-    let fact_tag = if entries.iter().any(|entry| entry.group.is_some()) {
-        tag::RETURNED_GROUPED
-    } else if entries.len() <= RUN_ENTRIES_MAX && 2 * runs(entries).count() < entries.len() {
+    if entries.len() > 2 * runs(entries).count() {
         tag::RETURNED_RUNS
     } else {
         tag::RETURNED
-    };
+    }
+}
+
+/// Encodes the fact, starting with its tag.
+pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
+    let fact_tag = choose_tag(entries);
     out.put_u8(fact_tag);
     out.put_varint(queue.0);
     out.put_varint(entries.len() as u64);
@@ -61,7 +73,8 @@ pub(super) fn decode(reader: &mut Reader<'_>, fact_tag: u8) -> Result<Vec<Return
         if fact_tag == tag::RETURNED_RUNS {
             let following = reader.varint()?;
             let step = reader.varint()?;
-            if count > RUN_ENTRIES_MAX as u64 || following > count - entries.len() as u64 {
+            let remaining = count - entries.len() as u64;
+            if count > RUN_ENTRIES_MAX as u64 || following > remaining {
                 return Err(FactError::Invalid("run length"));
             }
             entries.extend((1..=following).map(|nth| nth_in_run(&entry, nth, step)));

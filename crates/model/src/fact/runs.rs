@@ -1,5 +1,8 @@
-//! Run-length encoded columns of numbers. A *symbol* is one number of a column, and a *run* is a
-//! symbol with the number of times that it repeats. Short runs are written out as *literals*.
+//! Run-length encoding for a list of numbers, called a *column*.
+//!
+//! A *symbol* is one number of a column, and a *run* is a series of equal symbols. A long run is
+//! encoded as a count and one symbol. The symbols of short runs are written individually, as
+//! *literals*. The lowest bit of a group's header distinguishes the two forms.
 //!
 //! ```text
 //! column := group*
@@ -27,7 +30,8 @@ impl ColumnWriter {
         }
     }
 
-    /// Repeats the last symbol `times` more times, and returns it.
+    /// Repeats the last symbol `times` more times, and returns that symbol. If the column is empty,
+    /// it adds nothing and returns 0.
     pub(super) fn repeat(&mut self, times: u64) -> u64 {
         let Some((symbol, count)) = self.0.last_mut() else {
             return 0;
@@ -36,7 +40,7 @@ impl ColumnWriter {
         *symbol
     }
 
-    /// Appends the column.
+    /// Appends the encoded column to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let runs = self.0.as_slice();
         // Adjacent short runs are written together, as one group of literals.
@@ -72,7 +76,7 @@ pub(super) struct ColumnReader<'a> {
     reader: Reader<'a>,
     symbol: u64,
     /// The number of unread symbols in the current group.
-    left: u64,
+    unread_count: u64,
     is_literal: bool,
 }
 
@@ -81,7 +85,7 @@ impl<'a> ColumnReader<'a> {
         Self {
             reader: Reader::new(bytes),
             symbol: 0,
-            left: 0,
+            unread_count: 0,
             is_literal: false,
         }
     }
@@ -91,8 +95,12 @@ impl<'a> ColumnReader<'a> {
     #[inline]
     pub(super) fn next_run(&mut self) -> Option<(u64, u64)> {
         self.load_symbol()?;
-        let count = if self.is_literal { 1 } else { self.left };
-        self.left -= count;
+        let count = if self.is_literal {
+            1
+        } else {
+            self.unread_count
+        };
+        self.unread_count -= count;
         Some((self.symbol, count))
     }
 
@@ -100,7 +108,7 @@ impl<'a> ColumnReader<'a> {
     #[inline]
     pub(super) fn next_symbol(&mut self) -> Option<u64> {
         self.load_symbol()?;
-        self.left -= 1;
+        self.unread_count -= 1;
         Some(self.symbol)
     }
 
@@ -108,11 +116,11 @@ impl<'a> ColumnReader<'a> {
     /// end of the column or on invalid input.
     #[inline]
     fn load_symbol(&mut self) -> Option<()> {
-        if self.left == 0 {
+        if self.unread_count == 0 {
             let header = self.reader.varint().ok()?;
-            self.left = header >> 1;
+            self.unread_count = header >> 1;
             self.is_literal = header & 1 == 1;
-            if self.left == 0 {
+            if self.unread_count == 0 {
                 return None;
             }
             if !self.is_literal {
@@ -127,7 +135,7 @@ impl<'a> ColumnReader<'a> {
 
     /// Whether the whole column has been read.
     pub(super) fn is_at_end(&self) -> bool {
-        self.left == 0 && self.reader.is_empty()
+        self.unread_count == 0 && self.reader.is_empty()
     }
 }
 

@@ -4,8 +4,11 @@
 //! ordinary queue entries. This module covers the rest of its state.
 //!
 //! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
-//! order. A shared subscription has its own queue, whose entries are *lent* (assigned) to the
-//! sessions of its members, and *given back* if they must be requeued.
+//! order.
+//!
+//! A shared subscription has a queue of its own. Each entry of that queue is *assigned* to one of
+//! the subscribing sessions for delivery ([`SessionChange::Lent`]). If that session cannot complete
+//! the delivery, the entry is requeued ([`SessionChange::GivenBack`]).
 
 use std::sync::Arc;
 
@@ -87,13 +90,15 @@ pub enum SessionChange {
     },
     /// Packet identifiers were skipped because unacknowledged entries still use them.
     Renumbered {
-        /// The offsets that are still needed, in ascending order. They replace the previous list.
+        /// The shifts that are still needed, in ascending order. They replace the previous list.
         shifts: Vec<Shift>,
     },
 }
 
-/// An offset that is applied when the packet identifiers of deliveries are derived from their
-/// sequences. It changes when identifiers that are still in use must be skipped.
+/// An offset between sequences and packet identifiers.
+///
+/// The packet identifier of a delivery is computed from the entry's sequence and this offset.
+/// Identifiers wrap around, so the next one can still be in use. A new shift then skips it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shift {
     /// The first sequence that the offset applies to. It applies until the next shift.
@@ -120,10 +125,11 @@ pub struct GivenBack {
     pub was_sent: bool,
 }
 
-/// A retained message, by reference.
+/// The location of a retained message in the journal, with its size, expiry time and QoS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetainedRecord {
-    /// The record that holds the message. Index 0 means the record that contains this fact.
+    /// The journal record that holds the message. An index of 0 means that the message is in the
+    /// same journal record as this value.
     pub origin: Origin,
     /// The message's size.
     pub extent: Extent,
@@ -188,6 +194,10 @@ const RETAINED_CAME: u8 = 12;
 /// Followed by an exchange name and then the fields of `STATE`.
 const STATE_WITH_EXCHANGE: u8 = 13;
 const RENUMBERED: u8 = 14;
+
+// The byte that says whether a `SessionState` has a will.
+const WILL_ABSENT: u8 = 0;
+const WILL_PRESENT: u8 = 1;
 
 impl SessionChange {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -353,7 +363,7 @@ impl SessionState {
         out.put_varint(self.expiry.into());
         encode_time(self.left_at, out);
         match &self.will {
-            None => out.put_u8(0),
+            None => out.put_u8(WILL_ABSENT),
             Some(will) => will.encode(out),
         }
     }
@@ -371,12 +381,13 @@ impl SessionState {
 impl Will {
     fn encode(&self, out: &mut Vec<u8>) {
         let message = &self.message;
-        // The 1 says that a will is present; a session without one stores 0 here.
-        out.put_u8(1);
-        out.put_u8(self.qos << 1 | u8::from(self.retain));
+        out.put_u8(WILL_PRESENT);
+        let flags = self.qos << 1 | u8::from(self.retain);
+        out.put_u8(flags);
         out.put_varint(self.delay.into());
         // The interval is an optional number, so it has the same encoding as an optional time.
         encode_time(self.expiry.map(u64::from), out);
+
         out.put_varint(message.notes().len() as u64);
         out.put(message.notes());
         out.put_short_string(message.exchange());
@@ -389,15 +400,16 @@ impl Will {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, FactError> {
         match reader.u8()? {
-            0 => return Ok(None),
-            1 => {}
+            WILL_ABSENT => return Ok(None),
+            WILL_PRESENT => {}
             _ => return Err(FactError::Invalid("will flag")),
         }
         let flags = reader.u8()?;
         let delay = decode_u32(reader)?;
         let expiry = decode_time(reader)?.map(to_u32).transpose()?;
-        let length = decode_length(reader)?;
-        let notes = reader.bytes(length)?;
+
+        let notes_length = decode_length(reader)?;
+        let notes = reader.bytes(notes_length)?;
         let message = decode_message(reader, None)?;
         Ok(Some(Self {
             message: Arc::new(Arc::unwrap_or_clone(message).with_notes(notes)),

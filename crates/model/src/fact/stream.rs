@@ -1,5 +1,7 @@
-//! The durable state of a stream, apart from its messages. These are stored in *entries*, each of
-//! which covers one or more consecutive offsets. A *record* is a record of the journal.
+//! Changes to a stream's offsets, publishers and consumers, as the journal records them.
+//!
+//! The stream's messages are recorded separately. The stream lists them in *entries*, each of which
+//! covers one or more consecutive offsets.
 
 use super::FactError;
 use crate::Name;
@@ -15,22 +17,26 @@ pub enum StreamChange {
         /// The first offset of the newest entry.
         last_entry: u64,
     },
-    /// The last message of a named publisher was set or removed. When a publish sets it, the
-    /// messages are stored in the same record.
+    /// The last message of a named publisher, which is used to detect duplicates, was set or
+    /// removed. If a publish caused the change, its messages are in the same journal record.
     Publisher {
         /// The publisher's name.
         name: Name,
         /// The publisher's last message, or `None` if its state was removed.
         last: Option<LastPublish>,
     },
-    /// The stored offset of a named consumer is set or removed.
+    /// The stored offset of a named consumer was set or removed.
     Consumer {
         /// The consumer's name.
         name: Name,
         /// The last offset that the consumer processed, or `None` if it was removed.
         offset: Option<u64>,
     },
-    /// The newest entries were removed, and the rest of this record adds them again.
+    /// The newest entries were removed so that their messages can be grouped differently. The rest
+    /// of the same journal record adds the messages again.
+    ///
+    /// If `from` is the end of the stream, nothing is removed, and the change only records that
+    /// offset.
     Regrouped {
         /// The first offset of the oldest removed entry.
         from: u64,
@@ -46,6 +52,7 @@ pub struct LastPublish {
     pub offset: u64,
 }
 
+// The tag byte of each kind of `StreamChange`.
 const OFFSETS: u8 = 1;
 const PUBLISHER: u8 = 2;
 const CONSUMER: u8 = 3;

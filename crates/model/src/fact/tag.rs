@@ -1,4 +1,7 @@
-//! The tag byte that identifies each type of fact. A number is never reused.
+//! The tag byte that starts each encoded fact (the content of a journal record).
+//!
+//! Most tags are named after a variant of [`Fact`](super::Fact), which describes their meaning.
+//! Tags are stored on disk, so a number is never reused.
 
 pub(super) const VIRTUAL_HOST_CREATED: u8 = 1;
 pub(super) const EXCHANGE_DECLARED: u8 = 2;

@@ -1,12 +1,15 @@
 //! Converts between Redis channel names, which are any bytes, and MQTT topic names.
 //!
 //! A byte that a topic name cannot contain is *escaped*: it becomes the private-use character
-//! U+F000 plus its value. If a channel name contains such a character, its bytes are escaped too.
-//! So is the `$` of a leading `$share/`, which would denote a shared subscription. The empty
-//! channel name becomes U+F100.
+//! U+F000 plus its value. There are three special cases:
 //!
-//! Invariant: different channels have different topics, and a channel has the levels of its topic.
-//! So a permission for a topic never applies to two channels, or to a channel at another level.
+//! - If a channel name already contains one of these private-use characters, the bytes of that
+//!   character are escaped, so that it is not mistaken for an escape.
+//! - The `$` of a leading `$share/` is escaped, because the prefix denotes a shared subscription.
+//! - The empty channel name becomes U+F100, because a topic name cannot be empty.
+//!
+//! Permissions are checked on topic names. The conversion therefore never gives two channels the
+//! same topic name, and never adds or removes the level separator `/`.
 
 use std::borrow::Cow;
 
@@ -33,12 +36,9 @@ pub fn channel_to_topic(channel: &[u8]) -> Cow<'_, [u8]> {
         for character in chunk.valid().chars() {
             let starts_share_prefix = is_shared && topic.is_empty();
             if needs_escape(character) || starts_share_prefix {
-                topic.extend(
-                    character
-                        .encode_utf8(&mut [0; 4])
-                        .bytes()
-                        .filter_map(escape),
-                );
+                let mut buffer = [0; 4];
+                let utf8 = character.encode_utf8(&mut buffer);
+                topic.extend(utf8.bytes().filter_map(escape));
             } else {
                 topic.push(character);
             }
@@ -59,7 +59,8 @@ pub fn topic_to_channel(topic: &[u8]) -> Cow<'_, [u8]> {
     };
     let mut channel = Vec::with_capacity(topic.len());
     for character in text.chars().filter(|character| *character != EMPTY_CHANNEL) {
-        match u8::try_from(u32::from(character).wrapping_sub(ESCAPE_FIRST)) {
+        let escaped_byte = u8::try_from(u32::from(character).wrapping_sub(ESCAPE_FIRST));
+        match escaped_byte {
             Ok(byte) => channel.push(byte),
             Err(_) => channel.extend(character.encode_utf8(&mut [0; 4]).bytes()),
         }
@@ -76,10 +77,14 @@ pub fn topic_to_channel(topic: &[u8]) -> Cow<'_, [u8]> {
 /// Whether the character is a wildcard, is one that MQTT 5.0 §1.5.4 lets clients refuse, or is
 /// used for escapes.
 fn needs_escape(character: char) -> bool {
-    matches!(character, '+' | '#' | '\u{F000}'..=EMPTY_CHANNEL | '\u{FDD0}'..='\u{FDEF}')
+    matches!(character, '+' | '#' | '\u{F000}'..=EMPTY_CHANNEL)
         || character.is_control()
-        // The last two code points of each Unicode plane are noncharacters.
-|| u32::from(character) & 0xFFFE == 0xFFFE
+        || is_noncharacter(character)
+}
+
+/// Unicode's noncharacters are U+FDD0 to U+FDEF and the last two code points of each plane.
+fn is_noncharacter(character: char) -> bool {
+    matches!(character, '\u{FDD0}'..='\u{FDEF}') || u32::from(character) & 0xFFFE == 0xFFFE
 }
 
 #[cfg(test)]

@@ -35,26 +35,31 @@ const TOPIC_ESCAPES: [Escape; 3] = [(b'/', *b"2F"), (b'+', *b"2B"), (b'#', *b"23
 struct Syntax {
     separator: u8,
     escapes: &'static [Escape],
+    /// How the dot in a Sparkplug namespace such as `spBv1.0` is written.
+    sparkplug_dot: &'static [u8],
 }
 
 const TOPIC_SYNTAX: Syntax = Syntax {
     separator: b'/',
     escapes: &TOPIC_ESCAPES,
+    sparkplug_dot: b".",
 };
 const KEY_SYNTAX: Syntax = Syntax {
     separator: b'.',
     escapes: &KEY_ESCAPES,
+    sparkplug_dot: b"___",
 };
 
 impl Translation {
-    /// Appends the routing key of a topic or the binding key of a filter, however long it is.
+    /// Appends the routing key for a topic name, or the binding key for a topic filter. Unlike
+    /// [`Self::key_of`], it does not limit the length of the key.
     pub fn write_key(self, text: &[u8], out: &mut Vec<u8>) {
         if self == Self::Plain {
             out.extend(text.iter().copied().map(swap_special_character));
             return;
         }
         if self == Self::Sparkplug {
-            out.extend(translate_sparkplug(text, b".", b'/', b"___"));
+            out.extend(translate_sparkplug(text, &TOPIC_SYNTAX, &KEY_SYNTAX));
             return;
         }
         for level in text.split(|byte| *byte == b'/') {
@@ -70,12 +75,12 @@ impl Translation {
 
     /// Returns the routing key of a topic; `None` if it would exceed 255 bytes.
     pub fn key_of(self, topic: &[u8]) -> Option<Cow<'_, [u8]>> {
-        let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'%');
+        let is_ordinary = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'%');
         let key = match self {
-            _ if topic.iter().all(is_plain) => Cow::Borrowed(topic),
+            _ if topic.iter().all(is_ordinary) => Cow::Borrowed(topic),
             Self::Reversible => Cow::Owned(translate(topic, &TOPIC_SYNTAX, &KEY_SYNTAX)),
             Self::Plain => Cow::Owned(topic.iter().copied().map(swap_special_character).collect()),
-            Self::Sparkplug => Cow::Owned(translate_sparkplug(topic, b".", b'/', b"___")),
+            Self::Sparkplug => Cow::Owned(translate_sparkplug(topic, &TOPIC_SYNTAX, &KEY_SYNTAX)),
         };
         (key.len() <= Name::BYTES_MAX).then_some(key)
     }
@@ -83,12 +88,12 @@ impl Translation {
     /// Returns the topic of a routing key; `None` if the result is not a valid topic name
     /// (MQTT-1.5.4-1, MQTT-1.5.4-2, MQTT-4.7.3-1).
     pub fn topic_of(self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
-        let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'#' | b'%' | 0);
+        let is_ordinary = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'#' | b'%' | 0);
         let topic = match self {
-            _ if key.iter().all(is_plain) => Cow::Borrowed(key),
+            _ if key.iter().all(is_ordinary) => Cow::Borrowed(key),
             Self::Reversible => Cow::Owned(translate(key, &KEY_SYNTAX, &TOPIC_SYNTAX)),
             Self::Plain => Cow::Owned(key.iter().copied().map(swap_special_character).collect()),
-            Self::Sparkplug => Cow::Owned(translate_sparkplug(key, b"___", b'.', b".")),
+            Self::Sparkplug => Cow::Owned(translate_sparkplug(key, &KEY_SYNTAX, &TOPIC_SYNTAX)),
         };
         let is_topic = !topic.is_empty()
             && !topic.iter().any(|byte| matches!(byte, 0 | b'+' | b'#'))
@@ -107,14 +112,15 @@ fn swap_special_character(byte: u8) -> u8 {
     }
 }
 
-/// Swaps separators. If the first level is a Sparkplug namespace that is followed by `separator`,
-/// the `dot` of its version becomes `new_dot`.
+/// Swaps separators and wildcards, and translates the dot of a leading Sparkplug namespace.
 #[inline(never)]
-fn translate_sparkplug(text: &[u8], dot: &[u8], separator: u8, new_dot: &[u8]) -> Vec<u8> {
-    let Some((major, rest)) = split_sparkplug_version(text, dot, separator) else {
+fn translate_sparkplug(text: &[u8], from: &Syntax, to: &Syntax) -> Vec<u8> {
+    let Some((before_dot, rest)) =
+        split_sparkplug_version(text, from.sparkplug_dot, from.separator)
+    else {
         return text.iter().copied().map(swap_special_character).collect();
     };
-    let namespace = major.iter().chain(new_dot).copied();
+    let namespace = before_dot.iter().chain(to.sparkplug_dot).copied();
     namespace
         .chain(rest.iter().copied().map(swap_special_character))
         .collect()
@@ -170,29 +176,17 @@ fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
         rest = following;
         match parse_escape(byte, following, escapes) {
             None => out.push(byte),
-            // Without any `25`, this is a real escape. With some, one `25` is removed below.
-            Some((0, character)) => {
+            Some(character) => {
                 out.push(character);
+                // Skip the two hexadecimal digits.
                 rest = following.get(2..).unwrap_or_default();
-            }
-            Some((_, _)) => {
-                out.push(b'%');
-                rest = following.get(2..).unwrap_or_default();
-                // The rest is literal text that only looks like an escape, so copy it.
-                while let Some(after) = rest.strip_prefix(b"25") {
-                    out.extend_from_slice(b"25");
-                    rest = after;
-                }
-                let (digits, after) = rest.split_at_checked(2).unwrap_or((rest, &[]));
-                out.extend_from_slice(digits);
-                rest = after;
             }
         }
     }
     Cow::Owned(out)
 }
 
-/// Escapes the characters in `escapes`, and inserts `25` into text that looks like an escape.
+/// Escapes the characters in `escapes`, and each `%` that would be mistaken for an escape.
 fn escape(part: &[u8], escapes: &[Escape], out: &mut Vec<u8>) {
     let mut rest = part;
     while let Some((&byte, following)) = rest.split_first() {
@@ -209,19 +203,26 @@ fn escape(part: &[u8], escapes: &[Escape], out: &mut Vec<u8>) {
     }
 }
 
-/// If an escape begins at this byte, returns its number of `25` pairs and its character.
-fn parse_escape(byte: u8, following: &[u8], escapes: &[Escape]) -> Option<(usize, u8)> {
+/// If an escape begins at `byte`, returns the character that it stands for.
+///
+/// `%25` stands for `%` only if the result looks like an escape in turn, as in `%252E` and
+/// `%25252E`. Elsewhere it is ordinary text.
+fn parse_escape(byte: u8, following: &[u8], escapes: &[Escape]) -> Option<u8> {
     if byte != b'%' {
         return None;
     }
     let mut rest = following;
-    let mut count = 0;
     while let Some(after) = rest.strip_prefix(b"25") {
         rest = after;
-        count += 1;
     }
-    let found = escapes.iter().find(|(_, digits)| rest.starts_with(digits));
-    found.map(|(character, _)| (count, *character))
+    let (character, _) = escapes
+        .iter()
+        .find(|(_, digits)| rest.starts_with(digits))?;
+    if following.starts_with(b"25") {
+        Some(b'%')
+    } else {
+        Some(*character)
+    }
 }
 
 #[cfg(test)]
