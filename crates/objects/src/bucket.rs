@@ -1,5 +1,8 @@
-//! The S3 operations. A request succeeds only if the answer is one that S3 would give, so that a
-//! web server at the endpoint is not taken for an empty store or for a completed upload.
+//! Writes, reads, deletes and lists the objects in a bucket of an S3-compatible store.
+//!
+//! A misconfigured endpoint can be an ordinary web server that answers every request with status
+//! 200. That must not look like an empty bucket or a completed upload, so each operation also
+//! checks that the response has the form that S3 uses.
 
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
 
 pub(crate) struct Bucket {
     pub(crate) signer: rusty_s3::Bucket,
+    /// The prefix from `s3://BUCKET/PREFIX`. Callers use keys that are relative to it.
     prefix: String,
     client: Client,
     /// The source of the credentials with which requests are signed.
@@ -64,23 +68,21 @@ impl Bucket {
     }
 
     pub(crate) fn put(&self, key: &str, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
-        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
+        let resolved = self.provider.resolve(Timestamp::now(), timeout)?;
         let key = self.full_key(key);
         let url = self
             .signer
-            .put_object(Some(&identity.credentials), &key)
+            .put_object(Some(&resolved.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let content = Some(("application/octet-stream", bytes));
-        let answer =
-            self.client
-                .read_text(self.client.send(&Method::PUT, &url, content, timeout)?)?;
-        if answer.status() == 200
-            && answer.header("etag").is_some()
-            && answer.text.trim().is_empty()
-        {
+        let response = self.client.send(&Method::PUT, &url, content, timeout)?;
+        let response = self.client.read_text(response)?;
+
+        let is_s3_response = response.header("etag").is_some() && response.text.trim().is_empty();
+        if response.status() == 200 && is_s3_response {
             return Ok(());
         }
-        Err(self.refusal(&answer, &identity, "s3:PutObject"))
+        Err(self.response_error(&response, &resolved, "s3:PutObject"))
     }
 
     pub(crate) fn get(
@@ -90,11 +92,11 @@ impl Bucket {
         into: &mut Vec<u8>,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
+        let resolved = self.provider.resolve(Timestamp::now(), timeout)?;
         let key = self.full_key(key);
         let url = self
             .signer
-            .get_object(Some(&identity.credentials), &key)
+            .get_object(Some(&resolved.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let response = self.client.send(&Method::GET, &url, None, timeout)?;
         // An HTML page comes from a console or a proxy, and is not a stored object.
@@ -102,33 +104,32 @@ impl Bucket {
             return self.client.read_body(response.into_body(), bytes_max, into);
         }
 
-        let answer = self.client.read_text(response)?;
-        if is_missing(&answer) {
+        let response = self.client.read_text(response)?;
+        if is_missing(&response) {
             return Err(Error::new(
                 ErrorKind::NotFound,
                 "the object does not exist (NoSuchKey)",
             ));
         }
         // Without `s3:ListBucket`, S3 answers 403 for a missing key, so the error names both.
-        Err(self.refusal(&answer, &identity, "s3:GetObject and s3:ListBucket"))
+        Err(self.response_error(&response, &resolved, "s3:GetObject and s3:ListBucket"))
     }
 
     pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Result<(), Error> {
-        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
+        let resolved = self.provider.resolve(Timestamp::now(), timeout)?;
         let key = self.full_key(key);
         let url = self
             .signer
-            .delete_object(Some(&identity.credentials), &key)
+            .delete_object(Some(&resolved.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
-        let answer =
-            self.client
-                .read_text(self.client.send(&Method::DELETE, &url, None, timeout)?)?;
-        if (matches!(answer.status(), 200 | 204) && answer.text.trim().is_empty())
-            || is_missing(&answer)
-        {
+        let response = self.client.send(&Method::DELETE, &url, None, timeout)?;
+        let response = self.client.read_text(response)?;
+
+        let is_deleted = matches!(response.status(), 200 | 204) && response.text.trim().is_empty();
+        if is_deleted || is_missing(&response) {
             return Ok(());
         }
-        Err(self.refusal(&answer, &identity, "s3:DeleteObject"))
+        Err(self.response_error(&response, &resolved, "s3:DeleteObject"))
     }
 
     /// Lists one page of the objects below `prefix` whose keys sort after `after`.
@@ -139,15 +140,19 @@ impl Bucket {
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Page, Error> {
-        // SeaweedFS skips a directory whose name equals the start, so start a little earlier.
-        let mut start = self.full_key(after);
+        // SeaweedFS skips a directory whose name equals `start-after`. Removing the last character
+        // starts the listing earlier, and the extra keys are filtered out below.
+        let mut start_after = self.full_key(after);
         if !after.ends_with('/') {
-            start.pop();
+            start_after.pop();
         }
-        // Some stores refuse a start that is outside the prefix.
-        let is_inside = after > prefix && after.starts_with(prefix);
-        let option = (is_inside && token.is_none()).then_some(("start-after", start.as_str()));
-        let mut page = self.page(prefix, option, token, timeout)?;
+        // Some stores refuse a `start-after` that is outside the prefix.
+        let is_inside_prefix = after > prefix && after.starts_with(prefix);
+        let is_first_page = token.is_none();
+        let extra_parameter =
+            (is_inside_prefix && is_first_page).then_some(("start-after", start_after.as_str()));
+
+        let mut page = self.request_page(prefix, extra_parameter, token, timeout)?;
         page.entries
             .retain(|(key, _)| key.starts_with(prefix) && key.as_str() > after);
         Ok(page)
@@ -158,7 +163,8 @@ impl Bucket {
         let mut names = Vec::new();
         let mut token = None;
         loop {
-            let page = self.page("", Some(("delimiter", "/")), token.as_deref(), timeout)?;
+            let page =
+                self.request_page("", Some(("delimiter", "/")), token.as_deref(), timeout)?;
             names.extend(page.directories);
             token = page.continuation_token;
             if token.is_none() {
@@ -167,22 +173,23 @@ impl Bucket {
         }
     }
 
-    /// Requests one page of a listing. `option` is the name and value of a further query parameter.
-    fn page(
+    /// Requests one page of a listing. `token` is the continuation token of the previous page.
+    fn request_page(
         &self,
         prefix: &str,
-        option: Option<(&str, &str)>,
+        extra_parameter: Option<(&str, &str)>,
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Page, Error> {
-        let identity = self.provider.resolve(Timestamp::now(), timeout)?;
+        let resolved = self.provider.resolve(Timestamp::now(), timeout)?;
         let prefix = self.full_key(prefix);
-        // ListObjectsV2 is a GET of the bucket; the library's own action needs an XML parser.
-        let mut action = self.signer.get_object(Some(&identity.credentials), "");
+        // ListObjectsV2 is a GET of the bucket itself, so it is signed as a GET of the empty key.
+        // The listing action of `rusty_s3` would add an XML parser to the dependencies.
+        let mut action = self.signer.get_object(Some(&resolved.credentials), "");
         let query = action.query_mut();
         query.insert("list-type", "2");
         query.insert("prefix", prefix.as_str());
-        if let Some((name, value)) = option {
+        if let Some((name, value)) = extra_parameter {
             query.insert(name, value);
         }
         if let Some(token) = token {
@@ -190,23 +197,24 @@ impl Bucket {
         }
 
         let url = action.sign(SIGNATURE_LIFETIME);
-        let answer =
-            self.client
-                .read_text(self.client.send(&Method::GET, &url, None, timeout)?)?;
-        // A page that repeats its continuation token would make the listing endless.
-        if let Some(page) = self.parse_page(&answer.text)
-            && answer.status() == 200
-            && (page.continuation_token.is_none() || page.continuation_token.as_deref() != token)
+        let response = self.client.send(&Method::GET, &url, None, timeout)?;
+        let response = self.client.read_text(response)?;
+        if let Some(page) = self.parse_page(&response.text)
+            && response.status() == 200
         {
-            return Ok(page);
+            // A page that repeats its continuation token would make the listing endless.
+            let repeats_token = token.is_some() && page.continuation_token.as_deref() == token;
+            if !repeats_token {
+                return Ok(page);
+            }
         }
-        Err(self.refusal(&answer, &identity, "s3:ListBucket"))
+        Err(self.response_error(&response, &resolved, "s3:ListBucket"))
     }
 
     /// Parses a listing. Returns `None` if the document is malformed or incomplete.
     fn parse_page(&self, document: &str) -> Option<Page> {
         let document = document.trim_end().strip_suffix("</ListBucketResult>")?;
-        let next = match xml::text(document, "IsTruncated")?.as_str() {
+        let continuation_token = match xml::text(document, "IsTruncated")?.as_str() {
             "false" => None,
             _ => Some(xml::text(document, "NextContinuationToken")?),
         };
@@ -226,7 +234,7 @@ impl Bucket {
         Some(Page {
             entries,
             directories,
-            continuation_token: next,
+            continuation_token,
         })
     }
 
@@ -240,21 +248,21 @@ impl Bucket {
         format!("{}{key}", self.prefix)
     }
 
-    /// Builds the error for an unexpected answer, with advice on its likely cause. `permission` is
-    /// the IAM action that the request needs.
-    fn refusal(
+    /// Builds the error for an unexpected response, with advice on its likely cause. `permission`
+    /// is the IAM action that the request needs.
+    fn response_error(
         &self,
-        answer: &TextResponse<'_>,
-        identity: &ResolvedCredentials,
+        response: &TextResponse<'_>,
+        resolved: &ResolvedCredentials,
         permission: &str,
     ) -> Error {
         let bucket = self.signer.name();
-        let source = &identity.source;
-        let code = answer.error_code();
-        let region = answer
+        let source = &resolved.source;
+        let code = response.error_code();
+        let other_region = response
             .region()
             .filter(|region| region != self.signer.region());
-        answer.to_error(&match (answer.status(), code.as_str(), region) {
+        let advice = match (response.status(), code.as_str(), other_region) {
             (_, "NoSuchBucket", _) => {
                 format!("the bucket {bucket} does not exist; create it, or correct the URL")
             }
@@ -276,7 +284,7 @@ impl Bucket {
             (300..=400, _, Some(region)) => {
                 format!("the bucket is in the region {region}; set AWS_REGION={region}")
             }
-            (400 | 403, code, _) if code == "RequestTimeTooSkewed" || is_skewed(answer) => {
+            (400 | 403, code, _) if code == "RequestTimeTooSkewed" || is_clock_skewed(response) => {
                 "this machine's clock differs from the store's; correct the clock".to_owned()
             }
             (300..=399, ..) => {
@@ -289,25 +297,23 @@ impl Bucket {
                 format!("check {source}, and allow {permission} on the bucket {bucket}")
             }
             _ => format!("check the URL, AWS_REGION, AWS_ENDPOINT_URL and {source}"),
-        })
+        };
+        response.to_error(&advice)
     }
 }
 
-fn is_missing(answer: &TextResponse<'_>) -> bool {
-    answer.status() == 404 && answer.error_code() == "NoSuchKey"
+fn is_missing(response: &TextResponse<'_>) -> bool {
+    response.status() == 404 && response.error_code() == "NoSuchKey"
 }
 
 /// Whether the store's clock differs too much from this machine's. S3 reports a URL that was signed
 /// with a wrong clock only as `AccessDenied`.
-fn is_skewed(answer: &TextResponse<'_>) -> bool {
-    let date = answer
+fn is_clock_skewed(response: &TextResponse<'_>) -> bool {
+    let date = response
         .header("date")
         .and_then(|date| jiff::fmt::rfc2822::parse(date).ok());
     date.is_some_and(|date| {
-        Timestamp::now()
-            .duration_since(date.timestamp())
-            .as_secs()
-            .abs()
-            > CLOCK_SKEW_SECONDS_MAX
+        let skew = Timestamp::now().duration_since(date.timestamp());
+        skew.as_secs().abs() > CLOCK_SKEW_SECONDS_MAX
     })
 }

@@ -1,5 +1,8 @@
-//! Finds credentials in the order of the AWS SDKs: variables, a web identity token, the shared
-//! files. Instance metadata and container credentials services are never contacted.
+//! Finds the credentials with which S3 requests are signed.
+//!
+//! The sources are tried in the same order as in the AWS SDKs: environment variables, a web
+//! identity token, and then the files `~/.aws/credentials` and `~/.aws/config`. The instance
+//! metadata and container credentials services are never contacted.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -54,9 +57,10 @@ impl CredentialsProvider {
     ) -> Result<Self, Error> {
         let mut web_identity = None;
         if let Some(token_file) = environment.get("AWS_WEB_IDENTITY_TOKEN_FILE") {
-            let endpoint = environment
-                .endpoint("AWS_ENDPOINT_URL_STS", config)?
-                .map_or_else(|| regional_endpoint("sts", region), Ok)?;
+            let endpoint = match environment.endpoint("AWS_ENDPOINT_URL_STS", config)? {
+                Some(endpoint) => endpoint,
+                None => regional_endpoint("sts", region)?,
+            };
             web_identity = Some(WebIdentity {
                 token_file: token_file.into(),
                 client: Client::new(&endpoint, "AWS_ENDPOINT_URL_STS", &environment)?,
@@ -78,7 +82,9 @@ impl CredentialsProvider {
         timeout: Duration,
     ) -> Result<ResolvedCredentials, Error> {
         let environment = &self.environment;
-        if let Some(credentials) = static_keys("the environment", |name| environment.get(name))? {
+        if let Some(credentials) =
+            read_access_keys("the environment", |name| environment.get(name))?
+        {
             let source =
                 "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN".to_owned();
             return Ok(ResolvedCredentials {
@@ -100,11 +106,11 @@ impl CredentialsProvider {
         let profile = environment.profile(&file).map_err(|error| {
             read_error(&file, "AWS_SHARED_CREDENTIALS_FILE", &error).with_context(NO_CREDENTIALS)
         })?;
-        if let Some(found) = self.in_profile(&profile, &file)? {
+        if let Some(found) = self.read_profile_keys(&profile, &file)? {
             return Ok(found);
         }
 
-        let found = self.in_profile(&environment.config()?, &environment.config_file())?;
+        let found = self.read_profile_keys(&environment.config()?, &environment.config_file())?;
         found.ok_or_else(|| {
             Error::refused(format!(
                 "{NO_CREDENTIALS}, or AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN, or add keys to \
@@ -123,7 +129,7 @@ impl CredentialsProvider {
     }
 
     /// Returns the access keys in `profile`, which was read from `file`, or `None` if it has none.
-    fn in_profile(
+    fn read_profile_keys(
         &self,
         profile: &Profile,
         file: &Path,
@@ -131,12 +137,13 @@ impl CredentialsProvider {
         let name = self.environment.profile_name();
         let source = format!("the profile [{name}] in {}", file.display());
         let setting = |name: &str| profile.get(&name.to_ascii_lowercase()).map(String::as_str);
-        Ok(
-            static_keys(&source, setting)?.map(|credentials| ResolvedCredentials {
-                credentials,
-                source,
-            }),
-        )
+        let Some(credentials) = read_access_keys(&source, setting)? else {
+            return Ok(None);
+        };
+        Ok(Some(ResolvedCredentials {
+            credentials,
+            source,
+        }))
     }
 }
 
@@ -149,22 +156,23 @@ impl WebIdentity {
         timeout: Duration,
     ) -> Result<Credentials, Error> {
         let mut session = self.session.lock();
-        let Some(valid) = session.as_mut().filter(|session| now < session.expires_at) else {
+        let Some(current) = session.as_mut().filter(|session| now < session.expires_at) else {
+            // The lock stays held, because other threads have no valid credentials to use either.
             let new = self.assume_role(environment, timeout)?;
             return Ok(session.insert(new).credentials.clone());
         };
-        let old = valid.credentials.clone();
-        if now < valid.renew_at {
-            return Ok(old);
+        let old_credentials = current.credentials.clone();
+        if now < current.renew_at {
+            return Ok(old_credentials);
         }
 
         // Postponing `renew_at` lets other threads use the old credentials during this renewal. If
         // it fails, the old credentials stay in use until the next attempt.
-        valid.renew_at = now + RENEWAL_INTERVAL;
+        current.renew_at = now + RENEWAL_INTERVAL;
         drop(session);
         Ok(match self.assume_role(environment, timeout) {
             Ok(new) => self.session.lock().insert(new).credentials.clone(),
-            Err(_) => old,
+            Err(_) => old_credentials,
         })
     }
 
@@ -190,9 +198,9 @@ impl WebIdentity {
         let response = self
             .client
             .send(&Method::POST, &self.endpoint, Some(content), timeout)?;
-        let answer = self.client.read_text(response)?;
-        parse_session(&answer.text).ok_or_else(|| {
-            answer.to_error(&format!(
+        let response = self.client.read_text(response)?;
+        parse_session(&response.text).ok_or_else(|| {
+            response.to_error(&format!(
                 "no credentials were issued for the web identity; check the token in {}, \
                  AWS_ROLE_ARN, the role's trust policy and AWS_ENDPOINT_URL_STS",
                 self.token_file.display()
@@ -201,7 +209,7 @@ impl WebIdentity {
     }
 }
 
-/// Reads an answer of STS. The credentials are renewed after half of their lifetime.
+/// Parses a response from STS. The credentials are renewed after half of their lifetime.
 fn parse_session(document: &str) -> Option<Session> {
     let field = |name| Some(xml::text(document, name)?.trim().to_owned());
     let now = Timestamp::now();
@@ -217,22 +225,26 @@ fn parse_session(document: &str) -> Option<Session> {
     })
 }
 
-/// Reads the static keys of a source. A key ID without its secret, or the reverse, is an error, so
-/// that no other identity is used by mistake.
-fn static_keys<'a>(
+/// Reads access keys through `get`, which looks up a setting in `source`. An incomplete pair of
+/// keys is an error, because continuing with the next source could select the wrong account.
+fn read_access_keys<'a>(
     source: &str,
     get: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<Option<Credentials>, Error> {
-    let key = "AWS_ACCESS_KEY_ID";
-    let secret = "AWS_SECRET_ACCESS_KEY";
-    let (present, absent) = match (get(key), get(secret), get("AWS_SESSION_TOKEN")) {
+    let key_setting = "AWS_ACCESS_KEY_ID";
+    let secret_setting = "AWS_SECRET_ACCESS_KEY";
+    let (present, absent) = match (
+        get(key_setting),
+        get(secret_setting),
+        get("AWS_SESSION_TOKEN"),
+    ) {
         (None, None, _) => return Ok(None),
         (Some(key), Some(secret), None) => return Ok(Some(Credentials::new(key, secret))),
         (Some(key), Some(secret), Some(token)) => {
             return Ok(Some(Credentials::new_with_token(key, secret, token)));
         }
-        (Some(_), None, _) => (key, secret),
-        (None, Some(_), _) => (secret, key),
+        (Some(_), None, _) => (key_setting, secret_setting),
+        (None, Some(_), _) => (secret_setting, key_setting),
     };
     Err(Error::refused(format!(
         "{source} has {present} without {absent}; set both"

@@ -1,7 +1,8 @@
-//! A store in a directory, with one file for each object.
+//! An object store in a local directory. Each object is a file whose relative path is its key.
 //!
-//! Invariant: a file has an object's name only when it is complete and synced. Temporary files
-//! are kept in the root, where those that a crash left behind are cheap to find.
+//! An object is written to a temporary file, synced and then renamed, so a reader never sees a
+//! partial object. All temporary files are in the root directory, so those that a crash leaves
+//! behind can be found without searching the subdirectories.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -21,7 +22,7 @@ pub(crate) struct Directory {
     pub(crate) root: PathBuf,
     /// The lock that is held while subdirectories are created or removed, so that a deletion cannot
     /// remove the empty directory into which an upload is about to move its file.
-    tree: Mutex<()>,
+    tree_lock: Mutex<()>,
     /// When stale temporary files were last removed.
     cleaned_at: Mutex<Option<Instant>>,
 }
@@ -30,7 +31,7 @@ impl Directory {
     pub(crate) fn new(root: PathBuf) -> Self {
         Self {
             root,
-            tree: Mutex::new(()),
+            tree_lock: Mutex::new(()),
             cleaned_at: Mutex::new(None),
         }
     }
@@ -39,7 +40,7 @@ impl Directory {
         self.remove_stale_temporaries();
         self.write(key, bytes).map_err(|error| {
             self.remove_empty_parents(key);
-            self.failure(&error)
+            self.convert_error(&error)
         })
     }
 
@@ -49,10 +50,12 @@ impl Directory {
             .tempfile_in(&self.root)?;
         temporary.as_file_mut().write_all(bytes)?;
         temporary.as_file().sync_all()?;
-        let tree = self.tree.lock();
+
+        let tree_lock = self.tree_lock.lock();
         let mut parent = self.root.clone();
         for directory in self.parents(key) {
             match DirBuilder::new().mode(0o700).create(&directory) {
+                // Syncing the parent makes the new directory durable.
                 Ok(()) => File::open(&parent)?.sync_all()?,
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
@@ -62,7 +65,7 @@ impl Directory {
         temporary.persist(self.root.join(key))?;
         // The directory is opened under the lock, but the slow sync happens outside of it.
         let parent = File::open(parent)?;
-        drop(tree);
+        drop(tree_lock);
         parent.sync_all()
     }
 
@@ -76,7 +79,7 @@ impl Directory {
             Err(error) if self.is_absent(&error) => {
                 Err(Error::new(ErrorKind::NotFound, "the file does not exist"))
             }
-            result => result.map_err(|error| self.failure(&error)),
+            result => result.map_err(|error| self.convert_error(&error)),
         }
     }
 
@@ -91,7 +94,7 @@ impl Directory {
         if let Err(error) = fs::remove_file(self.root.join(key))
             && !self.is_absent(&error)
         {
-            return Err(self.failure(&error));
+            return Err(self.convert_error(&error));
         }
         self.remove_empty_parents(key);
         Ok(())
@@ -108,8 +111,8 @@ impl Directory {
         let mut pending = self.children(prefix)?;
         while let Some(key) = pending.pop() {
             if key.ends_with('/') {
-                // A directory is skipped if all of its keys sort before `after`.
-                if key > *after || after.starts_with(&key) {
+                let can_contain_later_keys = key > *after || after.starts_with(&key);
+                if can_contain_later_keys {
                     pending.extend(self.children(&key)?);
                 }
             } else if key > *after {
@@ -120,7 +123,7 @@ impl Directory {
                         }
                     }
                     Err(error) if self.is_absent(&error) => {}
-                    Err(error) => return Err(self.failure(&error)),
+                    Err(error) => return Err(self.convert_error(&error)),
                 }
                 *after = key;
             }
@@ -140,28 +143,29 @@ impl Directory {
     /// The keys directly below a prefix, in descending order.
     fn children(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let mut keys = Vec::new();
-        let result = fs::read_dir(self.root.join(prefix)).and_then(|entries| {
-            for entry in entries {
-                let entry = entry?;
-                let name = entry.file_name();
-                let kind = entry.file_type()?;
-                let is_directory = kind.is_dir() || (kind.is_symlink() && entry.path().is_dir());
-                if let Some(name) = name.to_str().filter(|name| is_key(name)) {
-                    keys.push(format!(
-                        "{prefix}{name}{}",
-                        if is_directory { "/" } else { "" }
-                    ));
-                }
-            }
-            Ok(())
-        });
-        if let Err(error) = result
+        if let Err(error) = self.append_children(prefix, &mut keys)
             && !self.is_absent(&error)
         {
-            return Err(self.failure(&error));
+            return Err(self.convert_error(&error));
         }
         keys.sort_unstable_by(|left, right| right.cmp(left));
         Ok(keys)
+    }
+
+    fn append_children(&self, prefix: &str, keys: &mut Vec<String>) -> io::Result<()> {
+        for entry in fs::read_dir(self.root.join(prefix))? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let kind = entry.file_type()?;
+            let is_directory = kind.is_dir() || (kind.is_symlink() && entry.path().is_dir());
+            if let Some(name) = name.to_str()
+                && is_key(name)
+            {
+                let suffix = if is_directory { "/" } else { "" };
+                keys.push(format!("{prefix}{name}{suffix}"));
+            }
+        }
+        Ok(())
     }
 
     /// The directories between the root and a key, outermost first.
@@ -171,8 +175,9 @@ impl Directory {
     }
 
     fn remove_empty_parents(&self, key: &str) {
-        let _tree = self.tree.lock();
+        let _tree = self.tree_lock.lock();
         for parent in self.parents(key).rev() {
+            // The removal fails at the first directory that is not empty.
             if fs::remove_dir(parent).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
                 break;
             }
@@ -186,27 +191,30 @@ impl Directory {
         }
         *cleaned_at = Some(Instant::now());
         // The cleanup is optional, so an unreadable directory or entry is skipped.
-        for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
-            if entry
+        let Ok(entries) = fs::read_dir(&self.root) else {
+            return;
+        };
+        for entry in entries.flatten() {
+            let is_temporary = entry
                 .file_name()
                 .to_string_lossy()
-                .starts_with(TEMPORARY_PREFIX)
-                && is_stale(&entry.path())
-            {
+                .starts_with(TEMPORARY_PREFIX);
+            if is_temporary && is_stale(&entry.path()) {
                 // Another writer may have removed it first.
                 let _ = fs::remove_file(entry.path());
             }
         }
     }
 
-    /// Whether the error means that the root exists and a path below it does not.
+    /// Whether the error means that a path below the root does not exist. A missing root does not
+    /// count, because an unmounted volume must not look like an empty store.
     fn is_absent(&self, error: &io::Error) -> bool {
         use io::ErrorKind::{NotADirectory, NotFound};
         matches!(error.kind(), NotFound | NotADirectory) && self.root.is_dir()
     }
 
     /// Converts an I/O error to the store's error, with advice on how to fix its cause.
-    fn failure(&self, error: &io::Error) -> Error {
+    fn convert_error(&self, error: &io::Error) -> Error {
         use io::ErrorKind as Io;
         let root = self.root.display();
         #[expect(clippy::wildcard_enum_match_arm, reason = "the enum is not exhaustive")]

@@ -9,6 +9,8 @@ use url::Url;
 
 use crate::Error;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
 /// The settings of one profile, by their lowercase names.
 pub(crate) type Profile = HashMap<String, String>;
 
@@ -57,7 +59,7 @@ impl Environment {
     pub(crate) fn profile(&self, file: &Path) -> io::Result<Profile> {
         use io::ErrorKind::{NotADirectory, NotFound};
         match std::fs::read(file) {
-            Ok(bytes) => Ok(section(&decode(&bytes), self.profile_name())),
+            Ok(bytes) => Ok(parse_profile(&decode(&bytes), self.profile_name())),
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(Profile::new()),
             Err(error) => Err(error),
         }
@@ -77,16 +79,16 @@ impl Environment {
     }
 
     pub(crate) fn region(&self, config: &Profile) -> Result<String, Error> {
-        // `source` names the setting in the error below. The default is always valid and needs
-        // none.
-        let (source, region) = self
+        let setting = self
             .first_defined(&["AWS_REGION", "AWS_DEFAULT_REGION"])
-            .or_else(|| Some(("region in the AWS profile", config.get("region")?.as_str())))
-            .unwrap_or(("", "us-east-1"));
-        if !region
+            .or_else(|| Some(("region in the AWS profile", config.get("region")?.as_str())));
+        let Some((source, region)) = setting else {
+            return Ok("us-east-1".to_owned());
+        };
+        let is_valid = region
             .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
-        {
+            .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+        if !is_valid {
             let text = format!("{source} is malformed; set it to a name such as eu-west-1");
             return Err(Error::refused(text));
         }
@@ -111,10 +113,9 @@ impl Environment {
         else {
             return Ok(None);
         };
+        let has_extra_parts = text.contains(['@', '?', '#']);
         match Url::parse(text) {
-            Ok(url)
-                if matches!(url.scheme(), "http" | "https") && !text.contains(['@', '?', '#']) =>
-            {
+            Ok(url) if matches!(url.scheme(), "http" | "https") && !has_extra_parts => {
                 Ok(Some(url))
             }
             _ => Err(Error::refused(format!(
@@ -154,14 +155,15 @@ fn decode(bytes: &[u8]) -> String {
 }
 
 /// Parses the settings under `[NAME]` or `[profile NAME]` in the text of an INI file.
-fn section(text: &str, name: &str) -> Profile {
+fn parse_profile(text: &str, name: &str) -> Profile {
     let mut profile = Profile::new();
     let mut is_selected = false;
-    // A setting without a value, such as `s3 =`, begins a block of nested settings, which are
-    // skipped. This is that setting's indentation while its block lasts.
+    // A setting without a value, such as `s3 =`, is the parent of the more deeply indented settings
+    // that follow it. Those nested settings are skipped.
     let mut parent_indentation = None;
-    for line in text.trim_start_matches('\u{feff}').split(['\n', '\r']) {
+    for line in text.trim_start_matches(BYTE_ORDER_MARK).split(['\n', '\r']) {
         let indentation = line.len() - line.trim_start().len();
+        let is_nested = parent_indentation.is_some_and(|parent| indentation > parent);
         let line = without_comment(line).trim();
         if let Some((header, _)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             let header = header.trim();
@@ -170,7 +172,7 @@ fn section(text: &str, name: &str) -> Profile {
             parent_indentation = None;
         } else if let Some((key, value)) = line.split_once('=')
             && is_selected
-            && parent_indentation.is_none_or(|parent_indentation| indentation <= parent_indentation)
+            && !is_nested
         {
             let value = unquoted(value);
             if value.is_empty() {

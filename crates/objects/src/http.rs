@@ -1,4 +1,4 @@
-//! HTTP requests to one endpoint.
+//! A blocking HTTP client for one endpoint of S3 or of the AWS Security Token Service (STS).
 //!
 //! Invariant: an error never contains the request URL, and quotes only the status and short
 //! identifiers from a response. The URLs contain signatures, which a store may repeat in its
@@ -30,6 +30,9 @@ const UPLOAD_BYTES_PER_SECOND: u64 = 256 << 10;
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 const IDLE_CONNECTIONS_MAX: usize = 8;
 const NO_HOST: &str = "the host name was not found";
+/// The longest error code or region that is quoted from a response. Signatures and tokens are
+/// longer, so they cannot reach an error message.
+const IDENTIFIER_BYTES_MAX: usize = 40;
 
 pub(crate) struct Client {
     agent: Agent,
@@ -46,7 +49,15 @@ pub(crate) struct TextResponse<'a> {
     pub(crate) text: String,
 }
 
+#[derive(Clone, Copy)]
+enum Attempt {
+    First,
+    AfterDisconnection,
+}
+
 impl Client {
+    /// Creates a client for the endpoint `url`, which the environment variable `variable`
+    /// configures.
     pub(crate) fn new(url: &Url, variable: &str, environment: &Environment) -> Result<Self, Error> {
         let mut variables = variable.to_owned();
         let config = Agent::config_builder()
@@ -59,11 +70,11 @@ impl Client {
             .timeout_connect(Some(SILENCE_MAX))
             .timeout_per_write(Some(SILENCE_MAX));
         let agent = if url.scheme() == "https" {
-            let proxy = proxy(url, environment)?;
+            let proxy = select_proxy(url, environment)?;
             if proxy.is_some() {
                 variables.push_str(", HTTPS_PROXY, NO_PROXY");
             }
-            https_agent(config.proxy(proxy).build(), tls(environment)?)
+            https_agent(config.proxy(proxy).build(), tls_config(environment)?)
         } else {
             config.build().into()
         };
@@ -82,44 +93,46 @@ impl Client {
         content: Option<(&str, &[u8])>,
         timeout: Duration,
     ) -> Result<Response<Body>, Error> {
-        let attempt = |is_repeat: bool| {
+        let send_once = |attempt: Attempt| {
             let mut request = Request::builder().method(method).uri(url.as_str());
             let Some((media_type, bytes)) = content else {
-                return self.run(request.body(())?, 0, timeout, is_repeat);
+                return self.run(request.body(())?, Duration::ZERO, timeout, attempt);
             };
-            if is_repeat && !bytes.is_empty() {
+            if matches!(attempt, Attempt::AfterDisconnection) && !bytes.is_empty() {
                 request = request.header("expect", "100-continue");
             }
             let request = request.header("content-type", media_type).body(bytes)?;
-            self.run(request, bytes.len() as u64, timeout, is_repeat)
+            let upload_time = Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND);
+            self.run(request, upload_time, timeout, attempt)
         };
 
         // A disconnection means that a pooled connection was stale, or that the store refused an
         // upload without reading it. The request is repeated once on a new connection, with
         // `Expect: 100-continue`, so that the store can send its reason before the body.
-        match attempt(false) {
-            Err(ureq::Error::Io(error)) if is_disconnection(&error) => attempt(true),
+        match send_once(Attempt::First) {
+            Err(ureq::Error::Io(error)) if is_disconnection(&error) => {
+                send_once(Attempt::AfterDisconnection)
+            }
             result => result,
         }
-        .map_err(|error| self.failure(&error))
+        .map_err(|error| self.convert_error(&error))
     }
 
-    /// Makes one attempt at a request whose body has `length` bytes.
+    /// Sends a request once, and waits for the head of the response.
     fn run(
         &self,
         request: Request<impl AsSendBody>,
-        length: u64,
+        upload_time: Duration,
         timeout: Duration,
-        is_repeat: bool,
+        attempt: Attempt,
     ) -> Result<Response<Body>, ureq::Error> {
-        let drain = Duration::from_secs(length / UPLOAD_BYTES_PER_SECOND);
         let mut config = self
             .agent
             .configure_request(request)
             .timeout_global(Some(timeout))
-            .timeout_per_read(Some(SILENCE_MAX + drain));
-        if is_repeat {
-            // No pooled connection is this young, so the agent opens a new one.
+            .timeout_per_read(Some(SILENCE_MAX + upload_time));
+        if matches!(attempt, Attempt::AfterDisconnection) {
+            // An idle age of zero excludes all pooled connections, so the agent opens a new one.
             config = config.max_idle_age(Duration::ZERO);
         }
         self.agent.run(config.build())
@@ -136,7 +149,7 @@ impl Client {
             if error.kind() == io::ErrorKind::FileTooLarge {
                 return Error::too_large(bytes_max);
             }
-            self.failure(&error.into())
+            self.convert_error(&error.into())
         })
     }
 
@@ -154,18 +167,12 @@ impl Client {
     }
 
     /// Converts a transport error to the store's error, without revealing the signed URL.
-    fn failure(&self, error: &ureq::Error) -> Error {
+    fn convert_error(&self, error: &ureq::Error) -> Error {
         let Self {
             origin, variables, ..
         } = self;
-        let tls = if let ureq::Error::Rustls(error) = error {
-            Some(error)
-        } else if let ureq::Error::Io(error) = error {
-            error.get_ref().and_then(|inner| inner.downcast_ref())
-        } else {
-            None
-        };
-        if let Some(rustls::Error::InvalidCertificate(reason)) = tls {
+        let tls_error = as_tls_error(error);
+        if let Some(rustls::Error::InvalidCertificate(reason)) = tls_error {
             if let Some(invalid_ca) = CaValidityError::from_certificate_error(reason) {
                 return Error::refused(format!(
                     "the certificate of {origin} is refused: {invalid_ca}"
@@ -176,12 +183,13 @@ impl Client {
                  set AWS_CA_BUNDLE to a PEM file with the certificate of its CA"
             ));
         }
+
         #[expect(
             clippy::wildcard_enum_match_arm,
             reason = "other errors may contain the URL"
         )]
         let reason = match error {
-            _ if tls.is_some() => "TLS failed, so the endpoint may need http://".to_owned(),
+            _ if tls_error.is_some() => "TLS failed, so the endpoint may need http://".to_owned(),
             ureq::Error::Timeout(_) => "the request timed out".to_owned(),
             ureq::Error::HostNotFound => NO_HOST.to_owned(),
             ureq::Error::ConnectProxyFailed(_) => "the proxy refused the connection".to_owned(),
@@ -225,7 +233,7 @@ impl TextResponse<'_> {
             .filter(|name| is_identifier(name))
     }
 
-    /// The error for this answer. `advice` applies unless the failure is temporary.
+    /// Converts this response to an error. `advice` is included unless the failure is temporary.
     pub(crate) fn to_error(&self, advice: &str) -> Error {
         let status = self.status();
         let code = self.error_code();
@@ -248,17 +256,30 @@ impl TextResponse<'_> {
             _ => (ErrorKind::Refused, advice),
         };
 
-        let answer = format!("{status} {code}");
+        let status_and_code = format!("{status} {code}");
         Error::new(
             kind,
-            format!("{} answered {}: {advice}", self.origin, answer.trim_end()),
+            format!(
+                "{} answered {}: {advice}",
+                self.origin,
+                status_and_code.trim_end()
+            ),
         )
     }
 }
 
-/// Whether the text is safe to show: a signature or a token is longer.
+fn as_tls_error(error: &ureq::Error) -> Option<&rustls::Error> {
+    if let ureq::Error::Rustls(error) = error {
+        Some(error)
+    } else if let ureq::Error::Io(error) = error {
+        error.get_ref()?.downcast_ref()
+    } else {
+        None
+    }
+}
+
 fn is_identifier(text: &str) -> bool {
-    (1..=40).contains(&text.len())
+    (1..=IDENTIFIER_BYTES_MAX).contains(&text.len())
         && text
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
@@ -273,7 +294,7 @@ fn is_disconnection(error: &io::Error) -> bool {
 }
 
 /// The proxy for an HTTPS URL, or `None` for a direct connection.
-fn proxy(url: &Url, environment: &Environment) -> Result<Option<Proxy>, Error> {
+fn select_proxy(url: &Url, environment: &Environment) -> Result<Option<Proxy>, Error> {
     let lookup = |name: &str| environment.get(name).map(str::to_owned);
     let Some(rule) = ProxyRule::from_variables(&lookup) else {
         return Ok(None);
@@ -292,9 +313,11 @@ fn proxy(url: &Url, environment: &Environment) -> Result<Option<Proxy>, Error> {
     }
 }
 
-fn tls(environment: &Environment) -> Result<ClientConfig, Error> {
+fn tls_config(environment: &Environment) -> Result<ClientConfig, Error> {
     let authorities = match environment.get("AWS_CA_BUNDLE").map(Path::new) {
-        Some(file) => bundle(file).map_err(|error| read_error(file, "AWS_CA_BUNDLE", &error))?,
+        Some(file) => {
+            read_ca_bundle(file).map_err(|error| read_error(file, "AWS_CA_BUNDLE", &error))?
+        }
         None => Authorities::system(),
     };
     ServerVerifier::new(Trust::Authorities(authorities), "AWS_CA_BUNDLE")
@@ -302,7 +325,7 @@ fn tls(environment: &Environment) -> Result<ClientConfig, Error> {
         .map_err(|error| Error::refused(format!("cannot set up TLS: {error}")))
 }
 
-fn bundle(file: &Path) -> io::Result<Authorities> {
+fn read_ca_bundle(file: &Path) -> io::Result<Authorities> {
     let pem = std::fs::read(file)?;
     let roots =
         Authorities::from_certificates(CertificateDer::pem_slice_iter(&pem).map_while(Result::ok));

@@ -26,8 +26,8 @@ use environment::Environment;
 pub use error::{Error, ErrorKind};
 use location::Location;
 
-/// The time limit of a request, which lets eight requests of 8 MiB share 1 Mbit/s. A store that
-/// does not answer fails much earlier.
+/// The default time limit of a request. It is long enough for eight concurrent transfers of 8 MiB
+/// on a link of 1 Mbit/s. The HTTP client has a much shorter limit for a store that sends nothing.
 const TIMEOUT: Duration = Duration::from_mins(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ enum Backend {
 
 impl Store {
     /// Opens `s3://BUCKET[/PREFIX]`, `file:///PATH` or a path, without using the network or
-    /// creating anything. Missing credentials are an error of each request.
+    /// creating anything. Missing credentials are not reported here, but by each later request.
     pub fn open(location: &str) -> Result<Self, Error> {
         Self::open_in(location, Environment::from_process())
     }
@@ -120,8 +120,10 @@ impl Store {
         })
     }
 
-    /// Calls `each` with the full key and the size of every object below the directory `prefix`
-    /// that sorts after the full key `after`, in byte order, until it returns false.
+    /// Lists the objects below the directory `prefix` whose keys sort after `after`, in byte order.
+    ///
+    /// `each` receives the key and the size of an object, and returns false to end the listing.
+    /// Both `after` and the reported keys include `prefix`.
     pub fn list(
         &self,
         prefix: &str,
@@ -131,7 +133,7 @@ impl Store {
         let prefix = match prefix.trim_end_matches('/') {
             "" => String::new(),
             name if is_key(name) => format!("{name}/"),
-            _ => return Err(self.invalid(prefix)),
+            _ => return Err(self.invalid_key_error(prefix)),
         };
         let bucket = match &self.backend {
             Backend::Bucket(bucket) => bucket,
@@ -161,7 +163,7 @@ impl Store {
         }
     }
 
-    /// The names of the directories directly below the prefix, sorted and without a slash.
+    /// Returns the names of the store's top-level directories, sorted and without a slash.
     /// Some stores also report a directory whose last object was deleted.
     pub fn list_directories(&self) -> Result<Vec<String>, Error> {
         let mut names = self.run_with_retries("list", "", || match &self.backend {
@@ -182,12 +184,12 @@ impl Store {
         attempt: impl FnMut() -> Result<(), Error>,
     ) -> Result<(), Error> {
         if !is_key(key) {
-            return Err(self.invalid(key));
+            return Err(self.invalid_key_error(key));
         }
         self.run_with_retries(verb, key, attempt)
     }
 
-    fn invalid(&self, key: &str) -> Error {
+    fn invalid_key_error(&self, key: &str) -> Error {
         Error::refused(format!("{self}: {key:?} is not a valid key"))
     }
 
@@ -236,12 +238,13 @@ fn read_limited(
     into: &mut Vec<u8>,
 ) -> io::Result<()> {
     into.clear();
-    if length <= bytes_max {
-        into.try_reserve_exact(usize::try_from(length).unwrap_or(usize::MAX))?;
-        // Reading one byte beyond the limit detects an object that is longer than announced.
-        reader.take(bytes_max.saturating_add(1)).read_to_end(into)?;
+    if length > bytes_max {
+        return Err(io::ErrorKind::FileTooLarge.into());
     }
-    if length.max(into.len() as u64) > bytes_max {
+    into.try_reserve_exact(usize::try_from(length).unwrap_or(usize::MAX))?;
+    // Reading one byte beyond the limit detects an object that is longer than announced.
+    reader.take(bytes_max.saturating_add(1)).read_to_end(into)?;
+    if into.len() as u64 > bytes_max {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
     Ok(())

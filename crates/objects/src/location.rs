@@ -35,8 +35,8 @@ impl Location {
                  AWS_REGION and AWS_ENDPOINT_URL"
                     .into(),
             ),
-            ("s3", Some(rest)) => Self::bucket(rest),
-            ("file", Some(rest)) => Self::file(rest),
+            ("s3", Some(rest)) => Self::parse_bucket(rest),
+            ("file", Some(rest)) => Self::parse_file(rest),
             ("s3" | "file", None) => Err(format!("needs two slashes after {scheme}:; {FORMS}")),
             ("http" | "https", Some(_)) => Err(format!(
                 "cannot start with {scheme}://; use s3://BUCKET/PREFIX, and set AWS_ENDPOINT_URL \
@@ -49,9 +49,10 @@ impl Location {
     }
 
     /// Parses the text after `s3://`. An error completes a sentence that begins with "the URL".
-    fn bucket(rest: &str) -> Result<Self, String> {
+    fn parse_bucket(rest: &str) -> Result<Self, String> {
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        // A secret key may contain a slash, so its `@` may be in what looks like the prefix.
+        // In `s3://KEY:SECRET@BUCKET`, the secret may contain a slash. The `@` is therefore looked
+        // for in the whole text, and not only before the first slash.
         if !is_bucket_name(bucket) && rest.contains('@') {
             return Err(
                 "contains credentials; remove them, and set AWS_ACCESS_KEY_ID and \
@@ -73,13 +74,10 @@ impl Location {
             ));
         }
 
+        let is_invalid_segment = |segment: &str| matches!(segment, "" | "." | "..");
         let prefix = match prefix.trim_end_matches('/') {
             "" => String::new(),
-            prefix
-                if prefix
-                    .split('/')
-                    .any(|name| matches!(name, "" | "." | "..")) =>
-            {
+            prefix if prefix.split('/').any(is_invalid_segment) => {
                 return Err("has `//`, `.` or `..` in its prefix; remove that part".into());
             }
             prefix => format!("{prefix}/"),
@@ -89,7 +87,7 @@ impl Location {
     }
 
     /// Parses the text after `file://`. An error completes a sentence that begins with "the URL".
-    fn file(rest: &str) -> Result<Self, String> {
+    fn parse_file(rest: &str) -> Result<Self, String> {
         let path = rest.strip_prefix("localhost").unwrap_or(rest);
         if !path.starts_with('/') {
             return Err("names no absolute path; use file:///PATH with three slashes".into());
@@ -113,10 +111,12 @@ impl fmt::Display for Location {
 /// Whether the name follows Amazon's rules. Underscores are accepted, because other stores allow
 /// them.
 fn is_bucket_name(name: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     (3..=63).contains(&name.len())
-        && name.chars().all(|c| is_plain(c) || "-._".contains(c))
+        && name
+            .chars()
+            .all(|c| is_alphanumeric(c) || "-._".contains(c))
         && name
             .split('.')
-            .all(|label| label.starts_with(is_plain) && label.ends_with(is_plain))
+            .all(|label| label.starts_with(is_alphanumeric) && label.ends_with(is_alphanumeric))
 }
