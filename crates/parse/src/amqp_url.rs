@@ -1,6 +1,7 @@
 //! AMQP URLs: `amqp[s]://[USER[:PASSWORD]@]HOST[:PORT][/VHOST][?QUERY]`.
 //!
-//! Invariant: no error contains a part of the URL. In a malformed one, any part may be the password.
+//! Invariant: no error contains a part of the URL. In a malformed one, any part may be the
+//! password.
 
 use percent_encoding::percent_decode_str;
 

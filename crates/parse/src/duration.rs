@@ -10,7 +10,7 @@ const MINUTE_SECONDS: i64 = 60;
 const HOUR_SECONDS: i64 = 60 * MINUTE_SECONDS;
 const DAY_SECONDS: i64 = 24 * HOUR_SECONDS;
 
-/// Selects the meaning of the spellings that have more than one.
+/// How to interpret a number without a unit, and units whose length varies.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// Whether a number without a unit counts seconds. Otherwise it is refused.
@@ -106,8 +106,9 @@ pub fn parse(text: &str, options: Options) -> Result<Duration, DurationError> {
         // `humantime` is the fallback for what `jiff` refuses: units in any order, and fractions of
         // days and longer units. It always uses the Julian calendar.
         Err(_) => humantime::parse_duration(&text).map_err(|error| {
-            // A fraction that is too precise is reported as an overflow too.
-            if error == humantime::DurationError::NumberOverflow && !text.contains('.') {
+            // `humantime` also reports an overflow for a fraction with too many digits.
+            let has_fraction = text.contains('.');
+            if error == humantime::DurationError::NumberOverflow && !has_fraction {
                 DurationError::TooLong
             } else {
                 DurationError::Malformed

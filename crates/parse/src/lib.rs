@@ -2,7 +2,8 @@
 //! Menzil.
 //!
 //! Each kind of value has one parser. Where a spelling has two meanings, an option selects one.
-//! Errors only say what is wrong: the caller words the message, because it knows the flag or setting.
+//! Errors only say what is wrong: the caller words the message, because it knows the flag or
+//! setting.
 
 pub mod amqp_url;
 #[cfg(feature = "time")]

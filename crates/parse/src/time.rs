@@ -1,4 +1,7 @@
-//! Times and time zones. A parsed time is a number of milliseconds since 1970 in UTC.
+//! Parses times and time zones. A parsed time is a number of milliseconds since 1970 in UTC.
+//!
+//! A time can also be written as an *age*, which is a duration before now: `12h` means 12 hours
+//! ago.
 
 use std::time::UNIX_EPOCH;
 
@@ -8,14 +11,15 @@ use jiff::tz::{Offset, TimeZone};
 
 use crate::duration::{self, Calendar, DurationError};
 
-/// Selects the meaning of the spellings that have more than one.
+/// How to interpret relative and ambiguous times.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The time from which an age is subtracted.
     pub now_ms: i64,
     /// The zone of a time that has no offset.
     pub zone: TimeZone,
-    /// Whether a number is a time since 1970. Commands that also take a stream offset turn this off.
+    /// Whether a bare number is a Unix timestamp. Otherwise it is refused, so that the caller can
+    /// give it another meaning, such as a stream offset.
     pub number_is_time: bool,
     /// Whether `01:30:00` is an age. Otherwise it is refused, because it looks like a time of day.
     pub clock_is_age: bool,
@@ -68,7 +72,8 @@ pub fn parse(text: &str, options: &Options) -> Result<i64, TimeError> {
     subtract_age(options.now_ms, text)
 }
 
-/// Returns the zone that a time without an offset names in brackets, or else the `default`.
+/// Returns the zone in brackets, as in `2026-01-01T12:00[Europe/Istanbul]`. Returns `default` if
+/// the text names no zone, has an offset from UTC, or is not an ISO 8601 time.
 fn zone_of(text: &str, default: &TimeZone) -> Result<TimeZone, TimeError> {
     match Pieces::parse(text) {
         Ok(pieces) if pieces.offset().is_none() => {
