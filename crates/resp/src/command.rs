@@ -82,13 +82,13 @@ impl<'a> Command<'a> {
                 Self::CountSubscribers(channels)
             }
             (b"ping", [] | [_]) => Self::Ping(arguments.first().map(AsRef::as_ref)),
-            (b"hello", _) => Self::hello(arguments)?,
+            (b"hello", _) => Self::parse_hello(arguments)?,
             (b"auth", [password]) => Self::Auth(Credentials {
                 user: b"default",
                 password,
             }),
             (b"auth", [user, password]) => Self::Auth(Credentials { user, password }),
-            (b"client", [subcommand, rest @ ..]) => Self::client(subcommand, rest)?,
+            (b"client", [subcommand, rest @ ..]) => Self::parse_client(subcommand, rest)?,
             (b"quit", _) => Self::Quit,
             (b"reset", []) => Self::Reset,
             (b"echo", [message]) => Self::Echo(message),
@@ -178,7 +178,7 @@ impl<'a> Command<'a> {
         ))
     }
 
-    fn hello(arguments: &'a [Argument<'a>]) -> Result<Self, String> {
+    fn parse_hello(arguments: &'a [Argument<'a>]) -> Result<Self, String> {
         let version = match arguments.first().map(AsRef::as_ref) {
             None => None,
             Some(b"2") => Some(Version::Resp2),
@@ -195,7 +195,7 @@ impl<'a> Command<'a> {
                     rest
                 }
                 (b"setname", [value, rest @ ..]) => {
-                    name = Some(client_name(value)?);
+                    name = Some(validate_client_name(value)?);
                     rest
                 }
                 _ => {
@@ -211,9 +211,9 @@ impl<'a> Command<'a> {
         })
     }
 
-    fn client(subcommand: &[u8], arguments: &'a [Argument<'a>]) -> Result<Self, String> {
+    fn parse_client(subcommand: &[u8], arguments: &'a [Argument<'a>]) -> Result<Self, String> {
         match (lowercase(subcommand).as_slice(), arguments) {
-            (b"setname", [name]) => client_name(name).map(Self::SetName),
+            (b"setname", [name]) => validate_client_name(name).map(Self::SetName),
             (b"getname", []) => Ok(Self::GetName),
             (b"id", []) => Ok(Self::Id),
             (b"setinfo", [_, _]) => Ok(Self::Constant(Reply::OK)),
@@ -230,6 +230,7 @@ pub fn escape_for_display(text: &[u8]) -> Escaped<'_> {
     Escaped(shortened(text))
 }
 
+/// Converts a command or option name to lowercase. No valid name is long enough to be shortened.
 fn lowercase(name: &[u8]) -> Vec<u8> {
     shortened(name).to_ascii_lowercase()
 }
@@ -238,7 +239,7 @@ fn shortened(text: &[u8]) -> &[u8] {
     text.get(..SHOWN_BYTES_MAX).unwrap_or(text)
 }
 
-fn client_name(name: &[u8]) -> Result<&[u8], String> {
+fn validate_client_name(name: &[u8]) -> Result<&[u8], String> {
     if name.len() > NAME_BYTES_MAX {
         Err(format!(
             "ERR Client names have at most {NAME_BYTES_MAX} bytes."

@@ -1,15 +1,17 @@
-//! The sending half of a connection, which encodes replies and the session's messages.
+//! The sending half of a Redis connection, which encodes replies and published messages.
 //!
-//! Invariant: output is sent in the order in which it was decided, and not before the journal has
-//! committed the index that it depends on. The only exception to the order is a message that
-//! arrives during the reply to `EXEC`, which is sent after that reply.
+//! Each Redis channel maps to an MQTT topic. The connection receives its messages through an MQTT
+//! *session* in the *core*, the broker's state machine. The core calls such a delivery a *copy*.
 //!
-//! The subscriptions are kept here, so a message is sent only between the confirmations of
-//! `SUBSCRIBE` and `UNSUBSCRIBE`.
+//! Output is sent in the order in which it was produced. Each item has a journal index, `after`,
+//! and waits until the journal has committed that index. There is one exception to the order: the
+//! reply to `EXEC` is an array of replies, and messages are deferred until the array is complete.
 //!
-//! A Redis connection uses an MQTT *session* in the core, the broker's state machine, and each
-//! Redis channel maps to an MQTT topic. A `Copy` is one message delivered to that session. An
-//! `after` value is the journal index that output depends on; 0 needs no commit.
+//! The core limits the bytes that it delivers to a connection. Each delivery uses some of this
+//! *credit*, which the connection returns when it has sent or dropped the message.
+//!
+//! This type also tracks the subscriptions, so that it sends a message only between the
+//! confirmations of `SUBSCRIBE` and `UNSUBSCRIBE`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,22 +33,23 @@ use crate::subscriptions::{Kind, Subscription, Subscriptions};
 pub struct Outbound {
     /// The protocol version. A change does not affect output that is already waiting.
     pub version: Version,
-    /// Messages that these topic rules do not allow are dropped; `None` allows all.
+    /// The user's topic permissions, if any. Messages that the user may not read are dropped.
     pub rights: Option<Arc<TopicRights>>,
     /// The number of subscribers to report for the next publish, if the core accepts it.
     pub subscribers: u64,
     subscriptions: Subscriptions,
     outbox: Outbox,
+    /// The highest journal index that is known to be committed.
     committed: u64,
     /// Pending output, each item with the journal index that it depends on.
     waiting: VecDeque<(u64, Waiting)>,
     waiting_reply_bytes: usize,
     /// The number of replies that the array of `EXEC` still lacks.
-    elements_missing: usize,
-    /// Messages that join `waiting` when that array is complete.
-    after_array: Vec<(u64, Waiting)>,
+    exec_replies_missing: usize,
+    /// The messages that move to `waiting` when the reply to `EXEC` is complete.
+    deferred_messages: Vec<(u64, Waiting)>,
     /// The flow-control credit of messages that were dropped instead of sent.
-    credit: u64,
+    credit_to_return: u64,
     is_closed: bool,
 }
 
@@ -80,13 +83,13 @@ impl Outbound {
 
     /// Sends a reply, after all earlier ones.
     pub fn reply(&mut self, reply: Reply<'_>) {
-        self.reply_after(0, reply);
+        self.reply_after(NO_COMMIT_NEEDED, reply);
     }
 
     /// Makes the next `count` replies one array, with no message between them.
     pub fn begin_array(&mut self, count: usize) {
         self.reply(Reply::ArrayHeader(count));
-        self.elements_missing = count;
+        self.exec_replies_missing = count;
     }
 
     /// Adds a subscription and confirms it.
@@ -94,14 +97,19 @@ impl Outbound {
         self.subscriptions.insert(subscription);
         match subscription {
             Subscription::Channel(topic) => {
-                self.confirm(b"subscribe", Reply::Bulk(&topic_to_channel(topic)));
+                self.confirm_subscription_change(
+                    b"subscribe",
+                    Reply::Bulk(&topic_to_channel(topic)),
+                );
             }
-            Subscription::Pattern(glob) => self.confirm(b"psubscribe", Reply::Bulk(glob.text())),
+            Subscription::Pattern(glob) => {
+                self.confirm_subscription_change(b"psubscribe", Reply::Bulk(glob.text()));
+            }
         }
     }
 
-    /// Ends and confirms the named subscriptions, or all of that kind. Returns the topic filters
-    /// that are no longer needed.
+    /// Ends the named subscriptions, or all subscriptions of `kind` if `names` is empty, and
+    /// confirms each removal. Returns the topic filters that the session no longer needs.
     pub fn unsubscribe(&mut self, kind: Kind, names: &[Argument<'_>]) -> Vec<Bytes> {
         let command: &[u8] = match kind {
             Kind::Channel => b"unsubscribe",
@@ -113,17 +121,17 @@ impl Outbound {
         };
         if names.is_empty() {
             // Redis replies once, with a null name, even if there was no subscription to end.
-            self.confirm(command, Reply::Null);
+            self.confirm_subscription_change(command, Reply::Null);
         }
         let mut filters = Vec::new();
         for name in names {
             filters.extend(self.subscriptions.remove(kind, &name));
-            self.confirm(command, Reply::Bulk(&name));
+            self.confirm_subscription_change(command, Reply::Bulk(&name));
         }
         filters
     }
 
-    /// Returns to RESP2 without subscriptions. Returns their topic filters.
+    /// Switches to RESP2, removes all subscriptions, and returns their topic filters.
     pub fn reset(&mut self) -> Vec<Bytes> {
         self.version = Version::Resp2;
         let old = std::mem::take(&mut self.subscriptions);
@@ -146,8 +154,8 @@ impl Outbound {
                 };
                 self.reply_after(after, reply);
             }
-            // The core ignores further publishes of an ended session. They would get no reply, and
-            // the client would match later replies to the wrong commands.
+            // The core ignores publishes after the session has ended, so they get no reply. All
+            // further output is dropped, or the client would match replies to the wrong commands.
             SessionOutput::Ended(_) => self.is_closed = true,
             SessionOutput::Opened { .. }
             | SessionOutput::Release { .. }
@@ -160,13 +168,8 @@ impl Outbound {
     /// Sends or buffers a message of the session. Such messages have QoS 0.
     pub fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
         let topic = copy.notes().topic;
-        if self.is_closed
-            || self
-                .rights
-                .as_ref()
-                .is_some_and(|rights| !rights.may_read(topic))
-        {
-            self.credit += copy.credit_bytes();
+        if self.is_closed || !self.may_read(topic) {
+            self.credit_to_return += copy.credit_bytes();
             return;
         }
         let recipient = Recipient {
@@ -174,9 +177,9 @@ impl Outbound {
             has_channel: self.subscriptions.channels.contains(topic),
             patterns: Arc::clone(self.subscriptions.patterns()),
         };
-        if self.elements_missing > 0 {
+        if self.exec_replies_missing > 0 {
             let message = Waiting::Message(copy.to_owned(), recipient);
-            self.after_array.push((copy.after, message));
+            self.deferred_messages.push((copy.after, message));
         } else if self.waiting.is_empty() && self.can_encode_now(copy.after) {
             self.write_message(copy, &recipient);
         } else {
@@ -193,9 +196,9 @@ impl Outbound {
     /// Drops the waiting output. Call this when nothing more will be committed.
     pub fn discard_waiting(&mut self) {
         self.waiting.clear();
-        self.after_array.clear();
+        self.deferred_messages.clear();
         self.waiting_reply_bytes = 0;
-        self.elements_missing = 0;
+        self.exec_replies_missing = 0;
     }
 
     /// Encodes the output that is ready. Call this before [`Outbound::hand_over`].
@@ -230,7 +233,7 @@ impl Outbound {
 
     /// Takes the flow-control credit of messages that were dropped instead of sent.
     pub fn take_credit(&mut self) -> u64 {
-        std::mem::take(&mut self.credit)
+        std::mem::take(&mut self.credit_to_return)
     }
 
     /// Bytes that are encoded and not handed over, including replies that wait for a commit.
@@ -244,12 +247,18 @@ impl Outbound {
         self.waiting.shrink_to_fit();
     }
 
+    fn may_read(&self, topic: &[u8]) -> bool {
+        self.rights
+            .as_ref()
+            .is_none_or(|rights| rights.may_read(topic))
+    }
+
     fn can_encode_now(&self, after: u64) -> bool {
         after <= self.committed && self.outbox.pending_bytes() < ENCODED_BYTES_MAX
     }
 
     /// Confirms a change to a subscription, with the number of subscriptions that remain.
-    fn confirm(&mut self, command: &[u8], name: Reply<'_>) {
+    fn confirm_subscription_change(&mut self, command: &[u8], name: Reply<'_>) {
         let count = Reply::Integer(self.subscriptions.count() as u64);
         self.reply(Reply::Push(&[Reply::Bulk(command), name, count]));
     }
@@ -267,10 +276,11 @@ impl Outbound {
             self.waiting_reply_bytes += bytes.len();
             self.waiting.push_back((after, Waiting::Reply(bytes)));
         }
-        if self.elements_missing > 0 {
-            self.elements_missing -= 1;
-            if self.elements_missing == 0 {
-                self.waiting.extend(std::mem::take(&mut self.after_array));
+        if self.exec_replies_missing > 0 {
+            self.exec_replies_missing -= 1;
+            if self.exec_replies_missing == 0 {
+                self.waiting
+                    .extend(std::mem::take(&mut self.deferred_messages));
             }
         }
     }
@@ -299,7 +309,7 @@ impl Outbound {
         // The flow-control credit is returned at once if no subscription matched, and otherwise
         // when the bytes have been sent.
         if self.outbox.end() == start {
-            self.credit += copy.credit_bytes();
+            self.credit_to_return += copy.credit_bytes();
         } else {
             self.outbox.mark(start, copy.credit_bytes());
         }
@@ -327,6 +337,8 @@ fn payload_of(copy: &TopicDelivery<'_>) -> Vec<Bytes> {
     }
 }
 
+/// The `after` index of output that does not depend on the journal. Real indexes start at 1.
+const NO_COMMIT_NEEDED: u64 = 0;
 /// Encoding pauses while this much output is pending. Credit alone does not limit the output,
 /// because a message takes its credit once but is encoded once for each matching pattern.
 const ENCODED_BYTES_MAX: usize = 256 << 10;

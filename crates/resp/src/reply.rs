@@ -16,7 +16,7 @@ pub enum Reply<'a> {
     /// A simple string.
     Status(&'static str),
     /// An error, which begins with a prefix such as `ERR`. Any text from the client must pass
-    /// through [`crate::shown`].
+    /// through [`crate::escape_for_display`].
     Error(&'a str),
     /// A count or an identifier.
     Integer(u64),
@@ -39,8 +39,8 @@ impl Reply<'_> {
     pub const OK: Self = Self::Status("OK");
 
     pub(crate) fn encode(&self, version: Version, out: &mut Vec<u8>) {
-        let mut aggregate = |kind: u8, count: usize, items: &[Self]| {
-            write_header(version.aggregate(kind), count as u64, out);
+        let mut write_aggregate = |kind: u8, count: usize, items: &[Self]| {
+            write_header(version.aggregate_type_byte(kind), count as u64, out);
             for item in items {
                 item.encode(version, out);
             }
@@ -61,17 +61,17 @@ impl Reply<'_> {
             }
             (Self::Null, Version::Resp2) => out.extend_from_slice(b"$-1\r\n"),
             (Self::Null, Version::Resp3) => out.extend_from_slice(b"_\r\n"),
-            (Self::Map(items), Version::Resp3) => aggregate(b'%', items.len() / 2, items),
-            (Self::Array(items) | Self::Map(items), _) => aggregate(b'*', items.len(), items),
-            (Self::ArrayHeader(count), _) => aggregate(b'*', count, &[]),
-            (Self::Push(items), _) => aggregate(b'>', items.len(), items),
+            (Self::Map(items), Version::Resp3) => write_aggregate(b'%', items.len() / 2, items),
+            (Self::Array(items) | Self::Map(items), _) => write_aggregate(b'*', items.len(), items),
+            (Self::ArrayHeader(count), _) => write_aggregate(b'*', count, &[]),
+            (Self::Push(items), _) => write_aggregate(b'>', items.len(), items),
         }
     }
 }
 
 impl Version {
     /// Returns this version's type byte for a RESP3 aggregate type. RESP2 has only arrays.
-    fn aggregate(self, kind: u8) -> u8 {
+    fn aggregate_type_byte(self, kind: u8) -> u8 {
         match self {
             Self::Resp2 => b'*',
             Self::Resp3 => kind,
@@ -79,14 +79,23 @@ impl Version {
     }
 }
 
-/// Writes the start of a push: the `words`, and the header of a final bulk string of `bytes` bytes.
-/// The caller appends that string's content, so that it need not be copied here.
-pub(crate) fn begin_message(version: Version, words: &[&[u8]], bytes: u64, out: &mut Vec<u8>) {
-    write_header(version.aggregate(b'>'), words.len() as u64 + 1, out);
+/// Writes the start of a push: the `words`, and the header of the bulk string for the payload. The
+/// caller appends the payload itself, so that it need not be copied here.
+pub(crate) fn begin_message(
+    version: Version,
+    words: &[&[u8]],
+    payload_bytes: u64,
+    out: &mut Vec<u8>,
+) {
+    write_header(
+        version.aggregate_type_byte(b'>'),
+        words.len() as u64 + 1,
+        out,
+    );
     for word in words {
         Reply::Bulk(word).encode(version, out);
     }
-    write_header(b'$', bytes, out);
+    write_header(b'$', payload_bytes, out);
 }
 
 fn write_header(kind: u8, number: u64, out: &mut Vec<u8>) {

@@ -146,16 +146,16 @@ struct Header {
 
 /// Reads a header. Returns `None` if it is incomplete, and the error `invalid` if it is malformed.
 fn read_header(input: &[u8], invalid: FrameError) -> Result<Option<Header>, FrameError> {
-    let start = input.get(..HEADER_BYTES_MAX).unwrap_or(input);
-    let Some(end) = start.windows(CRLF.len()).position(|pair| pair == CRLF) else {
-        return if start.len() < HEADER_BYTES_MAX {
+    let prefix = input.get(..HEADER_BYTES_MAX).unwrap_or(input);
+    let Some(end) = prefix.windows(CRLF.len()).position(|pair| pair == CRLF) else {
+        return if prefix.len() < HEADER_BYTES_MAX {
             Ok(None)
         } else {
             Err(invalid)
         };
     };
     // Skip the type byte, `*` or `$`.
-    let digits = start.get(1..end).ok_or(invalid)?;
+    let digits = prefix.get(1..end).ok_or(invalid)?;
     let text = str::from_utf8(digits).map_err(|_| invalid)?;
     Ok(Some(Header {
         number: text.parse().map_err(|_| invalid)?,

@@ -13,9 +13,9 @@ use menzil_model::mqtt::{channel_to_topic, topic_to_channel};
 /// What a subscription names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// One topic.
+    /// One channel, by its exact name.
     Channel,
-    /// A glob.
+    /// All channels whose names match a glob.
     Pattern,
 }
 
