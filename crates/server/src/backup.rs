@@ -1,7 +1,8 @@
 //! Opens the backup store that the setting `backup_url` names when the server starts, and restores
 //! from it if the data directory is empty.
 //!
-//! Invariant: a server starts empty only if the store has answered that it has no backup.
+//! Invariant: with `restore_if_empty`, a server starts empty only if the store has answered that it
+//! has no backup. An unreachable store prevents the start.
 
 use std::fmt::Display;
 use std::fs::DirBuilder;
@@ -23,9 +24,9 @@ pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
         .map_err(|error| format!("backup_url: {error}"))?;
 
     let data_dir = std::path::absolute(&settings.data_dir).unwrap_or_default();
-    let is_inside =
+    let is_in_data_dir =
         |path: &Path| std::path::absolute(path).is_ok_and(|path| path.starts_with(&data_dir));
-    if is_inside(&settings.backup_key_file) {
+    if is_in_data_dir(&settings.backup_key_file) {
         log::warn(
             "backup_key_file is in the data directory and would be lost with it: keep a copy elsewhere",
             &[],
@@ -39,7 +40,7 @@ pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
                 "backup_url: {archive} is neither a URL nor an absolute path: use s3://BUCKET/PREFIX or /DIRECTORY"
             ));
         }
-        Some(directory) if is_inside(directory) => {
+        Some(directory) if is_in_data_dir(directory) => {
             return Err(format!(
                 "backup_url: {archive} is inside the data directory and would be lost with it: choose a directory outside"
             ));
@@ -66,10 +67,7 @@ pub(crate) fn restore_if_empty(
     archive: Option<&Archive>,
 ) -> Result<bool, String> {
     let data_dir = &settings.data_dir;
-    if settings.restore_if_empty
-        && crate::refounding::is_member(data_dir)
-        && data_dir.join("cluster").exists()
-    {
+    if settings.restore_if_empty && belongs_to_cluster(data_dir) {
         let reason = "restore_if_empty cannot be used in a cluster, because a restore founds a \
                       new one: remove it";
         return Err(reason.to_owned());
@@ -80,22 +78,27 @@ pub(crate) fn restore_if_empty(
     if !settings.restore_if_empty || !needs_restore(data_dir) {
         return Ok(false);
     }
+    restore_newest_backup(settings, archive)
+}
 
+/// Restores the newest backup into the data directory. Returns true if there is no backup.
+fn restore_newest_backup(settings: &Settings, archive: &Archive) -> Result<bool, String> {
+    let data_dir = &settings.data_dir;
     let restore = Restore {
         archive: &archive.with_retries(),
         until: Until::End,
         allows_partial: false,
         progress: &Progress::default(),
-        on_message: &|note| match note {
+        on_message: &|message| match message {
             RestoreMessage::Warning(warning) => {
-                log::warn("restore_if_empty", &[("warning", &warning)])
+                log::warn("restore_if_empty", &[("warning", &warning)]);
             }
             RestoreMessage::Progress(text) => log::info("restore_if_empty", &[("progress", &text)]),
         },
     };
-    let failed = |reason: &dyn Display| restore_error(settings, archive, reason);
+    let to_error = |reason: &dyn Display| restore_error(settings, archive, reason);
     // No particular backup is requested, so the newest one is selected.
-    let Some(selection) = restore.select(None).map_err(|error| failed(&error))? else {
+    let Some(selection) = restore.select(None).map_err(|error| to_error(&error))? else {
         log::warn(
             "restore_if_empty found no backup; starting empty",
             &[("url", &archive.to_string())],
@@ -103,13 +106,13 @@ pub(crate) fn restore_if_empty(
         return Ok(true);
     };
     if selection.is_cluster() {
-        return Err(failed(&"the newest backup is of a cluster"));
+        return Err(to_error(&"the newest backup is of a cluster"));
     }
 
-    // The callback has nothing to add to the restored directory of a single server.
+    // The last argument can add files to the restored directory. A single server needs none.
     let restored = restore
         .into_directory(&selection, data_dir, &|_| Ok(()))
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| to_error(&error))?;
     for warning in &restored.warnings {
         log::warn("restore_if_empty", &[("warning", warning)]);
     }
@@ -118,6 +121,10 @@ pub(crate) fn restore_if_empty(
         &[("until", &format_time(restored.time_ms))],
     );
     Ok(false)
+}
+
+fn belongs_to_cluster(data_dir: &Path) -> bool {
+    crate::refounding::is_member(data_dir) && data_dir.join("cluster").exists()
 }
 
 /// Explains a failed restore, with the command that restores by hand.

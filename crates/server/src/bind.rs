@@ -18,7 +18,7 @@ pub(crate) async fn bind(listener: &Listener) -> Result<Vec<TcpListener>, String
     for address in listener.address.each() {
         let bound = bind_address(address)
             .await
-            .map_err(|error| explain(listener, address, &error))?;
+            .map_err(|error| describe_bind_error(listener, address, &error))?;
         sockets.extend(bound);
     }
     for socket in &sockets {
@@ -60,7 +60,7 @@ fn bind_ipv6(port: u16) -> io::Result<TcpListener> {
 }
 
 /// Describes a failure to bind, with advice for the operator.
-fn explain(listener: &Listener, address: &str, error: &io::Error) -> String {
+fn describe_bind_error(listener: &Listener, address: &str, error: &io::Error) -> String {
     let option = listener.address_option();
     let advice = if error.kind() == io::ErrorKind::AddrInUse {
         let example = match host_and_port(address) {

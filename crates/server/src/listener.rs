@@ -80,8 +80,8 @@ impl Acceptor {
         let Some(http) = self.http.clone() else {
             return self.start_messaging(stream, peer, &mut []);
         };
-        // There is no slot if the limit on HTTP connections is reached. A refused connection also
-        // counts as accepted.
+        // Each HTTP connection occupies one of a limited number of slots. The counter of accepted
+        // connections counts TCP accepts, so it includes those that are refused for lack of a slot.
         let Some(slot) = http.reserve_slot(peer.ip()) else {
             self.node
                 .connections_accepted
@@ -93,6 +93,7 @@ impl Acceptor {
         };
         let acceptor = Arc::clone(self);
         tokio::spawn(async move {
+            // The service can evict this connection to give its slot to a new one.
             slot.run_until_evicted(acceptor.serve_http(http, stream, peer, &slot))
                 .await;
         });
@@ -109,7 +110,7 @@ impl Acceptor {
     ) {
         let has_mqtt = self.messaging.is_some();
         limit_unsent(&stream, HTTP_UNSENT_BYTES_MAX);
-        if let Some(mut upgrade) = http
+        let upgrade_request = http
             .serve(
                 &self.node,
                 &mut stream,
@@ -117,17 +118,16 @@ impl Acceptor {
                 slot,
                 has_mqtt,
             )
-            .await
-        {
+            .await;
+        if let Some(mut upgrade) = upgrade_request {
             // The client has asked for a WebSocket. MQTT gets the upgrade request as its first
             // input.
-            limit_unsent(&stream, 0);
+            limit_unsent(&stream, SYSTEM_UNSENT_LIMIT);
             self.start_messaging(stream, peer, &mut upgrade);
         }
     }
 
-    /// Starts a messaging connection. `first` is the input that was already read from the stream.
-    fn start_messaging(&self, stream: Stream, peer: SocketAddr, first: &mut [u8]) {
+    fn start_messaging(&self, stream: Stream, peer: SocketAddr, input_already_read: &mut [u8]) {
         if let Some(service) = self.messaging.clone() {
             let incoming = Incoming {
                 node: &self.node,
@@ -136,12 +136,12 @@ impl Acceptor {
                 listener: &self.name,
                 entry_node: None,
             };
-            service.accept(incoming, first);
+            service.accept(incoming, input_already_read);
         }
     }
 }
 
-/// Limits the unsent bytes in the socket's buffer; 0 restores the system's default.
+/// Limits the unsent bytes in the socket's buffer.
 #[cfg(target_os = "linux")]
 fn limit_unsent(stream: &Stream, bytes: u32) {
     let socket = match stream {
@@ -160,5 +160,7 @@ fn limit_unsent(_: &Stream, _: u32) {}
 /// writable only after megabytes have drained, and a client that reads steadily would count as
 /// stalled.
 const HTTP_UNSENT_BYTES_MAX: u32 = 128 << 10;
+/// The value of `TCP_NOTSENT_LOWAT` that restores the system's default.
+const SYSTEM_UNSENT_LIMIT: u32 = 0;
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

@@ -1,5 +1,7 @@
-//! All listeners of a server. They are bound before the data directory is opened, and accept
-//! connections once it is recovered.
+//! Binds and starts all listeners of a server.
+//!
+//! The sockets are bound before the data directory is opened, so that a port conflict leaves the
+//! directory unchanged. Connections are accepted only after the directory has been recovered.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use menzil_admin::http;
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_node::auth::sessions::TopicRules;
-use menzil_node::driver::Endpoint;
+use menzil_node::driver::{Endpoint, Node};
 use menzil_protocols::preamble::Preamble;
 use menzil_protocols::{Service, serve_tunnels, service_for};
 use tokio::net::TcpListener;
@@ -29,7 +31,7 @@ struct BoundListener {
     sockets: Vec<TcpListener>,
 }
 
-/// The services that a reload must reach, each with the name of its listener.
+/// The messaging services, each with the name of its listener. A reload updates their settings.
 pub(crate) type Services = Vec<(String, Arc<dyn Service>)>;
 
 impl Listeners {
@@ -102,8 +104,7 @@ impl Listeners {
                 continue;
             }
             let protocol = listener.protocol;
-            let is_tls = listener.is_tls;
-            let router = if protocol == Protocol::Metrics {
+            let http_service = if protocol == Protocol::Metrics {
                 Some(http::Service::new(http::metrics_router(admin)))
             } else if protocol == Protocol::Http {
                 Some(http::Service::for_api(api.clone(), &node.settings))
@@ -111,28 +112,17 @@ impl Listeners {
                 None
             };
             let messaging = service_for(node, &listener, self.topic_rules.clone());
-            if router.is_none() && messaging.is_none() {
+            if http_service.is_none() && messaging.is_none() {
                 continue;
             }
 
-            for address in addresses(&sockets) {
-                node.endpoints.lock().push(Endpoint {
-                    protocol,
-                    is_tls,
-                    address,
-                });
-                let name = protocol.names().log;
-                log::info(
-                    "listening",
-                    &[("protocol", &name), ("address", &address), ("tls", &is_tls)],
-                );
-            }
+            register_endpoints(node, &listener, &sockets);
 
             let acceptor = Arc::new(Acceptor {
                 node: Arc::clone(node),
                 name: listener.name.clone(),
                 preamble: Preamble::for_listener(&node.settings, &listener),
-                http: router,
+                http: http_service,
                 messaging: messaging.clone(),
             });
             for socket in sockets {
@@ -142,15 +132,35 @@ impl Listeners {
                 services.push((listener.name, service));
             }
         }
+        // Other cluster nodes forward their clients to these services through tunnels.
         serve_tunnels(node, services.clone());
         services
     }
 }
 
-/// Returns the rank by which listeners are bound, lowest first. If two listeners have the same
-/// port, the later one fails. Metrics come late, so that a conflict with another program is
-/// reported for a client listener first. Streams come last, because the server can start without
-/// their default address.
+/// Adds the listener's addresses to the node's list of endpoints, and logs them.
+fn register_endpoints(node: &Node, listener: &Listener, sockets: &[TcpListener]) {
+    let protocol = listener.protocol;
+    let is_tls = listener.is_tls;
+    for address in addresses(sockets) {
+        node.endpoints.lock().push(Endpoint {
+            protocol,
+            is_tls,
+            address,
+        });
+        let name = protocol.names().log;
+        log::info(
+            "listening",
+            &[("protocol", &name), ("address", &address), ("tls", &is_tls)],
+        );
+    }
+}
+
+/// Returns the rank by which listeners are bound, lowest first.
+///
+/// Only the first failure is reported, and a client port matters more than the metrics port, so
+/// metrics are bound later. Stream listeners are bound last, so that an optional one (see
+/// [`is_optional`]) never takes a port that another listener needs.
 fn bind_order(protocol: Protocol) -> u8 {
     if protocol == Protocol::Stream {
         return 2;
@@ -161,9 +171,11 @@ fn bind_order(protocol: Protocol) -> u8 {
     0
 }
 
-/// Whether the server starts even if the listener cannot be bound. This is true of the stream
-/// listener at its default address, or at that of the container image: a configuration that is
-/// older than the stream protocol must start even if another program uses the port.
+/// Whether the server starts even if the listener cannot be bound.
+///
+/// This applies to the stream listener at its default address, which is `0.0.0.0:5552` in the
+/// container image. Earlier versions did not use that port, so an upgraded server must start even
+/// if another program uses it.
 pub(crate) fn is_optional(listener: &Listener) -> bool {
     let defaults = ["127.0.0.1:5552", "0.0.0.0:5552"];
     listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str())

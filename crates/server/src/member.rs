@@ -1,11 +1,13 @@
 //! Makes a data directory a member of a cluster.
 //!
-//! Invariant: a directory belongs to a member once it has credentials. The first member then starts
-//! once more as a single node, to add itself to its catalog.
+//! A directory belongs to a member once it has *credentials*, which identify the member to the
+//! other nodes. A node gets them by joining a cluster or by *founding* (creating) one.
 //!
-//! To *found* a cluster is to create it, with this node as its first member. A member's
-//! *credentials* identify it to the other nodes, and the *catalog* is the cluster's metadata, which
-//! lists the members.
+//! Founding has two steps:
+//!
+//! 1. [`init`] writes a marker file and the credentials.
+//! 2. The next start sees the marker and briefly opens the directory as a single node. It adds the
+//!    member to the *catalog*, which is the cluster's metadata, and then removes the marker.
 
 mod joining;
 
@@ -22,20 +24,22 @@ use menzil_peers::{Credentials, Peers, Refusal};
 use tokio::runtime::Runtime;
 
 use crate::error::StartErrorKind;
+use crate::server::recover_node;
 use crate::signals::Signals;
 
 pub(crate) use joining::wait_for_second_voter;
 
 /// The default cluster port, which is left out of generated node names.
-const USUAL_PORT: &str = "25672";
+const DEFAULT_PORT: &str = "25672";
+const ROOT_UID: u32 = 0;
 
 /// Turns an empty directory, or a stopped node's, into the first member of a new cluster.
 pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
-    let credentials = Credentials::found(&name_for(address), address)?;
+    let credentials = Credentials::found(&default_node_name(address), address)?;
     check_directory_owner(data_dir)?;
     if !data_dir.exists() {
-        // Check the address before the lock creates the directory, so that a refusal leaves nothing
-        // behind. For an existing directory, the check follows that of its membership.
+        // Locking creates the directory, so an invalid address is refused first. An existing
+        // directory is checked for membership first, because that error is the more useful one.
         menzil_peers::check_address(address)?;
     }
     let _locked = lock_directory(data_dir)?;
@@ -54,8 +58,10 @@ pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
 
 /// Fails if root runs in another user's directory, because the server could not read the new files.
 pub(crate) fn check_directory_owner(data_dir: &Path) -> Result<(), String> {
-    let owner = data_dir.metadata().map_or(0, |metadata| metadata.uid());
-    if owner == 0 || !rustix::process::geteuid().is_root() {
+    let owner = data_dir
+        .metadata()
+        .map_or(ROOT_UID, |metadata| metadata.uid());
+    if owner == ROOT_UID || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
     Err(format!(
@@ -113,7 +119,7 @@ pub(crate) fn connect(
     let credentials = apply_settings(settings, credentials)?;
     host::set_node_name(&credentials.peer().name);
     if founding_marker(data_dir).exists() {
-        found(settings, &credentials)?;
+        finish_founding(settings, &credentials)?;
     }
     let secret = settings.read_cluster_secret()?;
     let peers = Peers::bind(credentials, data_dir)?;
@@ -141,6 +147,12 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
             member.address
         ));
     }
+    warn_about_settings(settings, &credentials);
+    apply_node_name(settings, credentials)
+}
+
+fn warn_about_settings(settings: &Settings, credentials: &Credentials) {
+    let member = credentials.peer();
     if !joining::has_cluster_settings(settings) {
         log::warn(
             "the setting cluster is missing, so this node would start as a separate broker if its \
@@ -157,7 +169,11 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
             &[("cluster", &credentials.cluster_id())],
         );
     }
+}
 
+fn apply_node_name(settings: &Settings, credentials: Credentials) -> Result<Credentials, String> {
+    let data_dir = &settings.data_dir;
+    let member = credentials.peer();
     if settings.node_name.is_empty() || settings.node_name == member.name {
         return Ok(credentials);
     }
@@ -174,7 +190,7 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
 }
 
 /// Ends the process because the cluster has refused this node. There is no orderly stop, because
-/// such a node can neither commit nor hand anything over.
+/// such a node can neither commit writes nor transfer its leaderships.
 fn exit_refused(refusal: &Refusal) -> ! {
     log::error(
         "the cluster has refused this node; stopping",
@@ -184,16 +200,12 @@ fn exit_refused(refusal: &Refusal) -> ! {
     std::process::exit(1)
 }
 
-/// Founds the cluster. This runs the first member as a single node, without clients, to fill the
-/// catalog from the settings and add the member to it.
-fn found(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
+/// Opens the first member as a single node, without clients, to fill the catalog from the settings
+/// and add the member to it.
+fn finish_founding(settings: &Settings, credentials: &Credentials) -> Result<(), String> {
     let startup = Startup::new(settings.clone())?;
     let mut definitions = at_start::read(settings, &startup.users)?;
-    // The closure checks the definitions to import against the recovered data.
-    let (node, threads) = startup.open(|settings, users, recovered| match &mut definitions {
-        Some(parsed) => at_start::check(settings, users, parsed, recovered),
-        None => Ok(()),
-    })?;
+    let (node, threads) = recover_node(startup, definitions.as_mut())?;
     let prepared = menzil_ingest::backup::finish_restore(&node)
         .and_then(|()| at_start::import_configured_files(&node, definitions))
         .and_then(|()| {
@@ -223,9 +235,9 @@ fn remove_founding_marker(data_dir: &Path) -> Result<(), String> {
 }
 
 /// Returns the default node name, which differs for every address.
-fn name_for(address: &str) -> String {
+fn default_node_name(address: &str) -> String {
     match address.rsplit_once(':') {
-        Some((host, port)) if port != USUAL_PORT => format!("menzil-{port}@{host}"),
+        Some((host, port)) if port != DEFAULT_PORT => format!("menzil-{port}@{host}"),
         Some((host, _)) => format!("menzil@{host}"),
         None => format!("menzil@{address}"),
     }

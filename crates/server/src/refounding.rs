@@ -1,5 +1,6 @@
 //! Creates a new cluster from the data of one member, which is called *refounding*. This happens in
-//! a forced recovery, and after the backup of a member is restored.
+//! two cases: an operator forces a recovery with `menzil cluster recover`, or the backup of a
+//! member is restored.
 //!
 //! Invariant: a marker file keeps the server from using the directory until both its credentials
 //! and its journal are those of the new cluster.
@@ -16,11 +17,11 @@ use menzil_node::startup::ForcedRecovery;
 use menzil_peers::Credentials;
 
 /// The marker file of a forced recovery that is in progress.
-const RECOVERING: &str = "recovering";
+const RECOVERING_MARKER: &str = "recovering";
 /// The marker file of a directory that was restored from a member's backup.
-const RESTORED: &str = "restored";
-/// Files about the old cluster that would affect the new one.
-const OBSOLETE: [&str; 2] = ["founding", "refused-as-copy"];
+const RESTORED_MARKER: &str = "restored";
+/// The marker files of the old cluster, which must not apply to the new one.
+const OBSOLETE_MARKERS: [&str; 2] = ["founding", "refused-as-copy"];
 
 /// The data directory of a stopped member, locked for a forced recovery.
 pub struct Recovery {
@@ -60,11 +61,13 @@ impl Recovery {
     pub fn run(self) -> Result<String, String> {
         let data_dir = &self.data_dir;
         let credentials = self.credentials.refound()?;
-        mark(data_dir, RECOVERING).map_err(|error| describe_io_error(data_dir, &error))?;
+        create_marker(data_dir, RECOVERING_MARKER)
+            .map_err(|error| describe_io_error(data_dir, &error))?;
         credentials.store(data_dir)?;
         // The directory stays locked until the marker is removed.
         let _lock = self.journal.commit(&credentials.peer())?;
-        unmark(data_dir, RECOVERING).map_err(|error| describe_io_error(data_dir, &error))?;
+        remove_markers(data_dir, RECOVERING_MARKER)
+            .map_err(|error| describe_io_error(data_dir, &error))?;
         Ok(credentials.peer().name)
     }
 }
@@ -76,7 +79,7 @@ pub fn is_member(data_dir: &Path) -> bool {
 
 /// Creates the marker that says that the directory's journal comes from a member's backup.
 pub fn mark_restored(data_dir: &Path) -> io::Result<()> {
-    mark(data_dir, RESTORED)
+    create_marker(data_dir, RESTORED_MARKER)
 }
 
 /// Completes the refounding of a directory that was restored from a member's backup. This is called
@@ -85,12 +88,12 @@ pub fn mark_restored(data_dir: &Path) -> io::Result<()> {
 pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
     let data_dir = &settings.data_dir;
     let dir = settings.data_dir.display();
-    if data_dir.join("cluster").join(RECOVERING).exists() {
+    if data_dir.join("cluster").join(RECOVERING_MARKER).exists() {
         return Err(format!(
             "the recovery of {dir} was interrupted: run `menzil cluster recover` again"
         ));
     }
-    if !data_dir.join("cluster").join(RESTORED).exists() {
+    if !data_dir.join("cluster").join(RESTORED_MARKER).exists() {
         return Ok(());
     }
     let credentials = Credentials::load(data_dir)?.ok_or_else(|| {
@@ -107,13 +110,14 @@ pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
         );
     }
     let _lock = journal.commit(&credentials.peer())?;
-    unmark(data_dir, RESTORED).map_err(|error| describe_io_error(data_dir, &error))?;
+    remove_markers(data_dir, RESTORED_MARKER)
+        .map_err(|error| describe_io_error(data_dir, &error))?;
     log::info("cluster founded", &[("cluster", &credentials.cluster_id())]);
     Ok(())
 }
 
 /// Creates a marker file durably.
-fn mark(data_dir: &Path, marker: &str) -> io::Result<()> {
+fn create_marker(data_dir: &Path, marker: &str) -> io::Result<()> {
     let directory = data_dir.join("cluster");
     DirBuilder::new()
         .recursive(true)
@@ -124,9 +128,9 @@ fn mark(data_dir: &Path, marker: &str) -> io::Result<()> {
 }
 
 /// Removes the obsolete files of the old cluster, and then the marker.
-fn unmark(data_dir: &Path, marker: &str) -> io::Result<()> {
+fn remove_markers(data_dir: &Path, marker: &str) -> io::Result<()> {
     let directory = data_dir.join("cluster");
-    for name in OBSOLETE.iter().chain([&marker]) {
+    for name in OBSOLETE_MARKERS.iter().chain([&marker]) {
         let path = directory.join(name);
         if path.exists() {
             fs::remove_file(path)?;

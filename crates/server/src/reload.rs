@@ -26,8 +26,9 @@ pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
 fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(), String> {
     let settings = config::load(sources).map_err(|error| error.to_string())?;
     let listeners = settings.listeners()?;
-    // A listener's own users and rules are found by its scope. If the scopes changed, a running
-    // listener would get another listener's users and rules, or none.
+    // An MQTT listener can have its own users and topic rules, which are stored under a name called
+    // its scope. Running listeners keep their scopes, so after a change they would get the wrong
+    // users and rules, or none.
     if scopes(&settings)? != scopes(&node.settings)? {
         let reason = "the listeners that have their own files or mount point have changed: restart";
         return Err(reason.to_owned());
@@ -58,16 +59,21 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     review::hold_sessions_of_removed(node, &previous_users);
     review::after_reload(node, rules.as_deref());
 
-    let running = restart_settings(&node.settings);
-    for (key, value) in restart_settings(&settings) {
+    warn_about_restart_settings(&node.settings, &settings);
+    Ok(())
+}
+
+fn warn_about_restart_settings(running: &Settings, reloaded: &Settings) {
+    let running = restart_settings(running);
+    for (key, value) in restart_settings(reloaded) {
         if running.get(&key) != Some(&value) {
             log::warn("a changed setting needs a restart", &[("setting", &key)]);
         }
     }
-    Ok(())
 }
 
-/// The properties of a listener with its own files or mount point that a reload must not change.
+/// Identifies an MQTT listener that has its own users, topic rules or mount point (topic prefix). A
+/// reload must not change these fields.
 #[derive(PartialEq)]
 struct ListenerScope {
     /// The name under which the listener's own users and rules are stored.

@@ -1,7 +1,8 @@
 //! The server's life cycle: start, serve and stop.
 //!
-//! A *standby* follows another server's backup, and starts serving only after its *promotion*. A
-//! *member* is a node of a cluster.
+//! A server can start as a *standby*, which keeps a copy of another server's backup and serves no
+//! clients until an operator *promotes* it. It can also start as a *member* of a cluster.
+//! *Definitions* are the users, queues and other objects that it imports from files at its start.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,12 +15,12 @@ use menzil_admin::http::{self, Admin};
 use menzil_base::clock::{Clock, ManualTime};
 use menzil_base::config::{Anonymous, Protocol, Settings, Sources};
 use menzil_base::host::is_loopback;
-use menzil_base::log;
-use menzil_base::systemd::notify;
+use menzil_base::{log, systemd};
 use menzil_ingest::Ingest;
-use menzil_links::Links;
+use menzil_links::{Links, StaticLink};
 use menzil_node::cluster::moves;
 use menzil_node::driver::Node;
+use menzil_node::metadata::catalog::audit::Record;
 use menzil_node::startup::{self, Startup, Threads};
 use menzil_node::tasks::spawn_tasks;
 use tokio::runtime::Runtime;
@@ -78,33 +79,34 @@ pub struct Server {
     runtime: Runtime,
     listeners: Listeners,
     threads: Threads,
-    /// The signal handlers, if the start has waited for other nodes or for a promotion.
+    /// The signal handlers, if the start has already installed them in order to wait for other
+    /// nodes or for a promotion.
     signals: Option<Signals>,
     /// The definitions that a member imports once its cluster is available.
-    definitions: Option<ParsedDefinitions>,
+    cluster_definitions: Option<ParsedDefinitions>,
     /// The store of the continuous backup, if `backup_url` is set.
     archive: Option<menzil_backup::Archive>,
     /// Whether `restore_if_empty` found no backup.
     started_empty: bool,
     /// Whether this is a single server whose data directory was created at this start.
-    is_new: bool,
+    is_new_data_dir: bool,
 }
 
 impl Server {
     /// Binds the listeners, recovers the data directory and starts the threads. No client is served
-    /// before [`Server::run`]. A port that is in use leaves no partly created directory.
+    /// before [`Server::run`]. If a port is in use, this fails before it creates the directory.
     pub fn start(settings: Settings) -> Result<Self, StartError> {
         Self::start_or_stand_by(settings, &|_| ())
     }
 
-    /// As [`Server::start`]. `standing_by` is called, with the address of the metrics, once a
-    /// standby waits for its promotion.
+    /// Starts like [`Server::start`]. If the server is a standby, `on_standby_ready` receives the
+    /// address of its metrics listener when it begins to wait for its promotion.
     #[doc(hidden)]
     pub fn start_or_stand_by(
         settings: Settings,
-        standing_by: &dyn Fn(Option<SocketAddr>),
+        on_standby_ready: &dyn Fn(Option<SocketAddr>),
     ) -> Result<Self, StartError> {
-        Self::open(settings, standing_by, None).map_err(StartError)
+        Self::open(settings, on_standby_ready, None).map_err(StartError)
     }
 
     /// As [`Server::start`], with timers that a test controls (ADR 0049).
@@ -125,81 +127,27 @@ impl Server {
     /// Performs the start. `time` replaces the real clock in tests.
     fn open(
         settings: Settings,
-        standing_by: &dyn Fn(Option<SocketAddr>),
+        on_standby_ready: &dyn Fn(Option<SocketAddr>),
         time: Option<&'static ManualTime>,
     ) -> Result<Self, StartErrorKind> {
-        let mut startup = Startup::new(settings)?;
-        let archive = backup::open(&startup.settings)?;
-        let settings = &startup.settings;
-        let mut definitions = at_start::read(settings, &startup.users)?;
-        // This is checked early, so that a wrong `ingest_url` leaves no data directory.
-        menzil_ingest::store_of(settings)?;
-        let static_links = menzil_links::static_links(settings)?;
-
-        raise_file_limit(settings.connections_max);
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .thread_name("menzil")
-            .build()
-            .map_err(|error| format!("cannot start threads: {error}"))?;
-
-        let mut signals = None;
-        let mut promotion = None;
-        if !settings.standby.is_empty() {
-            promotion = runtime.block_on(standby::run(settings, &mut signals, standing_by))?;
-            // A standby may have waited for a long time, so the files that the settings name are
-            // read again.
-            startup = Startup::new(startup.settings)?;
-            definitions = at_start::read(&startup.settings, &startup.users)?;
-        }
-
-        let settings = &startup.settings;
-        let listeners = runtime.block_on(Listeners::bind(settings))?;
-        warn_about_listeners(settings, &listeners);
-        warn_about_platform();
-
-        let started_empty = backup::restore_if_empty(settings, archive.as_ref())?;
-        // A directory "needs a restore" while it has no data yet.
-        let is_new =
-            settings.cluster.is_empty() && menzil_backup::needs_restore(&settings.data_dir);
-        // If the directory was restored from a cluster's backup, it becomes a new cluster now.
-        crate::refounding::complete(settings)?;
-        let peers = match member::connect(settings, &runtime, &mut signals) {
-            Ok(peers) => peers,
-            Err(reason) => {
-                // Dropping the runtime would wait for a name lookup that hangs.
-                runtime.shutdown_background();
-                return Err(reason);
-            }
-        };
+        let prepared = prepare_start(settings, on_standby_ready)?;
+        let mut startup = prepared.startup;
+        let mut definitions = prepared.definitions;
 
         // A member imports its definitions later, when its cluster is available.
-        let cluster_definitions = if peers.is_some() {
-            definitions.take()
-        } else {
-            None
-        };
-        startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
-        startup.topic_rules = listeners.shared_topic_rules();
+        let is_member = startup.member.is_some();
+        let cluster_definitions = definitions.take_if(|_| is_member);
+        startup.topic_rules = prepared.listeners.shared_topic_rules();
         if let Some(time) = time {
             startup.clock = Clock::manual(time);
         }
-        // This recovers the journal. The closure checks the definitions against the recovered data.
-        let (node, threads) =
-            startup.open(|settings, users, recovered| match &mut definitions {
-                Some(parsed) => at_start::check(settings, users, parsed, recovered),
-                None => Ok(()),
-            })?;
+        let (node, threads) = recover_node(startup, definitions.as_mut())?;
 
-        let finish_recovery = || {
-            let store = menzil_ingest::files::open_store(&node)?;
-            if node.cluster.is_none() {
-                menzil_ingest::backup::finish_restore(&node)?;
-                at_start::import_configured_files(&node, definitions)?;
-            }
+        let opened = menzil_ingest::files::open_store(&node).and_then(|store| {
+            finish_single_server_recovery(&node, definitions)?;
             Ok(store)
-        };
-        let store = match finish_recovery() {
+        });
+        let store = match opened {
             Ok(store) => store,
             Err(error) => {
                 threads.stop(&node);
@@ -207,9 +155,9 @@ impl Server {
             }
         };
 
-        startup::finish(&node, listeners.topic_rules());
+        startup::finish(&node, prepared.listeners.topic_rules());
         warn_about_users(&node);
-        if let Some(record) = promotion
+        if let Some(record) = prepared.promotion
             && node.is_auditing()
         {
             // The promotion is recorded only now, because a standby has no audit trail.
@@ -217,16 +165,16 @@ impl Server {
         }
         Ok(Self {
             ingest: Ingest::new(&node, store),
-            links: Links::new(&node, static_links),
+            links: Links::new(&node, prepared.static_links),
             node,
-            runtime,
-            listeners,
+            runtime: prepared.runtime,
+            listeners: prepared.listeners,
             threads,
-            signals,
-            definitions: cluster_definitions,
-            archive,
-            started_empty,
-            is_new,
+            signals: prepared.signals,
+            cluster_definitions,
+            archive: prepared.archive,
+            started_empty: prepared.started_empty,
+            is_new_data_dir: prepared.is_new_data_dir,
         })
     }
 
@@ -241,20 +189,20 @@ impl Server {
             listeners,
             threads,
             signals,
-            definitions,
+            cluster_definitions,
             archive,
             started_empty,
-            is_new,
+            is_new_data_dir,
         } = self;
         // The block returns the path of the control socket, which is removed after the stop.
         let socket_path = runtime.block_on(async {
-            let mut stop = match signals {
+            let mut signals = match signals {
                 Some(signals) => signals,
                 None => Signals::new().map_err(StartError::failed)?,
             };
             let mut tasks = spawn_tasks(&node);
             tasks.push(tokio::spawn(Arc::clone(&ingest).run()));
-            if !member::wait_for_second_voter(&node, &mut stop).await {
+            if !member::wait_for_second_voter(&node, &mut signals).await {
                 // A signal has arrived before the cluster was ready for clients.
                 node.begin_stop();
                 return Ok(None);
@@ -263,49 +211,26 @@ impl Server {
             let control_socket = http::Socket::bind(&node.settings.data_dir);
             tasks.push(tokio::spawn(definitions::member::run(
                 Arc::clone(&node),
-                definitions,
+                cluster_definitions,
             )));
             let admin = Admin::new(&node, &ingest, &links);
             if let Some(archive) = archive {
                 admin.backups.monitor.update(|status| {
                     status.started_empty = started_empty;
-                    status.is_new_data_dir = is_new;
+                    status.is_new_data_dir = is_new_data_dir;
                 });
-                admin
-                    .backups
-                    .start_continuous(&node, &ingest, archive)
-                    .map_err(|error| {
-                        StartError::failed(format!("cannot start threads: {error}"))
-                    })?;
+                start_backup(&admin, &ingest, archive)?;
             }
             tasks.push(tokio::spawn(admin.clone().sample_history()));
 
             let api = http::router(&admin);
             let path = control_socket.as_ref().map(http::Socket::path);
-            if let Some(control_socket) = control_socket {
-                control_socket.create_symlink(&node.settings.socket_link);
-                tasks.push(tokio::spawn(
-                    control_socket.serve(Arc::clone(&node), api.clone()),
-                ));
+            if let Some(socket) = control_socket {
+                socket.create_symlink(&node.settings.socket_link);
+                tasks.push(tokio::spawn(socket.serve(Arc::clone(&node), api.clone())));
             }
 
-            let listening = Ready {
-                listeners: ready_listeners(&listeners),
-                data_dir: node.settings.data_dir.clone(),
-            };
-            let services = listeners.serve(&admin, &api, &mut tasks);
-            tasks.push(tokio::spawn(Arc::clone(&links).run()));
-            ready(&listening);
-            // This tells systemd that the service has started.
-            notify("READY=1");
-
-            let signal = tokio::select! {
-                signal = stop.next(|| reload(&node, &services, sources)) => signal,
-                () = node.stop_requested.notified() => "ctl",
-            };
-            notify("STOPPING=1");
-            log::info("stopping", &[("signal", &signal)]);
-            shut_down(&admin, tasks, &mut stop).await;
+            serve_clients(&admin, &api, listeners, tasks, &mut signals, sources, ready).await;
             Ok::<_, StartError>(path)
         })?;
 
@@ -313,18 +238,177 @@ impl Server {
             // If this fails, the next start removes the socket.
             let _ = http::Socket::remove(&path);
         }
-        // The remaining connections end with the runtime. Their unsettled messages are in the
-        // journal.
-        runtime.shutdown_timeout(Duration::from_secs(1));
-        ingest.stop();
-        threads.stop(&node);
-        // Write the pending log lines about discarded messages.
-        node.discards.flush();
-        menzil_node::audit::collector::discard_deferred(&node);
-        log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
-        crate::log::flush();
+        stop_threads(&node, &ingest, runtime, threads);
         Ok(())
     }
+}
+
+/// The results of the steps that precede the recovery of the journal. Most fields move to
+/// [`Server`].
+struct PreparedStart {
+    listeners: Listeners,
+    signals: Option<Signals>,
+    runtime: Runtime,
+    startup: Startup,
+    definitions: Option<ParsedDefinitions>,
+    /// The shovels and bridges that the settings define.
+    static_links: Vec<StaticLink>,
+    archive: Option<menzil_backup::Archive>,
+    /// The audit record of the promotion, if the server has started as a standby.
+    promotion: Option<Record>,
+    started_empty: bool,
+    is_new_data_dir: bool,
+}
+
+/// Validates the settings and binds the listeners. Depending on the settings, it also waits for a
+/// promotion, restores a backup or joins a cluster.
+fn prepare_start(
+    settings: Settings,
+    on_standby_ready: &dyn Fn(Option<SocketAddr>),
+) -> Result<PreparedStart, StartErrorKind> {
+    let mut startup = Startup::new(settings)?;
+    let archive = backup::open(&startup.settings)?;
+    let settings = &startup.settings;
+    let mut definitions = at_start::read(settings, &startup.users)?;
+    // This is checked early, so that a wrong `ingest_url` leaves no data directory.
+    menzil_ingest::store_of(settings)?;
+    let static_links = menzil_links::static_links(settings)?;
+
+    raise_file_limit(settings.connections_max);
+    let runtime = build_runtime()?;
+
+    let mut signals = None;
+    let mut promotion = None;
+    if !settings.standby.is_empty() {
+        promotion = runtime.block_on(standby::run(settings, &mut signals, on_standby_ready))?;
+        // A standby may have waited for a long time, so the files that the settings name are
+        // read again.
+        startup = Startup::new(startup.settings)?;
+        definitions = at_start::read(&startup.settings, &startup.users)?;
+    }
+
+    let settings = &startup.settings;
+    let listeners = runtime.block_on(Listeners::bind(settings))?;
+    warn_about_listeners(settings, &listeners);
+    warn_about_platform();
+
+    let started_empty = backup::restore_if_empty(settings, archive.as_ref())?;
+    let is_new_data_dir = is_new_single_server(settings);
+    // If the directory was restored from a cluster's backup, it becomes a new cluster now.
+    crate::refounding::complete(settings)?;
+    let peers = match member::connect(settings, &runtime, &mut signals) {
+        Ok(peers) => peers,
+        Err(reason) => {
+            // Dropping the runtime would wait for a name lookup that hangs.
+            runtime.shutdown_background();
+            return Err(reason);
+        }
+    };
+    startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
+
+    Ok(PreparedStart {
+        listeners,
+        signals,
+        runtime,
+        startup,
+        definitions,
+        static_links,
+        archive,
+        promotion,
+        started_empty,
+        is_new_data_dir,
+    })
+}
+
+fn build_runtime() -> Result<Runtime, String> {
+    tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("menzil")
+        .build()
+        .map_err(|error| format!("cannot start threads: {error}"))
+}
+
+/// Whether the server is not in a cluster, and its data directory has no data yet.
+fn is_new_single_server(settings: &Settings) -> bool {
+    settings.cluster.is_empty() && menzil_backup::needs_restore(&settings.data_dir)
+}
+
+/// Recovers the journal and starts the node. Fails if `definitions` conflict with the recovered
+/// data.
+pub(crate) fn recover_node(
+    startup: Startup,
+    definitions: Option<&mut ParsedDefinitions>,
+) -> Result<(Arc<Node>, Threads), String> {
+    startup.open(|settings, users, recovered| match definitions {
+        Some(parsed) => at_start::check(settings, users, parsed, recovered),
+        None => Ok(()),
+    })
+}
+
+fn finish_single_server_recovery(
+    node: &Arc<Node>,
+    definitions: Option<ParsedDefinitions>,
+) -> Result<(), String> {
+    if node.cluster.is_none() {
+        menzil_ingest::backup::finish_restore(node)?;
+        at_start::import_configured_files(node, definitions)?;
+    }
+    Ok(())
+}
+
+fn start_backup(
+    admin: &Admin,
+    ingest: &Arc<Ingest>,
+    archive: menzil_backup::Archive,
+) -> Result<(), StartError> {
+    admin
+        .backups
+        .start_continuous(&admin.node, ingest, archive)
+        .map_err(|error| StartError::failed(format!("cannot start threads: {error}")))
+}
+
+/// Accepts clients until a stop is requested, and then closes their connections.
+async fn serve_clients(
+    admin: &Admin,
+    api: &axum::Router,
+    listeners: Listeners,
+    mut tasks: Vec<JoinHandle<()>>,
+    signals: &mut Signals,
+    sources: &Sources,
+    ready: impl FnOnce(&Ready),
+) {
+    let node = &admin.node;
+    let listening = Ready {
+        listeners: ready_listeners(&listeners),
+        data_dir: node.settings.data_dir.clone(),
+    };
+    let services = listeners.serve(admin, api, &mut tasks);
+    tasks.push(tokio::spawn(Arc::clone(&admin.links).run()));
+    ready(&listening);
+    systemd::notify("READY=1");
+
+    let signal = tokio::select! {
+        signal = signals.handle_until_stop(|| reload(node, &services, sources)) => signal,
+        // The stop was requested with `menzil ctl`.
+        () = node.stop_requested.notified() => "ctl",
+    };
+    systemd::notify("STOPPING=1");
+    log::info("stopping", &[("signal", &signal)]);
+    shut_down(admin, tasks, signals).await;
+}
+
+/// Stops all threads, and writes the last log lines.
+fn stop_threads(node: &Arc<Node>, ingest: &Ingest, runtime: Runtime, threads: Threads) {
+    // The remaining connections end with the runtime. Their unsettled messages are in the journal.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    ingest.stop();
+    threads.stop(node);
+
+    // Write the pending log lines about discarded messages.
+    node.discards.flush();
+    menzil_node::audit::collector::discard_deferred(node);
+    log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
+    crate::log::flush();
 }
 
 /// Returns the entries of [`Ready::listeners`].
@@ -354,12 +438,13 @@ fn warn_about_users(node: &Node) {
     let allows_anonymous =
         settings.mqtt_anonymous_user.is_empty() && settings.mqtt_anonymous != Anonymous::Never;
     let needs_no_users = allows_anonymous || settings.has_certificate_any_user();
-    if settings.auth_backends == ["internal"]
-        && !needs_no_users
-        && node
-            .users
-            .with_directory(|users| users.accounts().next().is_none())
-    {
+    if settings.auth_backends != ["internal"] || needs_no_users {
+        return;
+    }
+    let has_no_users = node
+        .users
+        .with_directory(|users| users.accounts().next().is_none());
+    if has_no_users {
         log::warn(
             "nobody can log in: guest is false and there are no users; `menzil hash-password` \
              prints an entry for the settings file",
@@ -368,7 +453,7 @@ fn warn_about_users(node: &Node) {
     }
 }
 
-/// Warns about listeners that remote hosts can use without TLS or without a login of their own.
+/// Warns about listeners that remote hosts can use without TLS, without a login, or as `guest`.
 fn warn_about_listeners(settings: &Settings, listeners: &Listeners) {
     for (listener, addresses) in listeners.bound_addresses() {
         let Some(address) = addresses
@@ -428,7 +513,7 @@ fn raise_file_limit(connections_max: usize) {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,
     };
-    let needed = connections_max as u64 + OTHER_FILES;
+    let needed = connections_max as u64 + RESERVED_FILES;
     if let Some(allowed) = allowed
         && allowed < needed
     {
@@ -441,13 +526,13 @@ fn raise_file_limit(connections_max: usize) {
 }
 
 /// The open files that are reserved for journal segments and the server's own sockets.
-const OTHER_FILES: u64 = 128;
+const RESERVED_FILES: u64 = 128;
 
-/// Stops serving in order, unless a second signal cuts that short.
+/// Performs an orderly stop. A second stop signal abandons it.
 async fn shut_down(admin: &Admin, tasks: Vec<JoinHandle<()>>, signals: &mut Signals) {
     tokio::select! {
         () = stop_serving(admin, tasks) => {}
-        signal = signals.next(|| ()) => {
+        signal = signals.wait_for_stop() => {
             let remaining = admin.node.connections.lock().len();
             log::warn(
                 "second signal received: closing connections immediately",
@@ -457,9 +542,11 @@ async fn shut_down(admin: &Admin, tasks: Vec<JoinHandle<()>>, signals: &mut Sign
     }
 }
 
-/// Hands this node's virtual hosts over to other leaders and closes the connections, each within a
-/// time limit. Clients are *interrupted* first, which tells their virtual hosts that the broker
-/// causes the close, so that no delivery counts as failed.
+/// Transfers the leadership of this node's virtual hosts to other nodes, and closes the
+/// connections.
+///
+/// Clients are *interrupted* before they are closed. This tells their virtual hosts that the broker
+/// caused the close, so that unacknowledged deliveries do not count as failed.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
     menzil_node::monitoring::traces::persist_end_times(node).await;
@@ -484,6 +571,7 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
 
     wait_for_connections(node).await;
     if let Some(cluster) = &node.cluster {
+        // Trunks carry the traffic of clients that are connected through other nodes.
         cluster.trunks.flush(TRUNKS_TIMEOUT).await;
     }
     admin.backups.finish().await;

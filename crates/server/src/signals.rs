@@ -1,6 +1,7 @@
 //! The signals that stop a server or reload its settings.
 //!
-//! Their handlers stay installed, so a signal is lost unless a [`Signals`] exists at that time.
+//! Tokio never uninstalls a signal handler. After a [`Signals`] is dropped, signals are therefore
+//! ignored, so the server uses the same value from its creation until the stop.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,9 +12,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// Whether the server has yet to create its first [`Signals`].
 static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// Makes SIGTERM and SIGINT end process 1 of a container until the server handles them. The kernel
-/// discards a signal to that process unless it has a handler. Exiting is safe at any point of a
-/// start.
+/// Makes SIGTERM and SIGINT exit the process until the server creates its [`Signals`].
+///
+/// This is needed only for process 1 of a container, for which the kernel discards signals that
+/// have no handler. Exiting is safe at any point of a start.
 pub fn exit_on_early_signal() -> io::Result<()> {
     use signal_hook::consts::{SIGINT, SIGTERM};
     if std::process::id() == 1 {
@@ -44,8 +46,13 @@ impl Signals {
         Ok(signals)
     }
 
+    /// Waits for SIGTERM or SIGINT and returns its name. SIGHUP is ignored.
+    pub(crate) async fn wait_for_stop(&mut self) -> &'static str {
+        self.handle_until_stop(|| ()).await
+    }
+
     /// Waits for SIGTERM or SIGINT and returns its name. Each SIGHUP meanwhile calls `on_hangup`.
-    pub(crate) async fn next(&mut self, on_hangup: impl Fn()) -> &'static str {
+    pub(crate) async fn handle_until_stop(&mut self, on_hangup: impl Fn()) -> &'static str {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return "SIGTERM",

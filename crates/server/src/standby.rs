@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::thread;
 
 use menzil_admin::http::Socket;
-use menzil_admin::standby::{serve_metrics, serve_socket};
+use menzil_admin::standby::{PromotionRequest, serve_metrics, serve_socket};
 use menzil_backup::{Archive, RestoreOutcome, Standby, delete_downloads, format_time, is_promoted};
 use menzil_base::config::{Listener, Protocol, Settings};
-use menzil_base::log;
-use menzil_base::systemd::notify;
+use menzil_base::{log, systemd};
 use menzil_node::metadata::catalog::audit::Record;
+use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -21,9 +21,11 @@ use crate::error::StartErrorKind;
 use crate::listeners::is_optional;
 use crate::signals::Signals;
 
-/// Follows the backup until the standby is promoted. `ready` receives the address of the metrics.
-/// Returns the audit record of the promotion, unless that happened in an earlier run. The signal
-/// handlers that this installs are left in `signals` for the server to reuse.
+/// Follows the backup until the standby is promoted, and returns the audit record of the promotion.
+/// Returns `None` at once if the standby was promoted before this start.
+///
+/// `ready` receives the address of the metrics listener. The signal handlers that this function
+/// installs are left in `signals` for the server to reuse.
 pub(crate) async fn run(
     settings: &Settings,
     signals: &mut Option<Signals>,
@@ -39,83 +41,118 @@ pub(crate) async fn run(
         return Ok(None);
     }
 
-    let standby = Archive::open(&settings.standby, &settings.backup_key_file)
-        .and_then(|archive| {
-            Standby::open(
-                archive,
-                &data_dir,
-                &settings.standby_from,
-                !settings.cluster.is_empty(),
-            )
-        })
-        .map_err(|error| format!("standby: {error}"))?;
-    let standby = Arc::new(standby);
-    let stop = signals.insert(Signals::new()?);
+    let standby = Arc::new(open_standby(settings)?);
+    let signals = signals.insert(Signals::new()?);
     let mut tasks = JoinSet::new();
     // The control socket passes promotion requests over this channel.
     let (sender, mut promotions) = mpsc::channel(1);
 
-    // A standby serves only metrics. It has no users, so it leaves out a metrics listener that
-    // needs a login, and also one that uses TLS.
-    let (metrics_listeners, server_listeners): (Vec<_>, Vec<_>) =
-        settings.listeners()?.into_iter().partition(|listener| {
-            listener.protocol == Protocol::Metrics && !listener.is_tls && !settings.metrics_login
-        });
-    let mut metrics_sockets = Vec::new();
-    for listener in metrics_listeners {
-        metrics_sockets.extend(bind(&listener).await?);
-    }
+    let (metrics_listeners, server_listeners): (Vec<_>, Vec<_>) = settings
+        .listeners()?
+        .into_iter()
+        .partition(|listener| is_served_by_standby(listener, settings));
+    let metrics_sockets = bind_all(&metrics_listeners).await?;
     let address = metrics_sockets
         .first()
-        .and_then(|port| port.local_addr().ok());
+        .and_then(|metrics_socket| metrics_socket.local_addr().ok());
 
-    let socket =
+    let control_socket =
         Socket::bind(&data_dir).ok_or_else(|| "a standby needs its control socket".to_owned())?;
-    socket.create_symlink(&settings.socket_link);
-    let socket_path = socket.path();
-    tasks.spawn(serve_socket(socket, Arc::clone(&standby), sender));
-    for port in metrics_sockets {
+    control_socket.create_symlink(&settings.socket_link);
+    let socket_path = control_socket.path();
+    tasks.spawn(serve_socket(control_socket, Arc::clone(&standby), sender));
+    for socket in metrics_sockets {
         let metrics_path = settings.metrics_path.as_str().into();
-        tasks.spawn(serve_metrics(port, Arc::clone(&standby), metrics_path));
+        tasks.spawn(serve_metrics(socket, Arc::clone(&standby), metrics_path));
     }
 
-    let follower = Arc::clone(&standby);
-    thread::Builder::new()
-        .name("standby".to_owned())
-        .spawn(move || follower.follow())
-        .map_err(|error| format!("cannot start threads: {error}"))?;
+    spawn_follower(Arc::clone(&standby))?;
     ready(address);
-    // This tells systemd that the service has started.
-    notify("READY=1");
+    systemd::notify("READY=1");
 
-    // After a failed promotion, the standby waits for another request. SIGHUP is ignored.
-    let outcome = loop {
-        let promotion = tokio::select! {
-            Some(promotion) = promotions.recv() => promotion,
-            _ = stop.next(|| ()) => break Err(StartErrorKind::StoppedAsStandby),
-        };
-        let promoted = check_ports(&server_listeners)
-            .await
-            .and_then(|()| promote(&standby, &settings.cluster))
-            .inspect_err(|reason| log::warn("the promotion failed", &[("why", reason)]));
-        let is_promoted = promoted.is_ok();
-        // The promotion stands even if the requesting command has disconnected.
-        let _ = promotion.outcome.send(promoted);
-        if is_promoted {
-            // The downloaded files are deleted in the background, so that the start is not delayed.
-            let _ = thread::Builder::new().spawn(move || delete_downloads(&data_dir));
-            // The audit record names the requester, and has no virtual host or object.
-            break Ok(promotion
-                .requested_by
-                .new_record("standby.promoted", None, b""));
-        }
-    };
+    let outcome = wait_for_promotion(
+        &standby,
+        settings,
+        &server_listeners,
+        &mut promotions,
+        signals,
+    )
+    .await;
 
     standby.stop();
     // The server binds the same addresses, so their listeners must be closed first.
     tasks.shutdown().await;
     let _ = Socket::remove(&socket_path);
     outcome
+}
+
+fn open_standby(settings: &Settings) -> Result<Standby, String> {
+    let has_cluster_address = !settings.cluster.is_empty();
+    Archive::open(&settings.standby, &settings.backup_key_file)
+        .and_then(|archive| {
+            Standby::open(
+                archive,
+                &settings.data_dir,
+                &settings.standby_from,
+                has_cluster_address,
+            )
+        })
+        .map_err(|error| format!("standby: {error}"))
+}
+
+/// A standby serves only metrics, and only without TLS. It has no users, so it cannot check a
+/// login.
+fn is_served_by_standby(listener: &Listener, settings: &Settings) -> bool {
+    listener.protocol == Protocol::Metrics && !listener.is_tls && !settings.metrics_login
+}
+
+async fn bind_all(listeners: &[Listener]) -> Result<Vec<TcpListener>, String> {
+    let mut sockets = Vec::new();
+    for listener in listeners {
+        sockets.extend(bind(listener).await?);
+    }
+    Ok(sockets)
+}
+
+/// Starts the thread that keeps the copy of the backup up to date.
+fn spawn_follower(standby: Arc<Standby>) -> Result<(), String> {
+    thread::Builder::new()
+        .name("standby".to_owned())
+        .spawn(move || standby.follow())
+        .map_err(|error| format!("cannot start threads: {error}"))?;
+    Ok(())
+}
+
+/// Handles promotion requests until one succeeds or a signal stops the standby.
+async fn wait_for_promotion(
+    standby: &Standby,
+    settings: &Settings,
+    server_listeners: &[Listener],
+    promotions: &mut mpsc::Receiver<PromotionRequest>,
+    signals: &mut Signals,
+) -> Result<Option<Record>, StartErrorKind> {
+    loop {
+        let promotion = tokio::select! {
+            Some(promotion) = promotions.recv() => promotion,
+            _ = signals.wait_for_stop() => return Err(StartErrorKind::StoppedAsStandby),
+        };
+        let promoted = check_ports(server_listeners)
+            .await
+            .and_then(|()| promote(standby, &settings.cluster))
+            .inspect_err(|reason| log::warn("the promotion failed", &[("why", reason)]));
+        let is_promoted = promoted.is_ok();
+        // The promotion stands even if the requesting command has disconnected.
+        let _ = promotion.outcome.send(promoted);
+        if is_promoted {
+            // The downloaded files are deleted in the background, so that the start is not delayed.
+            let data_dir = settings.data_dir.clone();
+            let _ = thread::Builder::new().spawn(move || delete_downloads(&data_dir));
+            // The audit record names the requester, and has no virtual host or object.
+            return Ok(promotion
+                .requested_by
+                .new_record("standby.promoted", None, b""));
+        }
+    }
 }
 
 /// Checks that the listeners can be bound. A promotion cannot be undone, and a server that cannot
@@ -129,15 +166,15 @@ async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
     Ok(())
 }
 
-/// Promotes the standby, blocking the thread. If the backup is of a cluster, this node founds a new
-/// one at `address`.
+/// Promotes the standby, blocking the thread. If the backup is of a cluster, this node creates a
+/// new one at `address`.
 fn promote(standby: &Standby, address: &str) -> Result<RestoreOutcome, String> {
-    let found_cluster = |directory: &Path| {
+    let create_cluster = |directory: &Path| {
         crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;
         crate::member::init(directory, address)
     };
     let restored = standby
-        .promote(&found_cluster)
+        .promote(&create_cluster)
         .map_err(|error| error.to_string())?;
     for warning in &restored.warnings {
         log::warn("promotion", &[("warning", warning)]);

@@ -12,14 +12,14 @@ use menzil_node::driver::Node;
 use menzil_node::startup::lock_directory;
 use menzil_peers::{Credentials, Formed, Token};
 
-use super::{name_for, remove_founding_marker, store_founder};
+use super::{default_node_name, remove_founding_marker, store_founder};
 use crate::error::StartErrorKind;
 use crate::signals::Signals;
 
 const VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How the node proves that it may join.
-enum Method {
+enum JoinMethod {
     /// A join token that an existing cluster has issued.
     Token(Token),
     /// The secret that all nodes of `cluster_peers` share.
@@ -39,7 +39,7 @@ pub(super) async fn become_member(
     settings: &Settings,
     signals: &mut Option<Signals>,
 ) -> Result<Credentials, StartErrorKind> {
-    let method = method(settings)?;
+    let method = choose_method(settings)?;
     let data_dir = &settings.data_dir;
     let locked = lock_directory(data_dir)?;
     if locked.has_journal {
@@ -54,23 +54,23 @@ pub(super) async fn become_member(
     // An interrupted `menzil cluster init` may have left the file that marks a first member.
     remove_founding_marker(data_dir)?;
     // Install the handlers before the wait, because process 1 of a container ignores a signal that
-    // has no handler. SIGHUP does nothing meanwhile.
-    let stop = signals.insert(Signals::new()?);
+    // has no handler.
+    let signals = signals.insert(Signals::new()?);
     tokio::select! {
         credentials = Box::pin(join(settings, &method)) => Ok(credentials?),
-        _ = stop.next(|| ()) => Err(StartErrorKind::StoppedWhileJoining),
+        _ = signals.wait_for_stop() => Err(StartErrorKind::StoppedWhileJoining),
     }
 }
 
 /// Chooses how to join, or explains which setting is missing.
-fn method(settings: &Settings) -> Result<Method, String> {
+fn choose_method(settings: &Settings) -> Result<JoinMethod, String> {
     if settings.cluster.is_empty() {
         let reason = "to join a cluster, this node needs the address at which the others reach it: \
                       add --cluster HOST:PORT, such as --cluster node2:25672";
         return Err(reason.to_owned());
     }
     if !settings.cluster_join.is_empty() {
-        return settings.cluster_join.parse().map(Method::Token);
+        return settings.cluster_join.parse().map(JoinMethod::Token);
     }
     if settings.cluster_peers.is_empty() {
         return Err(format!(
@@ -85,21 +85,21 @@ fn method(settings: &Settings) -> Result<Method, String> {
     let missing = "cluster_peers needs a shared secret: set cluster_secret or cluster_secret_file \
                    on all nodes; generate one with `openssl rand -hex 32`";
     let secret = settings.read_cluster_secret()?.ok_or(missing)?;
-    Ok(Method::Secret(secret))
+    Ok(JoinMethod::Secret(secret))
 }
 
-async fn join(settings: &Settings, method: &Method) -> Result<Credentials, String> {
+async fn join(settings: &Settings, method: &JoinMethod) -> Result<Credentials, String> {
     let address = settings.cluster.as_str();
     let data_dir = &settings.data_dir;
     let name = match settings.node_name.as_str() {
-        "" => name_for(address),
+        "" => default_node_name(address),
         name => name.to_owned(),
     };
     let formed = match method {
-        Method::Token(token) => {
+        JoinMethod::Token(token) => {
             Formed::Joined(menzil_peers::join(token, &name, address, data_dir).await?)
         }
-        Method::Secret(secret) => {
+        JoinMethod::Secret(secret) => {
             let peers = &settings.cluster_peers;
             menzil_peers::form(secret, peers, (&name, address), data_dir).await?
         }
@@ -121,7 +121,7 @@ async fn join(settings: &Settings, method: &Method) -> Result<Credentials, Strin
 /// If `cluster_peers` lists other nodes, waits until every Raft group has a second voter. Before
 /// that, a confirmed message would have only one copy. Returns false if a signal stops the server
 /// first.
-pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bool {
+pub(crate) async fn wait_for_second_voter(node: &Node, signals: &mut Signals) -> bool {
     let has_peers = node.settings.cluster_peers.len() > 1;
     let must_wait = || has_peers && node.cluster.as_ref().is_some_and(is_only_voter);
     if must_wait() {
@@ -132,8 +132,10 @@ pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bo
         );
     }
     while must_wait() {
-        let signal = tokio::time::timeout(VOTER_CHECK_INTERVAL, stop.next(|| ())).await;
-        if signal.is_ok() {
+        let is_stopped = tokio::time::timeout(VOTER_CHECK_INTERVAL, signals.wait_for_stop())
+            .await
+            .is_ok();
+        if is_stopped {
             return false;
         }
     }
