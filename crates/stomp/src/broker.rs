@@ -8,8 +8,10 @@ use menzil_model::{DeliveryTag, Table};
 
 use crate::{Fault, Outbound};
 
-/// One channel of a shard, and the connection's [`Outbound`]. A request's effects have reached the
-/// outbound when its method returns, and a refusal is returned as a fatal [`Fault`].
+/// An AMQP channel in a shard, together with the connection's [`Outbound`].
+///
+/// When a method returns, the effects of its request have already reached the `Outbound`. If the
+/// shard refuses a request, the method returns a fatal [`Fault`].
 pub trait Broker {
     /// Fails with [`StopReason::Blocked`] while the channel takes no further requests.
     fn check_capacity(&mut self) -> Result<(), StopReason>;
@@ -20,10 +22,12 @@ pub trait Broker {
     /// Checks the user's permissions for a publish. It also fails during a resource alarm.
     fn authorize_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), StopReason>;
 
-    /// Whether the user is known to lack a permission for a request. The check causes no refusal.
+    /// Whether the user is known to lack a permission for a request. Unlike [`Broker::authorize`],
+    /// this never stops the session.
     fn is_forbidden(&mut self, request: &Request) -> bool;
 
-    /// Keeps a durable queue from being deleted with a subscription that has lost its permission.
+    /// Prevents the automatic deletion of a durable queue. Call this before cancelling a
+    /// subscription whose permission was revoked, so that its messages are kept.
     fn hold_queue(&mut self, _name: &[u8]) {}
 
     /// Executes a request without checking permissions. It never has to wait.

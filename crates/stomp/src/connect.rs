@@ -68,12 +68,12 @@ impl Connect {
             return Err(Fault::fatal("Bad CONNECT", detail));
         };
 
-        let text = |name| frame.header(name).map(<[u8]>::to_vec);
+        let owned_header = |name| frame.header(name).map(<[u8]>::to_vec);
         Ok(Self {
             version,
-            login: text("login"),
-            passcode: text("passcode"),
-            host: text("host"),
+            login: owned_header("login"),
+            passcode: owned_header("passcode"),
+            host: owned_header("host"),
             receive_ms,
             send_ms,
             is_implicit: false,
@@ -84,12 +84,12 @@ impl Connect {
 /// Parses the two intervals of a `heart-beat` header: the client's, and then the server's.
 fn parse_heart_beat(header: &[u8]) -> Option<(u64, u64)> {
     let mut parts = header.split(|byte| *byte == b',');
-    let client_ms = milliseconds(parts.next()?)?;
-    let server_ms = milliseconds(parts.next()?)?;
+    let client_ms = parse_milliseconds(parts.next()?)?;
+    let server_ms = parse_milliseconds(parts.next()?)?;
     parts.next().is_none().then_some((client_ms, server_ms))
 }
 
-fn milliseconds(text: &[u8]) -> Option<u64> {
+fn parse_milliseconds(text: &[u8]) -> Option<u64> {
     parse_number::<i64>(text).map(|number| number.clamp(0, u32::MAX.into()).unsigned_abs())
 }
 

@@ -33,8 +33,9 @@ impl DeclaredQueues {
         }
     }
 
-    /// Forgets the declarations that have only default settings, which a frame without headers
-    /// reproduces. If more than half of the limit is still in use, forgets all declarations.
+    /// Frees memory. Declarations with default settings are removed first, because a frame without
+    /// headers recreates the same queue anyway. If the others use more than half of the limit, they
+    /// are removed too, so that the next eviction does not follow at once.
     fn evict(&mut self) {
         self.by_name
             .retain(|_, declare| has_custom_settings(declare));

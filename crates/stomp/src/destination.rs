@@ -7,6 +7,7 @@ use menzil_model::Name;
 use crate::fault::{Fault, excerpt};
 use crate::frame::{Frame, put_escaped};
 
+const DEFAULT_EXCHANGE: &[u8] = b"";
 const TOPIC_EXCHANGE: &[u8] = b"amq.topic";
 
 /// A parsed destination.
@@ -54,8 +55,7 @@ impl<'a> Destination<'a> {
             let rest = text.strip_prefix(prefix)?;
             matches!(rest, [] | [b'/', ..]).then_some(rest)
         };
-        // `name` is what the error text calls this kind of destination.
-        let (kind, name, rest) = if let Some(rest) = after_prefix(b"/queue") {
+        let (kind, kind_name, rest) = if let Some(rest) = after_prefix(b"/queue") {
             (Kind::Queue, "queue", rest)
         } else if let Some(rest) = after_prefix(b"/topic") {
             (Kind::Topic, "topic", rest)
@@ -66,31 +66,32 @@ impl<'a> Destination<'a> {
         } else if let Some(rest) = after_prefix(b"/temp-queue") {
             (Kind::TemporaryQueue, "temp_queue", rest)
         } else {
-            return Self::parse_other(text);
+            return Self::parse_reply_or_bare_queue(text);
         };
 
         // Only an exchange destination may have two segments: the exchange and an optional key.
-        let mut parts = rest.split(|byte| *byte == b'/').skip(1);
-        match (kind, parts.next(), parts.next(), parts.next()) {
-            (Kind::Exchange, Some(exchange @ [_, ..]), key, None) => {
+        let mut segments = rest.split(|byte| *byte == b'/').skip(1);
+        match (kind, segments.next(), segments.next(), segments.next()) {
+            (Kind::Exchange, Some(exchange), key, None) if !exchange.is_empty() => {
                 Self::new(kind, exchange, key.unwrap_or_default())
             }
-            (_, Some(key @ [_, ..]), None, _) => Self::new(kind, b"", key),
+            (_, Some(key), None, _) if !key.is_empty() => Self::new(kind, DEFAULT_EXCHANGE, key),
             _ => Err(invalid(format!(
-                "'{}' is not a valid {name} destination\n",
+                "'{}' is not a valid {kind_name} destination\n",
                 excerpt(rest)
             ))),
         }
     }
 
     /// Parses a reply queue or a bare queue name.
-    fn parse_other(text: &'a [u8]) -> Result<Self, Fault> {
+    fn parse_reply_or_bare_queue(text: &'a [u8]) -> Result<Self, Fault> {
         match text.strip_prefix(b"/reply-queue/") {
             Some([]) => Err(invalid("'/' is not a valid reply_queue destination\n")),
-            // The server writes this name without encoding it, so `%2F` must not be decoded here.
+            // Clients copy this destination from the `reply-to` header of a MESSAGE, in which the
+            // queue name is not percent-encoded. It must therefore not be decoded.
             Some(queue) => Self::from_decoded(Kind::ExistingQueue, Cow::default(), queue.into()),
             None if text.is_empty() => Err(invalid("Destination cannot be blank")),
-            None if !text.contains(&b'/') => Self::new(Kind::Queue, b"", text),
+            None if !text.contains(&b'/') => Self::new(Kind::Queue, DEFAULT_EXCHANGE, text),
             None => Err(Fault::new(
                 "Unknown destination",
                 format!(
@@ -103,7 +104,7 @@ impl<'a> Destination<'a> {
     }
 
     fn new(kind: Kind, exchange: &'a [u8], key: &'a [u8]) -> Result<Self, Fault> {
-        Self::from_decoded(kind, decode(exchange), decode(key))
+        Self::from_decoded(kind, decode_slashes(exchange), decode_slashes(key))
     }
 
     /// Creates a destination from decoded names, and checks their lengths.
@@ -139,7 +140,7 @@ fn invalid(detail: impl Into<String>) -> Fault {
 }
 
 /// Replaces `%2F`, which is the only escape that RabbitMQ decodes.
-fn decode(mut text: &[u8]) -> Cow<'_, [u8]> {
+fn decode_slashes(mut text: &[u8]) -> Cow<'_, [u8]> {
     if !text.contains(&b'%') {
         return text.into();
     }
@@ -173,10 +174,10 @@ pub(crate) fn put_destination(out: &mut Vec<u8>, exchange: &[u8], key: &[u8]) {
 
 /// Writes a name, percent-encoding `/`, `%`, bytes below 32 and non-ASCII bytes.
 fn put_encoded(out: &mut Vec<u8>, text: &[u8]) {
-    let is_encoded = |byte: &u8| matches!(byte, b'/' | b'%' | ..32 | 128..);
-    for part in text.split_inclusive(is_encoded) {
+    let needs_encoding = |byte: &u8| matches!(byte, b'/' | b'%' | ..32 | 128..);
+    for part in text.split_inclusive(needs_encoding) {
         match part {
-            [plain @ .., last] if is_encoded(last) => {
+            [plain @ .., last] if needs_encoding(last) => {
                 put_escaped(out, plain);
                 out.extend_from_slice(format!("%{last:02X}").as_bytes());
             }

@@ -15,6 +15,8 @@ use smallvec::SmallVec;
 
 use crate::fault::{Fault, excerpt};
 
+const NUL: u8 = 0;
+
 /// The most distinct headers of a frame, as in RabbitMQ.
 const HEADERS_MAX: usize = 100;
 /// The maximum size of the command and headers, chosen so that the headers also fit into an AMQP
@@ -84,7 +86,7 @@ pub(crate) fn parse_number<T: FromStr>(value: &[u8]) -> Option<T> {
     str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
 }
 
-/// Parses a number like [`number`], but fails with an error that names the header.
+/// Parses a number like [`parse_number`], but fails with an error that names the header.
 pub(crate) fn parse_number_header<T: FromStr>(name: &str, value: &[u8]) -> Result<T, Fault> {
     parse_number(value)
         .ok_or_else(|| Fault::invalid_header(name, "a whole number in its valid range"))
@@ -109,9 +111,11 @@ enum Awaited {
 }
 
 impl Decoder {
-    /// Takes the next frame from the input. After `None`, the next call must get the remaining
-    /// input again, with whatever has arrived since. `setting` names the limit `bytes_max` in
-    /// errors.
+    /// Takes the next frame from the input. Returns `None` if the frame is incomplete; call again
+    /// with the remaining input and the bytes that have arrived since.
+    ///
+    /// `setting` is the name of the setting for `bytes_max`, which the error for a large frame
+    /// cites.
     pub(crate) fn decode<'a>(
         &mut self,
         input: &mut &'a [u8],
@@ -119,7 +123,7 @@ impl Decoder {
         setting: &str,
     ) -> Result<Option<Frame<'a>>, Fault> {
         // Skip heart-beats and padding between frames.
-        while let [b'\n' | b'\r' | 0, rest @ ..] = *input {
+        while let [b'\n' | b'\r' | NUL, rest @ ..] = *input {
             *input = rest;
         }
         if input.is_empty() {
@@ -127,7 +131,8 @@ impl Decoder {
         }
 
         let available = *input;
-        if let Some((frame, bytes)) = self.find(available.get(..bytes_max).unwrap_or(available))? {
+        let within_limit = available.get(..bytes_max).unwrap_or(available);
+        if let Some((frame, bytes)) = self.find_frame(within_limit)? {
             *input = available.get(bytes..).unwrap_or_default();
             return Ok(Some(frame));
         }
@@ -143,38 +148,38 @@ impl Decoder {
     }
 
     /// The first frame and its size, if it is complete.
-    fn find<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, Fault> {
+    fn find_frame<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, Fault> {
         let searched = input.len();
-        // If the awaited part of the body has arrived, parse the frame again from its start.
-        let from = match self.awaited.take() {
+        let search_start = match self.awaited.take() {
             Some(Awaited::EmptyLine { searched }) => searched,
             Some(Awaited::Length(bytes)) if input.len() < bytes => {
                 return Ok(self.wait_for(Awaited::Length(bytes)));
             }
-            Some(Awaited::Nul { searched: from })
-                if memchr(0, input.get(from..).unwrap_or_default()).is_none() =>
-            {
+            Some(Awaited::Nul {
+                searched: search_start,
+            }) if memchr(NUL, input.get(search_start..).unwrap_or_default()).is_none() => {
                 return Ok(self.wait_for(Awaited::Nul { searched }));
             }
+            // The frame is new, or its body is now complete. Either way, parse it from its start.
             Some(Awaited::Length(_) | Awaited::Nul { .. }) | None => 0,
         };
-        let Some((head, rest)) = split_head(input, from)? else {
+        let Some((head, rest)) = split_head(input, search_start)? else {
             return Ok(self.wait_for(Awaited::EmptyLine { searched }));
         };
 
         let mut frame = parse_head(head)?;
-        let length = match frame.header("content-length") {
+        let body_length = match frame.header("content-length") {
             Some(value) if frame.command == b"SEND" => parse_number(value)
                 .ok_or_else(|| malformed("'content-length' is not a number of bytes."))?,
-            _ => match memchr(0, rest) {
-                Some(length) => length,
+            _ => match memchr(NUL, rest) {
+                Some(body_length) => body_length,
                 None => return Ok(self.wait_for(Awaited::Nul { searched })),
             },
         };
         // The extra byte is the final NUL.
-        let bytes = length.saturating_add(head.len() + 1);
-        match rest.split_at_checked(length) {
-            Some((body, [0, ..])) => frame.body = body,
+        let bytes = body_length.saturating_add(head.len() + 1);
+        match rest.split_at_checked(body_length) {
+            Some((body, [NUL, ..])) => frame.body = body,
             Some((_, [_, ..])) => {
                 return Err(malformed(
                     "The body does not end with NUL where 'content-length' says. That header \
@@ -195,12 +200,12 @@ impl Decoder {
 
 type HeadAndRest<'a> = (&'a [u8], &'a [u8]);
 
-/// Splits the input after its first empty line. The search starts at offset `from`.
-fn split_head(input: &[u8], from: usize) -> Result<Option<HeadAndRest<'_>>, Fault> {
-    let new = input.get(from..input.len().min(HEAD_BYTES_MAX));
-    for at in memchr2_iter(b'\n', 0, new.unwrap_or_default()) {
-        match input.split_at_checked(from + at + 1) {
-            Some(([.., 0], _)) => {
+/// Splits the input after its first empty line. The search starts at offset `search_start`.
+fn split_head(input: &[u8], search_start: usize) -> Result<Option<HeadAndRest<'_>>, Fault> {
+    let unsearched = input.get(search_start..input.len().min(HEAD_BYTES_MAX));
+    for at in memchr2_iter(b'\n', NUL, unsearched.unwrap_or_default()) {
+        match input.split_at_checked(search_start + at + 1) {
+            Some(([.., NUL], _)) => {
                 return Err(malformed(
                     "The frame has a NUL before the empty line that ends its headers.",
                 ));

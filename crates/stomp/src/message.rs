@@ -1,6 +1,7 @@
 //! Converts between the headers of SEND and MESSAGE and the properties of a stored message.
 //!
-//! Invariant: a header without a property of its own is stored as a string, whatever it contains.
+//! Stored messages have the properties of AMQP 0-9-1. A STOMP header that corresponds to none of
+//! them is stored in the `headers` table, always as a string.
 
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
@@ -31,7 +32,7 @@ impl PropertyEncoder {
         let mut properties = Properties::default();
         self.table.clear();
         for (name, value) in frame.headers() {
-            let text = || short_string(name, value).map(Some);
+            let text = || check_short_string(value, name).map(Some);
             match name {
                 b"destination" => {}
                 b"content-type" => properties.content_type = text()?,
@@ -43,14 +44,14 @@ impl PropertyEncoder {
                 b"expiration" => properties.expiration = text()?,
                 b"amqp-message-id" => properties.message_id = text()?,
                 b"timestamp" => {
-                    properties.timestamp = Some(parse_number_header("timestamp", value)?)
+                    properties.timestamp = Some(parse_number_header("timestamp", value)?);
                 }
                 b"type" => properties.kind = text()?,
                 b"user-id" => properties.user_id = text()?,
                 b"app-id" => properties.app_id = text()?,
                 _ => {
-                    // The name itself is checked here, because a field name is a short string.
-                    self.table.put_short_string(short_string(name, name)?);
+                    let field_name = check_short_string(name, name)?;
+                    self.table.put_short_string(field_name);
                     write_value(&mut self.table, Value::LongString(value));
                 }
             }
@@ -80,11 +81,11 @@ fn delivery_mode(persistent: &[u8]) -> Result<Option<u8>, Fault> {
     }
 }
 
-/// Checks that `text`, the name or the value of the header `name`, fits into a short string.
-fn short_string<'a>(name: &[u8], text: &'a [u8]) -> Result<&'a [u8], Fault> {
+/// Checks that `text` fits into an AMQP short string. The error names `header`.
+fn check_short_string<'a>(text: &'a [u8], header: &[u8]) -> Result<&'a [u8], Fault> {
     if text.len() > Name::BYTES_MAX {
         return Err(Fault::invalid_header(
-            &excerpt(name),
+            &excerpt(header),
             "at most 255 bytes long",
         ));
     }
@@ -95,7 +96,7 @@ fn short_string<'a>(name: &[u8], text: &'a [u8]) -> Result<&'a [u8], Fault> {
 pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
     let properties = Properties::of_stored(stored);
     for (name, value) in properties.header_fields() {
-        if is_reserved(name, &properties) || name.contains(&0) {
+        if is_reserved(name, &properties) || name.contains(&b'\0') {
             continue;
         }
         if let Value::LongString(text) = value {

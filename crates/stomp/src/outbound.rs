@@ -1,9 +1,14 @@
-//! The sending half of a connection: turns the effects of its channel into frames.
+//! The sending half of a STOMP connection, which encodes deliveries, receipts and errors.
 //!
-//! An *effect* is a result of the *shard*, the state machine of the virtual host. Tasks of other
-//! connections also add deliveries, so this half is shared behind a lock, and holds the
-//! subscriptions. *Credit* is the size charged for a delivery, which returns to the shard when the
-//! frame is sent; all other frames have a credit of 0.
+//! Each connection uses one AMQP channel in a *shard*, the state machine of a virtual host. The
+//! shard's outputs are called *effects*. Each effect has a journal index, `after`, which must be
+//! committed before its frame is sent.
+//!
+//! A delivery is encoded by the task that caused it, which can belong to another connection. This
+//! half is therefore shared behind a lock, and contains the subscriptions that the encoding needs.
+//!
+//! The shard limits the bytes that it delivers to a connection. Each delivery uses some of this
+//! *credit*, which the shard gets back when the frame has been sent.
 
 use std::collections::VecDeque;
 
@@ -18,7 +23,7 @@ use crate::destination::put_destination;
 use crate::fault::{Fault, excerpt};
 use crate::frame::{put_content_length, put_escaped, put_header, put_number};
 use crate::message::put_properties;
-use crate::sender::{Framing, Sender};
+use crate::sender::{Framing, NO_CREDIT, Sender};
 
 /// The prefix of a consumer tag that continues with the `id` of its subscription.
 pub(crate) const ID_PREFIX: &[u8] = b"T_";
@@ -42,7 +47,9 @@ pub struct Outbound {
     reply_receipts: Vec<Box<[u8]>>,
     /// The receipts of SEND frames, each with the sequence number of the confirm that it waits for.
     confirm_receipts: VecDeque<(u64, Box<[u8]>)>,
+    /// The queue name from the shard's last reply to a declaration.
     declared_queue: Option<Name>,
+    /// The reason why the shard has closed the channel.
     refusal: Option<Box<Refusal>>,
     heart_beat_ms: u64,
     last_sent_ms: u64,
@@ -61,11 +68,14 @@ pub(crate) struct Subscription {
     pub(crate) unacknowledged: VecDeque<DeliveryTag>,
 }
 
-/// The `ack` header of a subscription: `auto`, `client` or `client-individual`, in that order.
+/// The `ack` header of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AckMode {
+    /// `auto`: deliveries need no ACK.
     Automatic,
+    /// `client`: an ACK also covers the subscription's earlier deliveries.
     Cumulative,
+    /// `client-individual`: an ACK covers one delivery.
     Individual,
 }
 
@@ -103,7 +113,7 @@ impl Outbound {
         if !connect.is_implicit {
             let receive_ms = announced_heartbeat_ms(connect.receive_ms);
             let heart_beat = format!("{},{receive_ms}", self.heart_beat_ms);
-            self.sender.send_frame(0, |out| {
+            self.sender.send_frame(NO_CREDIT, |out| {
                 out.extend_from_slice(b"CONNECTED\n");
                 if let Some(server) = server {
                     put_header(out, b"server", server.as_bytes());
@@ -173,21 +183,21 @@ impl Outbound {
 
         self.sender.hold_until_committed(delivery.after);
         let credit = delivery.credit_bytes();
-        let head =
+        let write_head =
             |out: &mut Vec<u8>| put_message_head(out, delivery, &self.session, has_ack_header);
         match delivery.content {
             DeliveryContent::Stored(message)
                 if message.body_bytes() > COPIED_BYTES_MAX || !message.chunks().is_empty() =>
             {
-                self.sender.send_large_frame(credit, message, head);
+                self.sender.send_large_frame(credit, message, write_head);
             }
             DeliveryContent::Stored(message) => self.sender.send_frame(credit, |out| {
-                head(out);
+                write_head(out);
                 out.extend_from_slice(message.inline_body());
             }),
             // A *passing* message is delivered straight from its publisher, without being stored.
             DeliveryContent::Passing { publish, .. } => self.sender.send_frame(credit, |out| {
-                head(out);
+                write_head(out);
                 match publish.body {
                     Body::Whole(body) => out.extend_from_slice(body),
                     Body::Parts(parts) => out.extend(parts.iter().flatten()),
@@ -215,7 +225,7 @@ impl Outbound {
 
     /// Sends a RECEIPT.
     pub fn send_receipt(&mut self, id: &[u8]) {
-        self.sender.send_frame(0, |out| {
+        self.sender.send_frame(NO_CREDIT, |out| {
             out.extend_from_slice(b"RECEIPT\nreceipt-id:");
             put_escaped(out, id);
             out.extend_from_slice(b"\n\n");
@@ -224,7 +234,7 @@ impl Outbound {
 
     /// Sends an ERROR.
     pub fn send_error(&mut self, fault: &Fault) {
-        self.sender.send_frame(0, |out| fault.write(out));
+        self.sender.send_frame(NO_CREDIT, |out| fault.write(out));
     }
 
     /// Sends the response to a WebSocket upgrade, or a control frame.
@@ -255,7 +265,8 @@ impl Outbound {
         self.sender.committed(index);
     }
 
-    /// Does nothing, because frames are encoded at once.
+    /// Does nothing, because STOMP frames are encoded at once. The connection loop calls this
+    /// method for every protocol.
     pub fn flush(&mut self) {}
 
     /// Returns the credit of dropped deliveries, which is 0 because this protocol drops none.
@@ -289,6 +300,7 @@ impl Outbound {
     }
 
     /// Returns the time at which to call [`Outbound::on_idle`] for the next heart-beat.
+    /// Heart-beats are sent at half of the announced interval, which leaves a margin for delays.
     pub fn heart_beat_due(&self) -> Option<u64> {
         (self.heart_beat_ms > 0).then_some(self.last_sent_ms + self.heart_beat_ms / 2)
     }
@@ -372,14 +384,12 @@ impl Outbound {
                 describe_subscription(tag)
             ),
         );
-        // Both prefixes of consumer tags have the same length.
-        let id = tag.get(ID_PREFIX.len()..).unwrap_or_default();
-        fault.header = Some(("subscription", id.into()));
+        fault.header = Some(("subscription", id_or_destination(tag).into()));
         self.send_error(&fault);
     }
 
-    /// Takes the deliveries that an ACK or NACK settles, if its subscription is cumulative. Returns
-    /// `None` for any other subscription, or if `last` is not unacknowledged.
+    /// Removes and returns the deliveries of a cumulative subscription up to and including `last`.
+    /// Returns `None` for another kind of subscription, or if `last` is unknown or already settled.
     pub(crate) fn take_deliveries_up_to(
         &mut self,
         consumer_tag: &Name,
@@ -395,9 +405,14 @@ impl Outbound {
     }
 }
 
+/// Returns a consumer tag without its prefix. Both prefixes have the same length.
+fn id_or_destination(consumer_tag: &[u8]) -> &[u8] {
+    consumer_tag.get(ID_PREFIX.len()..).unwrap_or_default()
+}
+
 /// Describes a subscription for an error text, by its `id` or its destination.
 pub(crate) fn describe_subscription(consumer_tag: &[u8]) -> String {
-    let name = excerpt(consumer_tag.get(ID_PREFIX.len()..).unwrap_or_default());
+    let name = excerpt(id_or_destination(consumer_tag));
     if consumer_tag.starts_with(ID_PREFIX) {
         format!("id='{name}'")
     } else {
@@ -441,16 +456,17 @@ fn put_message_head(
     for part in [SEPARATOR, session.as_bytes(), SEPARATOR] {
         out.extend_from_slice(part);
     }
-
     put_number(out, delivery.delivery_tag.0);
     out.push(b'\n');
     let message_id = start..out.len();
+
     out.extend_from_slice(if delivery.redelivered {
         b"redelivered:true\n"
     } else {
         b"redelivered:false\n"
     });
     if has_ack_header {
+        // The `ack` header has the same value as `message-id`.
         out.extend_from_slice(b"ack:");
         out.extend_from_within(message_id);
     }

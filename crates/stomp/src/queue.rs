@@ -5,20 +5,20 @@ use md5::{Digest as _, Md5};
 use menzil_core::QueueDeclare;
 use menzil_model::{Name, Table, TableBuilder, Value};
 
-use self::Type::{Flag, Integer, Text};
+use self::ArgumentType::{Flag, Integer, Text};
 use crate::destination::Kind;
 use crate::fault::Fault;
 use crate::frame::{Frame, parse_bool, parse_number_header};
 
 #[derive(Clone, Copy)]
-enum Type {
+enum ArgumentType {
     Text,
     Integer,
     Flag,
 }
 
 /// The headers that RabbitMQ turns into queue arguments.
-const QUEUE_ARGUMENTS: &[(&str, Type)] = &[
+const QUEUE_ARGUMENTS: &[(&str, ArgumentType)] = &[
     ("x-dead-letter-exchange", Text),
     ("x-dead-letter-routing-key", Text),
     ("x-expires", Integer),
@@ -32,9 +32,11 @@ const QUEUE_ARGUMENTS: &[(&str, Type)] = &[
     ("x-stream-max-segment-size-bytes", Integer),
 ];
 
-/// Headers that become arguments only when a queue is created. RabbitMQ ignores them, so a queue
-/// imported from it may lack arguments that its clients send, and comparing them would fail.
-const NEW_QUEUE_ARGUMENTS: &[(&str, Type)] = &[
+/// The headers that become arguments only when a queue is created.
+///
+/// RabbitMQ ignores these headers. A queue that was imported from RabbitMQ can therefore lack the
+/// arguments although its clients send them, and redeclaring it with them would be refused.
+const NEW_QUEUE_ARGUMENTS: &[(&str, ArgumentType)] = &[
     ("x-dead-letter-strategy", Text),
     ("x-deduplication", Flag),
     ("x-deduplication-age", Integer),
@@ -49,7 +51,7 @@ const NEW_QUEUE_ARGUMENTS: &[(&str, Type)] = &[
     ("x-single-active-consumer", Flag),
 ];
 
-const CONSUMER_ARGUMENTS: &[(&str, Type)] = &[
+const CONSUMER_ARGUMENTS: &[(&str, ArgumentType)] = &[
     ("x-consumer-timeout", Integer),
     ("x-priority", Integer),
     ("x-stream-consumer-name", Text),
@@ -66,6 +68,7 @@ pub(crate) fn declaration(
 ) -> Result<QueueDeclare, Fault> {
     let mut table = add_arguments(TableBuilder::new(), frame, QUEUE_ARGUMENTS)?;
     if let Some(existing) = existing {
+        // Repeat the queue's current values, so that the declaration matches it.
         for (name, _) in NEW_QUEUE_ARGUMENTS {
             if let Some(value) = existing.find(name.as_bytes()) {
                 table = table.field(name, value);
@@ -79,7 +82,15 @@ pub(crate) fn declaration(
         .bool_header("durable")
         .or_else(|| frame.bool_header("persistent"))
         .unwrap_or(kind == Kind::Queue);
-    let exclusive = frame.bool_header("exclusive");
+    let exclusive_by_default = !durable || kind == Kind::Exchange;
+    let exclusive = frame
+        .bool_header("exclusive")
+        .unwrap_or(exclusive_by_default);
+    let auto_delete_by_default = !durable || kind != Kind::Queue;
+    let auto_delete = frame
+        .bool_header("auto-delete")
+        .unwrap_or(auto_delete_by_default);
+
     let queue_type = frame.header("x-queue-type").map(<[u8]>::trim_ascii);
     // Quorum queues and streams are always durable, and never exclusive.
     let is_replicated = matches!(queue_type, Some(b"quorum" | b"stream"));
@@ -87,10 +98,8 @@ pub(crate) fn declaration(
         queue,
         passive: false,
         durable: durable || is_replicated,
-        exclusive: exclusive.unwrap_or(!durable || kind == Kind::Exchange) && !is_replicated,
-        auto_delete: frame
-            .bool_header("auto-delete")
-            .unwrap_or(!durable || kind != Kind::Queue),
+        exclusive: exclusive && !is_replicated,
+        auto_delete,
         nowait: false,
         arguments: table.build(),
         // The queue has a name, so no random bits are needed to generate one.
@@ -98,35 +107,38 @@ pub(crate) fn declaration(
     })
 }
 
-/// The declaration of a `/queue/` that was deleted after the connection had declared it as `first`.
-/// It keeps the arguments that the frame does not name, unless the frame asks for another type.
+/// Builds the declaration that recreates a deleted `/queue/` destination.
+///
+/// `previous` is this connection's earlier declaration of the queue. Its arguments apply unless the
+/// frame overrides them or asks for another queue type.
 pub(crate) fn redeclaration(
     frame: &Frame<'_>,
-    first: &QueueDeclare,
+    previous: &QueueDeclare,
 ) -> Result<QueueDeclare, Fault> {
-    let requested = declaration(frame, Kind::Queue, first.queue.clone(), None)?;
-    if changes_queue_type(&requested.arguments, &first.arguments) {
+    let requested = declaration(frame, Kind::Queue, previous.queue.clone(), None)?;
+    if changes_queue_type(&requested.arguments, &previous.arguments) {
         return Ok(requested);
     }
 
     let mut table = TableBuilder::new();
     for (name, _) in QUEUE_ARGUMENTS.iter().chain(NEW_QUEUE_ARGUMENTS) {
         let new_value = requested.arguments.find(name.as_bytes());
-        if let Some(value) = new_value.or_else(|| first.arguments.find(name.as_bytes())) {
+        if let Some(value) = new_value.or_else(|| previous.arguments.find(name.as_bytes())) {
             table = table.field(name, value);
         }
     }
 
     let changes_flag = |name, new: bool, old: bool| frame.bool_header(name).is_some() && new != old;
     // `persistent:false` describes one message, and must not make a durable queue transient.
-    let uses_new_flags = frame.bool_header("persistent") == Some(true) && !first.durable
-        || changes_flag("durable", requested.durable, first.durable)
-        || changes_flag("exclusive", requested.exclusive, first.exclusive)
-        || changes_flag("auto-delete", requested.auto_delete, first.auto_delete);
+    let becomes_durable = frame.bool_header("persistent") == Some(true) && !previous.durable;
+    let uses_new_flags = becomes_durable
+        || changes_flag("durable", requested.durable, previous.durable)
+        || changes_flag("exclusive", requested.exclusive, previous.exclusive)
+        || changes_flag("auto-delete", requested.auto_delete, previous.auto_delete);
     let mut declare = if uses_new_flags {
         requested
     } else {
-        first.clone()
+        previous.clone()
     };
     declare.arguments = table.build();
     Ok(declare)
@@ -164,13 +176,13 @@ pub(crate) fn consumer_arguments(frame: &Frame<'_>) -> Result<Table, Fault> {
 fn add_arguments(
     mut table: TableBuilder,
     frame: &Frame<'_>,
-    arguments: &[(&str, Type)],
+    arguments: &[(&str, ArgumentType)],
 ) -> Result<TableBuilder, Fault> {
-    for (name, kind) in arguments {
+    for (name, argument_type) in arguments {
         let Some(text) = frame.header(name).map(<[u8]>::trim_ascii) else {
             continue;
         };
-        let value = match kind {
+        let value = match argument_type {
             Text => Value::LongString(text),
             Integer => Value::I64(parse_number_header(name, text)?),
             Flag => Value::Bool(

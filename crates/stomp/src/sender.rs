@@ -3,8 +3,9 @@
 //! Invariant: frames leave whole and in the order in which they were written. Only heart-beats
 //! overtake them.
 //!
-//! *Credit* is the size charged for a delivery. It returns to the *shard*, the state machine of the
-//! virtual host, when the frame has been sent, and allows further deliveries.
+//! The *shard*, the state machine of the virtual host, limits the bytes that it delivers to a
+//! connection. Each delivery uses some of this *credit*, which the shard gets back when the frame
+//! has been sent.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,8 +14,11 @@ use bytes::Bytes;
 use menzil_core::Outbox;
 use menzil_model::Message;
 
+/// The credit of a frame that is not a delivery.
+pub(crate) const NO_CREDIT: u64 = 0;
+
 /// Ends a frame. Like RabbitMQ, the server adds a line feed.
-const END: &[u8] = b"\0\n";
+const FRAME_END: &[u8] = b"\0\n";
 
 /// The first byte of an unfragmented WebSocket message.
 const FINAL_TEXT: u8 = 0x81;
@@ -52,7 +56,7 @@ impl Framing {
         let is_text =
             self == Self::Text && str::from_utf8(written).is_ok() && body.is_none_or(is_utf8);
         let opcode = if is_text { FINAL_TEXT } else { FINAL_BINARY };
-        let following = body.map_or(0, |body| body.body_bytes() + END.len() as u64);
+        let following = body.map_or(0, |body| body.body_bytes() + FRAME_END.len() as u64);
         let length = written.len() as u64 + following;
         let (length_byte, extended): (u8, &[u8]) =
             match (u8::try_from(length), u16::try_from(length)) {
@@ -70,7 +74,7 @@ impl Framing {
     pub(crate) fn put_frame(self, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         self.wrap(out, None, |out| {
             write(out);
-            out.extend_from_slice(END);
+            out.extend_from_slice(FRAME_END);
         });
     }
 }
@@ -86,24 +90,26 @@ fn is_utf8(message: &Message) -> bool {
 /// The output of one connection.
 #[derive(Debug)]
 pub(crate) struct Sender {
+    /// The output that is ready for the socket.
     pub(crate) outbox: Outbox,
     framing: Framing,
     /// The frames that are waiting for a commit, oldest first.
-    held: VecDeque<Held>,
+    waiting: VecDeque<WaitingFrame>,
     /// The encoded bytes of those frames, without the bodies that are shared by reference.
-    held_bytes: Vec<u8>,
+    waiting_buffer: Vec<u8>,
     /// The total size of those shared bodies.
-    held_body_bytes: u64,
+    waiting_body_bytes: u64,
+    /// The highest journal index that is known to be committed.
     committed: u64,
     /// The journal index that all further output waits for.
-    awaited: u64,
+    required_index: u64,
 }
 
 /// A frame that waits until journal index `after` is committed.
 #[derive(Debug)]
-struct Held {
+struct WaitingFrame {
     after: u64,
-    /// The length of the frame's part of `Sender::held_bytes`.
+    /// The length of the frame's part of `Sender::waiting_buffer`.
     bytes: usize,
     credit: u64,
     body: Option<Arc<Message>>,
@@ -114,18 +120,18 @@ impl Sender {
         Self {
             outbox: Outbox::default(),
             framing,
-            held: VecDeque::new(),
-            held_bytes: Vec::new(),
-            held_body_bytes: 0,
+            waiting: VecDeque::new(),
+            waiting_buffer: Vec::new(),
+            waiting_body_bytes: 0,
             committed: 0,
-            awaited: 0,
+            required_index: 0,
         }
     }
 
     /// Makes all further output wait for that journal index.
     #[inline]
     pub(crate) fn hold_until_committed(&mut self, index: u64) {
-        self.awaited = self.awaited.max(index);
+        self.required_index = self.required_index.max(index);
     }
 
     /// Sends the frame that `write` produces, and adds its end. The shard gets `credit` back when
@@ -151,7 +157,7 @@ impl Sender {
 
     /// Sends bytes in order with the frames, but without any framing or credit.
     pub(crate) fn send_raw(&mut self, bytes: &[u8]) {
-        self.push(0, None, |out| out.extend_from_slice(bytes));
+        self.push(NO_CREDIT, None, |out| out.extend_from_slice(bytes));
     }
 
     pub(crate) fn send_heart_beat(&mut self) {
@@ -162,15 +168,15 @@ impl Sender {
 
     #[inline]
     fn push(&mut self, credit: u64, body: Option<&Arc<Message>>, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.held.is_empty() && self.awaited <= self.committed {
-            return send(&mut self.outbox, credit, body, write);
+        if self.waiting.is_empty() && self.required_index <= self.committed {
+            return write_to_outbox(&mut self.outbox, credit, body, write);
         }
-        let start = self.held_bytes.len();
-        write(&mut self.held_bytes);
-        self.held_body_bytes += body.map_or(0, |body| body.body_bytes());
-        self.held.push_back(Held {
-            after: self.awaited,
-            bytes: self.held_bytes.len() - start,
+        let start = self.waiting_buffer.len();
+        write(&mut self.waiting_buffer);
+        self.waiting_body_bytes += body.map_or(0, |body| body.body_bytes());
+        self.waiting.push_back(WaitingFrame {
+            after: self.required_index,
+            bytes: self.waiting_buffer.len() - start,
             credit,
             body: body.cloned(),
         });
@@ -180,46 +186,51 @@ impl Sender {
     /// the outbox.
     pub(crate) fn committed(&mut self, index: u64) {
         self.committed = self.committed.max(index);
-        let mut released = 0;
-        while let Some(held) = self.held.pop_front_if(|held| held.after <= self.committed) {
-            let bytes = self.held_bytes.get(released..released + held.bytes);
-            released += held.bytes;
-            self.held_body_bytes -= held.body.as_ref().map_or(0, |body| body.body_bytes());
-            send(&mut self.outbox, held.credit, held.body.as_ref(), |out| {
+        let mut released_bytes = 0;
+        while let Some(frame) = self
+            .waiting
+            .pop_front_if(|frame| frame.after <= self.committed)
+        {
+            let bytes = self
+                .waiting_buffer
+                .get(released_bytes..released_bytes + frame.bytes);
+            released_bytes += frame.bytes;
+            self.waiting_body_bytes -= frame.body.as_ref().map_or(0, |body| body.body_bytes());
+            write_to_outbox(&mut self.outbox, frame.credit, frame.body.as_ref(), |out| {
                 out.extend_from_slice(bytes.unwrap_or_default());
             });
         }
-        self.held_bytes.drain(..released);
+        self.waiting_buffer.drain(..released_bytes);
     }
 
     pub(crate) fn waits_for(&self) -> Option<u64> {
-        self.held.front().map(|held| held.after)
+        self.waiting.front().map(|frame| frame.after)
     }
 
     pub(crate) fn discard_waiting(&mut self) {
-        self.held = VecDeque::new();
-        self.held_bytes = Vec::new();
-        self.held_body_bytes = 0;
-        self.awaited = 0;
+        self.waiting = VecDeque::new();
+        self.waiting_buffer = Vec::new();
+        self.waiting_body_bytes = 0;
+        self.required_index = 0;
     }
 
     pub(crate) fn pending_bytes(&self) -> usize {
-        let bodies = usize::try_from(self.held_body_bytes).unwrap_or(usize::MAX);
-        bodies.saturating_add(self.outbox.pending_bytes() + self.held_bytes.len())
+        let bodies = usize::try_from(self.waiting_body_bytes).unwrap_or(usize::MAX);
+        bodies.saturating_add(self.outbox.pending_bytes() + self.waiting_buffer.len())
     }
 
     /// Frees the buffers that are empty.
     pub(crate) fn shrink(&mut self) {
         self.outbox.shrink();
-        if self.held.is_empty() {
-            self.held = VecDeque::new();
-            self.held_bytes = Vec::new();
+        if self.waiting.is_empty() {
+            self.waiting = VecDeque::new();
+            self.waiting_buffer = Vec::new();
         }
     }
 }
 
 #[inline]
-fn send(
+fn write_to_outbox(
     outbox: &mut Outbox,
     credit: u64,
     body: Option<&Arc<Message>>,
@@ -229,9 +240,10 @@ fn send(
     outbox.write(write);
     if let Some(body) = body {
         body.body_parts().for_each(|part| outbox.share(part));
-        outbox.write(|out| out.extend_from_slice(END));
+        outbox.write(|out| out.extend_from_slice(FRAME_END));
     }
     if credit > 0 {
+        // The outbox returns the credit when the bytes from `start` have been sent.
         outbox.mark(start, credit);
     }
 }

@@ -1,4 +1,4 @@
-//! The receiving half of a connection: executes frames as requests on one channel.
+//! The receiving half of a STOMP connection, which executes frames as requests on an AMQP channel.
 //!
 //! A frame that must wait, for example for a permission check, stays in the input and is later
 //! executed again from the start. Everything that its handler does before the last permission check
@@ -19,7 +19,7 @@ use crate::declared::DeclaredQueues;
 use crate::fault::{Fault, excerpt};
 use crate::frame::{Decoder, Frame};
 use crate::message::PropertyEncoder;
-use crate::transaction::Transactions;
+use crate::transaction::{Outcome, Transactions};
 
 /// The commands that may open a connection without CONNECT. Other commands are refused, so that a
 /// web page cannot act as the default user through an HTTP request with frames in its body.
@@ -76,7 +76,7 @@ impl Session {
     /// implicitly stays in the input, so that it is executed after the login.
     pub fn connect(&mut self, input: &mut &[u8]) -> Result<Option<Connect>, Fault> {
         let bytes_max = self.config.initial_frame_bytes_max;
-        let before = *input;
+        let input_with_frame = *input;
         let connect = match self
             .decoder
             .decode(input, bytes_max, "stomp_initial_frame_max")?
@@ -89,7 +89,7 @@ impl Session {
                 if self.config.connects_implicitly
                     && IMPLICIT_COMMANDS.contains(&frame.command) =>
             {
-                *input = before;
+                *input = input_with_frame;
                 Connect {
                     is_implicit: true,
                     ..Connect::default()
@@ -114,7 +114,7 @@ impl Session {
         let bytes_max = self.config.frame_bytes_max;
         loop {
             broker.check_capacity()?;
-            let before = *input;
+            let input_with_frame = *input;
             let Some(mut frame) = self.decoder.decode(input, bytes_max, "stomp_frame_max")? else {
                 return Ok(());
             };
@@ -124,10 +124,10 @@ impl Session {
             }
             match self.execute_frame(&frame, broker) {
                 Ok(()) => {}
-                Err(StopReason::Fault(fault)) => self.report(&frame, fault, broker)?,
+                Err(StopReason::Fault(fault)) => self.report_fault(&frame, fault, broker)?,
                 Err(stop @ StopReason::Disconnect(_)) => return Err(stop),
                 Err(stop @ (StopReason::Permissions | StopReason::Blocked)) => {
-                    *input = before;
+                    *input = input_with_frame;
                     return Err(stop);
                 }
             }
@@ -152,13 +152,12 @@ impl Session {
     ) -> Result<(), StopReason> {
         match frame.command {
             b"SEND" => self.send(frame, broker),
-            // An ACK is a settlement without a `requeue` choice.
-            b"ACK" => self.settle(frame, None, broker),
+            b"ACK" => self.settle(frame, Outcome::Ack, broker),
             b"NACK" => {
                 let requeue = frame
                     .bool_header("requeue")
                     .unwrap_or(self.config.nack_requeues);
-                self.settle(frame, Some(requeue), broker)
+                self.settle(frame, Outcome::Nack { requeue }, broker)
             }
             b"SUBSCRIBE" => self.subscribe(frame, broker),
             b"UNSUBSCRIBE" => subscribe::unsubscribe(frame, broker),
@@ -187,7 +186,7 @@ impl Session {
 
     /// Sends the ERROR for a frame, or returns the fault if it is fatal.
     #[cold]
-    fn report(
+    fn report_fault(
         &mut self,
         frame: &Frame<'_>,
         fault: Fault,

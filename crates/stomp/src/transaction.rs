@@ -40,10 +40,15 @@ pub(crate) enum Operation {
 pub(crate) struct Settlement {
     pub(crate) consumer_tag: Name,
     pub(crate) delivery_tag: DeliveryTag,
-    /// Whether a NACK requeues the message; `None` for an ACK.
-    pub(crate) requeue: Option<bool>,
+    pub(crate) outcome: Outcome,
     /// Whether the requeue counts as a failed delivery.
     pub(crate) counts_as_failure: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Outcome {
+    Ack,
+    Nack { requeue: bool },
 }
 
 impl Transaction {
@@ -76,7 +81,7 @@ impl Transactions {
     }
 
     pub(crate) fn get(&mut self, id: &[u8]) -> Result<&mut Transaction, Fault> {
-        self.open.get_mut(id).ok_or_else(|| unknown(id))
+        self.open.get_mut(id).ok_or_else(|| unknown_transaction(id))
     }
 
     /// Charges an operation of `bytes` bytes against the connection's limit, and returns the
@@ -87,7 +92,10 @@ impl Transactions {
         bytes: u64,
         bytes_max: u64,
     ) -> Result<&mut Transaction, Fault> {
-        let transaction = self.open.get_mut(id).ok_or_else(|| unknown(id))?;
+        let transaction = self
+            .open
+            .get_mut(id)
+            .ok_or_else(|| unknown_transaction(id))?;
         transaction.bytes += bytes + OVERHEAD_BYTES;
         self.bytes += bytes + OVERHEAD_BYTES;
         if self.bytes > bytes_max {
@@ -101,14 +109,17 @@ impl Transactions {
     }
 
     pub(crate) fn end(&mut self, id: &[u8]) -> Result<Transaction, Fault> {
-        let transaction = self.open.remove(id).ok_or_else(|| unknown(id))?;
+        let transaction = self
+            .open
+            .remove(id)
+            .ok_or_else(|| unknown_transaction(id))?;
         self.bytes -= transaction.bytes;
         Ok(transaction)
     }
 }
 
 #[cold]
-fn unknown(id: &[u8]) -> Fault {
+fn unknown_transaction(id: &[u8]) -> Fault {
     let detail = format!("Invalid transaction identifier: \"{}\"\n", excerpt(id));
     Fault::new("Bad transaction", detail)
 }

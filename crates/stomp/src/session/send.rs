@@ -14,7 +14,8 @@ use crate::outbound::{AckMode, ID_PREFIX, Outbound};
 use crate::queue::{declaration, redeclaration};
 use crate::transaction::Operation;
 
-/// Turns the channel's confirms on for each SEND that has a receipt, and off for the others.
+/// The channel's publisher confirms, which implement the receipts of SEND frames. Confirms are on
+/// for a SEND that asks for a receipt, and off for any other.
 #[derive(Debug, Default)]
 pub(super) struct Confirms {
     /// A wrapping count of the SEND frames that asked for a receipt.
@@ -52,7 +53,8 @@ impl Session {
             self.declare_once(frame, &destination.key, broker)?;
         }
 
-        let reply_queue = self.reply_queue(frame, broker)?;
+        let reply_queue = self.resolve_reply_queue(frame, broker)?;
+
         // The journal stores a large body in chunks, so it is split here.
         let parts: Vec<_>;
         let publish = PublishRef {
@@ -69,13 +71,15 @@ impl Session {
             },
         };
         broker.authorize_publish(&publish)?;
+
         let receipt = frame.header("receipt");
-        let Some(id) = frame.header("transaction") else {
+        let Some(transaction_id) = frame.header("transaction") else {
             self.confirms.prepare(receipt, broker);
             let is_accepted = broker.publish(&publish)?;
-            // Without a receipt, only the first refusal is reported: an ERROR for each message
-            // would block a client that reads nothing.
-            if !is_accepted && receipt.is_none() && !self.has_reported_refusal {
+            // A client that asks for no receipts may never read its socket, so an ERROR for each
+            // message would eventually block it. Only its first refusal is reported.
+            let is_refused_without_receipt = !is_accepted && receipt.is_none();
+            if is_refused_without_receipt && !self.has_reported_refusal {
                 self.has_reported_refusal = true;
                 return Err(Fault::message_refused(
                     " Further refusals are reported only with a receipt.",
@@ -89,7 +93,7 @@ impl Session {
         let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
         let transaction =
             self.transactions
-                .reserve(id, bytes, self.config.transaction_bytes_max)?;
+                .reserve(transaction_id, bytes, self.config.transaction_bytes_max)?;
         let operation = Operation::Publish {
             publish: publish.to_owned(),
             is_to_declared_queue: destination.kind == Kind::Queue,
@@ -125,7 +129,7 @@ impl Session {
         let declare = match self.declared.get(queue) {
             Some(_) if broker.has_queue(queue) => return Ok(()),
             // The queue has been deleted, so recreate it based on the earlier declaration.
-            Some(first) => redeclaration(frame, first)?,
+            Some(previous) => redeclaration(frame, previous)?,
             None => {
                 let existing = broker.queue_arguments(queue);
                 declaration(
@@ -145,7 +149,7 @@ impl Session {
 
     /// If `reply-to` is a temporary queue, returns its real name. The first use declares the queue
     /// and subscribes to it.
-    fn reply_queue(
+    fn resolve_reply_queue(
         &mut self,
         frame: &Frame<'_>,
         broker: &mut impl Broker,
@@ -175,6 +179,7 @@ impl Session {
         // permission to consume from it.
         if self.retry.reply_queue.is_none() {
             let request = Request::QueueDeclare(QueueDeclare {
+                // An empty name makes the server generate one.
                 queue: Name::empty(),
                 passive: false,
                 durable: false,

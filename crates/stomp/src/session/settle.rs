@@ -12,17 +12,17 @@ use crate::connect::Version;
 use crate::fault::{Fault, excerpt};
 use crate::frame::{Frame, parse_number};
 use crate::outbound::{Outbound, SEPARATOR};
-use crate::transaction::{Operation, Settlement, Transaction};
+use crate::transaction::{Operation, Outcome, Settlement, Transaction};
 
 impl Session {
-    /// Handles an ACK or a NACK. `requeue` is `None` for an ACK.
+    /// Handles an ACK or a NACK.
     pub(super) fn settle(
         &mut self,
         frame: &Frame<'_>,
-        requeue: Option<bool>,
+        outcome: Outcome,
         broker: &mut impl Broker,
     ) -> Result<(), StopReason> {
-        let settlement = self.settlement_of(frame, requeue, broker)?;
+        let settlement = self.parse_settlement(frame, outcome, broker)?;
         if let Some(id) = frame.header("transaction") {
             // A settlement has no content, so it adds only the fixed overhead to the size.
             let transaction =
@@ -36,17 +36,19 @@ impl Session {
             return Ok(());
         }
         match receipt_of(frame) {
-            None => apply(&settlement, broker),
-            // A receipt promises that the settlement is on disk. The journal syncs a settlement at
-            // once only in a transaction, so it gets a transaction of its own.
-            Some(receipt) => self.apply_all(&[Operation::Settle(settlement)], [receipt], broker),
+            None => apply_settlement(&settlement, broker),
+            // A receipt promises that the settlement is on disk. Ordinary settlements are synced
+            // later, but a transaction is synced at once, so the settlement is wrapped in one.
+            Some(receipt) => {
+                self.apply_in_transaction(&[Operation::Settle(settlement)], [receipt], broker)
+            }
         }
     }
 
-    fn settlement_of(
+    fn parse_settlement(
         &self,
         frame: &Frame<'_>,
-        requeue: Option<bool>,
+        outcome: Outcome,
         broker: &mut impl Broker,
     ) -> Result<Settlement, Fault> {
         let header = match self.version {
@@ -65,20 +67,23 @@ impl Session {
             parse_message_id(id).ok_or_else(|| header_fault("Invalid header", "a valid"))?;
         // Check the session name too, because a delivery tag from an earlier connection would
         // settle a different message on this one.
-        let find = |outbound: &mut Outbound| {
+        let find_consumer_tag = |outbound: &mut Outbound| {
             let (tag, _) = outbound.subscription(message_id.consumer_tag)?;
             (outbound.session() == message_id.session).then(|| tag.clone())
         };
-        let consumer_tag = broker.with_outbound(find).flatten().ok_or_else(|| {
-            let detail = format!("Message with id \"{}\" has no subscription", excerpt(id));
-            Fault::new("Subscription not found", detail)
-        })?;
+        let consumer_tag = broker
+            .with_outbound(find_consumer_tag)
+            .flatten()
+            .ok_or_else(|| {
+                let detail = format!("Message with id \"{}\" has no subscription", excerpt(id));
+                Fault::new("Subscription not found", detail)
+            })?;
+        let requeues = matches!(outcome, Outcome::Nack { requeue: true });
         Ok(Settlement {
-            counts_as_failure: requeue == Some(true)
-                && reports_failure(frame, &consumer_tag, broker),
+            counts_as_failure: requeues && is_failed_delivery(frame, &consumer_tag, broker),
             consumer_tag,
             delivery_tag: message_id.delivery_tag,
-            requeue,
+            outcome,
         })
     }
 
@@ -103,11 +108,11 @@ impl Session {
             return Err(Fault::new("Bad transaction", detail).into());
         }
         let receipts = transaction.receipts.into_iter().chain(receipt_of(frame));
-        self.apply_all(&transaction.operations, receipts, broker)
+        self.apply_in_transaction(&transaction.operations, receipts, broker)
     }
 
     /// Applies the operations as one transaction of the shard. Its commit releases the receipts.
-    fn apply_all(
+    fn apply_in_transaction(
         &mut self,
         operations: &[Operation],
         receipts: impl IntoIterator<Item = Box<[u8]>>,
@@ -122,12 +127,12 @@ impl Session {
                 Operation::Publish { publish, .. } => {
                     broker.publish(&publish.borrowed())?;
                 }
-                Operation::Settle(settlement) => apply(settlement, broker)?,
+                Operation::Settle(settlement) => apply_settlement(settlement, broker)?,
             }
         }
         broker.with_outbound(|outbound| outbound.expect_reply(receipts));
         broker.request(Request::TxCommit)?;
-        // This also takes the channel out of transaction mode.
+        // Resetting the confirm mode also takes the channel out of transaction mode.
         broker.set_confirm(None);
         Ok(())
     }
@@ -136,7 +141,7 @@ impl Session {
 /// Whether a NACK counts as a failed delivery. The header `delivery-failed` decides if it is
 /// present. Otherwise the NACK counts only if the queue has an explicit delivery limit, so that the
 /// default limit of a quorum queue does not drop the message unexpectedly.
-fn reports_failure(frame: &Frame<'_>, consumer_tag: &Name, broker: &mut impl Broker) -> bool {
+fn is_failed_delivery(frame: &Frame<'_>, consumer_tag: &Name, broker: &mut impl Broker) -> bool {
     if let Some(has_failed) = frame.bool_header("delivery-failed") {
         return has_failed;
     }
@@ -166,24 +171,24 @@ fn abort_reason(transaction: &Transaction, broker: &mut impl Broker) -> Option<S
 
 /// Settles the deliveries one by one, because the channel's `multiple` flag would also cover those
 /// of other subscriptions.
-fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), StopReason> {
+fn apply_settlement(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), StopReason> {
     let Settlement {
         consumer_tag,
         delivery_tag,
-        requeue,
-        counts_as_failure: has_failed,
+        outcome,
+        counts_as_failure,
     } = settlement;
     let cumulative = broker
         .with_outbound(|outbound| outbound.take_deliveries_up_to(consumer_tag, *delivery_tag))
         .flatten();
     let single = [*delivery_tag];
     let tags = cumulative.as_deref().unwrap_or(&single);
-    let Some(requeue) = *requeue else {
+    let Outcome::Nack { requeue } = *outcome else {
         return broker.acknowledge(tags);
     };
 
     // The shard counts a `Reject` as a failed delivery, but not a `Nack`.
-    let method = if *has_failed {
+    let method = if *counts_as_failure {
         Rejection::Reject
     } else {
         Rejection::Nack
@@ -205,10 +210,11 @@ struct MessageId<'a> {
     delivery_tag: DeliveryTag,
 }
 
-/// Splits a `message-id` from its end, because only the consumer tag can contain `@`.
+/// Parses `CONSUMER_TAG@@SESSION@@DELIVERY_TAG`. It is split from the end, because the consumer tag
+/// can itself contain `@`.
 fn parse_message_id(id: &[u8]) -> Option<MessageId<'_>> {
-    let (rest, delivery_tag) = split_last(id)?;
-    let (consumer_tag, session) = split_last(rest)?;
+    let (rest, delivery_tag) = split_at_last_separator(id)?;
+    let (consumer_tag, session) = split_at_last_separator(rest)?;
     Some(MessageId {
         consumer_tag,
         session,
@@ -216,7 +222,7 @@ fn parse_message_id(id: &[u8]) -> Option<MessageId<'_>> {
     })
 }
 
-fn split_last(text: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_at_last_separator(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let (first, last) = text.split_at_checked(memrchr(b'@', text)? + 1)?;
     Some((first.strip_suffix(SEPARATOR)?, last))
 }

@@ -17,8 +17,8 @@ use crate::queue::{
     consumer_arguments, declaration, durable_id, durable_name, requested_name, subscription_name,
 };
 
-/// The prefix of the destinations of temporary queues, which are also the ids of their
-/// subscriptions.
+/// The prefix of a temporary reply queue's destination. The server subscribes to such a queue by
+/// itself, with the destination as the `id`, so clients may not use ids with this prefix.
 pub(super) const TEMPORARY_PREFIX: &[u8] = b"/temp-queue/";
 
 impl Session {
@@ -33,13 +33,7 @@ impl Session {
         let mode = ack_mode_of(frame)?;
         let prefetch = frame.number_header("prefetch-count")?.unwrap_or(0);
         let arguments = consumer_arguments(frame)?;
-        if broker.with_outbound(|outbound| outbound.subscription(tag.as_bytes()).is_some())
-            == Some(true)
-        {
-            let tag = excerpt(tag.as_bytes());
-            let detail = format!("A subscription identified by '{tag}' already exists.");
-            return Err(Fault::fatal("Duplicated subscription identifier", detail).into());
-        }
+        check_tag_is_unused(&tag, broker)?;
 
         // A subscription to a topic or an exchange gets a queue of its own, which is bound to the
         // exchange. Any other destination names its queue directly.
@@ -87,12 +81,23 @@ impl Session {
             if broker.is_forbidden(&Request::QueueBind(binding)) {
                 // Keep a durable queue from being deleted automatically with its consumer.
                 broker.hold_queue(queue.as_bytes());
-                broker.request(cancel(&consumer_tag))?;
+                broker.request(cancel_request(&consumer_tag))?;
                 broker.with_outbound(|outbound| outbound.cancel_by_server(&consumer_tag));
             }
         }
         Ok(())
     }
+}
+
+fn check_tag_is_unused(tag: &Name, broker: &mut impl Broker) -> Result<(), Fault> {
+    let is_in_use =
+        broker.with_outbound(|outbound| outbound.subscription(tag.as_bytes()).is_some());
+    if is_in_use == Some(true) {
+        let tag = excerpt(tag.as_bytes());
+        let detail = format!("A subscription identified by '{tag}' already exists.");
+        return Err(Fault::fatal("Duplicated subscription identifier", detail));
+    }
+    Ok(())
 }
 
 /// Declares and binds the queue of a subscription. It checks the permissions and the exchange
@@ -127,11 +132,9 @@ fn declare_and_bind(
     broker.request(bind)
 }
 
-pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), StopReason> {
-    let durable_id = durable_id(frame)?;
-    let tag = consumer_tag_of(frame)?;
-    // The outer `Option` is `None` if there is no subscription, and the inner one if the
-    // subscription is not to a topic.
+/// Returns the topic of a subscription, or `None` if its destination is not a topic. Fails if the
+/// subscription does not exist.
+fn subscribed_topic(tag: &Name, broker: &mut impl Broker) -> Result<Option<Name>, Fault> {
     let topic_of = |outbound: &mut Outbound| {
         let (_, subscription) = outbound.subscription(tag.as_bytes())?;
         let topic = match &subscription.binding {
@@ -146,8 +149,15 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
              found.\n",
             describe_subscription(tag.as_bytes())
         );
-        return Err(Fault::new("No subscription found", detail).into());
+        return Err(Fault::new("No subscription found", detail));
     };
+    Ok(topic)
+}
+
+pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), StopReason> {
+    let durable_id = durable_id(frame)?;
+    let tag = consumer_tag_of(frame)?;
+    let topic = subscribed_topic(&tag, broker)?;
 
     // Ending a durable topic subscription also deletes its queue. The receipt follows the reply to
     // the last request.
@@ -161,10 +171,10 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
             nowait: false,
         };
         broker.authorize(&delete)?;
-        broker.request(cancel(&tag))?;
+        broker.request(cancel_request(&tag))?;
         delete
     } else {
-        cancel(&tag)
+        cancel_request(&tag)
     };
     broker.with_outbound(|outbound| outbound.expect_reply(receipt_of(frame)));
     broker.request(last_request)?;
@@ -204,14 +214,15 @@ pub(super) fn consume_request(
     })
 }
 
-fn cancel(consumer_tag: &Name) -> Request {
+fn cancel_request(consumer_tag: &Name) -> Request {
     Request::Cancel {
         consumer_tag: consumer_tag.clone(),
         nowait: false,
     }
 }
 
-/// Builds a consumer tag from `text`, the value of the header `header`.
+/// Builds a consumer tag from `text`, the value of the header `header`. The prefix takes two of the
+/// tag's 255 bytes.
 pub(super) fn consumer_tag(prefix: &[u8], text: &[u8], header: &str) -> Result<Name, Fault> {
     Name::new(&[prefix, text].concat())
         .ok_or_else(|| Fault::invalid_header(header, "at most 253 bytes long"))
