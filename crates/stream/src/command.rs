@@ -107,6 +107,7 @@ pub enum Command<'a> {
 pub struct Publishes<'a> {
     /// The publisher's number.
     pub publisher: u8,
+    /// Whether each entry has a filter value, which version 2 of the command adds.
     has_filters: bool,
     entries: &'a [u8],
 }
@@ -117,20 +118,21 @@ impl<'a> Publishes<'a> {
         self.read_part_into(0, usize::MAX, publishes).map(|_| ())
     }
 
-    /// Reads one part of a large frame: appends the entries that start within `bytes` bytes of the
-    /// offset `from`. Nothing is appended if one is malformed. Returns the offset at which to
-    /// continue, or `None` after the last entry.
+    /// Reads one part of a large frame, by appending the entries that begin within `part_bytes`
+    /// bytes of the byte position `start`. Nothing is appended if one of them is malformed.
+    ///
+    /// Returns the position at which to continue, or `None` after the last entry.
     #[doc(hidden)]
     pub fn read_part_into(
         &self,
-        from: usize,
-        bytes: usize,
+        start: usize,
+        part_bytes: usize,
         publishes: &mut Vec<StreamPublish<'a>>,
     ) -> Result<Option<usize>, FrameError> {
-        let entries = self.entries.get(from..).unwrap_or_default();
+        let entries = self.entries.get(start..).unwrap_or_default();
         let mut reader = Reader::new(entries);
         let original_len = publishes.len();
-        let bytes_after_part = entries.len().saturating_sub(bytes);
+        let bytes_after_part = entries.len().saturating_sub(part_bytes);
         while reader.rest().len() > bytes_after_part {
             match self.read_entry(&mut reader) {
                 Ok(publish) => publishes.push(publish),
@@ -151,7 +153,7 @@ impl<'a> Publishes<'a> {
         Ok(StreamPublish {
             id: reader.u64()?,
             filter: if self.has_filters {
-                nullable_string(reader)?
+                read_nullable_string(reader)?
             } else {
                 None
             },
@@ -173,7 +175,8 @@ impl<'a> Command<'a> {
         let without_response = |action| Self::Request(Tag::new(key, 0), action);
         Ok(match key {
             key::PUBLISH => {
-                // As in RabbitMQ, the entries fill the frame, whatever their count says.
+                // As in RabbitMQ, the count is ignored, and entries are read to the end of the
+                // frame.
                 let publisher = reader.u8()?;
                 let _count = reader.u32()?;
                 Self::Publish(Publishes {
@@ -189,7 +192,8 @@ impl<'a> Command<'a> {
                 heartbeat_seconds: reader.u32()?,
             },
             key::CREDIT => {
-                // This request has no correlation number. Its response names the subscription.
+                // This request has no correlation number. Its response must name the subscription,
+                // so the tag carries the subscription instead.
                 let subscription = reader.u8()?;
                 let credit = reader.u16()?;
                 Self::Request(
@@ -201,8 +205,8 @@ impl<'a> Command<'a> {
                 )
             }
             key::STORE_OFFSET => without_response(StreamAction::StoreOffset {
-                name: string(reader)?,
-                stream: string(reader)?,
+                name: read_string(reader)?,
+                stream: read_string(reader)?,
                 offset: reader.u64()?,
             }),
             _ if key == RESPONSE | key::CONSUMER_UPDATE => {
@@ -210,7 +214,7 @@ impl<'a> Command<'a> {
                 let _code = reader.u16()?;
                 without_response(StreamAction::Updated {
                     correlation,
-                    start: start_offset(reader)?,
+                    start: read_start_offset(reader)?,
                 })
             }
             _ => Self::parse_request(Tag::new(key, reader.u32()?), reader)?,
@@ -220,10 +224,10 @@ impl<'a> Command<'a> {
     fn parse_request(tag: Tag, reader: &mut Reader<'a>) -> Result<Self, FrameError> {
         let (key, _) = tag.parts();
         Ok(match key {
-            key::PEER_PROPERTIES => Self::PeerProperties(tag, pairs(reader)?),
+            key::PEER_PROPERTIES => Self::PeerProperties(tag, read_pairs(reader)?),
             key::SASL_HANDSHAKE => Self::SaslHandshake(tag),
             key::SASL_AUTHENTICATE => {
-                let mechanism = string(reader)?;
+                let mechanism = read_string(reader)?;
                 // A negative size means null, which is treated as an empty response.
                 let size = usize::try_from(reader.i32()?).unwrap_or_default();
                 Self::Authenticate {
@@ -234,96 +238,96 @@ impl<'a> Command<'a> {
             }
             key::OPEN => Self::Open {
                 tag,
-                virtual_host: string(reader)?,
+                virtual_host: read_string(reader)?,
             },
             key::CLOSE => Self::Close(tag),
-            key::COMMAND_VERSIONS => Self::Versions(tag, deliver_version_max(reader)?),
-            key => Self::Request(tag, action(key, reader)?),
+            key::COMMAND_VERSIONS => Self::Versions(tag, read_deliver_version_max(reader)?),
+            key => Self::Request(tag, read_action(key, reader)?),
         })
     }
 }
 
 /// Reads the client's command versions, and returns the highest version of `Deliver`.
-fn deliver_version_max(reader: &mut Reader<'_>) -> Result<u16, FrameError> {
-    let versions = list(reader, |reader| {
+fn read_deliver_version_max(reader: &mut Reader<'_>) -> Result<u16, FrameError> {
+    let versions = read_list(reader, |reader| {
         let key = reader.u16()?;
         let _version_min = reader.u16()?;
         let version_max = reader.u16()?;
         Ok((key, version_max))
     })?;
     let deliver = versions.iter().find(|(key, _)| *key == key::DELIVER);
-    Ok(deliver.map_or(1, |(_, version_max)| *version_max))
+    Ok(deliver.map_or(key::VERSION_MIN, |(_, version_max)| *version_max))
 }
 
 /// Reads the fields of a request that the shard executes.
-fn action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, FrameError> {
+fn read_action<'a>(key: u16, reader: &mut Reader<'a>) -> Result<StreamAction<'a>, FrameError> {
     Ok(match key {
         key::DECLARE_PUBLISHER => StreamAction::DeclarePublisher {
             publisher: reader.u8()?,
-            name: string(reader)?,
-            stream: string(reader)?,
+            name: read_string(reader)?,
+            stream: read_string(reader)?,
         },
         key::DELETE_PUBLISHER => StreamAction::DeletePublisher {
             publisher: reader.u8()?,
         },
         key::QUERY_SEQUENCE => StreamAction::QuerySequence {
-            name: string(reader)?,
-            stream: string(reader)?,
+            name: read_string(reader)?,
+            stream: read_string(reader)?,
         },
         key::SUBSCRIBE => StreamAction::Subscribe {
             subscription: reader.u8()?,
-            stream: string(reader)?,
-            start: start_offset(reader)?.ok_or(FrameError::Malformed)?,
+            stream: read_string(reader)?,
+            start: read_start_offset(reader)?.ok_or(FrameError::Malformed)?,
             credit: reader.u16()?,
-            properties: pairs(reader)?,
+            properties: read_pairs(reader)?,
         },
         key::UNSUBSCRIBE => StreamAction::Unsubscribe {
             subscription: reader.u8()?,
         },
         key::QUERY_OFFSET => StreamAction::QueryOffset {
-            name: string(reader)?,
-            stream: string(reader)?,
+            name: read_string(reader)?,
+            stream: read_string(reader)?,
         },
         key::RESOLVE_OFFSET => StreamAction::ResolveOffset {
-            stream: string(reader)?,
-            start: start_offset(reader)?.ok_or(FrameError::Malformed)?,
+            stream: read_string(reader)?,
+            start: read_start_offset(reader)?.ok_or(FrameError::Malformed)?,
         },
         key::STATS => StreamAction::Stats {
-            stream: string(reader)?,
+            stream: read_string(reader)?,
         },
         key::METADATA => StreamAction::Metadata {
-            streams: list(reader, string)?,
+            streams: read_list(reader, read_string)?,
         },
         key::CREATE => StreamAction::Create {
-            stream: string(reader)?,
-            arguments: pairs(reader)?,
+            stream: read_string(reader)?,
+            arguments: read_pairs(reader)?,
         },
         key::DELETE => StreamAction::Delete {
-            stream: string(reader)?,
+            stream: read_string(reader)?,
         },
         key::ROUTE => StreamAction::Route {
-            routing_key: string(reader)?,
-            super_stream: string(reader)?,
+            routing_key: read_string(reader)?,
+            super_stream: read_string(reader)?,
         },
         key::PARTITIONS => StreamAction::Partitions {
-            super_stream: string(reader)?,
+            super_stream: read_string(reader)?,
         },
         key::CREATE_SUPER => StreamAction::CreateSuper {
-            name: string(reader)?,
-            partitions: list(reader, string)?,
-            binding_keys: list(reader, string)?,
-            arguments: pairs(reader)?,
+            name: read_string(reader)?,
+            partitions: read_list(reader, read_string)?,
+            binding_keys: read_list(reader, read_string)?,
+            arguments: read_pairs(reader)?,
         },
         key::DELETE_SUPER => StreamAction::DeleteSuper {
-            name: string(reader)?,
+            name: read_string(reader)?,
         },
-        // The version is 1, because `parse` accepts no other for an unknown key.
-        _ => return Err(FrameError::Unknown(key, 1)),
+        // `Command::parse` has already refused every other version of an unknown key.
+        _ => return Err(FrameError::Unknown(key, key::VERSION_MIN)),
     })
 }
 
 /// Reads an offset specification. Returns `None` if it names no offset.
-fn start_offset(reader: &mut Reader<'_>) -> Result<Option<StartOffset>, FrameError> {
+fn read_start_offset(reader: &mut Reader<'_>) -> Result<Option<StartOffset>, FrameError> {
     Ok(Some(match reader.u16()? {
         0 => return Ok(None),
         1 => StartOffset::First,
@@ -337,29 +341,31 @@ fn start_offset(reader: &mut Reader<'_>) -> Result<Option<StartOffset>, FrameErr
 
 /// Reads a string. Returns `None` for a negative length, which means null.
 #[inline]
-fn nullable_string<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Truncated> {
+fn read_nullable_string<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a [u8]>, Truncated> {
     match usize::try_from(reader.i16()?) {
         Ok(length) => Ok(Some(reader.bytes(length)?)),
         Err(_) => Ok(None),
     }
 }
 
-fn string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
-    nullable_string(reader).map(Option::unwrap_or_default)
+fn read_string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+    read_nullable_string(reader).map(Option::unwrap_or_default)
 }
 
 /// Reads a list. Some clients omit an empty list at the end of a frame.
-fn list<'a, T>(
+fn read_list<'a, T>(
     reader: &mut Reader<'a>,
-    item: impl Fn(&mut Reader<'a>) -> Result<T, Truncated>,
+    read_item: impl Fn(&mut Reader<'a>) -> Result<T, Truncated>,
 ) -> Result<Vec<T>, FrameError> {
     let count = if reader.is_empty() { 0 } else { reader.u32()? };
     if count > ITEMS_MAX {
         return Err(FrameError::Malformed);
     }
-    (0..count).map(|_| Ok(item(reader)?)).collect()
+    (0..count).map(|_| Ok(read_item(reader)?)).collect()
 }
 
-fn pairs<'a>(reader: &mut Reader<'a>) -> Result<Pairs<'a>, FrameError> {
-    list(reader, |reader| Ok((string(reader)?, string(reader)?)))
+fn read_pairs<'a>(reader: &mut Reader<'a>) -> Result<Pairs<'a>, FrameError> {
+    read_list(reader, |reader| {
+        Ok((read_string(reader)?, read_string(reader)?))
+    })
 }

@@ -3,6 +3,8 @@
 //! A *key* is the number of a command. An *entry* is one message or a batch of them, and a *chunk*
 //! is the group of entries in one delivery. The *shard* is the state machine of the virtual host.
 
+use std::sync::OnceLock;
+
 use crc32fast::Hasher;
 use menzil_core::{Chunk, Outbox, StreamError, StreamReply};
 use menzil_model::wire::Writer as _;
@@ -11,16 +13,20 @@ use crate::code::Code;
 use crate::command::Tag;
 use crate::key::{self, RESPONSE};
 
+/// The length of the size field that starts a frame. The size does not include this field.
+const SIZE_BYTES: usize = 4;
 /// The type of an offset specification that holds an offset.
 const OFFSET_TYPE: u16 = 4;
 /// The offset that the statistics of an empty stream report, which is -1 on the wire.
 const NO_OFFSET: u64 = u64::MAX;
-/// The reference of the only broker in a metadata response.
+/// A metadata response lists brokers, and names each stream's leader by its number in that list.
+/// This server lists only one broker.
 const BROKER_REFERENCE: u16 = 0;
 const NO_LEADER: u16 = u16::MAX;
+/// The correlation number of the server's `Close` request.
 const CLOSE_CORRELATION: u32 = 1;
-/// The frame space for each confirmed message: its ID, its error code, and one byte toward the
-/// frame's header.
+/// The frame space that is reserved for each confirmed message: 8 bytes for its ID, 2 for its error
+/// code, and 1 spare byte. The spare bytes of a full frame leave enough space for its header.
 const CONFIRM_BYTES_PER_ID: usize = 8 + 2 + 1;
 const CHUNK_MAGIC_AND_VERSION: u8 = 0x50;
 const CHUNK_TYPE_MESSAGES: u8 = 0;
@@ -51,20 +57,20 @@ pub enum Outgoing<'a> {
 impl Outgoing<'_> {
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         match self {
-            Self::Code(tag, code) => response(out, tag, code, |_| {}),
-            Self::Properties(tag, pairs) => response(out, tag, Code::Ok, |out| {
-                list(out, pairs, |out, (key, value)| {
-                    string(out, key.as_bytes());
-                    string(out, value.as_bytes());
+            Self::Code(tag, code) => write_response(out, tag, code, |_| {}),
+            Self::Properties(tag, pairs) => write_response(out, tag, Code::Ok, |out| {
+                write_list(out, pairs, |out, (key, value)| {
+                    write_string(out, key.as_bytes());
+                    write_string(out, value.as_bytes());
                 });
             }),
-            Self::Mechanisms(tag, names) => response(out, tag, Code::Ok, |out| {
-                list(out, names, |out, name| string(out, name.as_bytes()));
+            Self::Mechanisms(tag, names) => write_response(out, tag, Code::Ok, |out| {
+                write_list(out, names, |out, name| write_string(out, name.as_bytes()));
             }),
             // The commands are sorted by key, because some clients find `Publish` by its position.
-            Self::Versions(tag) => response(out, tag, Code::Ok, |out| {
+            Self::Versions(tag) => write_response(out, tag, Code::Ok, |out| {
                 let keys: Vec<u16> = (1..=key::RESOLVE_OFFSET).collect();
-                list(out, &keys, |out, key| {
+                write_list(out, &keys, |out, key| {
                     out.put_u16(*key);
                     out.put_u16(key::VERSION_MIN);
                     out.put_u16(key::version_max(*key));
@@ -73,7 +79,7 @@ impl Outgoing<'_> {
             Self::Tune {
                 frame_max,
                 heartbeat_seconds,
-            } => frame(out, key::TUNE, key::VERSION_MIN, |out| {
+            } => write_frame(out, key::TUNE, key::VERSION_MIN, |out| {
                 out.put_u32(frame_max);
                 out.put_u32(heartbeat_seconds);
             }),
@@ -83,10 +89,10 @@ impl Outgoing<'_> {
 }
 
 fn write_close(out: &mut Vec<u8>, code: Code, reason: &str) {
-    frame(out, key::CLOSE, key::VERSION_MIN, |out| {
+    write_frame(out, key::CLOSE, key::VERSION_MIN, |out| {
         out.put_u32(CLOSE_CORRELATION);
         out.put_u16(code as u16);
-        string(out, reason.as_bytes());
+        write_string(out, reason.as_bytes());
     });
 }
 
@@ -100,12 +106,14 @@ pub(crate) fn reply(
 ) {
     let (key, correlation) = tag.parts();
     let code = result.as_ref().err().map_or(Code::Ok, Code::from);
+
+    // The response to a failed request has the same fields as any other, with these empty values.
     let mut number = 0;
     let mut streams = &[][..];
     let mut stats = None;
     match result {
         Ok(StreamReply::Metadata(streams)) => {
-            return metadata(out, correlation, streams, host, port);
+            return write_metadata(out, correlation, streams, host, port);
         }
         Ok(StreamReply::Number(value)) => number = *value,
         Ok(StreamReply::Streams(names)) => streams = names,
@@ -114,63 +122,64 @@ pub(crate) fn reply(
     }
     if key == key::CREDIT {
         // The tag of a credit request holds the subscription in place of a correlation number.
-        return frame(out, RESPONSE | key, key::VERSION_MIN, |out| {
+        return write_frame(out, RESPONSE | key, key::VERSION_MIN, |out| {
             out.put_u16(code as u16);
             out.put_u8(u8::try_from(correlation).unwrap_or_default());
         });
     }
-    // A failed response has its fields too, with empty values.
-    response(out, tag, code, |out| match key {
+
+    write_response(out, tag, code, |out| match key {
         key::QUERY_SEQUENCE | key::QUERY_OFFSET => out.put_u64(number),
         key::RESOLVE_OFFSET => {
             out.put_u16(OFFSET_TYPE);
             out.put_u64(number);
         }
         key::ROUTE | key::PARTITIONS => {
-            list(out, streams, |out, name| string(out, name.as_bytes()));
+            write_list(out, streams, |out, name| write_string(out, name.as_bytes()));
         }
-        key::STATS => statistics(out, stats),
+        key::STATS => write_statistics(out, stats),
         _ => {}
     });
 }
 
-/// Encodes the statistics of a stream. Without offsets, the list is empty. The offsets are those of
-/// the first message, the start of the last entry and the last message.
-fn statistics(out: &mut Vec<u8>, offsets: Option<[u64; 3]>) {
-    let Some([first, last_entry, last]) = offsets else {
-        out.put_u32(0);
+/// Encodes the statistics of a stream. `offsets` is `None` if the request failed.
+fn write_statistics(out: &mut Vec<u8>, offsets: Option<[u64; 3]>) {
+    let Some([first_message, last_entry, last_message]) = offsets else {
+        let item_count = 0;
+        out.put_u32(item_count);
         return;
     };
+    // The protocol identifies a chunk by the offset of its first message.
     let values = [
         ("committed_chunk_id", last_entry),
-        ("committed_offset", last),
-        ("first_chunk_id", first),
+        ("committed_offset", last_message),
+        ("first_chunk_id", first_message),
         ("last_chunk_id", last_entry),
     ];
-    list(out, &values, |out, (name, value)| {
-        string(out, name.as_bytes());
+    write_list(out, &values, |out, (name, value)| {
+        write_string(out, name.as_bytes());
         out.put_u64(*value);
     });
 }
 
-fn metadata(
+fn write_metadata(
     out: &mut Vec<u8>,
     correlation: u32,
     streams: &[(impl AsRef<[u8]>, Option<StreamError>)],
     host: &str,
     port: u16,
 ) {
-    frame(out, RESPONSE | key::METADATA, key::VERSION_MIN, |out| {
+    write_frame(out, RESPONSE | key::METADATA, key::VERSION_MIN, |out| {
         out.put_u32(correlation);
         let has_broker = streams.iter().any(|(_, error)| error.is_none());
         let brokers: &[u16] = if has_broker { &[BROKER_REFERENCE] } else { &[] };
-        list(out, brokers, |out, reference| {
+        write_list(out, brokers, |out, reference| {
             out.put_u16(*reference);
-            string(out, host.as_bytes());
+            write_string(out, host.as_bytes());
             out.put_u32(port.into());
         });
-        list(out, streams, |out, (name, error)| {
-            string(out, name.as_ref());
+        write_list(out, streams, |out, (name, error)| {
+            write_string(out, name.as_ref());
             out.put_u16(error.as_ref().map_or(Code::Ok, Code::from) as u16);
             out.put_u16(if error.is_some() {
                 NO_LEADER
@@ -199,9 +208,9 @@ pub(crate) fn confirm(
     };
     let ids_per_frame = (frame_max as usize / CONFIRM_BYTES_PER_ID).max(1);
     for ids in ids.chunks(ids_per_frame) {
-        frame(out, key, key::VERSION_MIN, |out| {
+        write_frame(out, key, key::VERSION_MIN, |out| {
             out.put_u8(publisher);
-            list(out, ids, |out, id| {
+            write_list(out, ids, |out, id| {
                 out.put_u64(*id);
                 if let Some(code) = error {
                     out.put_u16(code as u16);
@@ -220,18 +229,7 @@ pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>
     let mut data_bytes = 0;
     let mut checksum = Hasher::new();
     let content = chunk.for_each_part(|part, cached_checksum| {
-        // A part with a checksum cache is hashed only once for all consumers, and its CRC is
-        // combined into that of the chunk.
-        match cached_checksum {
-            Some(cached_checksum) => {
-                let part_checksum = *cached_checksum.get_or_init(|| crc32fast::hash(&part));
-                checksum.combine(&Hasher::new_with_initial_len(
-                    part_checksum,
-                    part.len() as u64,
-                ));
-            }
-            None => checksum.update(&part),
-        }
+        update_checksum(&mut checksum, &part, cached_checksum);
         data_bytes += part.len();
         parts.push(part);
     });
@@ -247,7 +245,8 @@ pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>
         out.put_u16(version);
         out.put_u8(chunk.subscription);
         if let Some(committed) = committed {
-            // This chunk is itself committed, so the reported offset is at least its own.
+            // This chunk is committed, so the committed offset is at least the chunk's first
+            // offset.
             out.put_u64(committed.max(content.first_offset));
         }
         out.put(&[CHUNK_MAGIC_AND_VERSION, CHUNK_TYPE_MESSAGES]);
@@ -266,59 +265,75 @@ pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>
     }
 }
 
+/// Adds `part` to a chunk's checksum. If the part has a `cache` for its own checksum, it is hashed
+/// only once for all consumers.
+#[inline]
+fn update_checksum(checksum: &mut Hasher, part: &[u8], cache: Option<&OnceLock<u32>>) {
+    match cache {
+        Some(cache) => {
+            let part_checksum = *cache.get_or_init(|| crc32fast::hash(part));
+            checksum.combine(&Hasher::new_with_initial_len(
+                part_checksum,
+                part.len() as u64,
+            ));
+        }
+        None => checksum.update(part),
+    }
+}
+
 pub(crate) fn consumer_update(
     out: &mut Vec<u8>,
     correlation: u32,
     subscription: u8,
     is_active: bool,
 ) {
-    frame(out, key::CONSUMER_UPDATE, key::VERSION_MIN, |out| {
+    write_frame(out, key::CONSUMER_UPDATE, key::VERSION_MIN, |out| {
         out.put_u32(correlation);
         out.put(&[subscription, is_active.into()]);
     });
 }
 
 pub(crate) fn metadata_update(out: &mut Vec<u8>, stream: &[u8]) {
-    frame(out, key::METADATA_UPDATE, key::VERSION_MIN, |out| {
+    write_frame(out, key::METADATA_UPDATE, key::VERSION_MIN, |out| {
         out.put_u16(Code::StreamNotAvailable as u16);
-        string(out, stream);
+        write_string(out, stream);
     });
 }
 
 pub(crate) fn heartbeat(out: &mut Vec<u8>) {
-    frame(out, key::HEARTBEAT, key::VERSION_MIN, |_| {});
+    write_frame(out, key::HEARTBEAT, key::VERSION_MIN, |_| {});
 }
 
-fn response(out: &mut Vec<u8>, tag: Tag, code: Code, fields: impl FnOnce(&mut Vec<u8>)) {
+fn write_response(out: &mut Vec<u8>, tag: Tag, code: Code, fields: impl FnOnce(&mut Vec<u8>)) {
     let (key, correlation) = tag.parts();
-    frame(out, RESPONSE | key, key::VERSION_MIN, |out| {
+    write_frame(out, RESPONSE | key, key::VERSION_MIN, |out| {
         out.put_u32(correlation);
         out.put_u16(code as u16);
         fields(out);
     });
 }
 
-fn frame(out: &mut Vec<u8>, key: u16, version: u16, content: impl FnOnce(&mut Vec<u8>)) {
+fn write_frame(out: &mut Vec<u8>, key: u16, version: u16, content: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    // This is a placeholder for the four-byte size, which does not count itself.
+    // The size is filled in below, when it is known.
     out.put_u32(0);
     out.put_u16(key);
     out.put_u16(version);
     content(out);
-    let size = saturating_u32(out.len() - start - 4);
-    if let Some(place) = out.get_mut(start..start + 4) {
-        place.copy_from_slice(&size.to_be_bytes());
+    let size = saturating_u32(out.len() - start - SIZE_BYTES);
+    if let Some(size_field) = out.get_mut(start..start + SIZE_BYTES) {
+        size_field.copy_from_slice(&size.to_be_bytes());
     }
 }
 
-fn list<T>(out: &mut Vec<u8>, items: &[T], write: impl Fn(&mut Vec<u8>, &T)) {
+fn write_list<T>(out: &mut Vec<u8>, items: &[T], write: impl Fn(&mut Vec<u8>, &T)) {
     out.put_u32(saturating_u32(items.len()));
     for item in items {
         write(out, item);
     }
 }
 
-fn string(out: &mut Vec<u8>, text: &[u8]) {
+fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     let length = i16::try_from(text.len())
         .unwrap_or(i16::MAX)
         .cast_unsigned();

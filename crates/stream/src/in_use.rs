@@ -1,7 +1,8 @@
-//! The streams that a connection publishes or subscribes to, for the `MetadataUpdate` that tells
-//! its client to look up their leader again.
+//! Tracks the streams that a connection publishes or subscribes to.
 //!
-//! The streams are tracked outside the shard, because the shard is gone when the leader changes.
+//! When the leader of a virtual host changes, the client must get a `MetadataUpdate` for each of
+//! these streams, which makes it look up the leader again. The old leader's state is no longer
+//! available at that time, so the connection keeps this list itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,18 +14,18 @@ use crate::{encode, key};
 
 /// The length of the size field that starts a frame.
 const SIZE_BYTES: usize = 4;
-/// The length of a frame's size and key.
+/// The length of a frame's size field and its key, which is the number of its command.
 const HEAD_BYTES: usize = SIZE_BYTES + 2;
 /// Requests above this size are skipped.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// The stream of each publisher and subscription of a connection. Their one-byte numbers limit them
-/// to 256 each.
+/// The stream of each publisher and subscription of a connection, by its number in the protocol.
 #[derive(Debug, Default)]
 pub struct StreamsInUse {
     publishers: BTreeMap<u8, Name>,
     subscriptions: BTreeMap<u8, Name>,
-    /// The bytes received so far of the frame that [`StreamsInUse::scan_forwarded_input`] is reading.
+    /// The bytes received so far of the frame that [`StreamsInUse::scan_forwarded_input`] is
+    /// reading.
     frame: Vec<u8>,
     /// The bytes of that frame that are still to be skipped.
     bytes_to_skip: usize,
@@ -62,7 +63,7 @@ impl StreamsInUse {
             let skipped = take(&mut input, self.bytes_to_skip);
             self.bytes_to_skip -= skipped.len();
 
-            self.fill(&mut input, HEAD_BYTES);
+            self.fill_frame(&mut input, HEAD_BYTES);
             let Some(&[size @ .., key_high, key_low]) = self.frame.first_chunk::<HEAD_BYTES>()
             else {
                 return;
@@ -75,7 +76,7 @@ impl StreamsInUse {
                 continue;
             }
 
-            self.fill(&mut input, frame_bytes);
+            self.fill_frame(&mut input, frame_bytes);
             if self.frame.len() < frame_bytes {
                 return;
             }
@@ -104,7 +105,7 @@ impl StreamsInUse {
     }
 
     /// Moves input to `frame` until that has `bytes` bytes or the input is empty.
-    fn fill(&mut self, input: &mut &[u8], bytes: usize) {
+    fn fill_frame(&mut self, input: &mut &[u8], bytes: usize) {
         let missing = bytes.saturating_sub(self.frame.len());
         self.frame.extend_from_slice(take(input, missing));
     }

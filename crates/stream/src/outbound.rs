@@ -1,11 +1,13 @@
 //! The sending half of a connection, which encodes replies, confirms and chunks.
 //!
-//! Invariant: output leaves in the order in which it was decided, and not before the journal has
-//! committed the index that it depends on. Only heartbeats overtake.
+//! A *chunk* is the group of messages in one delivery. The *shard* is the state machine of the
+//! virtual host, and its outputs are called *effects*.
 //!
-//! A *chunk* is the group of messages in one delivery. An *effect* is a result of the *shard*, the
-//! state machine of the virtual host. Its `after` value is the journal index that it depends on; 0
-//! needs no commit.
+//! Output is sent in the order in which it was produced. Each item has a journal index, `after`,
+//! and waits until the journal has committed that index. Only heartbeats skip this queue.
+//!
+//! The shard limits the bytes that it delivers to a connection. Each chunk uses some of this
+//! *credit*, which the shard gets back when the chunk has been sent.
 
 use std::collections::VecDeque;
 
@@ -18,6 +20,8 @@ use crate::in_use::StreamsInUse;
 
 /// Enough space for the fields of a confirm that precede its IDs.
 const CONFIRM_HEADER_BYTES: usize = 16;
+/// The `after` index of output that does not depend on the journal. Real indexes start at 1.
+const NO_COMMIT_NEEDED: u64 = 0;
 
 /// The sending half of one connection.
 #[derive(Debug, Default)]
@@ -31,6 +35,7 @@ pub struct Outbound {
     /// Whether the client supports version 2 of `Deliver`, which includes the committed offset.
     pub delivers_committed: bool,
     outbox: Outbox,
+    /// The highest journal index that is known to be committed.
     committed: u64,
     /// Pending output, each item with the journal index that it depends on.
     waiting: VecDeque<(u64, Waiting)>,
@@ -52,7 +57,7 @@ impl Outbound {
     pub fn send(&mut self, outgoing: Outgoing<'_>) {
         let mut bytes = Vec::new();
         outgoing.write(&mut bytes);
-        self.push(0, bytes);
+        self.push(NO_COMMIT_NEEDED, bytes);
     }
 
     /// Sends [`StreamsInUse::encode_metadata_updates`] after all earlier output.
@@ -60,7 +65,7 @@ impl Outbound {
     pub fn send_metadata_updates(&mut self, streams: &StreamsInUse) {
         let frames = streams.encode_metadata_updates();
         if !frames.is_empty() {
-            self.push(0, frames);
+            self.push(NO_COMMIT_NEEDED, frames);
         }
     }
 
@@ -141,13 +146,13 @@ impl Outbound {
     }
 
     fn write_chunk(&mut self, chunk: &Chunk) {
-        // Report the stream's last entry only if its journal index is committed. Otherwise pass 0,
-        // which `encode::deliver` raises to the first offset of this chunk.
-        let (offset, index) = chunk.last_entry;
+        // The frame tells the client how far the stream is committed. If the newest messages are
+        // not committed yet, pass 0. `encode::deliver` then reports this chunk's first offset.
+        let (newest_offset, newest_journal_index) = chunk.last_entry;
         let committed_offset = if !self.delivers_committed {
             None
-        } else if index <= self.committed {
-            Some(offset)
+        } else if newest_journal_index <= self.committed {
+            Some(newest_offset)
         } else {
             Some(0)
         };
@@ -182,7 +187,7 @@ impl Outbound {
         self.sent_at_ms = now_ms;
     }
 
-    /// When the next heartbeat is due.
+    /// Returns when the next heartbeat is due, which is half of the timeout after the last write.
     pub fn heartbeat_due(&self) -> Option<u64> {
         (self.heartbeat_ms > 0).then_some(self.sent_at_ms + self.heartbeat_ms / 2)
     }
