@@ -1,4 +1,4 @@
-//! The trusted certificates, and the choice of the CA for a peer's chain.
+//! Stores the trusted certificates, and finds the CA that has issued a peer's certificate chain.
 //!
 //! rustls ignores the dates of a trusted CA, and does not say which one it used. The verifiers
 //! therefore try the CAs that a chain names one at a time, beginning with the valid ones.
@@ -39,12 +39,17 @@ pub(crate) struct Authority {
     pub(crate) roots: RootCertStore,
     /// Whether the operator has listed the certificate. If not, it is one of the system's.
     pub(crate) is_listed: bool,
-    /// Whether a peer was refused because this certificate, which may not issue others, signed its
-    /// chain.
+    /// Whether a peer was refused because its issuer is this certificate, which is not a valid CA.
     has_refused_peer: AtomicBool,
     /// The indexes of this certificate's issuers in [`Authorities`]. They are computed on first
     /// use, when the list no longer changes.
     issuers: OnceLock<Vec<usize>>,
+}
+
+#[derive(Clone, Copy)]
+enum Source {
+    Listed,
+    System,
 }
 
 /// A CA to which a peer's chain may lead, with one chain of trusted CAs above it.
@@ -77,13 +82,13 @@ impl Authorities {
     ) -> Self {
         let usable = certificates
             .into_iter()
-            .filter_map(|der| Authority::new(der, true).ok());
+            .filter_map(|der| Authority::new(der, Source::Listed).ok());
         Self(usable.collect())
     }
 
     /// Adds a listed certificate.
     pub fn add(&mut self, der: CertificateDer<'static>) -> Result<(), Error> {
-        self.0.push(Authority::new(der, true)?);
+        self.0.push(Authority::new(der, Source::Listed)?);
         Ok(())
     }
 
@@ -91,7 +96,7 @@ impl Authorities {
     pub fn add_system(&mut self) {
         let system = rustls_native_certs::load_native_certs().certs.into_iter();
         self.0
-            .extend(system.filter_map(|der| Authority::new(der, false).ok()));
+            .extend(system.filter_map(|der| Authority::new(der, Source::System).ok()));
     }
 
     /// Whether nothing is trusted.
@@ -103,23 +108,28 @@ impl Authorities {
         self.0.iter()
     }
 
-    /// The CAs that the chain names as issuers. Valid ones come first, by descending end date.
+    /// Returns the trusted CAs that the peer's certificate `der` or its `intermediates` name as
+    /// issuers. CAs that are valid now come first, starting with the one that expires last.
     pub(crate) fn candidates(
         &self,
         der: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Vec<Candidate<'_>> {
-        let chain: Vec<_> = read_chain(der, intermediates).collect();
+        let peer_chain: Vec<_> = read_chain(der, intermediates).collect();
         let mut candidates = Vec::new();
         for (index, authority) in self.0.iter().enumerate() {
-            if chain.iter().any(|issued| authority.may_have_issued(issued)) {
-                for above in self.chains_from(authority) {
-                    candidates.push(Candidate::new(index, authority, above, now));
+            if peer_chain
+                .iter()
+                .any(|issued| authority.may_have_issued(issued))
+            {
+                for trusted_chain in self.chains_from(authority) {
+                    candidates.push(Candidate::new(index, authority, trusted_chain, now));
                 }
             }
         }
-        candidates.sort_by_key(|candidate| Reverse(rank(candidate.limiting_certificate, now)));
+        candidates
+            .sort_by_key(|candidate| Reverse(validity_rank(candidate.limiting_certificate, now)));
         candidates
     }
 
@@ -148,16 +158,16 @@ impl Authorities {
             return error;
         }
 
-        self.note_refused(der);
+        self.record_refused_issuers(der);
         for intermediate in intermediates.iter().take(INTERMEDIATES_MAX) {
-            self.note_refused(intermediate);
+            self.record_refused_issuers(intermediate);
         }
         custom_error(REASON).into()
     }
 
     /// Marks the unusable CAs that have signed a refused certificate. The signature is checked,
     /// because any peer can name a listed certificate as its issuer.
-    fn note_refused(&self, der: &[u8]) {
+    fn record_refused_issuers(&self, der: &[u8]) {
         let Ok(certificate) = Certificate::from_der(der) else {
             return;
         };
@@ -165,12 +175,14 @@ impl Authorities {
             return;
         };
         for ca in self.iter().filter(|ca| !ca.can_issue()) {
-            if ca.summary.subject == issued.issuer
-                && *ca.der != *der
-                && ca
-                    .parse()
-                    .is_some_and(|issuer| check_issuer(&issuer, &certificate, der).is_ok())
-            {
+            let is_named_issuer = ca.summary.subject == issued.issuer && *ca.der != *der;
+            if !is_named_issuer {
+                continue;
+            }
+            let has_signed = ca
+                .parse()
+                .is_some_and(|issuer| check_issuer(&issuer, &certificate, der).is_ok());
+            if has_signed {
                 ca.has_refused_peer.store(true, Ordering::Relaxed);
             }
         }
@@ -184,10 +196,10 @@ impl Authorities {
             .collect()
     }
 
-    /// The chains from a trusted CA up to one that has no trusted issuer, shortest first.
+    /// Returns the chains from `ca` up to a root (a CA without a trusted issuer), shortest first.
     ///
-    /// CAs that have signed each other form a cycle. A chain that ends in a cycle avoids the root,
-    /// so it counts only if there is no root.
+    /// CAs that have signed each other form a cycle. A chain that ends in a cycle would bypass the
+    /// dates and restrictions of the root, so it is returned only if no chain reaches a root.
     pub(crate) fn chains_from<'a>(&'a self, ca: &'a Authority) -> Vec<Vec<&'a Authority>> {
         // This is a breadth-first search, with `partial` as its queue.
         let mut partial = vec![vec![ca]];
@@ -216,7 +228,7 @@ impl Authorities {
         }
     }
 
-    /// The trusted certificates directly above one, whether or not they may issue others.
+    /// Returns the trusted issuers of `issued`, including those that are not valid CAs.
     fn issuers_of<'a>(&'a self, issued: &'a Authority) -> impl Iterator<Item = &'a Authority> {
         let positions = issued.issuers.get_or_init(|| self.find_issuers(issued));
         positions.iter().filter_map(|index| self.0.get(*index))
@@ -238,7 +250,7 @@ impl Authorities {
         };
         let mut found = find(Authority::has_signed);
         if found.is_empty() {
-            found = find(Authority::has_key_named_by);
+            found = find(Authority::matches_authority_key_id);
         }
         // A root is among its own issuers.
         let is_root = found
@@ -261,7 +273,7 @@ impl<'a> Candidate<'a> {
             index,
             authority,
             limiting_certificate: summaries()
-                .min_by_key(|ca| rank(ca, now))
+                .min_by_key(|ca| validity_rank(ca, now))
                 .unwrap_or(&authority.summary),
             depth: summaries().filter(|ca| !ca.is_self_issued()).count(),
             chain,
@@ -270,7 +282,8 @@ impl<'a> Candidate<'a> {
 }
 
 impl Authority {
-    fn new(der: CertificateDer<'static>, is_listed: bool) -> Result<Self, Error> {
+    fn new(der: CertificateDer<'static>, source: Source) -> Result<Self, Error> {
+        let is_listed = matches!(source, Source::Listed);
         let mut authority = Self {
             summary: CertificateSummary::parse(&der).ok_or(CertificateError::BadEncoding)?,
             der,
@@ -316,7 +329,7 @@ impl Authority {
 
     /// Whether the authority key identifier of `issued` fits this CA. A missing identifier fits any
     /// CA.
-    fn has_key_named_by(&self, issued: &Self) -> bool {
+    fn matches_authority_key_id(&self, issued: &Self) -> bool {
         match (issued.parse(), self.parse()) {
             (Some(issued), Some(issuer)) => !has_key_id_mismatch(&issued, &issuer),
             _ => true,
@@ -366,6 +379,6 @@ pub(crate) fn select_candidate<T>(
 }
 
 /// A sort key by which valid certificates rank highest, and then those that expire last.
-fn rank(certificate: &CertificateSummary, now: UnixTime) -> (bool, u64) {
+fn validity_rank(certificate: &CertificateSummary, now: UnixTime) -> (bool, u64) {
     (certificate.is_valid_at(now), certificate.not_after)
 }

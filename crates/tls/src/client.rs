@@ -1,15 +1,15 @@
-//! Verifies client certificates. rustls does so, except for three kinds that it rejects:
+//! Verifies client certificates.
 //!
-//! - A certificate in `tls_client_certificates` is trusted regardless of issuer, and can issue nothing.
-//! - A self-signed certificate is trusted if exactly that certificate is listed in `tls_client_ca`.
+//! A certificate is *listed* if it is in the setting `tls_client_ca`. A *path* is the series of
+//! intermediate CAs between the client's certificate and a listed CA. rustls verifies ordinary
+//! paths. This module also accepts two kinds of certificate that rustls rejects:
+//!
+//! - A *pinned* certificate is trusted regardless of its issuer. It is either in the setting
+//!   `tls_client_certificates`, which does not make it a CA, or it is self-signed and listed.
 //! - An X.509 version 1 certificate is trusted if a listed CA signed it directly. It has no
 //!   extensions, so only its signature, validity period and revocation status need checks.
 //!
-//! Invariant: in every case the client proves in the handshake that it has the certificate's key.
-//!
-//! Certificates of the first two kinds are *pinned*. A certificate is *listed* if it is in
-//! `tls_client_ca`. A *path* is the intermediate CAs between the client's certificate and a listed
-//! CA.
+//! In every case, the client proves in the handshake that it has the certificate's key.
 
 use std::sync::{Arc, OnceLock};
 
@@ -33,8 +33,8 @@ use crate::revocation::RevocationLists;
 use crate::signature::{ALGORITHMS, check_issuer, check_tls12_signature, check_tls13_signature};
 use crate::summary::CertificateSummary;
 
-/// The maximum total size of the issuer hints, whose length field has 16 bits. Beyond it no hints
-/// are sent, and a client may present any certificate.
+/// The maximum total size of the *hints*, the CA names that the handshake sends to help a client
+/// select its certificate. They must fit a 16-bit length field. If they are larger, none are sent.
 const HINT_BYTES_MAX: usize = 32 * 1024;
 
 /// Verifies the clients of one listener.
@@ -43,10 +43,10 @@ pub struct ClientVerifier {
     policy: ClientPolicy,
     /// The verifier of rustls, with all CAs.
     standard: Arc<dyn ClientCertVerifier>,
-    /// A rustls verifier for each single CA, which shows which CA a chain leads to. Each copies the
-    /// revocation lists, so it is built on first use. `None` means that building it failed.
+    /// One rustls verifier for each CA, because `standard` does not report which CA it has used.
+    /// Each copies the revocation lists, so it is built on first use. `None` means that this
+    /// failed.
     by_authority: Vec<OnceLock<Option<Arc<dyn ClientCertVerifier>>>>,
-    /// The issuers that the handshake names, by which clients select a certificate.
     hints: Vec<DistinguishedName>,
 }
 
@@ -89,8 +89,7 @@ impl ClientPolicy {
 
     fn hints(&self) -> Vec<DistinguishedName> {
         let subjects = || self.authorities.iter().map(|ca| &ca.summary.subject);
-        // An individually trusted certificate can have any issuer, so hints could keep its client
-        // from presenting it.
+        // A pinned certificate can have any issuer, so hints could keep its client from sending it.
         if self.clients.is_some() || subjects().map(Vec::len).sum::<usize>() > HINT_BYTES_MAX {
             return Vec::new();
         }
@@ -98,7 +97,7 @@ impl ClientPolicy {
     }
 
     /// Returns the parsed certificate if it is pinned and not revoked.
-    fn pinned(&self, der: &[u8]) -> Option<Certificate> {
+    fn parse_if_pinned(&self, der: &[u8]) -> Option<Certificate> {
         let self_signed = self
             .authorities
             .iter()
@@ -158,7 +157,6 @@ impl ClientPolicy {
         if self.allows_expired_ca {
             return Ok(());
         }
-        // `limit` is the certificate whose dates limit this CA: its own, or that of a CA above it.
         check_ca_validity(ca.limiting_certificate, now)
     }
 }
@@ -179,9 +177,10 @@ impl ClientVerifier {
         })
     }
 
-    /// Returns the subjects of the listed CAs that cannot admit clients. These either are not
-    /// permitted to issue certificates and have caused a refusal, or have restrictions that no
-    /// client can meet.
+    /// Returns the subjects of the listed CAs that cannot admit clients. There are two cases:
+    ///
+    /// - The CA may not issue certificates, and a client has been refused for that reason.
+    /// - The CA has restrictions that no client can meet.
     pub fn refused_issuers(&self) -> Vec<String> {
         let authorities = &self.policy.authorities;
         let mut subjects = authorities.refused_issuers();
@@ -230,11 +229,12 @@ impl ClientVerifier {
             .ok_or(CertificateError::UnknownIssuer)?
             .verify_client_cert(der, path, now)?;
 
-        let counted = path
+        let path_depth = path
             .iter()
             .filter_map(|intermediate| CertificateSummary::parse(intermediate))
-            .filter(|intermediate| !intermediate.is_self_issued());
-        if ca.depth + counted.count() > self.policy.depth_max {
+            .filter(|intermediate| !intermediate.is_self_issued())
+            .count();
+        if ca.depth + path_depth > self.policy.depth_max {
             return Err(too_deep());
         }
         Ok(())
@@ -257,8 +257,8 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let policy = &self.policy;
-        let explain = |error| policy.authorities.refine_error(error, der, intermediates);
-        if let Some(certificate) = policy.pinned(der) {
+        let refine_error = |error| policy.authorities.refine_error(error, der, intermediates);
+        if let Some(certificate) = policy.parse_if_pinned(der) {
             check_validity(certificate.tbs_certificate(), now)?;
             check_purpose(certificate.tbs_certificate(), ID_KP_CLIENT_AUTH)?;
         } else if let Some(certificate) = parse_version_1(der) {
@@ -269,9 +269,10 @@ impl ClientCertVerifier for ClientVerifier {
                 .check_paths(der, &[], now, |ca, _| {
                     policy.check_version_1(ca, &certificate, der)
                 })
-                .map_err(explain)?;
+                .map_err(refine_error)?;
         } else {
-            self.check_chain(der, intermediates, now).map_err(explain)?;
+            self.check_chain(der, intermediates, now)
+                .map_err(refine_error)?;
         }
         Ok(ClientCertVerified::assertion())
     }

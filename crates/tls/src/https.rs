@@ -1,4 +1,5 @@
-//! TLS for ureq, whose own connector cannot take a verifier.
+//! A TLS connector for the HTTP client ureq, whose own connector cannot use a custom certificate
+//! verifier.
 
 use std::fmt;
 use std::io::{Read as _, Write as _};

@@ -1,10 +1,10 @@
 //! Evaluates name constraints as OpenSSL does (RFC 5280 §4.2.1.10).
 //!
-//! rustls cannot do this for the CAs above a listed one, because it refuses every name under a
-//! constraint on directory names, email addresses or URIs.
+//! A CA's name constraints list the subtrees in which it may or may not issue names. A *subtree*
+//! consists of all names at or under a *base* name, such as the hosts of a domain.
 //!
-//! A constraint is a *subtree*: all names at or under a *base* name, such as the hosts of a domain.
-//! A *listed* CA is one that the operator has configured, and the CAs *above* it are its issuers.
+//! The constraints of the issuers of a trusted CA must be checked too. rustls is not used for this,
+//! because it refuses every name under a constraint on directory names, email addresses or URIs.
 
 use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
@@ -12,11 +12,12 @@ use x509_cert::der::oid::db::rfc5280::ID_CE_SUBJECT_ALT_NAME;
 
 use crate::summary::{CertificateSummary, Element, parse_elements, parse_sequence};
 
+/// The DER tag of `permittedSubtrees`. The only other list is `excludedSubtrees`.
 const PERMITTED_TAG: u8 = 0xa0;
 const BMP_STRING_TAG: u8 = 0x1e;
 
 // The tags of `GeneralName`.
-const OTHER: u8 = 0xa0;
+const OTHER_NAME: u8 = 0xa0;
 const EMAIL: u8 = 0x81;
 const DNS: u8 = 0x82;
 const DIRECTORY: u8 = 0xa4;
@@ -29,17 +30,24 @@ const COMPARISONS_MAX: usize = 1 << 20;
 /// The type of an attribute, and its value without insignificant spaces and in lower case.
 type Attribute<'a> = (&'a [u8], String);
 
-/// Whether a CA's encoded `constraints` allow all names of the certificate `issued`. `is_peer` is
-/// true for the peer's own certificate, and false for an intermediate CA.
-///
-/// Returns `None` if a name is malformed or unsupported, or there are too many to compare.
-pub(crate) fn permits_names(
-    constraints: &[u8],
-    issued: &CertificateSummary,
-    is_peer: bool,
-) -> Option<bool> {
-    let subject = relative_names(&issued.subject)?.concat();
-    let names = names(issued, &subject, is_peer)?;
+/// The position of a certificate in a peer's chain.
+#[derive(Clone, Copy)]
+pub(crate) enum Role {
+    /// The peer's own certificate.
+    Leaf,
+    Intermediate,
+}
+
+/// Whether a CA's encoded `constraints` allow all names of the certificate `issued`.
+pub(crate) fn permits_names(constraints: &[u8], issued: &CertificateSummary, role: Role) -> bool {
+    evaluate(constraints, issued, role).unwrap_or(false)
+}
+
+/// Returns whether all names are allowed, or `None` if a name is malformed or unsupported, or there
+/// are too many to compare.
+fn evaluate(constraints: &[u8], issued: &CertificateSummary, role: Role) -> Option<bool> {
+    let subject = parse_distinguished_name(&issued.subject)?.concat();
+    let names = constrained_names(issued, &subject, role)?;
 
     // The extension has a list of permitted subtrees, a list of excluded ones, or both.
     for list in parse_sequence(constraints)? {
@@ -60,11 +68,11 @@ pub(crate) fn permits_names(
             if results.is_empty() {
                 continue;
             }
-            let is_listed = results.contains(&true);
+            let is_in_subtree = results.contains(&true);
             let is_allowed = if list.tag == PERMITTED_TAG {
-                is_listed
+                is_in_subtree
             } else {
-                !is_listed
+                !is_in_subtree
             };
             if !is_allowed {
                 return Some(false);
@@ -75,17 +83,17 @@ pub(crate) fn permits_names(
 }
 
 /// The names to which constraints apply: the alternative names, the subject and its email
-/// addresses. A peer's common name counts as a DNS name if the certificate has no other.
-fn names<'a>(
+/// addresses. The common name of a leaf counts as a DNS name if the leaf has no other DNS name.
+fn constrained_names<'a>(
     issued: &'a CertificateSummary,
     subject: &'a [Attribute<'a>],
-    is_peer: bool,
+    role: Role,
 ) -> Option<Vec<Element<'a>>> {
     let mut names = match issued.extension(ID_CE_SUBJECT_ALT_NAME) {
         Some(der) => parse_sequence(der)?,
         None => Vec::new(),
     };
-    let uses_common_name = is_peer && names.iter().all(|name| name.tag != DNS);
+    let uses_common_name = matches!(role, Role::Leaf) && names.iter().all(|name| name.tag != DNS);
     let mut add = |tag, content| names.push(Element { tag, content });
     if !subject.is_empty() {
         add(DIRECTORY, issued.subject.as_slice());
@@ -114,13 +122,15 @@ fn is_domain(text: &str) -> bool {
 /// Whether a name and a subtree have the same type. For `otherName`, that includes the OID.
 fn have_same_type<'a>(name: Element<'a>, base: Element<'a>) -> bool {
     let id = |other: Element<'a>| Some(parse_elements(other.content)?.first()?.content);
-    name.tag == base.tag && (name.tag != OTHER || id(name) == id(base))
+    name.tag == base.tag && (name.tag != OTHER_NAME || id(name) == id(base))
 }
 
 /// Whether a name is in the subtree `base`. Returns `None` for a malformed or unsupported name.
 fn is_within(name: Element<'_>, base: &[u8]) -> Option<bool> {
     match name.tag {
-        DIRECTORY => Some(relative_names(name.content)?.starts_with(&relative_names(base)?)),
+        DIRECTORY => Some(
+            parse_distinguished_name(name.content)?.starts_with(&parse_distinguished_name(base)?),
+        ),
         IP => {
             // The base is a network address followed by a mask of the same length.
             let (network, mask) = base.split_at(base.len() / 2);
@@ -155,15 +165,17 @@ fn is_text_within(tag: u8, name: &str, base: &str) -> Option<bool> {
         URI => {
             let (_, after_scheme) = name.split_once("://")?;
             let authority = after_scheme.split(['/', '?', '#']).next()?;
-            authority.rsplit('@').next()?.split(':').next()?
+            let host_and_port = authority.rsplit('@').next()?;
+            host_and_port.split(':').next()?
         }
         _ => return None,
     };
-    Some(host == base || base.starts_with('.') && host.ends_with(&base))
+    let is_subdomain = base.starts_with('.') && host.ends_with(&base);
+    Some(host == base || is_subdomain)
 }
 
 /// Splits a distinguished name into its parts, each with its sorted attributes.
-fn relative_names(der: &[u8]) -> Option<Vec<Vec<Attribute<'_>>>> {
+fn parse_distinguished_name(der: &[u8]) -> Option<Vec<Vec<Attribute<'_>>>> {
     let mut parts = Vec::new();
     for set in parse_sequence(der)? {
         let mut attributes = Vec::new();

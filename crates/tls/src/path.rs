@@ -1,5 +1,5 @@
-//! Verifies the paths that OpenSSL accepts and rustls rejects: those of a server's certificate that
-//! is of X.509 version 1, or is marked as a CA.
+//! Verifies the certification path of a server certificate that has X.509 version 1 or is marked as
+//! a CA. OpenSSL accepts such certificates, but rustls rejects them.
 //!
 //! Invariant: no CA in such a path has name constraints, because they are not evaluated here.
 
@@ -88,12 +88,17 @@ fn is_usable_ca(ca: &TbsCertificate, depth: usize, now: UnixTime) -> bool {
     let Ok(Some((_, constraints))) = ca.get_extension::<BasicConstraints>() else {
         return false;
     };
-    let usage = ca.get_extension::<KeyUsage>();
+    let allows_depth = constraints
+        .path_len_constraint
+        .is_none_or(|max| depth <= usize::from(max));
+    let may_sign_certificates = match ca.get_extension::<KeyUsage>() {
+        Ok(Some((_, usage))) => usage.key_cert_sign(),
+        Ok(None) => true,
+        Err(_) => false,
+    };
     constraints.ca
-        && constraints
-            .path_len_constraint
-            .is_none_or(|max| depth <= usize::from(max))
-        && usage.is_ok_and(|usage| usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
+        && allows_depth
+        && may_sign_certificates
         && !has_extension(ca.extensions(), ID_CE_NAME_CONSTRAINTS)
         && check_validity(ca, now).is_ok()
         && check_purpose(ca, ID_KP_SERVER_AUTH).is_ok()

@@ -15,7 +15,7 @@ use x509_cert::spki::ObjectIdentifier;
 
 use crate::authorities::{Authorities, Authority, Candidate, INTERMEDIATES_MAX, select_candidate};
 use crate::certificate::custom_error;
-use crate::name_constraints;
+use crate::name_constraints::{Role, permits_names};
 use crate::summary::{CertificateSummary, parse_elements, parse_sequence};
 
 /// The most partial paths that are built from a peer's certificates.
@@ -50,8 +50,9 @@ const KEY_ENCIPHERMENT: u8 = 0x20;
 const KEY_AGREEMENT: u8 = 0x08;
 const KEY_CERT_SIGN: u8 = 0x04;
 
-/// The usages that allow a certificate to serve a client or a server. If the certificate has one of
-/// these extensions, that must include one of the given values.
+/// The usages that a TLS client or server needs, with one field for each extension that can
+/// restrict them. If a certificate has the extension, it must include at least one of the field's
+/// values.
 pub(crate) struct Purpose {
     extended_usages: &'static [ObjectIdentifier],
     key_usages: u8,
@@ -78,6 +79,7 @@ pub(crate) const SERVER: Purpose = Purpose {
 
 /// A peer's certificates, and what they are checked against.
 pub(crate) struct PeerChain<'a> {
+    /// The encoded leaf.
     pub(crate) der: &'a [u8],
     pub(crate) intermediates: &'a [CertificateDer<'a>],
     pub(crate) purpose: Purpose,
@@ -91,7 +93,7 @@ impl PeerChain<'_> {
         verify: impl Fn(&[CertificateDer<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let leaf = CertificateSummary::parse(self.der).ok_or(CertificateError::BadEncoding)?;
-        let sent: Vec<_> = self
+        let peer_cas: Vec<_> = self
             .intermediates
             .iter()
             .take(INTERMEDIATES_MAX)
@@ -104,8 +106,9 @@ impl PeerChain<'_> {
             })
             .collect();
 
-        // `select` succeeds with the first path that passes all checks.
-        select_candidate(paths(&leaf, &sent, &ca.authority.summary), |path| {
+        let paths = find_paths(&leaf, &peer_cas, &ca.authority.summary);
+        // One path that passes all checks is enough.
+        select_candidate(paths, |path| {
             let encoded: Vec<_> = path
                 .iter()
                 .map(|intermediate| intermediate.der.into())
@@ -118,11 +121,11 @@ impl PeerChain<'_> {
                 subordinates.push(&intermediate.summary);
             }
             self.check_trusted(&ca.chain, subordinates)
-        })
-        .map(drop)
+        })?;
+        Ok(())
     }
 
-    /// Checks a trusted CA, and the trusted CAs above it.
+    /// Checks the restrictions of `chain`, which is a trusted CA followed by its trusted issuers.
     fn check_trusted<'c>(
         &self,
         chain: &[&'c Authority],
@@ -150,8 +153,8 @@ impl PeerChain<'_> {
         )
     }
 
-    /// Checks the restrictions of one CA. `subordinates` is the path under it, beginning with the peer's
-    /// certificate.
+    /// Checks the restrictions of one CA. `subordinates` is the path below that CA, beginning with
+    /// the leaf.
     fn check_ca(
         &self,
         ca: &CertificateSummary,
@@ -184,7 +187,8 @@ impl PeerChain<'_> {
     }
 }
 
-/// The subjects of the CAs whose restrictions, or those of the CAs above them, allow no client.
+/// Returns the subjects of the CAs that can admit no client, because of their own restrictions or
+/// the restrictions of their issuers.
 pub(crate) fn cas_unusable_for_clients(authorities: &Authorities) -> Vec<String> {
     // There is no real peer here. An empty certificate stands for any client, so that only the CAs'
     // own restrictions can fail.
@@ -222,9 +226,9 @@ struct Intermediate<'a> {
 }
 
 /// The sequences of intermediate CAs whose names lead from `leaf` to `ca`, shortest first.
-fn paths<'a>(
+fn find_paths<'a>(
     leaf: &CertificateSummary,
-    sent: &'a [Intermediate<'a>],
+    peer_cas: &'a [Intermediate<'a>],
     ca: &CertificateSummary,
 ) -> Vec<Vec<&'a Intermediate<'a>>> {
     // This is a breadth-first search, with `partial` as its queue.
@@ -238,13 +242,12 @@ fn paths<'a>(
             .last()
             .map_or(leaf, |intermediate| &intermediate.summary)
             .issuer;
-        for next in sent
+        for next in peer_cas
             .iter()
             .filter(|intermediate| intermediate.summary.subject == *issuer)
         {
-            if partial.len() < PARTIAL_PATHS_MAX
-                && path.iter().all(|intermediate| intermediate.der != next.der)
-            {
+            let is_in_path = path.iter().any(|intermediate| intermediate.der == next.der);
+            if !is_in_path && partial.len() < PARTIAL_PATHS_MAX {
                 partial.push([path.as_slice(), &[next]].concat());
             }
         }
@@ -278,14 +281,12 @@ fn check_constraints(
     let Some(constraints) = ca.extension(id::ID_CE_NAME_CONSTRAINTS) else {
         return Ok(());
     };
-    // The placeholder client of `cas_unusable_for_clients` has no subject, and so no names to check. The
-    // last argument of `allow` says whether the certificate is the leaf.
-    let allows_leaf = leaf.subject.is_empty()
-        || name_constraints::permits_names(constraints, leaf, true) == Some(true);
+    // The placeholder client of `cas_unusable_for_clients` has no names to check.
+    let is_placeholder = leaf.subject.is_empty();
+    let allows_leaf = is_placeholder || permits_names(constraints, leaf, Role::Leaf);
     let allows_path = allows_leaf
-        && intermediates.all(|intermediate| {
-            name_constraints::permits_names(constraints, intermediate, false) == Some(true)
-        });
+        && intermediates
+            .all(|intermediate| permits_names(constraints, intermediate, Role::Intermediate));
     require(
         allows_path,
         "the nameConstraints of a CA forbid a name in its chain: issue it with permitted names",

@@ -17,18 +17,20 @@ use crate::signature::check_signature;
 pub struct RevocationLists(Vec<(CertificateList, CertificateRevocationListDer<'static>)>);
 
 impl RevocationLists {
-    /// Takes each list with its encoding. Of two with equal dates and numbers, the later applies.
+    /// Sorts the lists, each of which comes with its encoding. If two lists have the same date and
+    /// CRL number, the one that comes later in `lists` applies.
     pub fn new(mut lists: Vec<(CertificateList, CertificateRevocationListDer<'static>)>) -> Self {
         // The sort is stable, so reversing first puts the later of two equal lists in front.
         lists.reverse();
         lists.sort_by_cached_key(|(list, _)| {
             let list = &list.tbs_cert_list;
-            Reverse((list.this_update.to_unix_duration(), number(list)))
+            Reverse((list.this_update.to_unix_duration(), crl_number(list)))
         });
         Self(lists)
     }
 
-    /// Whether a list names the certificate. No signature is checked, since this only removes trust.
+    /// Whether a list names the certificate. No signature is checked, since this only removes
+    /// trust.
     pub fn is_revoked(&self, certificate: &TbsCertificate) -> bool {
         self.0
             .iter()
@@ -42,7 +44,7 @@ impl RevocationLists {
         self.0.iter().map(|(_, der)| der.clone())
     }
 
-    /// Checks a version 1 certificate as rustls checks the others.
+    /// Checks the revocation status of an X.509 version 1 certificate, which rustls cannot parse.
     pub(crate) fn check_version_1(
         &self,
         certificate: &TbsCertificate,
@@ -78,11 +80,11 @@ impl RevocationLists {
 }
 
 /// The CRL number in DER. That encoding begins with the length, so it sorts in numeric order.
-fn number(list: &TbsCertList) -> Option<Vec<u8>> {
-    let number = list
+fn crl_number(list: &TbsCertList) -> Option<Vec<u8>> {
+    let crl_number = list
         .crl_extensions
         .iter()
         .flatten()
         .find(|extension| extension.extn_id == ID_CE_CRL_NUMBER)?;
-    Some(number.extn_value.as_bytes().to_vec())
+    Some(crl_number.extn_value.as_bytes().to_vec())
 }

@@ -37,8 +37,8 @@ pub struct ServerVerifier {
     pub depth_max: usize,
     /// Which certificates are accepted besides those that rustls accepts.
     pub profile: Profile,
-    /// Records the CAs in use. A caller that builds a verifier for each connection keeps one watch
-    /// for all of them.
+    /// Records the CAs in use. A caller that builds a verifier for each connection shares one
+    /// tracker among them.
     pub ca_tracker: CaTracker,
 }
 
@@ -76,7 +76,7 @@ impl ServerVerifier {
         self,
         versions: &[&'static SupportedProtocolVersion],
     ) -> Result<ClientConfig, Error> {
-        self.watch_listed();
+        self.track_last_expiring_ca();
         let mut config = ClientConfig::builder_with_provider(crate::provider().into())
             .with_protocol_versions(versions)?
             .dangerous()
@@ -89,7 +89,7 @@ impl ServerVerifier {
 
     /// Records the trusted CA that expires last, without a host name. The CA in use is unknown
     /// before the first handshake, but it cannot expire later than this one.
-    fn watch_listed(&self) {
+    fn track_last_expiring_ca(&self) {
         if let Trust::Authorities(authorities) = &self.trust
             && let Some(last) = authorities.iter().max_by_key(|ca| ca.summary.not_after)
         {
@@ -119,7 +119,8 @@ impl ServerVerifier {
                 .record(host, &listed.summary, self.source_of(listed));
             // A self-signed certificate is its own CA, so the option that allows expired CAs covers
             // it.
-            if !(listed.summary.is_self_issued() && is_expired_ca_allowed()) {
+            let may_be_expired = listed.summary.is_self_issued() && is_expired_ca_allowed();
+            if !may_be_expired {
                 chain.check_dates()?;
             }
             return chain.check_purpose_and_name();
@@ -145,7 +146,7 @@ impl ServerVerifier {
                 .check(ca.authority)
             })
         })?;
-        // `limit` is the certificate whose dates limit this CA: its own, or that of a CA above it.
+
         self.ca_tracker
             .record(host, ca.limiting_certificate, self.source_of(ca.authority));
         if is_expired_ca_allowed() {

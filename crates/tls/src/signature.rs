@@ -41,7 +41,7 @@ pub(crate) fn check_signature(
     algorithm: &AlgorithmIdentifierOwned,
     signature: &BitString,
 ) -> Result<(), CertificateError> {
-    let signature_algorithm_id = content(algorithm)?;
+    let signature_algorithm_id = encode_algorithm_id(algorithm)?;
     let mut candidates = ALGORITHMS.all.to_vec();
     candidates.retain(|candidate| *candidate.signature_alg_id() == *signature_algorithm_id);
     if candidates.is_empty() {
@@ -106,7 +106,7 @@ fn verify(
     message: &[u8],
     signature: &[u8],
 ) -> Result<(), CertificateError> {
-    let key_type = content(&key.algorithm)?;
+    let key_type = encode_algorithm_id(&key.algorithm)?;
     let algorithm = candidates
         .iter()
         .find(|candidate| *candidate.public_key_alg_id() == *key_type)
@@ -121,7 +121,7 @@ fn verify(
 }
 
 /// An `AlgorithmIdentifier` without its tag and length, which is how rustls compares them.
-fn content(algorithm: &AlgorithmIdentifierOwned) -> Result<Vec<u8>, CertificateError> {
+fn encode_algorithm_id(algorithm: &AlgorithmIdentifierOwned) -> Result<Vec<u8>, CertificateError> {
     algorithm
         .to_der()
         .and_then(|der| Ok(AnyRef::from_der(&der)?.value().to_vec()))

@@ -1,6 +1,7 @@
 //! The names, dates and extensions of a certificate.
 //!
-//! Only these fields are decoded, because bundles have old CAs that a strict parser rejects.
+//! Only these fields are decoded, because CA bundles contain old certificates that a strict parser
+//! of the whole certificate rejects.
 
 use rustls::pki_types::UnixTime;
 use x509_cert::der::asn1::AnyRef;
@@ -39,18 +40,21 @@ pub(crate) struct Element<'a> {
 impl CertificateSummary {
     pub(crate) fn parse(der: &[u8]) -> Option<Self> {
         let certificate: Vec<AnyRef<'_>> = Vec::from_der(der).ok()?;
-        let signed: Vec<AnyRef<'_>> = certificate.first()?.decode_as().ok()?;
+        let signed_part: Vec<AnyRef<'_>> = certificate.first()?.decode_as().ok()?;
         // The sequences are the signature algorithm, issuer, validity and subject, in that order
         // (RFC 5280 §4.1).
-        let mut fields = signed.iter().filter(|field| field.tag() == Tag::Sequence);
-        let issuer = fields.nth(1)?.to_der().ok()?;
+        let mut fields = signed_part
+            .iter()
+            .filter(|field| field.tag() == Tag::Sequence);
+        let _signature_algorithm = fields.next()?;
+        let issuer = fields.next()?.to_der().ok()?;
         let validity: Vec<AnyRef<'_>> = fields.next()?.decode_as().ok()?;
         Some(Self {
             issuer,
             subject: fields.next()?.to_der().ok()?,
-            not_before: seconds(*validity.first()?),
-            not_after: seconds(*validity.get(1)?),
-            extensions: extensions(certificate.first()?.value())?,
+            not_before: unix_seconds(*validity.first()?),
+            not_after: unix_seconds(*validity.get(1)?),
+            extensions: parse_extensions(certificate.first()?.value())?,
         })
     }
 
@@ -76,14 +80,14 @@ impl CertificateSummary {
 }
 
 /// Converts a date to seconds since 1970. An earlier date cannot be decoded, and counts as 1970.
-fn seconds(time: AnyRef<'_>) -> u64 {
+fn unix_seconds(time: AnyRef<'_>) -> u64 {
     let der = time.to_der().unwrap_or_default();
     Time::from_der(&der).map_or(0, |time| time.to_unix_duration().as_secs())
 }
 
 /// Reads the extensions, which are the optional last field of a certificate's signed part.
-fn extensions(signed: &[u8]) -> Option<Vec<Extension>> {
-    let Some(list) = parse_elements(signed)?
+fn parse_extensions(signed_part: &[u8]) -> Option<Vec<Extension>> {
+    let Some(list) = parse_elements(signed_part)?
         .pop()
         .filter(|field| field.tag == EXTENSIONS_TAG)
     else {

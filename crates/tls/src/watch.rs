@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 
 use crate::summary::CertificateSummary;
 
-/// The most hosts that one watch records.
+/// The maximum number of hosts that one tracker records.
 const HOSTS_MAX: usize = 16;
 
-static WATCHES: Mutex<Vec<Weak<Records>>> = Mutex::new(Vec::new());
+static TRACKERS: Mutex<Vec<Weak<Records>>> = Mutex::new(Vec::new());
 
 /// The CA of each host. Until the first handshake there is one entry without a host.
 type Records = Mutex<BTreeMap<Option<String>, CaInUse>>;
@@ -32,11 +32,11 @@ pub struct CaInUse {
 }
 
 impl CaTracker {
-    /// Records the CA that `host` depends on. A record without a host is provisional, and is kept
-    /// only until a host has one.
+    /// Records the CA that `host` depends on. Before the first handshake, `host` is `None` and `ca`
+    /// is an estimate. The first record with a host replaces that estimate.
     pub(crate) fn record(&self, host: Option<String>, ca: &CertificateSummary, source: &str) {
         let mut records = self.0.lock();
-        let is_new = records.is_empty();
+        let is_first_record = records.is_empty();
         records.remove(&None);
         if host.is_none() && !records.is_empty() {
             return;
@@ -51,18 +51,18 @@ impl CaTracker {
         }
         drop(records);
 
-        // Register the watch with its first record. `records` must be unlocked, because
+        // Register the tracker with its first record. `records` must be unlocked, because
         // `cas_in_use` takes the two locks in the opposite order.
-        if is_new {
-            let mut watches = WATCHES.lock();
-            watches.retain(|watch| watch.strong_count() > 0);
-            watches.push(Arc::downgrade(&self.0));
+        if is_first_record {
+            let mut trackers = TRACKERS.lock();
+            trackers.retain(|tracker| tracker.strong_count() > 0);
+            trackers.push(Arc::downgrade(&self.0));
         }
     }
 }
 
-/// All watches are equal, so that their records do not affect the comparison of the definitions
-/// that hold them.
+/// All trackers are equal, so that two configurations that contain trackers are compared only by
+/// their settings.
 impl PartialEq for CaTracker {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -74,7 +74,7 @@ impl Eq for CaTracker {}
 /// The CAs of all outgoing connections of this process, in the order in which they expire.
 pub fn cas_in_use() -> Vec<CaInUse> {
     let mut cas = Vec::new();
-    for records in WATCHES.lock().iter().filter_map(Weak::upgrade) {
+    for records in TRACKERS.lock().iter().filter_map(Weak::upgrade) {
         cas.extend(records.lock().values().cloned());
     }
     cas.sort();

@@ -48,13 +48,13 @@ impl Chain<'_> {
 
     /// Checks everything except the dates of the trusted CA.
     pub(super) fn check(&self, authority: &Authority) -> Result<(), Error> {
-        let standard = self.check_standard_path(authority);
+        let standard_result = self.check_standard_path(authority);
         if self.profile_applies_to(authority) {
             // rustls does not apply name constraints to a common name, so that name counts only if
             // there are no constraints.
             let has_constraints = authority.has_name_constraints()
                 || !self.intermediates.iter().all(is_unconstrained);
-            if standard.is_ok() && !has_constraints {
+            if standard_result.is_ok() && !has_constraints {
                 return self.check_host(self.other_names());
             }
             if self.has_nonstandard_path(authority) {
@@ -63,7 +63,7 @@ impl Chain<'_> {
             }
         }
         // No exception applies, so only the path and the names that rustls accepts count.
-        standard?;
+        standard_result?;
         self.check_host(Vec::new())
     }
 
