@@ -132,7 +132,7 @@ impl ServerVerifier {
             intermediates: chain.intermediates,
             purpose: SERVER,
         };
-        // Find a CA and a path to it. `peer.check` builds the paths and checks their restrictions,
+        // Find a CA and a path to it. `PeerChain` builds the paths and checks their restrictions,
         // and the closure verifies the signatures of each.
         let ca = select_candidate(candidates, |ca| {
             peer.check(ca, |intermediates| {
