@@ -22,7 +22,7 @@ use serde_json::Value;
 use ureq::http::{HeaderMap, Request, Response, StatusCode, request::Builder};
 use ureq::{Agent, Body};
 
-pub use amqp::{AmqpTarget, Endpoint};
+pub use amqp::{AmqpTarget, Endpoint, ProbeError};
 pub use local::{set_settings_reader, usual_folder};
 pub use target::{Target, client_for_data_dir};
 

@@ -42,7 +42,7 @@ pub use client_for_data_dir as of_folder;
 #[doc(hidden)]
 pub use self::{
     audit::Audit,
-    client::{AmqpTarget, Endpoint, set_settings_reader},
+    client::{AmqpTarget, Endpoint, ProbeError, set_settings_reader},
     commands::messages::Messages,
     importer::{ImportBatch, ImportOutcome, Importer},
 };

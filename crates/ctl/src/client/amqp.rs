@@ -64,6 +64,35 @@ pub struct AmqpTarget {
     key_file: Option<PathBuf>,
 }
 
+/// The failure of a probe connection.
+pub struct ProbeError {
+    /// The broker's AMQP reply code, if it sent one.
+    pub reply_code: Option<u16>,
+    /// The description of the failure.
+    pub text: String,
+}
+
+impl ProbeError {
+    fn without_reply(text: String) -> Self {
+        Self {
+            reply_code: None,
+            text,
+        }
+    }
+
+    fn advice(&self) -> &'static str {
+        const ACCESS_REFUSED: u16 = 403;
+        const NOT_ALLOWED: u16 = 530;
+        match self.reply_code {
+            Some(ACCESS_REFUSED) => "log in with --username and --password, or set MENZIL_URL",
+            Some(NOT_ALLOWED) => {
+                "select with --vhost a virtual host in which the user has permissions"
+            }
+            _ => NAME_LISTENER_HINT,
+        }
+    }
+}
+
 /// A listener, and the login for it.
 pub struct Endpoint {
     /// `HOST:PORT`, or `HOST` for the default port.
@@ -121,7 +150,7 @@ impl AmqpTarget {
     pub fn configured_endpoint<C>(
         mut self,
         protocol: &str,
-        connect: impl Fn(&str, &str) -> Result<C, String>,
+        connect: impl Fn(&str, &str) -> Result<C, ProbeError>,
     ) -> Result<Option<Endpoint>, Error> {
         let is_amqp = protocol == "amqp";
         let Some(url) = self.first_named_url(is_amqp) else {
@@ -181,7 +210,7 @@ impl AmqpTarget {
     /// connection that stays open until it is dropped.
     pub fn urls<C>(
         &self,
-        connect: impl Fn(&str, &str) -> Result<C, String>,
+        connect: impl Fn(&str, &str) -> Result<C, ProbeError>,
     ) -> Result<Vec<String>, Error> {
         if let Some(dir) = &self.data_dir {
             return Ok(vec![self.verified_url(
@@ -264,7 +293,7 @@ impl AmqpTarget {
         &self,
         client: &Client,
         login: Option<&str>,
-        connect: &impl Fn(&str, &str) -> Result<C, String>,
+        connect: &impl Fn(&str, &str) -> Result<C, ProbeError>,
     ) -> Result<String, Error> {
         let overview = fetch_overview(client)?;
         let (scheme, addresses) = self.probe_candidates(client, &overview);
@@ -284,22 +313,24 @@ impl AmqpTarget {
         for address in addresses {
             let url = self.with_flags(&format!("{scheme}://{user}:{password}@{address}/{query}"));
             let name = format!("menzil probe {:016x}", RandomState::new().hash_one(()));
-            let reason = match connect(&url, &name) {
+            let error = match connect(&url, &name) {
                 Ok(_connection) if lists_connection(client, &overview, &name)? => return Ok(url),
-                Ok(_) => format!("{address} belongs to another broker, so it is not used"),
-                Err(reason) => format!("cannot connect to {address}: {reason}"),
+                Ok(_) => ProbeError::without_reply(format!(
+                    "{address} belongs to another broker, so it is not used"
+                )),
+                Err(error) => ProbeError {
+                    text: format!("cannot connect to {address}: {}", error.text),
+                    reply_code: error.reply_code,
+                },
             };
-            failure.get_or_insert(reason);
+            failure.get_or_insert(error);
         }
 
-        let reason = failure.unwrap_or_else(|| format!("the server has no {scheme} listener"));
-        let fix = if reason.contains("ACCESS_REFUSED") {
-            "log in with --username and --password, or set MENZIL_URL"
-        } else if reason.contains("NOT_ALLOWED") {
-            "select with --vhost a virtual host in which the user has permissions"
-        } else {
-            NAME_LISTENER_HINT
-        };
+        let failure = failure.unwrap_or_else(|| {
+            ProbeError::without_reply(format!("the server has no {scheme} listener"))
+        });
+        let fix = failure.advice();
+        let reason = failure.text;
         Err(Exit::Unavailable.with_message(format!("{}: {reason}; {fix}", client.place)))
     }
 

@@ -3,7 +3,7 @@
 use menzil_client::ConnectOptions;
 use menzil_client::raw::methods::QueueDeclare;
 use menzil_client::raw::{Channel, Method};
-use menzil_ctl::{AmqpTarget, Exit};
+use menzil_ctl::{AmqpTarget, Exit, ProbeError};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::Failure;
@@ -73,15 +73,22 @@ pub(super) async fn require_queue(urls: &[String], queue: &str) -> Result<(), St
 }
 
 impl Probe {
-    pub(crate) fn open(url: &str, name: &str) -> Result<Self, String> {
-        let mut options = ConnectOptions::new(url).map_err(|error| error.text)?;
+    pub(crate) fn open(url: &str, name: &str) -> Result<Self, ProbeError> {
+        let probe_error = |error: menzil_client::Error| ProbeError {
+            reply_code: error.reply_code,
+            text: error.text,
+        };
+        let mut options = ConnectOptions::new(url).map_err(probe_error)?;
         options.name = Some(name.to_owned());
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| ProbeError {
+                reply_code: None,
+                text: error.to_string(),
+            })?;
         let channel = runtime.block_on(Channel::open(&options, BODY_BYTES_MAX));
-        let channel = Some(channel.map_err(|error| error.text)?);
+        let channel = Some(channel.map_err(probe_error)?);
         Ok(Self { channel, runtime })
     }
 
