@@ -30,7 +30,9 @@ TEST := cargo test --workspace --all-features --locked
 run: quick ## Build and start a broker
 	$(QUICK) server
 
-cluster: quick ## Start three nodes on loopback, with their data in ./cluster-data
+cluster: ## Start three nodes on loopback, with their data in ./cluster-data
+	@scripts/prerequisites test
+	@$(MAKE) --no-print-directory quick
 	scripts/local-cluster $(QUICK)
 
 # With `nice`, because `make test-all` runs tests beside it.

@@ -20,7 +20,10 @@ import tempfile
 import time
 import urllib.parse
 
+import isolation
 import management
+
+isolation.clear_inherited_settings()  # On import, so that no program that starts brokers can omit it.
 
 READY_SECONDS = 120
 RETRY_SECONDS = 15  # a process that ends at once is started again for that long: its port may still be taken

@@ -13,6 +13,7 @@ use std::process::{Command, Stdio};
 fn explain(words: &[&str], input: &str) -> (i32, String, String) {
     let definitions = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/explain/definitions.json");
     let mut child = Command::new(env!("CARGO_BIN_EXE_menzil"))
+        .env_clear()
         .args(["explain", "route", "--definitions"])
         .arg(definitions)
         .args(words)

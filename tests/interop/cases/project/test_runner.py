@@ -85,3 +85,11 @@ def test_a_stage_names_its_failed_rust_tests_and_ignores_the_jobs_of_make(tmp_pa
     done = subprocess.run(["make", "-j4", "NAME=queue::order"], cwd=tmp_path, capture_output=True, text=True)
     assert "failed: queue::order\n=== summary" in done.stdout
     assert "jobserver" not in done.stdout
+
+
+def test_the_users_settings_reach_no_broker():
+    settings = {"MENZIL_DEFINITIONS": "real.json", "RABBITMQ_CONFIG_FILE": "real.conf", "MENZIL_TEST_SETTINGS": "a=1"}
+    program = "import broker, subprocess; subprocess.run('/usr/bin/env')"
+    environment = settings | {"PYTHONPATH": os.environ["PYTHONPATH"], "PYTHONDONTWRITEBYTECODE": "1"}
+    inherited = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    assert [name for name in settings if name in inherited] == ["MENZIL_TEST_SETTINGS"]
