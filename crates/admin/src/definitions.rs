@@ -134,9 +134,9 @@ pub struct ParsedDefinitions {
     pub(crate) plans: BTreeMap<String, Plan>,
     /// The objects of the plans as JSON, which the catalog stores until the import has finished.
     /// `None` if nothing needs to be stored.
-    objects: Option<String>,
+    objects_json: Option<String>,
     /// The sections that the catalog stores, such as users and permissions.
-    access: access::CatalogSections,
+    catalog_sections: access::CatalogSections,
     ignored_entries: Vec<Ignored>,
     /// The hash of the files, if they are imported only after a change.
     digest: Option<String>,

@@ -353,7 +353,7 @@ impl Inbound {
                 | Phase::Opening
                 | Phase::UpdatingSecret
                 | Phase::Discarding(_)
-                | Phase::Ended => Err(channel::unexpected_frame(frame)),
+                | Phase::Ended => Err(channel::unexpected_frame_error(frame)),
             },
         }
     }

@@ -60,7 +60,7 @@ pub struct Outbound {
     vhost: Name,
     close_state: CloseState,
     /// The flow-control credit of dropped deliveries, to be returned to the core.
-    credit: u64,
+    dropped_credit: u64,
     /// The error from a message that could not be encoded for this connection.
     failure: Option<Violation>,
 }
@@ -94,7 +94,7 @@ impl Outbound {
             is_blocked: false,
             vhost: Name::empty(),
             close_state: CloseState::Open,
-            credit: 0,
+            dropped_credit: 0,
             failure: None,
         }
     }
@@ -329,7 +329,7 @@ impl Outbound {
             if let Some(buffer) = self.buffers.get_mut(channel) {
                 buffer.is_in_pending_list = false;
             }
-            self.release(channel);
+            self.encode_ready_items(channel);
             self.mark_pending(channel);
         }
         self.close_if_due();
@@ -353,7 +353,7 @@ impl Outbound {
     /// this once per batch of effects or commit, before [`Outbound::transmit`].
     pub fn flush(&mut self) {
         for channel in std::mem::take(&mut self.pending_channels) {
-            self.coalesce(channel);
+            self.encode_ready_confirms(channel);
             if let Some(buffer) = self.buffers.get_mut(channel) {
                 buffer.is_in_pending_list = false;
             }
@@ -372,7 +372,7 @@ impl Outbound {
         if count > 0 {
             self.last_sent_ms = now_ms;
         }
-        self.outbox.advance(count) + std::mem::take(&mut self.credit)
+        self.outbox.advance(count) + std::mem::take(&mut self.dropped_credit)
     }
 
     /// Moves pending bytes into `sending` if its previous contents have been sent. Unlike with
@@ -389,7 +389,7 @@ impl Outbound {
 
     /// Takes the credit of deliveries that were dropped instead of sent.
     pub fn take_credit(&mut self) -> u64 {
-        std::mem::take(&mut self.credit)
+        std::mem::take(&mut self.dropped_credit)
     }
 
     /// Returns the number of encoded bytes not sent yet. Call [`Outbound::flush`] first.
@@ -472,16 +472,16 @@ impl Outbound {
             self.drop_item(&rejected);
             return;
         }
-        self.release(channel);
+        self.encode_ready_items(channel);
         self.mark_pending(channel);
         self.close_if_due();
     }
 
     /// Encodes the items at the front of the channel's buffer that are ready.
-    fn release(&mut self, channel: ChannelId) {
+    fn encode_ready_items(&mut self, channel: ChannelId) {
         while let Some(buffer) = self.buffers.get_mut(channel) {
             if buffer.must_flush_confirms(self.committed) {
-                self.coalesce(channel);
+                self.encode_ready_confirms(channel);
             }
             let buffer = self.buffers.get_mut(channel);
             let Some(item) = buffer.and_then(|buffer| buffer.pop(self.committed)) else {
@@ -492,7 +492,7 @@ impl Outbound {
     }
 
     /// Encodes the channel's publisher confirms that are ready, combining them where possible.
-    fn coalesce(&mut self, channel: ChannelId) {
+    fn encode_ready_confirms(&mut self, channel: ChannelId) {
         let Self {
             buffers,
             outbox,
@@ -526,7 +526,7 @@ impl Outbound {
     /// Reclaims the credit of a delivery that will never be sent.
     fn drop_output(&mut self, output: &Output) {
         if let Output::Deliver { message, .. } | Output::GetOk { message, .. } = output {
-            self.credit += credit_bytes(message);
+            self.dropped_credit += credit_bytes(message);
         }
     }
 }

@@ -40,7 +40,7 @@ const SMALL_OBJECT_BYTES: u64 = 1 << 20;
 #[derive(Debug, Default)]
 pub struct Progress {
     pub total_bytes: AtomicU64,
-    pub downloaded_bytes: AtomicU64,
+    pub transferred_bytes: AtomicU64,
     /// Whether changes to files are forbidden, because a standby is being promoted to a server. A
     /// download holds the read lock during each change, so setting the flag waits for that change.
     pub(crate) is_frozen: RwLock<bool>,
@@ -228,7 +228,7 @@ impl Download<'_> {
             self.archive.get(&key, bytes)?;
             self.write_pieces(directory, &key, &block.pieces, bytes)?;
             self.progress
-                .downloaded_bytes
+                .transferred_bytes
                 .fetch_add(block.bytes(), Ordering::Relaxed);
             Ok(())
         };
@@ -252,7 +252,7 @@ impl Download<'_> {
             let entry = self.archive.get_log(&id, log, bytes)?;
             self.write_pieces(directory.as_deref(), &log.key(&id), &entry.pieces, bytes)?;
             self.progress
-                .downloaded_bytes
+                .transferred_bytes
                 .fetch_add(*size, Ordering::Relaxed);
             Ok(entry)
         };

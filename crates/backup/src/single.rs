@@ -37,7 +37,7 @@ pub fn upload_stream(
     let time_ms = system_ms();
     let report = |bytes| {
         progress
-            .downloaded_bytes
+            .transferred_bytes
             .fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     };

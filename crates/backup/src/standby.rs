@@ -200,7 +200,7 @@ impl Standby {
             // A failed round leaves downloads unfinished. They are removed from the total, so that
             // `catch_up` does not treat them as still running.
             self.progress.total_bytes.store(
-                self.progress.downloaded_bytes.load(Ordering::Relaxed),
+                self.progress.transferred_bytes.load(Ordering::Relaxed),
                 Ordering::Relaxed,
             );
 
@@ -270,7 +270,7 @@ impl Standby {
             }
             let Progress {
                 total_bytes: total,
-                downloaded_bytes: done,
+                transferred_bytes: done,
                 ..
             } = &self.progress;
             let is_downloading = done.load(Ordering::Relaxed) < total.load(Ordering::Relaxed);

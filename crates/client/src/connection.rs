@@ -179,8 +179,8 @@ impl Connection {
     }
 
     /// Like [`Connection::transfer`], but does not read, and returns only after an error.
-    pub(crate) async fn hold(&mut self) -> Error {
-        self.socket.hold().await
+    pub(crate) async fn write_without_reading(&mut self) -> Error {
+        self.socket.write_without_reading().await
     }
 
     pub(crate) fn server_property(&self, name: &[u8]) -> Option<Value<'_>> {

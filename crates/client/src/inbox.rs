@@ -27,7 +27,7 @@ const DEFAULT_TABLE: &str = "\"menzil_inbox\"";
 
 fn message_id(message: &Message) -> Result<&[u8], Error> {
     match &message.properties.message_id {
-        Some(id) if !id.as_bytes().is_empty() => id.checked("message_id"),
+        Some(id) if !id.as_bytes().is_empty() => id.validated_bytes("message_id"),
         _ => Err(Error::invalid(
             "the message has no message_id, which an inbox needs; set it in the publisher",
         )),

@@ -93,7 +93,10 @@ impl Properties {
     /// Appends the property flags and the property list of a content header.
     #[doc(hidden)]
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), Error> {
-        let headers = self.headers.as_ref().map(|table| table.checked("headers"));
+        let headers = self
+            .headers
+            .as_ref()
+            .map(|table| table.validated_bytes("headers"));
         let properties = menzil_model::Properties {
             content_type: checked(self.content_type.as_ref(), "content_type")?,
             content_encoding: checked(self.content_encoding.as_ref(), "content_encoding")?,
@@ -117,7 +120,7 @@ impl Properties {
 
 #[inline]
 fn checked<'a>(value: Option<&'a ShortString>, name: &str) -> Result<Option<&'a [u8]>, Error> {
-    value.map(|value| value.checked(name)).transpose()
+    value.map(|value| value.validated_bytes(name)).transpose()
 }
 
 #[cfg(test)]

@@ -207,7 +207,7 @@ impl Channel {
     /// Writes and sends heartbeats without reading, which applies backpressure to the broker. It
     /// returns only when a write fails. It is cancel safe.
     pub async fn hold(&mut self) -> Error {
-        self.connection.hold().await
+        self.connection.write_without_reading().await
     }
 
     /// Takes the next complete item of the input, if there is one.
@@ -307,6 +307,6 @@ impl Transport {
 
     /// As [`Channel::hold`].
     pub async fn hold(&mut self) -> Error {
-        self.socket.hold().await
+        self.socket.write_without_reading().await
     }
 }

@@ -26,7 +26,7 @@ impl ShortString {
     /// Returns the bytes, or an error if there are more than 255. `what` names the value in the
     /// error.
     #[inline]
-    pub(crate) fn checked(&self, what: &str) -> Result<&[u8], Error> {
+    pub(crate) fn validated_bytes(&self, what: &str) -> Result<&[u8], Error> {
         match self.0.len() {
             0..=255 => Ok(&self.0),
             length => Err(Error::invalid(format!(

@@ -114,7 +114,7 @@ impl Table {
     }
 
     /// The encoded fields, if a broker can read them. `what` names the table in the error.
-    pub(crate) fn checked(&self, what: &str) -> Result<&[u8], Error> {
+    pub(crate) fn validated_bytes(&self, what: &str) -> Result<&[u8], Error> {
         if self.has_long_name {
             let text = format!("a name in the {what} has more than 255 bytes");
             return Err(Error::invalid(text));
@@ -248,15 +248,26 @@ mod tests {
         let unusual = b"\x01aL\0\0\0\0\0\0\0\x01\x01bV\x01ct\x07";
         let table = Table::from_encoded(Bytes::from_static(unusual)).with("b", false);
         let expected = b"\x01aL\0\0\0\0\0\0\0\x01\x01ct\x07\x01bt\0";
-        assert_eq!(table.checked("headers").unwrap(), expected);
+        assert_eq!(table.validated_bytes("headers").unwrap(), expected);
     }
 
     #[test]
     fn a_table_that_no_broker_can_read_is_refused() {
         let long = Table::new().with("x".repeat(256), 1);
         let nested = Table::new().with("list", vec![long.into()]);
-        assert!(nested.checked("headers").unwrap_err().text.contains("255"));
+        assert!(
+            nested
+                .validated_bytes("headers")
+                .unwrap_err()
+                .text
+                .contains("255")
+        );
         let deep = (0..NESTING_MAX).fold(Table::new(), |inner, _| Table::new().with("a", inner));
-        assert!(deep.checked("headers").unwrap_err().text.contains("nest"));
+        assert!(
+            deep.validated_bytes("headers")
+                .unwrap_err()
+                .text
+                .contains("nest")
+        );
     }
 }

@@ -135,7 +135,7 @@ pub struct Engine<D: Disk> {
     /// The lowest group ID that the catalog has not assigned yet.
     next_group: GroupId,
     /// Shards without a replica, until the journal has removed them.
-    vacant: BTreeMap<ShardId, Vacant>,
+    vacant_shards: BTreeMap<ShardId, Vacant>,
     next_shard: u32,
     /// The groups that have work for the next turn.
     dirty: BTreeSet<GroupId>,
@@ -143,10 +143,10 @@ pub struct Engine<D: Disk> {
     awake: BTreeSet<GroupId>,
     /// The groups that wait for a sync of the journal.
     syncing: BTreeSet<GroupId>,
-    own_claims: Vec<crate::Claim>,
+    local_claims: Vec<crate::Claim>,
     has_view_changed: bool,
     /// How far this node has caught up since it started.
-    start: StartupState,
+    startup_state: StartupState,
 }
 
 /// A shard of the journal that belongs to no replica.
@@ -232,7 +232,7 @@ impl<D: Disk> Engine<D> {
         }
         self.has_view_changed = true;
         for (group, replica) in &mut self.replicas {
-            if replica.members.contains(node) || replica.node.raft.leader_id == node {
+            if replica.members.contains(node) || replica.raw_node.raft.leader_id == node {
                 replica.mark_lost(node, &mut self.context);
                 self.dirty.insert(*group);
             }
@@ -286,7 +286,7 @@ impl<D: Disk> Engine<D> {
             self.check_startup_catch_up();
             self.context.has_new_claims = true;
         } else if self
-            .own_claims
+            .local_claims
             .iter()
             .any(|claim| self.has_lagging_member_caught_up(claim))
         {
@@ -430,8 +430,8 @@ impl<D: Disk> Engine<D> {
             .filter_map(|replica| replica.claim(&self.context))
             .collect();
         let current = claims.iter().map(|(claim, _)| claim);
-        if !self.own_claims.iter().eq(current.clone()) {
-            self.own_claims = current.cloned().collect();
+        if !self.local_claims.iter().eq(current.clone()) {
+            self.local_claims = current.cloned().collect();
             self.has_view_changed = true;
         }
         let nodes = &self.context.nodes;

@@ -217,7 +217,7 @@ impl Barrier {
 
     /// Applies [`Barrier::reply_index`] to an effect. A delivery is not delayed, because it carries
     /// only a committed message.
-    pub fn delay_effects(&mut self, effect: &mut Effect) {
+    pub fn delay_effect(&mut self, effect: &mut Effect) {
         match effect {
             Effect::Fetch { .. }
             | Effect::Channel {

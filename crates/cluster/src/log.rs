@@ -33,7 +33,7 @@ pub(crate) struct LogEntry {
     pub(crate) term: u64,
     pub(crate) metadata: EntryMetadata,
     /// The journal index of its trailer.
-    pub(crate) record: u64,
+    pub(crate) trailer_record: u64,
     pub(crate) bytes: u64,
     /// The total bytes that the journal had written before this entry, which measures its age.
     pub(crate) journal_bytes_before: u64,
@@ -76,7 +76,7 @@ pub(crate) struct Log<D: Disk> {
 impl LogEntry {
     /// The journal index of its first record.
     pub(crate) fn first_record(&self) -> u64 {
-        self.record - self.metadata.fact_count
+        self.trailer_record - self.metadata.fact_count
     }
 }
 
@@ -243,7 +243,7 @@ impl<D: Disk> Log<D> {
         let log_entry = LogEntry {
             term,
             metadata,
-            record: trailer.index,
+            trailer_record: trailer.index,
             bytes: entry.data.len() as u64,
             journal_bytes_before: journal_bytes_written,
             data: Some(entry.data),
@@ -289,7 +289,7 @@ impl<D: Disk> Log<D> {
             entry
                 .data
                 .as_ref()
-                .or_else(|| reads.loaded.get(&entry.record))
+                .or_else(|| reads.loaded.get(&entry.trailer_record))
                 .cloned()
         };
         let data: Vec<Bytes> = entries.iter().map_while(data_in_memory).collect();
@@ -329,7 +329,7 @@ pub(crate) fn read_entries<D: Disk>(
 ) -> Result<Vec<Bytes>, ReadError> {
     let records = entries
         .iter()
-        .flat_map(|entry| entry.first_record()..entry.record);
+        .flat_map(|entry| entry.first_record()..entry.trailer_record);
     let mut payloads = journal
         .payloads(shard, records.map(RecordIndex))
         .into_iter();

@@ -57,7 +57,7 @@ impl LogRead {
         let mut entries = BTreeMap::new();
         let mut failures = Vec::new();
         for (index, range) in self.ranges {
-            let mut records = range.iter().map(|entry| entry.record);
+            let mut records = range.iter().map(|entry| entry.trailer_record);
             match read_entries(journal, self.shard, &Vec::from_iter(&range)) {
                 Ok(data) => entries.extend(records.zip(data)),
                 Err(error) => {

@@ -252,7 +252,7 @@ impl ReplayingReplica {
         Ok(LogEntry {
             term,
             metadata,
-            record,
+            trailer_record: record,
             bytes: data.len() as u64,
             journal_bytes_before: 0,
             data: Some(Bytes::from(data)),

@@ -51,7 +51,7 @@ impl Reload {
         let mut remaining = self
             .log_entries
             .iter()
-            .filter(|entry| entry.record > last_checkpointed_record)
+            .filter(|entry| entry.trailer_record > last_checkpointed_record)
             .peekable();
         while remaining.peek().is_some() {
             let mut bytes = 0;

@@ -79,7 +79,7 @@ const HASH_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
 pub(crate) struct Replica<D: Disk> {
     pub(crate) group: GroupId,
-    pub(crate) node: RawNode<Log<D>>,
+    pub(crate) raw_node: RawNode<Log<D>>,
     /// The journal's appended and synced indexes for this replica's shard.
     journal_indexes: Arc<ShardIndexes>,
     /// The last vote that was appended to the journal.
@@ -129,7 +129,7 @@ pub(crate) struct Replica<D: Disk> {
 pub(crate) struct AppliedPosition {
     pub(crate) point: LogPoint,
     /// The journal index of the entry's trailer.
-    pub(crate) record: u64,
+    pub(crate) trailer_record: u64,
     /// The last fact index that ended a batch of commands.
     pub(crate) batch_end: u64,
     /// The term that precedes `point.term` in the log, or 0 if it is not known.
@@ -201,7 +201,7 @@ impl AppliedPosition {
             batch_end: point.fact,
             previous_term: 0,
             point,
-            record,
+            trailer_record: record,
         }
     }
 
@@ -210,7 +210,7 @@ impl AppliedPosition {
             self.previous_term = self.point.term;
         }
         self.point.advance(entry.term, &entry.metadata);
-        self.record = entry.record;
+        self.trailer_record = entry.trailer_record;
         if entry.metadata.ends_batch {
             self.batch_end = self.point.fact;
         }
@@ -260,7 +260,7 @@ impl<D: Disk> Replica<D> {
 
         Ok(Self {
             group,
-            node,
+            raw_node: node,
             journal_indexes: context.journal.marks(shard),
             vote,
             saved_members: members.clone(),
@@ -287,15 +287,15 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(crate) fn shard(&self) -> ShardId {
-        self.node.store().shard
+        self.raw_node.store().shard
     }
 
     pub(crate) fn log_entries(&self) -> &LogEntries {
-        &self.node.store().log_entries
+        &self.raw_node.store().log_entries
     }
 
     pub(crate) fn is_raft_leader(&self) -> bool {
-        self.node.raft.state == StateRole::Leader
+        self.raw_node.raft.state == StateRole::Leader
     }
 
     /// Whether the replica is in the Leading state, which begins later than Raft's leadership.
@@ -309,18 +309,18 @@ impl<D: Disk> Replica<D> {
 
     /// Returns Raft's record of how much of the log a member has.
     fn progress_of(&self, member: NodeId) -> Option<&raft::Progress> {
-        self.node.raft.prs().get(member)
+        self.raw_node.raft.prs().get(member)
     }
 
     pub(crate) fn last_index(&self) -> u64 {
-        self.node.raft.raft_log.last_index()
+        self.raw_node.raft.raft_log.last_index()
     }
 
     /// The vote as Raft has it, which may not be in the journal yet.
     pub(crate) fn current_vote(&self) -> Vote {
         Vote {
-            term: self.node.raft.term,
-            node: self.node.raft.vote,
+            term: self.raw_node.raft.term,
+            node: self.raw_node.raft.vote,
         }
     }
 
@@ -373,7 +373,7 @@ impl<D: Disk> Replica<D> {
         if let Some(leader) = &self.leader_state {
             let leadership = &leader.leadership;
             debug_assert!(
-                self.is_raft_leader() && self.node.raft.term == leadership.term,
+                self.is_raft_leader() && self.raw_node.raft.term == leadership.term,
                 "a leadership has outlasted its term"
             );
             debug_assert!(!leadership.has_ended(), "an ended leadership is in use");

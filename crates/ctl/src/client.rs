@@ -34,9 +34,9 @@ use crate::output::{array_items, escape_controls, field, join, print_warning, va
 pub struct Client {
     agent: Agent,
     /// The URL up to `/api`.
-    base: String,
+    base_url: String,
     /// The server's URL or socket path, as error messages show it. It contains no password.
-    place: String,
+    display_address: String,
     authorization: Option<String>,
     /// The server's data directory, if the client uses its control socket.
     pub(crate) folder: Option<PathBuf>,
@@ -83,7 +83,7 @@ impl Client {
         if self.folder.is_some() {
             return None;
         }
-        let (_, rest) = self.base.split_once("://")?;
+        let (_, rest) = self.base_url.split_once("://")?;
         let address = rest.split('/').next()?;
         match address.rsplit_once(':') {
             Some((host, _port)) if !address.ends_with(']') => Some(host),
@@ -192,7 +192,7 @@ impl Client {
     /// The node's metrics, in Prometheus's text format.
     pub(crate) fn metrics(&self) -> Result<String, Error> {
         let request = self.request("GET", "");
-        let body = self.send_streaming(request.uri(format!("{}/metrics", self.base)), &[])?;
+        let body = self.send_streaming(request.uri(format!("{}/metrics", self.base_url)), &[])?;
         std::io::read_to_string(body).map_err(|error| self.transport_error(&error.into()))
     }
 
@@ -200,7 +200,7 @@ impl Client {
     pub(crate) fn request(&self, method: &str, path: &str) -> Builder {
         let request = Request::builder()
             .method(method)
-            .uri(format!("{}/api/{path}", self.base))
+            .uri(format!("{}/api/{path}", self.base_url))
             .header("content-type", "application/json");
         match &self.authorization {
             Some(authorization) => request.header("authorization", authorization),
@@ -243,7 +243,7 @@ impl Client {
         values.try_fold(Value::Null, |_, value| value).map_err(|_| {
             Exit::Unavailable.with_message(format!(
                 "{}: the response is not from a management API",
-                self.place
+                self.display_address
             ))
         })
     }
@@ -292,7 +292,7 @@ impl Client {
                 print_warning(&format!(
                     "menzil: warning: the answer of {} is incomplete, because it lacks the \
                      {missing}; see `menzil ctl cluster_status`",
-                    self.place
+                    self.display_address
                 ));
             });
         }
@@ -310,9 +310,9 @@ impl Client {
             )),
             401 if cause == Cause::NoManagementTag => Exit::Denied.with_message(format!(
                 "{}: {reason}; an administrator can grant access with `menzil ctl set_user_tags USER management`",
-                self.place
+                self.display_address
             )),
-            401 | 403 | 429 => Exit::Denied.with_message(format!("{}: {reason}", self.place)),
+            401 | 403 | 429 => Exit::Denied.with_message(format!("{}: {reason}", self.display_address)),
             404 if cause == Cause::UnexplainedNotFound => {
                 Exit::Data.with_message(format!("{path}: {reason}"))
             }
@@ -331,7 +331,7 @@ impl Client {
 
     /// Converts a transport failure into an error that suggests the likely fix.
     fn transport_error(&self, error: &ureq::Error) -> Error {
-        let place = &self.place;
+        let place = &self.display_address;
         if matches!(error, ureq::Error::Timeout(_)) {
             return Exit::Timeout.with_message(format!(
                 "{place}: timed out waiting for a response; the operation may still complete"

@@ -131,7 +131,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
     if let Some(version) = rabbitmq_version
         && verb.is_version()
     {
-        output.version(version);
+        output.print_version(version);
         return Ok(());
     }
     verb.refuse_if_unsupported()?;

@@ -148,7 +148,7 @@ impl Output {
         self.print_table(columns, &objects.iter().map(row).collect::<Vec<_>>());
     }
 
-    pub(crate) fn version(&self, version: &str) {
+    pub(crate) fn print_version(&self, version: &str) {
         let value = serde_json::json!({"result": "ok", "value": version});
         self.print_result(&value, &[version.to_owned()]);
     }

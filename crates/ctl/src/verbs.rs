@@ -250,7 +250,7 @@ impl Context {
 
     /// Returns a suffix for messages, such as ` on node menzil@host1`. It is empty outside a
     /// cluster.
-    fn on_member(&self) -> String {
+    fn node_suffix(&self) -> String {
         match cluster_status::fetch_cluster_status(self) {
             Ok(Some(cluster)) => format!(" on node {}", value_text(field(&cluster, "node"))),
             Ok(None) | Err(_) => String::new(),
@@ -258,7 +258,7 @@ impl Context {
     }
 
     /// Returns the overview with the node and its listeners, which requires the monitoring tag.
-    fn whole_overview(&self) -> Result<Value, Error> {
+    fn fetch_full_overview(&self) -> Result<Value, Error> {
         let overview = self.client.get(&["overview"])?;
         if field(&overview, "node").is_null() {
             return Err(
@@ -270,7 +270,7 @@ impl Context {
 
     /// The name of the node that answers.
     fn node_name(&self) -> Result<String, Error> {
-        Ok(value_text(field(&self.whole_overview()?, "node")))
+        Ok(value_text(field(&self.fetch_full_overview()?, "node")))
     }
 
     fn vhost(&self) -> &str {
@@ -278,7 +278,7 @@ impl Context {
     }
 
     /// Describes an object for messages, as in `queue "orders" in vhost "/"`.
-    fn named(&self, kind: &str, name: &str) -> String {
+    fn describe_object(&self, kind: &str, name: &str) -> String {
         format!("{kind} {name:?} in vhost {:?}", self.vhost())
     }
 

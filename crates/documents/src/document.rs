@@ -63,7 +63,7 @@ impl Row {
     pub fn new(id: u64, received_at: u64, source: Source<'_>, payload: &[u8]) -> Self {
         let mut doc = match parse(payload) {
             Some(json) => from_json(json, |key| RESERVED.contains(&key)),
-            None => from_other(payload),
+            None => from_non_json(payload),
         };
         // A document without fields is only an opening brace.
         if doc.len() > 1 {
@@ -144,7 +144,7 @@ fn from_json(json: Json, is_broker_field: impl Fn(&str) -> bool) -> String {
 }
 
 /// The document of a payload that is not JSON.
-fn from_other(payload: &[u8]) -> String {
+fn from_non_json(payload: &[u8]) -> String {
     from_bytes(payload).unwrap_or_else(|| from_oversized(payload))
 }
 

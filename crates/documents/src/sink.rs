@@ -243,12 +243,12 @@ impl Store {
 
     /// The sink of a virtual host. It does no I/O.
     pub fn sink(&self, vhost: &str) -> Arc<dyn Sink> {
-        self.removable(vhost)
+        self.get_or_create_sink(vhost)
     }
 
     /// Deletes all collections of a virtual host, with their file or schema.
     pub fn drop_vhost(&self, vhost: &str) -> Result<(), Error> {
-        self.removable(vhost).remove()?;
+        self.get_or_create_sink(vhost).remove()?;
         let mut sinks = self.sinks.lock();
         // Keep a sink that is still in use, so that the virtual host never has two writers.
         if sinks.get(vhost).map(Arc::strong_count) == Some(1) {
@@ -271,7 +271,7 @@ impl Store {
     }
 
     /// Returns the sink of a virtual host, and creates it at the first use.
-    fn removable(&self, vhost: &str) -> Arc<dyn Removable> {
+    fn get_or_create_sink(&self, vhost: &str) -> Arc<dyn Removable> {
         let mut sinks = self.sinks.lock();
         let sink = sinks
             .entry(vhost.to_owned())

@@ -36,7 +36,7 @@ type Outcome = Result<(), String>;
 
 /// The state that a feeder shares with other threads.
 #[derive(Default)]
-pub(crate) struct IngestWorker {
+pub(crate) struct Feeder {
     /// The state of the period of leadership that this feeder serves, or `None` on a single node.
     pub(crate) leader: Option<Arc<Leader>>,
     /// The writer of each backlog. The lock is held while a collection is written, so that the
@@ -54,7 +54,7 @@ pub(crate) struct IngestWorker {
     is_finishing: AtomicBool,
 }
 
-impl IngestWorker {
+impl Feeder {
     pub(crate) fn start(
         ingest: &Arc<Ingest>,
         vhost: Name,

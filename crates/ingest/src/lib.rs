@@ -44,7 +44,7 @@ use tokio::sync::Notify;
 pub use lag::Lag;
 
 use cluster::Leader;
-use feeder::IngestWorker;
+use feeder::Feeder;
 
 // These items are for Menzil's own crates, and are not part of the stable interface.
 #[doc(hidden)]
@@ -62,7 +62,7 @@ pub struct Ingest {
     node: Arc<Node>,
     store: Store,
     /// The feeder of each virtual host. A feeder removes itself when it has nothing left to do.
-    feeders: Mutex<BTreeMap<Name, Arc<IngestWorker>>>,
+    feeders: Mutex<BTreeMap<Name, Arc<Feeder>>>,
     /// Notified when a feeder has written, opened or deleted something.
     progress: Notify,
     /// Whether feeders may use the journal. A feeder holds the read lock while it does.
@@ -150,7 +150,7 @@ impl Ingest {
         for vhost in deleted.chain(current) {
             let mut feeders = self.feeders.lock();
             if !feeders.contains_key(&vhost) && self.needs_feeder(&vhost) {
-                feeders.insert(vhost.clone(), IngestWorker::start(self, vhost, None));
+                feeders.insert(vhost.clone(), Feeder::start(self, vhost, None));
             }
         }
     }
@@ -165,7 +165,7 @@ impl Ingest {
             let vhost = shard.name.clone();
             let leader = Leader::new(self, shard);
             let mut feeders = self.feeders.lock();
-            feeders.insert(vhost.clone(), IngestWorker::start(self, vhost, leader));
+            feeders.insert(vhost.clone(), Feeder::start(self, vhost, leader));
         }
     }
 
@@ -201,7 +201,7 @@ impl Ingest {
         catalog.deleted_collections.get([vhost]).is_some()
     }
 
-    fn feeder(&self, shard: &ShardDriver) -> Option<Arc<IngestWorker>> {
+    fn feeder(&self, shard: &ShardDriver) -> Option<Arc<Feeder>> {
         let feeders = self.feeders.lock();
         feeders
             .get(&shard.name)

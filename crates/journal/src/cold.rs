@@ -27,7 +27,7 @@ use crate::index::sidecar;
 use crate::layout::{round_up_to_sector, to_u32, to_usize, write_field};
 
 /// A cold (compacted) file that is being written.
-pub(crate) struct CompactedFileWriter<F> {
+pub(crate) struct ColdFileWriter<F> {
     segment: Segment<F>,
     contents: FileIndex,
     /// The batch being assembled.
@@ -37,7 +37,7 @@ pub(crate) struct CompactedFileWriter<F> {
     batch_count: u64,
 }
 
-impl<F: DiskFile> CompactedFileWriter<F> {
+impl<F: DiskFile> ColdFileWriter<F> {
     pub(crate) fn record_count(&self) -> u64 {
         self.contents.record_count()
     }
@@ -112,11 +112,11 @@ impl<F: DiskFile> CompactedFileWriter<F> {
 
 /// Creates the cold (compacted) file `id`. If `uses_reserve`, it uses the space set aside for
 /// reclamation on a full disk.
-pub(crate) fn create_compacted_file<D: Disk>(
+pub(crate) fn create_cold_file<D: Disk>(
     disk: &D,
     id: u64,
     uses_reserve: bool,
-) -> io::Result<CompactedFileWriter<D::File>> {
+) -> io::Result<ColdFileWriter<D::File>> {
     let temporary = temporary_name(&FileName::Cold(id).to_string());
     let file = if uses_reserve {
         disk.rename(RECLAMATION_RESERVE, &temporary)?;
@@ -137,7 +137,7 @@ pub(crate) fn create_compacted_file<D: Disk>(
         length: 0,
         file: Arc::new(file),
     };
-    let cold = CompactedFileWriter {
+    let cold = ColdFileWriter {
         segment,
         contents: FileIndex {
             end_offset: segment::HEADER_BYTES,
@@ -151,16 +151,16 @@ pub(crate) fn create_compacted_file<D: Disk>(
     match cold.segment.file.write_at(&header.encode(), 0) {
         Ok(()) => Ok(cold),
         Err(error) => {
-            discard_compacted_file(disk, &cold);
+            discard_cold_file(disk, &cold);
             Err(error)
         }
     }
 }
 
 /// Makes the file durable under its final name.
-pub(crate) fn finish_compacted_file<D: Disk>(
+pub(crate) fn finish_cold_file<D: Disk>(
     disk: &D,
-    cold: &mut CompactedFileWriter<D::File>,
+    cold: &mut ColdFileWriter<D::File>,
 ) -> io::Result<(Segment<D::File>, FileIndex)> {
     cold.write_batch()?;
     cold.segment.file.sync_data()?;
@@ -179,7 +179,7 @@ pub(crate) fn finish_compacted_file<D: Disk>(
 }
 
 /// Removes an unfinished cold (compacted) file. If that fails, the next `Journal::open` removes it.
-pub(crate) fn discard_compacted_file<D: Disk>(disk: &D, cold: &CompactedFileWriter<D::File>) {
+pub(crate) fn discard_cold_file<D: Disk>(disk: &D, cold: &ColdFileWriter<D::File>) {
     let name = FileName::Cold(cold.segment.id);
     drop(disk.remove(&temporary_name(&name.to_string())));
     let sidecar = FileName::Sidecar(cold.segment.id);

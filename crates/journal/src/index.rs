@@ -35,7 +35,7 @@ pub(crate) struct LocationIndex<F> {
     pub(crate) pins: BackupSegmentPins,
     /// For each shard, the first index that [`Journal::keep_log`](crate::Journal::keep_log)
     /// protects.
-    kept_from: Map<ShardId, u64>,
+    first_protected_indexes: Map<ShardId, u64>,
 }
 
 /// The files that have records of a shard.
@@ -108,7 +108,7 @@ impl<F> Default for LocationIndex<F> {
             files: BTreeMap::new(),
             shards: Map::default(),
             pins: BackupSegmentPins::default(),
-            kept_from: Map::default(),
+            first_protected_indexes: Map::default(),
         }
     }
 }

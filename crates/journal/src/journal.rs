@@ -239,7 +239,7 @@ impl<D: Disk> Journal<D> {
     /// As [`has_room`](Self::has_room), but also counts the space reserved for a full disk. Use it
     /// for records that lead to freeing space, such as acknowledgements.
     pub fn has_reserve(&self, bytes: u64) -> bool {
-        self.failure.get().is_none() && self.segment_space.has_room_including_reserve(bytes)
+        self.failure.get().is_none() && self.segment_space.has_space_including_reserve(bytes)
     }
 
     /// Whether the disk is full and the space reserved for that case is used up too. Little more

@@ -106,7 +106,7 @@ impl LinkError {
     }
 
     /// An error with which a broker has replied.
-    fn of_reply(code: Option<u16>, text: String) -> Self {
+    fn from_reply(code: Option<u16>, text: String) -> Self {
         let cause = ErrorCause::from_reply_text(&text);
         Self {
             text,
@@ -137,7 +137,7 @@ impl From<&str> for LinkError {
 
 impl From<menzil_client::Error> for LinkError {
     fn from(error: menzil_client::Error) -> Self {
-        Self::of_reply(error.reply_code, error.text)
+        Self::from_reply(error.reply_code, error.text)
     }
 }
 

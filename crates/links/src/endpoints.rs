@@ -63,7 +63,7 @@ impl Endpoint {
 impl Endpoints {
     pub(crate) fn from_plan(node: &Arc<Node>, plan: &Plan) -> Self {
         let vhost = &plan.shard.0.name;
-        match &plan.work {
+        match &plan.task_kind {
             Ok(TaskKind::Forward(spec)) => {
                 let source = source_of(spec);
                 // The creator of a suspended link may have lost access to another virtual host.

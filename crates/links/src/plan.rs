@@ -37,7 +37,7 @@ const SUSPENDED: &str = "it is suspended";
 pub(crate) struct Plan {
     /// What the task does, or why the definition is not valid. An import or an earlier release may
     /// have stored an invalid definition.
-    pub(crate) work: Result<TaskKind, String>,
+    pub(crate) task_kind: Result<TaskKind, String>,
     /// The parameter's value, for a dynamic shovel.
     pub(crate) definition: Value,
     /// The names of the link's queues and exchanges, as its status shows them.
@@ -65,7 +65,7 @@ pub(crate) enum TaskKind {
 
 impl Plan {
     pub(crate) fn spec(&self) -> Option<&Arc<Spec>> {
-        match &self.work {
+        match &self.task_kind {
             Ok(TaskKind::Forward(spec)) => Some(spec),
             Ok(TaskKind::Bridge(_) | TaskKind::Register) | Err(_) => None,
         }
@@ -184,7 +184,7 @@ impl Planner<'_> {
             .unwrap_or_default();
         Plan {
             suspension_reason: denial.map(|reason| format!("{SUSPENDED}: {reason}")),
-            work: spec
+            task_kind: spec
                 .map(|spec| TaskKind::Forward(Arc::new(spec)))
                 .map_err(|reason| format!("its definition is not valid: {reason}")),
             definition: Value::Null,
@@ -230,9 +230,9 @@ impl Planner<'_> {
         let state = self.stored_state(BRIDGE, &link.name);
         let host = menzil_node::auth::sessions::bridges::host_name(self.node);
         let bridge = Bridge::parse(&link.definition, &text_of(link.name.as_bytes()), host);
-        // A bridge has no `Spec`. The empty error below is a placeholder, which `work` replaces.
+        // A bridge has no `Spec`. The empty error below is a placeholder, which `task_kind` replaces.
         let plan = Plan {
-            work: bridge.map(|bridge| TaskKind::Bridge(Arc::new(bridge))),
+            task_kind: bridge.map(|bridge| TaskKind::Bridge(Arc::new(bridge))),
             is_paused: state.is_some_and(|state| state.is_paused),
             ..self.base_plan(Err(String::new()), state, Map::new())
         };
@@ -267,7 +267,7 @@ impl Planner<'_> {
             ..self.base_plan(spec, state, route)
         };
         if context.is_static && state.is_none() {
-            plan.work = Ok(TaskKind::Register);
+            plan.task_kind = Ok(TaskKind::Register);
             plan.is_paused = false;
         }
         plans.insert(self.link_key(kind, name), (plan, Bindings::default()));

@@ -481,7 +481,7 @@ fn set_initial_status(link: &Link, plan: &Plan) {
         status.source_uri = first_uri(&spec.source_uris);
         status.destination_uri = first_uri(&spec.destination_uris);
     }
-    match (&plan.work, &plan.suspension_reason) {
+    match (&plan.task_kind, &plan.suspension_reason) {
         _ if plan.is_paused => link.set_state(State::Paused),
         (Err(reason), _) => link.fail(ErrorCause::Other, reason),
         (Ok(_), Some(reason)) => link.fail(ErrorCause::Suspended, reason),

@@ -175,7 +175,7 @@ pub(crate) async fn run(
     mut command: watch::Receiver<TaskCommand>,
     bindings: watch::Receiver<Bindings>,
 ) {
-    let spec = match &plan.work {
+    let spec = match &plan.task_kind {
         Ok(TaskKind::Forward(spec)) => spec,
         Ok(TaskKind::Bridge(bridge)) => {
             return Box::pin(bridge::run(

@@ -82,7 +82,7 @@ fn queue_name(text: &str) -> Result<String, &'static str> {
 }
 
 /// Formats a count with its noun, such as `1 line` or `2 lines`.
-fn counted(count: u64, noun: &str) -> String {
+fn format_count(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

@@ -169,7 +169,7 @@ fn deadline(handler: &mut impl Handler) -> Instant {
 
 /// Sets the timer to `due`, unless it is already set to fire earlier. An early firing costs less
 /// than resetting the timer for every batch.
-fn arm(timer: Pin<&mut Sleep>, due: Instant) {
+fn set_timer_deadline(timer: Pin<&mut Sleep>, due: Instant) {
     if due < timer.deadline() || timer.is_elapsed() {
         timer.reset(due);
     }
@@ -357,10 +357,10 @@ impl<H: Handler> Task<H> {
 
     #[inline]
     fn arm_timer(&mut self, events: &mut Events<'_, '_>, is_closing: bool) {
-        arm(events.timer.as_mut(), deadline(&mut self.handler));
+        set_timer_deadline(events.timer.as_mut(), deadline(&mut self.handler));
         if is_closing {
             let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
-            arm(events.timer.as_mut(), Instant::now() + interval);
+            set_timer_deadline(events.timer.as_mut(), Instant::now() + interval);
         }
     }
 

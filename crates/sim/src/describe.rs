@@ -18,7 +18,7 @@ pub(crate) fn client_message(message: &ClientMessage) -> String {
     }
 }
 
-pub(crate) fn of_command(command: &Command) -> String {
+pub(crate) fn format_command(command: &Command) -> String {
     match command {
         Command::Request { channel, request } => format!(
             "{}.{} {}",
@@ -53,7 +53,7 @@ fn format_request(request: &Request) -> String {
     }
 }
 
-pub(crate) fn of_effect(effect: &Effect) -> String {
+pub(crate) fn format_effect(effect: &Effect) -> String {
     match effect {
         Effect::Channel { to, after, output } => format!(
             "{}.{} after {after}: {}",

@@ -307,7 +307,10 @@ impl World {
         let has_committed_in_batch =
             node.run_batch(now, commands, &mut |shard: &Shard, command, effects| {
                 if let Some(command) = command {
-                    trace.record(format_args!("{step} > {}", describe::of_command(command)));
+                    trace.record(format_args!(
+                        "{step} > {}",
+                        describe::format_command(command)
+                    ));
                     oracle.record_command(now, command);
                 } else if checks_invariants {
                     shard.check_invariants();
@@ -546,7 +549,10 @@ fn dispatch_effects(
                 continue;
             }
         };
-        trace.record(format_args!("{step}   {}", describe::of_effect(&effect)));
+        trace.record(format_args!(
+            "{step}   {}",
+            describe::format_effect(&effect)
+        ));
         oracle.record_effect(&effect);
         if let Some(link) = links.get_mut(&to) {
             link.handle(effect);

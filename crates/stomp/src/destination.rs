@@ -37,7 +37,7 @@ impl<'a> Destination<'a> {
         let command = || excerpt(frame.command);
         let Some(text) = frame.header("destination") else {
             let detail = format!("\"{}\" must include a 'destination' header\n", command());
-            return Err(Fault::new("Missing destination", detail));
+            return Err(Fault::non_fatal("Missing destination", detail));
         };
         let destination = Self::parse(text)?;
         if destination.kind == Kind::TemporaryQueue {
@@ -92,7 +92,7 @@ impl<'a> Destination<'a> {
             Some(queue) => Self::from_decoded(Kind::ExistingQueue, Cow::default(), queue.into()),
             None if text.is_empty() => Err(invalid("Destination cannot be blank")),
             None if !text.contains(&b'/') => Self::new(Kind::Queue, DEFAULT_EXCHANGE, text),
-            None => Err(Fault::new(
+            None => Err(Fault::non_fatal(
                 "Unknown destination",
                 format!(
                     "'{}' is not a valid destination.\nValid destination types are: /temp-queue, \
@@ -136,7 +136,7 @@ impl<'a> Destination<'a> {
 
 #[cold]
 fn invalid(detail: impl Into<String>) -> Fault {
-    Fault::new("Invalid destination", detail)
+    Fault::non_fatal("Invalid destination", detail)
 }
 
 /// Replaces `%2F`, which is the only escape that RabbitMQ decodes.

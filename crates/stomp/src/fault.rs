@@ -44,7 +44,7 @@ impl Fault {
     }
 
     /// An error after which the connection stays open, as it does in RabbitMQ.
-    pub(crate) fn new(message: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn non_fatal(message: &'static str, detail: impl Into<String>) -> Self {
         Self {
             is_fatal: false,
             ..Self::fatal(message, detail)
@@ -54,14 +54,14 @@ impl Fault {
     /// An error for a header whose value is not what `expected` describes.
     #[cold]
     pub(crate) fn invalid_header(name: &str, expected: &str) -> Self {
-        Self::new("Invalid header", format!("'{name}' must be {expected}.\n"))
+        Self::non_fatal("Invalid header", format!("'{name}' must be {expected}.\n"))
     }
 
     /// An error for a message that was not stored. `note` is appended to the reason.
     #[cold]
     pub(crate) fn message_refused(note: &str) -> Self {
         let detail = format!("A queue has reached its length limit, or the disk is full.{note}\n");
-        Self::new("Message refused", detail)
+        Self::non_fatal("Message refused", detail)
     }
 
     /// Adds the `receipt-id` header, if the frame that failed asked for a receipt.

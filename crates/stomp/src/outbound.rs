@@ -320,7 +320,10 @@ impl Outbound {
         self.session.as_bytes()
     }
 
-    pub(crate) fn expect_reply(&mut self, receipts: impl IntoIterator<Item = Box<[u8]>>) {
+    pub(crate) fn send_receipts_after_reply(
+        &mut self,
+        receipts: impl IntoIterator<Item = Box<[u8]>>,
+    ) {
         self.reply_receipts.extend(receipts);
     }
 
@@ -376,7 +379,7 @@ impl Outbound {
     pub(crate) fn cancel_by_server(&mut self, consumer_tag: &Name) {
         self.cancel(consumer_tag);
         let tag = consumer_tag.as_bytes();
-        let mut fault = Fault::new(
+        let mut fault = Fault::non_fatal(
             "Server cancelled subscription",
             format!(
                 "The server has canceled a subscription.\nNo more messages will be delivered for \

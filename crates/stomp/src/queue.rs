@@ -201,7 +201,7 @@ pub(crate) fn durable_id<'a>(frame: &'a Frame<'_>) -> Result<Option<&'a [u8]>, F
     }
     match frame.header("id") {
         Some(id) => Ok(Some(id)),
-        None => Err(Fault::new(
+        None => Err(Fault::non_fatal(
             "Missing Header",
             "Header 'id' is required for durable subscriptions",
         )),
@@ -209,7 +209,7 @@ pub(crate) fn durable_id<'a>(frame: &'a Frame<'_>) -> Result<Option<&'a [u8]>, F
 }
 
 /// The name that the client has chosen for the queue of a subscription.
-pub(crate) fn requested_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
+pub(crate) fn requested_queue_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
     const HEADER: &str = "x-queue-name";
     let Some(text) = frame.header(HEADER).filter(|text| !text.is_empty()) else {
         return Ok(None);
@@ -222,7 +222,7 @@ pub(crate) fn requested_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
 /// Returns the name that RabbitMQ gives to the queue of a durable subscription, so that clients
 /// find their imported queues. It is a hash of the tuple `{key, id}` in Erlang's external term
 /// format.
-pub(crate) fn durable_name(key: &[u8], id: &[u8]) -> Name {
+pub(crate) fn durable_queue_name(key: &[u8], id: &[u8]) -> Name {
     // These bytes are the format's version, the tag of a small tuple and its number of elements.
     const PAIR: [u8; 3] = [131, 104, 2];
     const EMPTY_STRING: u8 = 106;
@@ -237,11 +237,11 @@ pub(crate) fn durable_name(key: &[u8], id: &[u8]) -> Name {
             hash.update(text);
         }
     }
-    subscription_name(&hash.finalize())
+    subscription_queue_name(&hash.finalize())
 }
 
 /// Builds the name of a subscription's queue from a hash or from random bytes.
-pub(crate) fn subscription_name(bits: &[u8]) -> Name {
+pub(crate) fn subscription_queue_name(bits: &[u8]) -> Name {
     let suffix = Base64UrlUnpadded::encode_string(bits);
     Name::truncated_from(format!("stomp-subscription-{suffix}").as_bytes())
 }

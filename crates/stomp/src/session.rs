@@ -179,7 +179,7 @@ impl Session {
             }
             other => {
                 let detail = format!("Could not interpret command \"{}\"\n", excerpt(other));
-                Err(Fault::new("Bad command", detail).into())
+                Err(Fault::non_fatal("Bad command", detail).into())
             }
         }
     }
@@ -212,7 +212,7 @@ fn transaction_of<'a>(frame: &'a Frame<'_>) -> Result<&'a [u8], Fault> {
     frame.header("transaction").ok_or_else(|| {
         let command = excerpt(frame.command);
         let detail = format!("\"{command}\" must include a 'transaction' header\n");
-        Fault::new("Missing transaction", detail)
+        Fault::non_fatal("Missing transaction", detail)
     })
 }
 

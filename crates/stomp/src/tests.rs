@@ -5,7 +5,7 @@ mod rig;
 use proptest::prelude::*;
 
 use self::rig::Rig;
-use crate::queue::durable_name;
+use crate::queue::durable_queue_name;
 
 /// A frame from its lines, which are separated by spaces. `#` stands for the session in an id.
 fn frame(head: &str, body: &str) -> Vec<u8> {
@@ -28,7 +28,7 @@ fn a_durable_subscription_has_the_queue_name_of_rabbitmq() {
         ("", "7", "1zVT0ROg_e1G45s1tF3Fpg"),
         ("ça/va", "é", "CBCDIW_xz4JKf8rOFeFWcQ"),
     ] {
-        let name = durable_name(key.as_bytes(), id.as_bytes());
+        let name = durable_queue_name(key.as_bytes(), id.as_bytes());
         assert_eq!(name.to_string(), format!("stomp-subscription-{suffix}"));
     }
 }

@@ -73,7 +73,7 @@ impl Transactions {
     pub(crate) fn begin(&mut self, id: &[u8], bytes_max: u64) -> Result<(), Fault> {
         if self.open.contains_key(id) {
             let detail = format!("Transaction \"{}\" has already begun\n", excerpt(id));
-            return Err(Fault::new("Bad transaction", detail));
+            return Err(Fault::non_fatal("Bad transaction", detail));
         }
         self.open.insert(id.into(), Transaction::default());
         self.reserve(id, id.len() as u64, bytes_max)?;
@@ -121,5 +121,5 @@ impl Transactions {
 #[cold]
 fn unknown_transaction(id: &[u8]) -> Fault {
     let detail = format!("Invalid transaction identifier: \"{}\"\n", excerpt(id));
-    Fault::new("Bad transaction", detail)
+    Fault::non_fatal("Bad transaction", detail)
 }

@@ -153,7 +153,9 @@ impl ClientPolicy {
             purpose: CLIENT,
         };
         let candidates = self.authorities.candidates(der, intermediates, now);
-        let ca = select_candidate(candidates, |ca| peer.check(ca, |path| verify(ca, path)))?;
+        let ca = select_candidate(candidates, |ca| {
+            peer.check_path_to(ca, |path| verify(ca, path))
+        })?;
         if self.allows_expired_ca {
             return Ok(());
         }

@@ -87,7 +87,7 @@ pub(crate) struct PeerChain<'a> {
 
 impl PeerChain<'_> {
     /// Finds a path to `ca` that breaks no restriction, and whose intermediate CAs pass `verify`.
-    pub(crate) fn check(
+    pub(crate) fn check_path_to(
         &self,
         ca: &Candidate<'_>,
         verify: impl Fn(&[CertificateDer<'_>]) -> Result<(), Error>,

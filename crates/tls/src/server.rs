@@ -135,7 +135,7 @@ impl ServerVerifier {
         // Find a CA and a path to it. `PeerChain` builds the paths and checks their restrictions,
         // and the closure verifies the signatures of each.
         let ca = select_candidate(candidates, |ca| {
-            peer.check(ca, |intermediates| {
+            peer.check_path_to(ca, |intermediates| {
                 Chain {
                     der: chain.der,
                     intermediates,

@@ -78,7 +78,7 @@ pub(super) struct GlobalParameter {
 #[derive(Default)]
 pub(super) struct DraftChanges {
     /// The number of entries that changed the draft.
-    pub(super) new: u64,
+    pub(super) changed_count: u64,
     /// The number of entries that the draft already had.
     pub(super) existing_count: u64,
     pub(super) ignored_entries: Vec<Ignored>,
@@ -124,7 +124,7 @@ impl DraftChanges {
             is_changed,
         });
         if is_changed {
-            self.new += 1;
+            self.changed_count += 1;
         } else if section != "vhosts" {
             // An existing virtual host is not counted, because it only locates other entries.
             self.existing_count += 1;

@@ -178,7 +178,7 @@ pub fn import_configured_files(
     if parsed.digest.is_none() {
         // The catalog need not store the objects for recovery, because the next start imports the
         // file again anyway.
-        parsed.objects = None;
+        parsed.objects_json = None;
     }
     let mut ignore_progress = |_, _| ();
     import(node, &actor, parsed, &mut ignore_progress)

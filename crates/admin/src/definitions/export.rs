@@ -48,7 +48,7 @@ impl Export {
     /// Exports the whole node or cluster. Blocks the thread until a running import has finished.
     pub(crate) fn from_node(node: &Node, user_name: &Name) -> Result<Self, ImportError> {
         let lock = CatalogLock::acquire(node, user_name);
-        lock.check_granted()?;
+        lock.check_cluster_lock()?;
         // A cluster finishes an interrupted import in the background, and the export must not
         // contain only a part of it.
         if node.cluster.is_some() {

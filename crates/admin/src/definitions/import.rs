@@ -58,7 +58,7 @@ pub(crate) fn import(
     progress: ProgressCallback<'_>,
 ) -> Result<Imported, ImportError> {
     let lock = CatalogLock::acquire(node, actor);
-    lock.check_granted()?;
+    lock.check_cluster_lock()?;
     // The catalog stores only one unfinished import, which this one would overwrite.
     finish_interrupted(node, &lock).map_err(|error| {
         ImportError::temporary(format!("an interrupted import must finish first: {error}"))
@@ -67,7 +67,7 @@ pub(crate) fn import(
     let mut draft = lock.draft();
     let mut imported = prepare_on_node(node, &mut draft, &mut parsed)?;
     let _reservation = reserve_disk_space(node, &parsed)?;
-    if let Some(objects) = parsed.objects.take() {
+    if let Some(objects) = parsed.objects_json.take() {
         // This table has at most one row, so its key is empty.
         draft.catalog.pending_import.set([], objects);
     }
@@ -125,7 +125,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> CheckRe
     }
     leaders::split_by_vhost(node, &mut parsed)?;
     // The catalog already stores the objects, so no space must be reserved for that copy.
-    parsed.objects = None;
+    parsed.objects_json = None;
     let _reservation = reserve_disk_space(node, &parsed)?;
     declare_all(
         node,
@@ -176,7 +176,7 @@ pub(super) fn prepare(
     parsed: &mut ParsedDefinitions,
     check_in_shard: impl Fn(&str, &Plan) -> Option<CheckResult>,
 ) -> Result<Imported, ImportError> {
-    let changes = parsed.access.add_to_draft(draft)?;
+    let changes = parsed.catalog_sections.add_to_draft(draft)?;
     let mut settings = ShardSettings::default();
     settings
         .rules
@@ -189,7 +189,7 @@ pub(super) fn prepare(
             return Err(plan.error_at(0, unknown_vhost_text(vhost)));
         }
         let mut vhost_options = draft.catalog.vhost(vhost.as_bytes()).options();
-        if parsed.access.has_queue_limit(vhost) {
+        if parsed.catalog_sections.has_queue_limit(vhost) {
             // On the exporting broker, the queues may have been declared before the limit was set.
             vhost_options.queues_max = None;
         }
@@ -197,7 +197,7 @@ pub(super) fn prepare(
         check_in_shard(vhost, plan).unwrap_or_else(|| check(&empty_shard, vhost, plan))?;
     }
     Ok(Imported {
-        new: changes.new,
+        new: changes.changed_count,
         kept: changes.existing_count,
         passed_over: [changes.ignored_entries, parsed.ignored_entries.clone()].concat(),
         entries: changes.entries,

@@ -61,7 +61,7 @@ pub(super) fn split_by_vhost(node: &Node, parsed: &mut ParsedDefinitions) -> Che
     if node.cluster.is_none() {
         return Ok(());
     }
-    let Some(objects) = &parsed.objects else {
+    let Some(objects) = &parsed.objects_json else {
         return Ok(());
     };
     let objects: Objects = serde_json::from_str(objects).map_err(import_error)?;
@@ -267,7 +267,7 @@ fn run_task(
 fn parse_request(request: &TaskRequest, file: &[u8]) -> Result<ParsedDefinitions, ImportError> {
     let mut parsed = parse(if file.is_empty() { b"{}" } else { file }, None)?;
     // The catalog already stores the objects, so no space must be reserved for that copy.
-    parsed.objects = None;
+    parsed.objects_json = None;
     for plan in parsed.plans.values_mut() {
         plan.apply_options(VirtualHostOptions {
             queues_max: request.queues_max,

@@ -48,7 +48,7 @@ pub async fn run(node: Arc<Node>, mut setting: Option<ParsedDefinitions>) {
                 return import_setting(&task_node, &actor, parsed);
             }
             let lock = CatalogLock::acquire(&task_node, &actor);
-            lock.check_granted()?;
+            lock.check_cluster_lock()?;
             finish_interrupted(&task_node, &lock)
         });
         match node.until_stopped(attempt).await {

@@ -49,7 +49,11 @@ pub(crate) struct Plan {
 impl ParsedDefinitions {
     /// The ingest rules of a virtual host, as its shard needs them.
     pub(crate) fn collection_rules(&self, vhost: &str) -> Vec<menzil_core::CollectionRules> {
-        let rules = self.access.ingest_rules.iter().map(|entry| &entry.rule);
+        let rules = self
+            .catalog_sections
+            .ingest_rules
+            .iter()
+            .map(|entry| &entry.rule);
         let selected: Vec<_> = rules
             .filter(|rule| rule.vhost.as_deref() == Some(vhost))
             .collect();
@@ -153,7 +157,7 @@ pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions
         .map(|entry| (entry.name.clone(), Plan::default()));
     let mut builder = PlanBuilder {
         plans: empty_plans.collect(),
-        access: file.catalog,
+        catalog_sections: file.catalog,
         ignored_entries: file.ignored_entries,
     };
 
@@ -178,14 +182,14 @@ pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions
 
     let PlanBuilder {
         plans,
-        access,
+        catalog_sections: access,
         ignored_entries,
     } = builder;
     let has_objects = plans.values().any(|plan| plan.locations().next().is_some());
     Ok(ParsedDefinitions {
         plans,
-        objects: if has_objects { objects } else { None },
-        access,
+        objects_json: if has_objects { objects } else { None },
+        catalog_sections: access,
         ignored_entries,
         digest: None,
         keeps_operator_policies: false,
@@ -194,7 +198,7 @@ pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions
 
 struct PlanBuilder {
     plans: BTreeMap<String, Plan>,
-    access: CatalogSections,
+    catalog_sections: CatalogSections,
     ignored_entries: Vec<Ignored>,
 }
 
@@ -234,7 +238,7 @@ impl PlanBuilder {
         if entry.component != OPERATOR_POLICY {
             // The catalog stores this parameter. The call ensures that it names a virtual host.
             self.plan_for(entry.vhost.clone(), location, &entry.name)?;
-            self.access.parameters.push((index, entry));
+            self.catalog_sections.parameters.push((index, entry));
             return Ok(());
         }
         let parts: Result<PolicyParts, _> = serde_json::from_value(entry.value);
@@ -254,7 +258,7 @@ impl PlanBuilder {
         let rule = &entry.rule;
         let plan = self.plan_for(rule.vhost.clone(), location, rule.name())?;
         plan.rules.push((location, rule.clone()));
-        self.access.ingest_rules.push(entry);
+        self.catalog_sections.ingest_rules.push(entry);
         Ok(())
     }
 

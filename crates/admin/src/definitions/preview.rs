@@ -64,7 +64,7 @@ pub(crate) fn preview(
     mut parsed: ParsedDefinitions,
 ) -> Result<ImportPreview, ImportError> {
     let lock = CatalogLock::acquire(node, user_name);
-    lock.check_granted()?;
+    lock.check_cluster_lock()?;
     // The import is applied to a draft of the catalog that is then discarded. A second, unchanged
     // draft shows which entries exist now.
     let imported = prepare_on_node(node, &mut lock.draft(), &mut parsed)?;
@@ -74,7 +74,7 @@ pub(crate) fn preview(
         ignored: imported.passed_over,
     };
     for entry in &imported.entries {
-        if let Some(found) = parsed.access.look_up(entry, &current) {
+        if let Some(found) = parsed.catalog_sections.look_up(entry, &current) {
             let status = Status {
                 exists: found.exists,
                 differs: entry.is_changed,

@@ -103,12 +103,12 @@ impl Trial<'_> {
             // so that a refused entry leaves no partial change in the real draft.
             let mut empty = catalog_draft(self.draft.settings, self.users, &[]);
             parsed
-                .access
+                .catalog_sections
                 .add_to_draft(&mut empty)
                 .map_err(|error| error.what)?;
         }
         let changes = parsed
-            .access
+            .catalog_sections
             .add_to_draft(&mut self.draft)
             .map_err(|error| error.what)?;
         for (vhost, plan) in &mut parsed.plans {

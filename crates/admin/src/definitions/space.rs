@@ -43,7 +43,7 @@ impl<'a> DiskReservation<'a> {
             return Ok(None);
         }
 
-        checkpoint_bytes += parsed.objects.as_ref().map_or(0, String::len) as u64;
+        checkpoint_bytes += parsed.objects_json.as_ref().map_or(0, String::len) as u64;
         let journal = &node.journal;
         let needed_bytes = record_bytes + RESERVE_COPIES * checkpoint_bytes;
         // If the reserves are too small, they are enlarged. The free space is checked first,

@@ -64,7 +64,7 @@ pub(super) fn examine(
     queues.sort_unstable_by_key(|(worst, _)| sort_key(worst));
     for (worst, others) in &queues {
         let describe = || describe(host, worst, *others);
-        report.add_with(Kind::StuckConsumer, host.audience(), describe);
+        report.add_lazily(Kind::StuckConsumer, host.audience(), describe);
     }
     let names = queues.into_iter().map(|(worst, _)| worst.consumer.queue);
     (trackers, names.collect())

@@ -47,7 +47,7 @@ impl DiscardCheck {
         for (key, burst) in bursts {
             let audience = Audience::VirtualHost(key.virtual_host.clone());
             let describe = || Some(describe(node, key, burst, now));
-            report.add_with(finding_kind(key.reason), audience, describe);
+            report.add_lazily(finding_kind(key.reason), audience, describe);
         }
     }
 }

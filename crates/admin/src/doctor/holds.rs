@@ -13,7 +13,7 @@ use super::words::{format_count, quoted, shell_quote, vhost_option};
 pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
     for id in host.shard.inspect(Shard::protected_queues) {
         // An ID belongs either to a queue or to an MQTT session.
-        report.add_with(Kind::OnHold, host.audience(), || {
+        report.add_lazily(Kind::OnHold, host.audience(), || {
             queue_finding(host, id).or_else(|| session_finding(host, id))
         });
     }

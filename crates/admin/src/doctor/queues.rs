@@ -154,7 +154,7 @@ impl QueueCheck {
                 inspects_topology: index < INSPECTED_MAX,
             };
             if symptoms.trend.is_some_and(|trend| trend.is_growing()) {
-                report.add_with(Kind::GrowingBacklog, host.audience(), || {
+                report.add_lazily(Kind::GrowingBacklog, host.audience(), || {
                     suspect.backlog_finding()
                 });
             }

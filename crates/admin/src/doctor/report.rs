@@ -49,7 +49,7 @@ impl Report {
     /// Adds the finding that `describe` builds. If [`PER_KIND_MAX`] is reached, it is only counted,
     /// so callers add the worst findings first. `describe` returns `None` if the object is gone or
     /// turns out to be healthy.
-    pub(super) fn add_with(
+    pub(super) fn add_lazily(
         &mut self,
         kind: Kind,
         audience: Audience,

@@ -76,7 +76,7 @@ impl UnroutableCheck {
                     0
                 };
                 let describe = || describe(host, &exchange.exchange, key, losses, unlisted_keys);
-                report.add_with(Kind::SilentLoss, host.audience(), describe);
+                report.add_lazily(Kind::SilentLoss, host.audience(), describe);
             }
             self.losses.insert(exchange.exchange, keys);
         }

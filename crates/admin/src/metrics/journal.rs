@@ -57,11 +57,11 @@ pub(super) fn bytes_written(counters: &Counters) -> [(&'static str, u64); 4] {
 
 const BATCH_RECORDS_SCALE: Scale = Scale {
     bounds: &BATCH_RECORDS_BOUNDS,
-    per_unit: 1,
+    unit_divisor: 1,
 };
 const COMMIT_TIME_SCALE: Scale = Scale {
     bounds: &COMMIT_BOUNDS_US,
-    per_unit: 1_000_000,
+    unit_divisor: 1_000_000,
 };
 
 #[rustfmt::skip]

@@ -247,13 +247,13 @@ impl<'a> MetricsWriter<'a> {
         let bounds = scale
             .bounds
             .iter()
-            .map(|bound| bound_text(ratio(*bound, scale.per_unit)));
+            .map(|bound| bound_text(ratio(*bound, scale.unit_divisor)));
         let mut cumulative = 0;
         for (bound, count) in bounds.chain(["+Inf".to_owned()]).zip(counts) {
             cumulative += count;
             self.write_line("_bucket", &labels.clone().with("le", bound), cumulative);
         }
-        self.write_line("_sum", labels, ratio(sum, scale.per_unit));
+        self.write_line("_sum", labels, ratio(sum, scale.unit_divisor));
         self.write_line("_count", labels, cumulative);
     }
 

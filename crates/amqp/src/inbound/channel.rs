@@ -108,8 +108,8 @@ impl Inbound {
             METHOD => self.handle_method_frame(channel, frame, entropy, out),
             HEADER => self.handle_header_frame(channel, frame, out),
             BODY => self.handle_body_frame(channel, frame.payload, out),
-            HEARTBEAT if frame.payload.is_empty() => Err(unexpected_frame(frame)),
-            _ => Err(unknown_frame(frame)),
+            HEARTBEAT if frame.payload.is_empty() => Err(unexpected_frame_error(frame)),
+            _ => Err(unknown_frame_error(frame)),
         }
     }
 
@@ -249,7 +249,8 @@ impl Inbound {
         frame: Frame<'_>,
         out: &mut dyn Sink,
     ) -> Result<(), Violation> {
-        let header = ContentHeader::read(frame.payload).ok_or_else(|| unknown_frame(frame))?;
+        let header =
+            ContentHeader::read(frame.payload).ok_or_else(|| unknown_frame_error(frame))?;
         let open = match self.channels.get_mut(channel) {
             None => return Err(expected_method_error()),
             Some(ChannelState::ClosedByClient | ChannelState::Closing) => return Ok(()),
@@ -478,7 +479,7 @@ impl<'a> ContentHeader<'a> {
 pub(super) fn split_method_id(frame: Frame<'_>) -> Result<(MethodId, &[u8]), Violation> {
     let mut reader = Reader::new(frame.payload);
     let (Ok(class), Ok(method)) = (reader.u16(), reader.u16()) else {
-        return Err(unknown_frame(frame));
+        return Err(unknown_frame_error(frame));
     };
     Ok((MethodId { class, method }, reader.rest()))
 }
@@ -500,7 +501,7 @@ pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violatio
 }
 
 /// Returns the error for an unknown or malformed frame.
-pub(super) fn unknown_frame(frame: Frame<'_>) -> Violation {
+pub(super) fn unknown_frame_error(frame: Frame<'_>) -> Violation {
     let kind = frame.kind;
     let snippet = term::format_snippet(frame.payload);
     Violation::new(
@@ -510,7 +511,7 @@ pub(super) fn unknown_frame(frame: Frame<'_>) -> Violation {
 }
 
 /// Returns the error for a valid frame that is not allowed in the current state.
-pub(super) fn unexpected_frame(frame: Frame<'_>) -> Violation {
+pub(super) fn unexpected_frame_error(frame: Frame<'_>) -> Violation {
     let kind = frame.kind;
     let snippet = term::format_snippet(frame.payload);
     Violation::new(Code::UnexpectedFrame, format!("type {kind}, {snippet}"))

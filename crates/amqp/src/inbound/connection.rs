@@ -8,7 +8,9 @@ use bytes::Bytes;
 use menzil_core::Command;
 use menzil_model::{Name, Table};
 
-use super::channel::{decode, method_frame, split_method_id, unexpected_frame, unknown_frame};
+use super::channel::{
+    decode, method_frame, split_method_id, unexpected_frame_error, unknown_frame_error,
+};
 use super::{Inbound, Phase};
 use crate::action::{Action, AuthError, CloseReason, OpenError, Outgoing, Sink};
 use crate::frame::{BODY, Frame, HEADER, HEARTBEAT, METHOD};
@@ -51,10 +53,10 @@ impl Inbound {
             // Content is never valid on channel 0. A well-formed header is reported as unexpected,
             // and a truncated one as unknown.
             HEADER if frame.payload.len() >= CONTENT_HEADER_BYTES_MIN => {
-                return Err(unexpected_frame(frame));
+                return Err(unexpected_frame_error(frame));
             }
-            BODY => return Err(unexpected_frame(frame)),
-            _ => return Err(unknown_frame(frame)),
+            BODY => return Err(unexpected_frame_error(frame)),
+            _ => return Err(unknown_frame_error(frame)),
         }
         if is_closing {
             if let Ok((id, _)) = split_method_id(frame) {

@@ -74,13 +74,13 @@ impl Connection {
             Mechanism::Plain => format!("\0{user}\0{password}").into_bytes(),
             Mechanism::AmqPlain => {
                 let login = Table::new().with("LOGIN", user).with("PASSWORD", password);
-                login.checked("login")?.to_vec()
+                login.validated_bytes("login")?.to_vec()
             }
             Mechanism::External => Vec::new(),
         };
         let properties = client_properties(options);
         let start_ok = Method::ConnectionStartOk(ConnectionStartOk {
-            client_properties: properties.checked("client properties")?,
+            client_properties: properties.validated_bytes("client properties")?,
             mechanism: mechanism.name().as_bytes(),
             response: &response,
             locale: b"en_US",

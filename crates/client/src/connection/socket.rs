@@ -103,7 +103,7 @@ impl Socket {
 
     /// Writes output and heartbeats without reading, until a write fails. The heartbeat timeout is
     /// suspended, because the broker's heartbeats are not read.
-    pub(crate) async fn hold(&mut self) -> Error {
+    pub(crate) async fn write_without_reading(&mut self) -> Error {
         poll_fn(|context| {
             self.silent_ticks = 0;
             let _ = self.poll_heartbeat(context);

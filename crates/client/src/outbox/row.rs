@@ -62,8 +62,14 @@ impl StoredMessage {
         let mut properties = Vec::with_capacity(64);
         message.properties.encode(&mut properties)?;
         let stored = Self {
-            exchange: message.exchange.checked("the exchange name")?.to_vec(),
-            routing_key: message.routing_key.checked("the routing key")?.to_vec(),
+            exchange: message
+                .exchange
+                .validated_bytes("the exchange name")?
+                .to_vec(),
+            routing_key: message
+                .routing_key
+                .validated_bytes("the routing key")?
+                .to_vec(),
             mandatory: message.mandatory,
             properties: properties.into(),
             body: message.body,

@@ -245,8 +245,8 @@ fn encode(message: &Message, out: &mut Vec<u8>) -> Result<(Head, usize), Error> 
     out.shrink_to(SCRATCH_BYTES_MAX);
     let method = BasicPublish {
         ticket: 0,
-        exchange: message.exchange.checked("the exchange name")?,
-        routing_key: message.routing_key.checked("the routing key")?,
+        exchange: message.exchange.validated_bytes("the exchange name")?,
+        routing_key: message.routing_key.validated_bytes("the routing key")?,
         mandatory: message.mandatory,
         immediate: false,
     };

@@ -73,8 +73,8 @@ impl<'a> FlowControl<'a> {
         let all_but_last = u16::try_from(quota.saturating_sub(1)).unwrap_or(u16::MAX);
         let prefetch = options.prefetch.min(all_but_last).max(1);
         Ok(Self {
-            queue: options.queue.checked("the queue name")?,
-            arguments: options.arguments.checked("arguments")?,
+            queue: options.queue.validated_bytes("the queue name")?,
+            arguments: options.arguments.validated_bytes("arguments")?,
             stage: match (quota, prefetch) {
                 (0, _) => Stage::Cancelled,
                 // With a prefetch of 1, `tail` can serve the whole quota.

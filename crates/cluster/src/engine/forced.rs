@@ -52,12 +52,12 @@ impl<D: Disk> Engine<D> {
         }
 
         let mut end = last_log_point(replica);
-        let term = replica.node.raft.term + 1;
+        let term = replica.raw_node.raft.term + 1;
         let entries = make_membership_entries(self.context.nodes.local_id, term, &mut end);
 
         // Raft receives the entries as an append from a leader that does not exist.
-        let earlier_message_count = replica.node.raft.msgs.len();
-        let result = replica.node.step(Message {
+        let earlier_message_count = replica.raw_node.raft.msgs.len();
+        let result = replica.raw_node.step(Message {
             msg_type: MessageType::MsgAppend,
             from: NodeId::MAX,
             term,
@@ -68,8 +68,8 @@ impl<D: Disk> Engine<D> {
             ..Message::default()
         });
         // There is no leader to answer or to follow.
-        replica.node.raft.msgs.truncate(earlier_message_count);
-        replica.node.raft.leader_id = raft::INVALID_ID;
+        replica.raw_node.raft.msgs.truncate(earlier_message_count);
+        replica.raw_node.raft.leader_id = raft::INVALID_ID;
         self.schedule_turn(group);
         result.is_ok()
     }

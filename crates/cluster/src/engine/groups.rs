@@ -158,7 +158,7 @@ impl<D: Disk> Engine<D> {
     /// group.
     fn last_vote(&self, group: GroupId) -> Option<Vote> {
         let votes = self
-            .vacant
+            .vacant_shards
             .values()
             .filter_map(|vacant| vacant.tombstone)
             .filter(|tombstone| tombstone.group == group)
@@ -255,7 +255,7 @@ impl<D: Disk> Engine<D> {
             tombstone,
             is_released: false,
         };
-        self.vacant.insert(shard, vacant);
+        self.vacant_shards.insert(shard, vacant);
     }
 
     /// Allocates a shard for a snapshot that another node begins to send.
@@ -289,7 +289,7 @@ impl<D: Disk> Engine<D> {
 
         // The leader learns how far the log reaches from its commit index, so that must advance.
         let log_covers_snapshot = self.replicas.get_mut(&group).is_some_and(|replica| {
-            let log = &mut replica.node.raft.raft_log;
+            let log = &mut replica.raw_node.raft.raft_log;
             log.committed >= point.index || log.maybe_commit(point.index, point.term)
         });
         if log_covers_snapshot || is_deleted(group, &self.placements, self.next_group) {
@@ -325,7 +325,7 @@ impl<D: Disk> Engine<D> {
     }
 
     pub(super) fn remove_tombstones(&mut self, group: GroupId) {
-        for vacant in self.vacant.values_mut() {
+        for vacant in self.vacant_shards.values_mut() {
             vacant
                 .tombstone
                 .take_if(|tombstone| tombstone.group == group);

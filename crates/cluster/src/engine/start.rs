@@ -49,7 +49,7 @@ impl<D: Disk> Engine<D> {
                 tombstone,
                 is_released: true,
             };
-            engine.vacant.insert(shard, vacant);
+            engine.vacant_shards.insert(shard, vacant);
         }
         for (shard, state) in unreplicated {
             replicas.push(RecoveredReplica {
@@ -116,14 +116,14 @@ impl<D: Disk> Engine<D> {
             replicas: BTreeMap::new(),
             placements: BTreeMap::new(),
             next_group: GroupId::CATALOG,
-            vacant: BTreeMap::new(),
+            vacant_shards: BTreeMap::new(),
             next_shard: 1,
             dirty: BTreeSet::new(),
             awake: BTreeSet::new(),
             syncing: BTreeSet::new(),
-            own_claims: Vec::new(),
+            local_claims: Vec::new(),
             has_view_changed: false,
-            start: super::StartupState::WithoutCatalog,
+            startup_state: super::StartupState::WithoutCatalog,
         }
     }
 

@@ -95,7 +95,7 @@ impl<D: Disk> Engine<D> {
         let local_id = self.context.nodes.local_id;
         let now = self.context.ticks;
         let has_catalog = self.is_up_to_date(GroupId::CATALOG) && !self.placements.is_empty();
-        let since_tick = match self.start {
+        let since_tick = match self.startup_state {
             StartupState::CaughtUp => return Vec::new(),
             StartupState::WithoutCatalog if !has_catalog => return vec![GroupId::CATALOG],
             StartupState::WithoutCatalog => now,
@@ -116,7 +116,7 @@ impl<D: Disk> Engine<D> {
             .map(|(group, _)| *group)
             .filter(is_behind)
             .collect();
-        self.start = if behind.is_empty() && has_catalog {
+        self.startup_state = if behind.is_empty() && has_catalog {
             StartupState::CaughtUp
         } else {
             StartupState::CatchingUp(since_tick)
@@ -168,7 +168,7 @@ impl<D: Disk> Engine<D> {
             .context
             .nodes
             .claims()
-            .chain(&self.own_claims)
+            .chain(&self.local_claims)
             .collect();
         // Later items replace earlier ones in the map, so the highest term wins.
         claims.sort_by_key(|claim| claim.term);
@@ -199,7 +199,7 @@ impl<D: Disk> Engine<D> {
 
     pub fn status(&self, group: GroupId) -> Option<ReplicaStatus> {
         let replica = self.replicas.get(&group)?;
-        let raft = &replica.node.raft;
+        let raft = &replica.raw_node.raft;
         let mut followers = Vec::new();
         if replica.is_raft_leader() {
             for (node, progress) in replica.followers() {

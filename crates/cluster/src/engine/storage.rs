@@ -71,7 +71,8 @@ impl<D: Disk> Engine<D> {
         freeze: impl FnOnce(&mut Shard) -> Frozen,
     ) -> Option<Checkpoint> {
         let replica = self.replicas.get_mut(&group)?;
-        let is_synced = self.context.journal.committed(replica.shard()) >= replica.applied.record;
+        let is_synced =
+            self.context.journal.committed(replica.shard()) >= replica.applied.trailer_record;
         if !is_synced || !replica.applied.ends_batch() {
             return None;
         }
@@ -92,7 +93,7 @@ impl<D: Disk> Engine<D> {
         if let Some(replica) = replica.filter(|replica| replica.shard() == position.shard) {
             replica.checkpoint_index = position.start.point.index;
             replica
-                .node
+                .raw_node
                 .mut_store()
                 .log_entries
                 .trim(position.last_discarded);
@@ -113,11 +114,13 @@ impl<D: Disk> Engine<D> {
 
     /// Whether a dropped replica or an abandoned snapshot still has its references.
     pub fn has_unreleased_shards(&self) -> bool {
-        self.vacant.values().any(|vacant| !vacant.is_released)
+        self.vacant_shards
+            .values()
+            .any(|vacant| !vacant.is_released)
     }
 
     pub fn vacant_shards(&self) -> Vec<VacantShard> {
-        self.vacant
+        self.vacant_shards
             .iter()
             .map(|(shard, vacant)| VacantShard {
                 shard: *shard,
@@ -132,8 +135,8 @@ impl<D: Disk> Engine<D> {
     /// Records the result of [`VacantShard::release`].
     pub fn record_release(&mut self, vacant: &VacantShard, is_removed: bool) {
         if is_removed {
-            self.vacant.remove(&vacant.shard);
-        } else if let Some(vacant) = self.vacant.get_mut(&vacant.shard) {
+            self.vacant_shards.remove(&vacant.shard);
+        } else if let Some(vacant) = self.vacant_shards.get_mut(&vacant.shard) {
             vacant.is_released = true;
         }
     }
@@ -190,7 +193,7 @@ impl<D: Disk> Engine<D> {
         replica.trim_log(&self.context);
         replica.is_raft_leader().then(|| SnapshotSource {
             shard: replica.shard(),
-            term: replica.node.raft.term,
+            term: replica.raw_node.raft.term,
         })
     }
 

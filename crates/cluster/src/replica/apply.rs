@@ -67,7 +67,7 @@ impl<D: Disk> Replica<D> {
     /// Passes the reference counts of a leader's committed entries to the journal.
     fn apply_as_leader(&mut self, context: &mut ReplicaContext<D>) {
         for (offset, index) in (self.applied.point.index + 1..=self.committed).enumerate() {
-            let log = self.node.store();
+            let log = self.raw_node.store();
             let proposed = self
                 .leader_state
                 .as_mut()
@@ -90,7 +90,7 @@ impl<D: Disk> Replica<D> {
     /// Applies about [`TURN_BYTES`] of committed entries to the state. Returns whether housekeeping
     /// is left.
     fn apply_to_state(&mut self, context: &mut ReplicaContext<D>) -> Result<bool, ReplicaError> {
-        let log = self.node.store();
+        let log = self.raw_node.store();
         let first = self.applied.point.index + 1;
         let entries = log.limited_range(first, self.committed, TURN_BYTES);
         let data = log.cached_data(first, &entries);

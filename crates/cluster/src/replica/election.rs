@@ -47,20 +47,20 @@ impl<D: Disk> Replica<D> {
         if self.is_raft_leader() {
             return self.tick_leader(intended, context);
         }
-        if self.node.raft.election_elapsed == 0 || self.timers.timeout_ticks == 0 {
+        if self.raw_node.raft.election_elapsed == 0 || self.timers.timeout_ticks == 0 {
             self.timers.timeout_ticks = self.choose_election_timeout(context);
         }
         let timeout = self.timers.timeout_ticks;
-        let raft = &mut self.node.raft;
+        let raft = &mut self.raw_node.raft;
         // Replace Raft's own random timeout by the one derived from the seed.
         raft.set_randomized_election_timeout(timeout);
 
         // A replica that may not campaign yet stays at its timeout, and campaigns as soon as it
         // may.
         if raft.election_elapsed + 1 >= timeout && !self.may_campaign() {
-            self.node.raft.election_elapsed = timeout;
+            self.raw_node.raft.election_elapsed = timeout;
         } else {
-            self.node.tick();
+            self.raw_node.tick();
         }
         if let Some(election) = &mut self.timers.early_election {
             election.delay_ticks = election.delay_ticks.saturating_sub(1);
@@ -69,14 +69,14 @@ impl<D: Disk> Replica<D> {
     }
 
     fn tick_leader(&mut self, intended: Option<&Members>, context: &mut ReplicaContext<D>) {
-        if !self.node.raft.promotable() {
+        if !self.raw_node.raft.promotable() {
             // This node has committed its own removal, which an earlier leader proposed. Raft would
             // keep it as the leader, although it cannot propose.
-            self.node.ping();
+            self.raw_node.ping();
             return self.step_down();
         }
 
-        self.node.tick();
+        self.raw_node.tick();
         self.propose(Urgency::NextTick, context);
         self.tick_snapshot_pauses();
         self.report_full_followers(context);
@@ -92,13 +92,13 @@ impl<D: Disk> Replica<D> {
         if self.timers.idle_ticks >= IDLE_TICKS {
             self.timers.is_quiescent = true;
             // This last heartbeat tells the followers to become quiescent too.
-            self.node.ping();
+            self.raw_node.ping();
         }
     }
 
     pub(super) fn step_down(&mut self) {
-        let term = self.node.raft.term;
-        self.node.raft.become_follower(term, raft::INVALID_ID);
+        let term = self.raw_node.raft.term;
+        self.raw_node.raft.become_follower(term, raft::INVALID_ID);
         self.wake();
     }
 
@@ -117,7 +117,7 @@ impl<D: Disk> Replica<D> {
     /// Whether this node may stand for election. Raft requires the whole log of a new leader to be
     /// on disk.
     fn may_campaign(&self) -> bool {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         raft.promotable() && raft.raft_log.persisted == self.last_index() && !self.is_syncing()
     }
 
@@ -143,7 +143,7 @@ impl<D: Disk> Replica<D> {
     /// Stands for election after `delay_ticks` ticks, unless a leader appears.
     pub(crate) fn schedule_election(&mut self, delay_ticks: u32) {
         self.timers.early_election = Some(EarlyElection {
-            term: self.node.raft.term,
+            term: self.raw_node.raft.term,
             delay_ticks,
             attempts_left: EARLY_ELECTION_TRIES,
         });
@@ -154,7 +154,7 @@ impl<D: Disk> Replica<D> {
         let Some(mut election) = self.timers.early_election.take() else {
             return;
         };
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let is_obsolete = raft.term != election.term || raft.leader_id != raft::INVALID_ID;
         if is_obsolete || election.attempts_left == 0 {
             return;
@@ -165,7 +165,7 @@ impl<D: Disk> Replica<D> {
             election.delay_ticks = ELECTION_RETRY_TICKS;
             election.attempts_left -= 1;
             // The result is ignored, because starting a campaign cannot fail.
-            let _ = self.node.campaign();
+            let _ = self.raw_node.campaign();
         }
         self.timers.early_election = Some(election);
     }
@@ -174,14 +174,14 @@ impl<D: Disk> Replica<D> {
     /// follower that has lost its leader schedules an election.
     pub(crate) fn mark_lost(&mut self, node: NodeId, context: &mut ReplicaContext<D>) {
         if self.is_raft_leader() {
-            self.node.report_unreachable(node);
+            self.raw_node.report_unreachable(node);
             self.update_quorum_disk_space(context);
             context.has_new_claims = true;
             if !self.members.has_quorum(|id| context.nodes.is_alive(id)) {
                 self.step_down();
             }
-        } else if self.node.raft.leader_id == node {
-            self.node.raft.leader_id = raft::INVALID_ID;
+        } else if self.raw_node.raft.leader_id == node {
+            self.raw_node.raft.leader_id = raft::INVALID_ID;
             self.wake();
             self.schedule_election(self.election_rank(context) * ELECTION_STAGGER_TICKS);
         }

@@ -34,7 +34,7 @@ impl<D: Disk> Replica<D> {
         context: &mut ReplicaContext<D>,
     ) -> Result<bool, ReplicaError> {
         let kind = message.msg_type;
-        let term = self.node.raft.term;
+        let term = self.raw_node.raft.term;
         if message.term < term {
             // A message from an earlier term proves nothing, and Raft handles it as stale.
             return Ok(true);
@@ -64,7 +64,7 @@ impl<D: Disk> Replica<D> {
 
     /// Whether that follower has acknowledged entries that this leader does not have.
     pub(super) fn has_diverged(&self, follower: u64) -> bool {
-        self.diverged.get(&follower) == Some(&self.node.raft.term)
+        self.diverged.get(&follower) == Some(&self.raw_node.raft.term)
     }
 
     /// Steps Raft, and adds the entry's term to the acknowledgements that result.
@@ -78,22 +78,22 @@ impl<D: Disk> Replica<D> {
         };
         self.has_had_leader |= is_vote(&message) && message.reject_hint != 0;
 
-        let earlier_message_count = self.node.raft.msgs.len();
+        let earlier_message_count = self.raw_node.raft.msgs.len();
         // The only errors are for a response from a node that is no member.
-        let _ = self.node.step(message);
+        let _ = self.raw_node.step(message);
 
-        let mut messages = std::mem::take(&mut self.node.raft.msgs);
+        let mut messages = std::mem::take(&mut self.raw_node.raft.msgs);
         for response in messages.iter_mut().skip(earlier_message_count) {
             if is_acknowledgement(response) {
                 response.log_term = self.term_at(response.index).unwrap_or(0);
             } else if is_vote(response) {
                 // If a leader is already known, this is a repeated vote. That leader resulted from
                 // this election, so it does not show that the group had a leader before.
-                let is_first_vote = self.node.raft.leader_id == raft::INVALID_ID;
+                let is_first_vote = self.raw_node.raft.leader_id == raft::INVALID_ID;
                 response.reject_hint = (self.has_had_leader && is_first_vote).into();
             }
         }
-        self.node.raft.msgs = messages;
+        self.raw_node.raft.msgs = messages;
     }
 
     /// Adds the fingerprint to a message that is about to be sent.
@@ -126,7 +126,7 @@ impl<D: Disk> Replica<D> {
     /// Returns whether an append agrees with this node's committed entries. Fails if it proves a
     /// rollback.
     fn check_append(&self, append: &eraftpb::Message) -> Result<bool, ReplicaError> {
-        let committed = self.node.raft.raft_log.committed;
+        let committed = self.raw_node.raft.raft_log.committed;
         // A leader of release 0.2 does not detect that it lacks an acknowledged entry. It sends the
         // following entries with 0 as the previous term.
         let leader_lacks_entry = append.log_term == 0 && (1..=committed).contains(&append.index);
@@ -170,7 +170,7 @@ impl<D: Disk> Replica<D> {
             && self.acknowledges_unknown_entry(response)
             && !self.has_diverged(node)
         {
-            self.diverged.insert(node, self.node.raft.term);
+            self.diverged.insert(node, self.raw_node.raft.term);
             context.events.push(Event::Warning {
                 group: self.group,
                 node,
@@ -197,11 +197,11 @@ impl<D: Disk> Replica<D> {
     /// Sends an empty append that names the last entry that both nodes have committed. The follower
     /// compares that entry with its own, and stops if they differ.
     fn send_common_commit(&mut self, to: u64, follower_commit: u64) {
-        let commit = self.node.raft.raft_log.committed;
+        let commit = self.raw_node.raft.raft_log.committed;
         let index = commit.min(follower_commit);
         if let Some(log_term) = self.term_at(index) {
-            let term = self.node.raft.term;
-            self.node.raft.msgs.push(eraftpb::Message {
+            let term = self.raw_node.raft.term;
+            self.raw_node.raft.msgs.push(eraftpb::Message {
                 msg_type: MessageType::MsgAppend,
                 to,
                 term,
@@ -225,7 +225,7 @@ impl<D: Disk> Replica<D> {
 
     /// Whether this node has committed an entry of another term at that index.
     fn conflicts_with_committed(&self, index: u64, term: u64) -> bool {
-        if index > self.node.raft.raft_log.committed {
+        if index > self.raw_node.raft.raft_log.committed {
             return false;
         }
         if let Some(local) = self.term_at(index) {
@@ -238,7 +238,7 @@ impl<D: Disk> Replica<D> {
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
-        let term = self.node.raft.raft_log.term(index).ok();
+        let term = self.raw_node.raft.raft_log.term(index).ok();
         term.filter(|term| *term != 0)
     }
 }

@@ -97,7 +97,7 @@ impl LeaderState {
 impl<D: Disk> Replica<D> {
     /// Hands the state to the host once all of the log, with an entry of this term, is applied.
     pub(super) fn promote(&mut self, context: &mut ReplicaContext<D>) {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let point = &self.applied.point;
         self.has_had_leader |= raft.leader_id != raft::INVALID_ID && raft.leader_id != raft.id;
         let is_due = !self.is_promoted()
@@ -141,7 +141,7 @@ impl<D: Disk> Replica<D> {
         let start_ms = majority_ms.max(point.time_ms);
         Leadership {
             group: self.group,
-            term: self.node.raft.term,
+            term: self.raw_node.raft.term,
             previous_log_end: LogPosition::new(self.applied.previous_term, point.index, point.fact),
             shard: self.shard(),
             offsets: self.log_entries().offsets.clone(),
@@ -174,7 +174,7 @@ impl<D: Disk> Replica<D> {
     }
 
     fn may_propose(&self, term: u64) -> bool {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         self.is_raft_leader()
             && raft.term == term
             && raft.lead_transferee.is_none()
@@ -310,7 +310,7 @@ impl<D: Disk> Replica<D> {
         self.prepare_checkpoint_if_due(context);
         if has_entries {
             self.wake();
-            if self.node.raft.step(proposal).is_err() {
+            if self.raw_node.raft.step(proposal).is_err() {
                 self.demote(context);
             }
         }
@@ -337,7 +337,7 @@ impl<D: Disk> Replica<D> {
 
     /// The other members, as a leader sees them.
     pub(crate) fn followers(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         self.members
             .all()
             .filter(|id| *id != raft.id)

@@ -28,7 +28,7 @@ impl<D: Disk> Replica<D> {
         }
         // Wait for the previous change, and for a follower that is dropping its replica for a
         // rebuild.
-        if self.node.raft.has_pending_conf() || self.rebuilds.pending_removal.is_some() {
+        if self.raw_node.raft.has_pending_conf() || self.rebuilds.pending_removal.is_some() {
             return true;
         }
         if let Some(next) = self.next_members(intended, context) {
@@ -165,7 +165,7 @@ impl<D: Disk> Replica<D> {
             }
             self.members_changed_index = last;
             let change = conf_change_between(&self.members, &next);
-            self.node
+            self.raw_node
                 .apply_conf_change(&change)
                 .map_err(ReplicaError::Raft)?;
             self.members = next;
@@ -174,7 +174,7 @@ impl<D: Disk> Replica<D> {
 
         self.commits.record(context.ticks, self.committed);
         self.committed = last;
-        self.node.advance_apply_to(last);
+        self.raw_node.advance_apply_to(last);
         Ok(())
     }
 }

@@ -10,14 +10,14 @@ use crate::log_read::{LogData, LogRead};
 
 impl<D: Disk> Replica<D> {
     pub(super) fn is_reading(&self) -> bool {
-        self.node.store().reads.borrow().is_running
+        self.raw_node.store().reads.borrow().is_running
     }
 
     /// Drops the data of the previous read, and asks the host to read the entries that are wanted.
     pub(super) fn request_reads(&mut self, context: &mut ReplicaContext<D>) {
         let group = self.group;
         let shard = self.shard();
-        let reads = self.node.mut_store().reads.get_mut();
+        let reads = self.raw_node.mut_store().reads.get_mut();
         reads.loaded.clear();
         if !reads.requested.is_empty() {
             reads.is_running = true;
@@ -37,7 +37,7 @@ impl<D: Disk> Replica<D> {
         mut data: LogData,
         context: &mut ReplicaContext<D>,
     ) -> Result<(), ReplicaError> {
-        let reads = self.node.mut_store().reads.get_mut();
+        let reads = self.raw_node.mut_store().reads.get_mut();
         reads.is_running = false;
         reads.loaded = data.entries;
 
@@ -46,7 +46,7 @@ impl<D: Disk> Replica<D> {
         data.failures.retain(|failure| {
             entries
                 .get(failure.index)
-                .is_some_and(|entry| entry.record == failure.record)
+                .is_some_and(|entry| entry.trailer_record == failure.record)
         });
         let failure_at = |index: u64| data.failures.iter().find(|failure| failure.index == index);
         if let Some(failure) = failure_at(self.applied.point.index + 1)
@@ -74,7 +74,11 @@ impl<D: Disk> Replica<D> {
                     what: Warning::Unreadable(failure.error.clone()),
                 });
             }
-            self.node.store().snapshot_requests.borrow_mut().push(node);
+            self.raw_node
+                .store()
+                .snapshot_requests
+                .borrow_mut()
+                .push(node);
         }
         Ok(())
     }
@@ -89,7 +93,7 @@ impl<D: Disk> Replica<D> {
             && previous_index != Some(next_index)
         {
             previous_index = Some(next_index);
-            self.node.raft.send_append(to);
+            self.raw_node.raft.send_append(to);
         }
     }
 }

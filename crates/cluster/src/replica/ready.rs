@@ -60,23 +60,25 @@ impl<D: Disk> Replica<D> {
         let from = message.from;
         let term = message.term;
         let kind = message.msg_type;
-        let is_heartbeat = kind == MessageType::MsgHeartbeat && term >= self.node.raft.term;
+        let is_heartbeat = kind == MessageType::MsgHeartbeat && term >= self.raw_node.raft.term;
         if !self.check_history(&message, context)? || !self.has_space_for(&message, context) {
             return Ok(());
         }
 
         // A node that asks for votes no longer leads.
-        if kind == MessageType::MsgRequestPreVote && from == self.node.raft.leader_id {
-            self.node.raft.leader_id = raft::INVALID_ID;
+        if kind == MessageType::MsgRequestPreVote && from == self.raw_node.raft.leader_id {
+            self.raw_node.raft.leader_id = raft::INVALID_ID;
         }
-        let is_leader_behind = is_heartbeat && message.commit < self.node.raft.raft_log.committed;
+        let is_leader_behind =
+            is_heartbeat && message.commit < self.raw_node.raft.raft_log.committed;
         self.step(message);
         if is_leader_behind {
             // The leader learns from this report that a snapshot was installed.
             self.report_commit(from, term);
         }
 
-        let is_from_leader = from == self.node.raft.leader_id && term == self.node.raft.term;
+        let is_from_leader =
+            from == self.raw_node.raft.leader_id && term == self.raw_node.raft.term;
         if is_from_leader {
             self.reported_replicated_index = envelope.min_replicated_index;
         }
@@ -85,7 +87,7 @@ impl<D: Disk> Replica<D> {
             self.wake();
         }
         if envelope.is_quiescing && is_from_leader {
-            self.timers.is_quiescent = self.node.raft.raft_log.committed == self.last_index();
+            self.timers.is_quiescent = self.raw_node.raft.raft_log.committed == self.last_index();
         }
         Ok(())
     }
@@ -95,7 +97,7 @@ impl<D: Disk> Replica<D> {
     /// leader, which a voter would do by standing for election. Returns whether an answer was
     /// queued.
     pub(crate) fn answer_claim(&mut self, claim: &Claim, index: u64) -> bool {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let should_answer = raft.leader_id == raft::INVALID_ID
             && !raft.promotable()
             && raft.raft_log.committed < index
@@ -130,7 +132,7 @@ impl<D: Disk> Replica<D> {
             return true;
         }
         // Add the entries that Raft has accepted but the journal has not received yet.
-        let log = &self.node.raft.raft_log;
+        let log = &self.raw_node.raft.raft_log;
         let accepted = log.unstable_entries().iter().map(|entry| entry.data.len());
         let bytes = bytes + accepted.sum::<usize>() as u64;
         if journal.is_reserve_exhausted() || journal.pending_bytes() >= PENDING_BYTES_MAX {
@@ -148,15 +150,15 @@ impl<D: Disk> Replica<D> {
         &mut self,
         context: &mut ReplicaContext<D>,
     ) -> Result<(), ReplicaError> {
-        while self.node.has_ready() {
-            let mut ready = self.node.ready();
+        while self.raw_node.has_ready() {
+            let mut ready = self.raw_node.ready();
             self.store_and_send(&mut ready, context)?;
 
             let number = ready.number();
             let committed = ready.committed_entries().last().map(|entry| entry.index);
-            self.node.advance_append_async(ready);
+            self.raw_node.advance_append_async(ready);
             if self.unsynced.is_empty() {
-                self.node.on_persist_ready(number);
+                self.raw_node.on_persist_ready(number);
             }
             if let Some(committed) = committed {
                 self.commit(committed, context)?;
@@ -184,10 +186,10 @@ impl<D: Disk> Replica<D> {
             self.append_vote(context);
         }
 
-        let commit = self.node.raft.raft_log.committed;
+        let commit = self.raw_node.raft.raft_log.committed;
         let saves_members = !ready.entries().is_empty() && self.members != self.saved_members;
         for entry in ready.take_entries() {
-            self.node
+            self.raw_node
                 .mut_store()
                 .append(entry, commit, context.journal_bytes_written)?;
         }
@@ -225,7 +227,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn finish_synced(&mut self, context: &mut ReplicaContext<D>) {
         let synced = self.journal_indexes.committed();
         while let Some(ready) = self.unsynced.pop_front_if(|first| first.record <= synced) {
-            self.node.on_persist_ready(ready.number);
+            self.raw_node.on_persist_ready(ready.number);
             if let Some(members) = ready.members {
                 self.saved_members = members;
                 context.has_new_claims |= self.is_promoted();

@@ -47,7 +47,7 @@ impl<D: Disk> Replica<D> {
         let is_follower = self.followers().any(|(id, _)| id == node);
         let is_membership_stable = self.members == self.saved_members
             && self.rebuilds.pending_removal.is_none()
-            && !self.node.raft.has_pending_conf();
+            && !self.raw_node.raft.has_pending_conf();
         let is_safe = leads_vhost
             && is_follower
             && is_membership_stable

@@ -58,7 +58,7 @@ impl<D: Disk> Replica<D> {
                 }
             }
         }
-        self.node.mut_store().log_entries.evict(through);
+        self.raw_node.mut_store().log_entries.evict(through);
     }
 
     /// Returns the last entry that is more than `bytes` from the end of the journal.
@@ -83,7 +83,7 @@ impl<D: Disk> Replica<D> {
         if !self.is_raft_leader() {
             // A follower also keeps entries for the other followers, because it may become the
             // leader.
-            let leader = self.node.raft.leader_id;
+            let leader = self.raw_node.raft.leader_id;
             let last_expendable = self
                 .members
                 .all()
@@ -138,7 +138,7 @@ impl<D: Disk> Replica<D> {
             .last_unneeded_index(context)
             .min(self.applied.point.index);
         let trim_through = last_unneeded.min(self.checkpoint_index);
-        self.node.mut_store().log_entries.trim(trim_through);
+        self.raw_node.mut_store().log_entries.trim(trim_through);
         let first_retained = self.log_entries().iter_from(last_unneeded + 1).next();
         let first = first_retained.map_or(u64::MAX, crate::log::LogEntry::first_record);
         context.journal.keep_log(self.shard(), first);
@@ -152,7 +152,7 @@ impl<D: Disk> Replica<D> {
             shard: self.shard(),
             freeze: context
                 .journal
-                .freeze_after(self.shard(), self.applied.record),
+                .freeze_after(self.shard(), self.applied.trailer_record),
             start: ReplicaStart {
                 group: self.group,
                 vote: self.vote,
@@ -188,7 +188,11 @@ impl<D: Disk> Replica<D> {
                 .entry(node)
                 .or_insert(SnapshotState::FULL_PAUSE);
         }
-        self.node.store().snapshot_requests.borrow_mut().push(node);
+        self.raw_node
+            .store()
+            .snapshot_requests
+            .borrow_mut()
+            .push(node);
     }
 
     pub(crate) fn is_sending_snapshot(&self, to: NodeId) -> bool {
@@ -204,7 +208,7 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(super) fn request_snapshots(&mut self, context: &mut ReplicaContext<D>) {
-        for to in self.node.store().snapshot_requests.take() {
+        for to in self.raw_node.store().snapshot_requests.take() {
             let is_due = self.is_snapshot_due(to);
             if self.is_commit_blocked_by(to, context) {
                 self.demote(context);

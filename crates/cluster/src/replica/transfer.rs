@@ -30,7 +30,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn hand_over_if_unfit(&mut self, context: &mut ReplicaContext<D>) -> bool {
         let oldest = self.unsynced.front();
         let is_stalled = oldest.is_some_and(|write| write.since_tick + STALL_TICKS < context.ticks);
-        let persisted = self.node.raft.raft_log.persisted;
+        let persisted = self.raw_node.raft.raft_log.persisted;
         let is_draining = context.nodes.is_draining;
         if is_stalled {
             // A planned transfer would wait for the stalled disk, so this one starts at once.
@@ -193,7 +193,7 @@ impl<D: Disk> Replica<D> {
     /// Stands for election if this node would otherwise be promoted twice in one term, as after a
     /// transfer that failed. Other nodes tell leaderships apart by their terms.
     pub(super) fn campaign_if_term_used(&mut self, context: &ReplicaContext<D>) {
-        let raft = &self.node.raft;
+        let raft = &self.raw_node.raft;
         let awaits_promotion =
             !self.is_promoted() && self.is_raft_leader() && raft.lead_transferee.is_none();
         let is_term_used = raft.term == self.promoted_term;
@@ -216,13 +216,13 @@ impl<D: Disk> Replica<D> {
         to != context.nodes.local_id
             && self.members.voters.contains(&to)
             && self.has_caught_up(to, context)
-            && self.node.raft.lead_transferee.is_none()
+            && self.raw_node.raft.lead_transferee.is_none()
     }
 
     /// Proposes all buffered facts, starts Raft's transfer, and ends the leadership.
     fn start_raft_transfer(&mut self, to: NodeId, context: &mut ReplicaContext<D>) {
         self.propose_all_buffered(context);
-        self.node.transfer_leader(to);
+        self.raw_node.transfer_leader(to);
         self.demote(context);
         self.wake();
     }

@@ -304,7 +304,7 @@ pub enum Refusal {
 impl Refusal {
     /// Whether an otherwise valid request was refused by one of Menzil's own limits, which RabbitMQ
     /// does not have.
-    pub(crate) fn is_own_limit(&self) -> bool {
+    pub(crate) fn is_menzil_specific_limit(&self) -> bool {
         matches!(
             self,
             Self::NoRoom

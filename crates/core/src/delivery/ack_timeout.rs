@@ -19,7 +19,7 @@ pub(crate) struct AckTimeout {
     /// The timeout is registered in the shard's timers, or is about to be.
     pub(crate) is_armed: bool,
     /// The deadline under which this timeout is registered in the shard's timers.
-    pub(crate) timer: Option<u64>,
+    pub(crate) registered_deadline: Option<u64>,
 }
 
 /// Deliveries that were sent at about the same time.
@@ -38,7 +38,7 @@ impl AckTimeout {
             timeout_ms,
             buckets: VecDeque::new(),
             is_armed: false,
-            timer: None,
+            registered_deadline: None,
         }
     }
 

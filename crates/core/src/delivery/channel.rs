@@ -40,7 +40,7 @@ pub(crate) struct Channel {
     pub(crate) prefetch_reservations: Vec<QueueId>,
     pub(crate) mode: ChannelMode,
     /// `Some` if the channel is an AMQP 1.0 link.
-    pub(crate) link: Option<Box<Amqp1LinkState>>,
+    pub(crate) amqp1_link: Option<Box<Amqp1LinkState>>,
     /// The message identifiers for the next publishes, by which duplicates are detected. A shovel
     /// or federation link announces them with [`Request::Identify`].
     pub(crate) publish_ids: Option<Box<AnnouncedMessageIds>>,
@@ -133,7 +133,7 @@ pub(crate) struct RoutedPublish {
     pub(crate) ttl: Option<u64>,
     pub(crate) priority: u8,
     /// The `x-delay` in milliseconds, if a delayed-message exchange holds the message.
-    pub(crate) delay: u64,
+    pub(crate) delay_ms: u64,
     pub(crate) targets: Vec<QueueId>,
     /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
@@ -213,7 +213,7 @@ pub(crate) struct BlockedRequests {
 pub(crate) struct LinkSource {
     pub(crate) queue: QueueId,
     /// A hash of the link's name, which is the same on each of its connections.
-    pub(crate) link: u64,
+    pub(crate) link_name_hash: u64,
     /// Whether the shovel or federation link has been deleted, so that it will not reconnect.
     pub(crate) is_link_deleted: bool,
 }
@@ -222,7 +222,7 @@ impl LinkSource {
     pub(crate) fn new(queue: QueueId, link: u64) -> Self {
         Self {
             queue,
-            link,
+            link_name_hash: link,
             is_link_deleted: false,
         }
     }
@@ -249,7 +249,7 @@ impl Channel {
     /// Whether this is an AMQP 1.0 link with a `max-message-size`. A larger message ends the link.
     #[inline]
     pub(crate) fn has_size_limit(&self) -> bool {
-        self.link
+        self.amqp1_link
             .as_ref()
             .is_some_and(|link| link.message_bytes_max.is_some())
     }
@@ -258,7 +258,7 @@ impl Channel {
     /// is closed only later, and the connection would discard any deliveries until then.
     #[cold]
     pub(crate) fn revoke_credit_if_ended(&mut self, key: ChannelKey, effects: &mut dyn Effects) {
-        if let Some(link) = &mut self.link
+        if let Some(link) = &mut self.amqp1_link
             && effects.link_message_bytes_max(key).is_none()
         {
             link.tag_max = self.last_tag;
@@ -275,7 +275,7 @@ impl Channel {
     pub(crate) fn remaining_prefetch(&self) -> u64 {
         match self.prefetch_channel {
             0 => self
-                .link
+                .amqp1_link
                 .as_ref()
                 .map_or(u64::MAX, |link| link.tag_max.saturating_sub(self.last_tag)),
             limit => limit

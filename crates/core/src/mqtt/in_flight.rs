@@ -50,7 +50,7 @@ impl InFlightMessage {
     }
 
     /// Describes the delivery as the client knows it.
-    pub(crate) fn to_client_delivery(&self) -> ClientDelivery {
+    pub(crate) fn as_client_delivery(&self) -> ClientDelivery {
         ClientDelivery {
             packet_id: self.packet_id,
             qos: DeliveryFlags::from_sequence(self.sequence).qos,

@@ -109,7 +109,7 @@ impl Subscriptions {
     }
 
     /// Whether any subscription is suspended because the client lost the permission for it.
-    pub(crate) fn has_suspended_subscription(&self) -> bool {
+    pub(crate) fn has_forbidden_subscription(&self) -> bool {
         self.iter()
             .any(|(_, settings)| settings.options.is_forbidden())
     }
@@ -122,7 +122,7 @@ impl Subscriptions {
 
     /// Whether the topic matches only subscriptions for which the client has lost the permission,
     /// and at least one of them.
-    pub(crate) fn matches_only_suspended(&self, topic: &[u8]) -> bool {
+    pub(crate) fn matches_only_forbidden(&self, topic: &[u8]) -> bool {
         let matches_topic = |(filter, _): &(Bytes, _)| matches(plain_filter(filter), topic);
         let mut forbidden = self
             .iter()

@@ -51,7 +51,7 @@ pub(crate) enum ObjectKind {
 pub(crate) struct Policies {
     /// Ordinary policies, in order of precedence.
     ordinary: Vec<Policy>,
-    operators: Vec<Policy>,
+    operator_policies: Vec<Policy>,
 }
 
 #[derive(Clone, Debug)]
@@ -127,17 +127,17 @@ impl Policy {
 }
 
 impl Policies {
-    fn policies_of_kind(&self, is_operator: bool) -> &Vec<Policy> {
+    fn policy_list(&self, is_operator: bool) -> &Vec<Policy> {
         if is_operator {
-            &self.operators
+            &self.operator_policies
         } else {
             &self.ordinary
         }
     }
 
-    fn policies_of_kind_mut(&mut self, is_operator: bool) -> &mut Vec<Policy> {
+    fn policy_list_mut(&mut self, is_operator: bool) -> &mut Vec<Policy> {
         if is_operator {
-            &mut self.operators
+            &mut self.operator_policies
         } else {
             &mut self.ordinary
         }
@@ -146,7 +146,7 @@ impl Policies {
     /// Adds a policy, or replaces the one with the same name.
     pub(crate) fn set(&mut self, definition: PolicyDefinition) {
         self.remove(&definition.name, definition.is_operator);
-        let list = self.policies_of_kind_mut(definition.is_operator);
+        let list = self.policy_list_mut(definition.is_operator);
         let policy = Policy::new(definition);
         let position = list
             .partition_point(|other| other.precedence_sort_key() < policy.precedence_sort_key());
@@ -154,12 +154,12 @@ impl Policies {
     }
 
     pub(crate) fn remove(&mut self, name: &Name, is_operator: bool) {
-        self.policies_of_kind_mut(is_operator)
+        self.policy_list_mut(is_operator)
             .retain(|policy| policy.definition.name != *name);
     }
 
     pub(crate) fn find(&self, name: &Name, is_operator: bool) -> Option<&PolicyDefinition> {
-        self.policies_of_kind(is_operator)
+        self.policy_list(is_operator)
             .iter()
             .map(|policy| &policy.definition)
             .find(|policy| policy.name == *name)
@@ -167,18 +167,18 @@ impl Policies {
 
     /// Returns the number of operator policies or of ordinary policies.
     pub(crate) fn count(&self, is_operator: bool) -> usize {
-        self.policies_of_kind(is_operator).len()
+        self.policy_list(is_operator).len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.ordinary.is_empty() && self.operators.is_empty()
+        self.ordinary.is_empty() && self.operator_policies.is_empty()
     }
 
     /// Returns the number of policies whose pattern needs the backtracking regex engine.
     pub(crate) fn backtracking_pattern_count(&self) -> usize {
         self.ordinary
             .iter()
-            .chain(&self.operators)
+            .chain(&self.operator_policies)
             .filter(|policy| policy.pattern.needs_backtracking())
             .count()
     }
@@ -187,7 +187,7 @@ impl Policies {
     pub(crate) fn all(&self) -> impl Iterator<Item = &PolicyDefinition> {
         self.ordinary
             .iter()
-            .chain(&self.operators)
+            .chain(&self.operator_policies)
             .map(|policy| &policy.definition)
     }
 
@@ -209,7 +209,8 @@ impl Policies {
         warnings: &mut Warnings,
     ) -> Vec<EffectiveValue<'_>> {
         let mut values = values_with_inheritance(&self.ordinary, kind, name, warnings);
-        for operator_value in values_with_inheritance(&self.operators, kind, name, warnings) {
+        for operator_value in values_with_inheritance(&self.operator_policies, kind, name, warnings)
+        {
             // All keys are in one static table, so equal keys have the same address.
             let ordinary = values
                 .iter_mut()

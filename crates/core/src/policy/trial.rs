@@ -30,7 +30,7 @@ impl PoliciesView {
     /// Compares these policies with those that would result from setting `candidate`.
     pub fn trial(&self, candidate: PolicyDefinition) -> PolicyTrial {
         PolicyTrial {
-            existing: self.0.policies_of_kind(candidate.is_operator).clone(),
+            existing: self.0.policy_list(candidate.is_operator).clone(),
             candidate: Policy::new(candidate),
         }
     }

@@ -67,7 +67,7 @@ impl PoliciesView {
 
     fn policy_names(&self, kind: ObjectKind, name: &[u8], is_operator: bool) -> Vec<&Name> {
         let mut names = Vec::new();
-        let policies = self.0.policies_of_kind(is_operator).iter();
+        let policies = self.0.policy_list(is_operator).iter();
         for policy in policies.filter(|policy| policy.applies_to(kind, name)) {
             names.push(&policy.definition.name);
             if !policy.is_layered {
@@ -91,7 +91,7 @@ impl PoliciesView {
             });
         Applied {
             policy: first_matching_name(&self.0.ordinary),
-            operator_policy: first_matching_name(&self.0.operators),
+            operator_policy: first_matching_name(&self.0.operator_policies),
             definition: definition.build(),
         }
     }

@@ -54,13 +54,13 @@ const NO_QUEUE: QueueId = QueueId(0);
 impl PendingDeadLetters {
     /// The maximum number of messages that wait for their first dead-lettering attempt. Messages
     /// that a consumer rejected may exceed it.
-    pub(crate) const MAX: usize = 512;
+    pub(crate) const UNTRIED_MAX: usize = 512;
 
     /// Returns how many more messages may wait to be dead-lettered.
     pub(crate) fn remaining_capacity(&self) -> usize {
         self.wait_lists
             .remaining_capacity()
-            .min(Self::MAX)
+            .min(Self::UNTRIED_MAX)
             .saturating_sub(self.untried.len())
     }
 
@@ -248,7 +248,7 @@ impl PendingDeadLetters {
             None => self
                 .untried
                 .iter()
-                .take(Self::MAX)
+                .take(Self::UNTRIED_MAX)
                 .map(|(sequence, _)| *sequence)
                 .collect(),
         }

@@ -127,7 +127,7 @@ impl Queue {
             message_groups,
             pending_dead_letters,
             deferred_requeues,
-            wait_lists,
+            refused_messages: wait_lists,
             deduplication_windows,
             annotations,
             // A dormant session keeps these.

@@ -79,7 +79,7 @@ pub(crate) struct QueueIndex {
     ready_bytes: u64,
     ready_total_bytes: u64,
     /// Memory used by messages that can be read again from disk, in all parts of the index.
-    content_bytes: u64,
+    evictable_bytes: u64,
     page_entries: u32,
     /// The queue is durable: an entry whose message is in the journal is itself recorded there.
     durable: bool,
@@ -89,16 +89,16 @@ pub(crate) struct QueueIndex {
     packed_tail: Packing,
     expiry: expiry::EarliestExpiry,
     /// Memory used by messages that exist only in memory.
-    transient_bytes: u64,
+    memory_only_bytes: u64,
     /// A mask for memory-only byte counts: all ones if messages can be paged out to disk, else 0.
     pageable_mask: u64,
     head: VecDeque<LoadedItem>,
     pages: VecDeque<IndexPage>,
     tail: VecDeque<LoadedItem>,
     requeued: BTreeMap<Sequence, LoadedItem>,
-    unsettled: UnackedEntries,
+    unacked: UnackedEntries,
     /// The entries that may have been delivered before a crash.
-    recovered: DeliveredBeforeCrash,
+    delivered_before_crash: DeliveredBeforeCrash,
     read_ahead: fetch::ReadAhead,
     page_budget: Arc<IndexMemoryBudget>,
     /// The pages that stay decoded for insertions in the middle.
@@ -124,13 +124,13 @@ impl QueueIndex {
             tail: VecDeque::new(),
             packed_tail: Packing::default(),
             requeued: BTreeMap::new(),
-            unsettled: UnackedEntries::default(),
+            unacked: UnackedEntries::default(),
             ready_count: 0,
             ready_bytes: 0,
             ready_total_bytes: 0,
-            content_bytes: 0,
-            transient_bytes: 0,
-            recovered: DeliveredBeforeCrash::default(),
+            evictable_bytes: 0,
+            memory_only_bytes: 0,
+            delivered_before_crash: DeliveredBeforeCrash::default(),
             expiry: expiry::EarliestExpiry::default(),
             read_ahead: fetch::ReadAhead::default(),
             decoded_pages: None,
@@ -151,7 +151,8 @@ impl QueueIndex {
 
     /// Whether the entry is exempt from expiry and limits because it was delivered.
     pub(crate) fn is_exempt_from_expiry(&self, item: &QueueItem) -> bool {
-        self.retains_delivered && (item.redelivered || self.recovered.was_delivered(item.sequence))
+        self.retains_delivered
+            && (item.redelivered || self.delivered_before_crash.was_delivered(item.sequence))
     }
 
     /// Returns when the entry expires.
@@ -191,7 +192,7 @@ impl QueueIndex {
     }
 
     pub(crate) fn unsettled_count(&self) -> u64 {
-        self.unsettled.len()
+        self.unacked.len()
     }
 
     /// Returns the number of ready, unacknowledged and delayed entries.
@@ -207,7 +208,7 @@ impl QueueIndex {
 
     /// Returns the memory used by messages that can be read again from disk.
     pub(crate) fn evictable_bytes(&self) -> u64 {
-        self.content_bytes
+        self.evictable_bytes
     }
 
     /// Inserts an entry in order, almost always at the end. Its message stays in memory if it is
@@ -254,9 +255,9 @@ impl QueueIndex {
         self.ready_total_bytes += item.extent.total_bytes;
         self.expiry.record_insert(item.expires_at);
         if !item.is_on_disk() {
-            self.transient_bytes += item.message_memory_bytes();
+            self.memory_only_bytes += item.message_memory_bytes();
         } else if content.is_some() {
-            self.content_bytes += item.message_memory_bytes();
+            self.evictable_bytes += item.message_memory_bytes();
         }
 
         match self.last_ready_sequence() {
@@ -394,7 +395,7 @@ impl QueueIndex {
         }
         if self.ready_count == 0 {
             self.expiry = expiry::EarliestExpiry::default();
-            if self.unsettled.len() == 0 {
+            if self.unacked.len() == 0 {
                 self.release_buffers();
             }
         }
@@ -426,7 +427,7 @@ impl QueueIndex {
         if self.packed_tail.capacity() > IDLE_TAIL_BYTES {
             self.packed_tail = Packing::default();
         }
-        self.unsettled.release_buffer();
+        self.unacked.release_buffer();
     }
 
     #[inline]
@@ -488,11 +489,13 @@ impl QueueIndex {
         }
         let content = loaded.take_evictable_message();
         if content.is_some() {
-            self.content_bytes -= loaded.item.message_memory_bytes();
+            self.evictable_bytes -= loaded.item.message_memory_bytes();
         }
-        loaded.item.redelivered |= self.recovered.was_delivered(loaded.item.sequence);
+        loaded.item.redelivered |= self
+            .delivered_before_crash
+            .was_delivered(loaded.item.sequence);
         let item = loaded.item;
-        self.unsettled.insert(loaded);
+        self.unacked.insert(loaded);
         self.read_ahead.record_delivery();
         (item, content)
     }
@@ -500,7 +503,7 @@ impl QueueIndex {
     /// Returns the message of an unacknowledged entry, if it is in memory.
     #[inline]
     pub(crate) fn unacked_message(&self, sequence: Sequence) -> Option<&Arc<Message>> {
-        self.unsettled.get(sequence)?.content.as_ref()
+        self.unacked.get(sequence)?.content.as_ref()
     }
 
     /// Inserts an entry that is delivered immediately. `content` is needed if the message is not on
@@ -508,11 +511,11 @@ impl QueueIndex {
     #[inline]
     pub(crate) fn insert_unacked(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
         if !item.is_on_disk() {
-            self.transient_bytes += item.message_memory_bytes();
+            self.memory_only_bytes += item.message_memory_bytes();
         } else if content.is_some() {
-            self.content_bytes += item.message_memory_bytes();
+            self.evictable_bytes += item.message_memory_bytes();
         }
-        self.unsettled.insert(LoadedItem::new(item, content));
+        self.unacked.insert(LoadedItem::new(item, content));
     }
 
     fn subtract_from_totals(&mut self, loaded: &LoadedItem) {
@@ -524,7 +527,7 @@ impl QueueIndex {
     /// Requeues an unacknowledged entry at its original position. Returns false if there is no such
     /// entry.
     pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
-        let Some(loaded) = self.unsettled.remove(sequence) else {
+        let Some(loaded) = self.unacked.remove(sequence) else {
             return false;
         };
         self.make_entry_ready(loaded);
@@ -534,7 +537,7 @@ impl QueueIndex {
     /// Like [`QueueIndex::requeue`], for an entry that was never sent: it is not marked as
     /// redelivered.
     pub(crate) fn requeue_unsent(&mut self, sequence: Sequence) -> bool {
-        let Some(mut loaded) = self.unsettled.remove(sequence) else {
+        let Some(mut loaded) = self.unacked.remove(sequence) else {
             return false;
         };
         loaded.is_loading = false;
@@ -551,7 +554,7 @@ impl QueueIndex {
             return Some(true);
         }
         let (item, ..) = self.ready_entry_with_message(sequence)?;
-        Some(item.redelivered || self.recovered.was_delivered(sequence))
+        Some(item.redelivered || self.delivered_before_crash.was_delivered(sequence))
     }
 
     /// Caches an already available message in its ready entry, to save a disk read, if the entry is
@@ -564,16 +567,16 @@ impl QueueIndex {
         let found = fetch::find_entry_mut(&mut self.head, sequence);
         if let Some(loaded) = found.filter(|loaded| loaded.content.is_none()) {
             loaded.content = content;
-            self.content_bytes += loaded.evictable_bytes();
+            self.evictable_bytes += loaded.evictable_bytes();
         }
     }
 
     pub(crate) fn is_unacked(&self, sequence: Sequence) -> bool {
-        self.unsettled.get(sequence).is_some()
+        self.unacked.get(sequence).is_some()
     }
 
     pub(crate) fn is_unacked_and_durable(&self, sequence: Sequence) -> bool {
-        self.unsettled
+        self.unacked
             .get(sequence)
             .is_some_and(|loaded| loaded.item.durable)
     }

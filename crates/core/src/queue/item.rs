@@ -24,7 +24,7 @@ pub(crate) struct QueueItem {
     pub(crate) durable: bool,
     /// The entry is transient in a durable queue. It must not be encoded in an index page, which
     /// has no per-entry flag and would restore it as durable.
-    pub(crate) stays_unpacked: bool,
+    pub(crate) must_stay_decoded: bool,
     /// The entry was delivered before, or may have been before a crash.
     pub(crate) redelivered: bool,
     /// The number of failed deliveries, if the queue counts them.
@@ -43,7 +43,7 @@ impl QueueItem {
             extent,
             expires_at: entry.expires_at,
             durable: entry.durable,
-            stays_unpacked: false,
+            must_stay_decoded: false,
             redelivered: false,
             failed_count: 0,
             acquired_count: 0,
@@ -61,7 +61,7 @@ impl QueueItem {
             // A paged-out message is only in temporary disk space, so it does not survive a
             // restart.
             durable: durable && !is_paged(entry.origin.index),
-            stays_unpacked: false,
+            must_stay_decoded: false,
             redelivered: false,
             failed_count: 0,
             acquired_count: 0,
@@ -111,7 +111,7 @@ impl QueueItem {
     /// Whether the entry may be compactly encoded once its message has left memory.
     #[inline]
     pub(crate) fn can_be_stored_compactly(&self) -> bool {
-        self.is_on_disk() && !self.stays_unpacked
+        self.is_on_disk() && !self.must_stay_decoded
     }
 
     /// Whether the message was paged out to temporary disk space, as opposed to written to the

@@ -146,7 +146,7 @@ pub(crate) struct Queue {
     pub(crate) deferred_requeues: Option<Box<DeferredRequeues>>,
     /// If the queue holds an exchange's delayed messages: the due ones that a target queue refused.
     /// They are held as unacknowledged, without a consumer.
-    pub(crate) wait_lists: Option<Box<RefusedMessageLists>>,
+    pub(crate) refused_messages: Option<Box<RefusedMessageLists>>,
     /// The deduplication keys, once the queue has stored any.
     pub(crate) deduplication_windows: Option<Box<DeduplicationWindows>>,
     pub(crate) role: QueueRole,
@@ -198,7 +198,7 @@ impl Queue {
             pending_dead_letters: None,
             annotations: None,
             deferred_requeues: None,
-            wait_lists: None,
+            refused_messages: None,
             unused_since: 0,
             delivery_counters: DeliveryCounters::default(),
             entries_at_start: 0,
@@ -408,8 +408,8 @@ impl Queue {
     /// Keeps a transient entry of a replicated shard out of the compact encoding, which would make
     /// it durable. If it became durable on the leader alone, checkpoints and later journal facts
     /// would refer to a record that followers have freed.
-    pub(crate) fn mark_entry_non_durable(&self, item: &mut QueueItem) {
-        item.stays_unpacked = !item.durable && item.is_journaled() && self.is_durable();
+    pub(crate) fn keep_transient_entry_decoded(&self, item: &mut QueueItem) {
+        item.must_stay_decoded = !item.durable && item.is_journaled() && self.is_durable();
     }
 
     /// Removes settled entries from the pending dead letters, once they are the majority.
@@ -465,7 +465,7 @@ impl Queue {
     /// Returns how many more entries may be marked for dead-lettering.
     pub(crate) fn remaining_dead_letter_slots(&self) -> usize {
         self.pending_dead_letters.as_deref().map_or(
-            PendingDeadLetters::MAX,
+            PendingDeadLetters::UNTRIED_MAX,
             PendingDeadLetters::remaining_capacity,
         )
     }

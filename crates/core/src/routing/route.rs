@@ -30,7 +30,7 @@ pub(crate) struct Route {
     /// How often the properties have changed since they were last copied to `envelope`.
     property_changes: u8,
     /// A unique number for this combination of properties, exchange and routing key.
-    pub(crate) number: u64,
+    pub(crate) envelope_id: u64,
     /// The exchange whose counters are updated.
     pub(crate) exchange: ExchangeSlot,
     /// The distinct target queues with their slot indexes, in the order first reached, followed by
@@ -41,7 +41,7 @@ pub(crate) struct Route {
     /// The queues of MQTT shared subscriptions that receive the message.
     pub(crate) shared_queues: Vec<(QueueId, SlotIndex)>,
     /// The message's encoded MQTT metadata; empty if the routing key maps to no topic.
-    pub(crate) notes: Vec<u8>,
+    pub(crate) mqtt_metadata: Vec<u8>,
     /// The message becomes the retained message of its topic.
     pub(crate) retains: bool,
     /// Whether a viewer, which observes messages without being a recipient, gets a copy. The fast
@@ -209,7 +209,7 @@ impl Route {
         self.reply_addresses.clear();
         self.sessions.clear();
         self.shared_queues.clear();
-        self.notes.clear();
+        self.mqtt_metadata.clear();
         self.retains = false;
         self.has_viewers = false;
         self.delay = 0;
@@ -244,7 +244,7 @@ impl Route {
             && self.reply_to_properties.is_none()
             && self.stored_properties.is_none()
             && self.reply_addresses.is_empty()
-            && self.notes.is_empty()
+            && self.mqtt_metadata.is_empty()
             && !self.has_viewers
             && !self.is_unroutable();
     }

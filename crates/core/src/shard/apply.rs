@@ -117,9 +117,9 @@ impl Shard {
                 self.queues.restore_index_page(origin.index, queue, entries);
             }
             Fact::Seen { queue, keys } => self.queues.apply_deduplication_keys(queue, &keys),
-            Fact::Identity(identity) => self.forwarded.set_source_identity(identity),
+            Fact::Identity(identity) => self.forwarded_ids.set_source_identity(identity),
             Fact::Forwarded { link, keep, ids } => {
-                self.forwarded
+                self.forwarded_ids
                     .add_message_ids(origin.index, link, keep, &ids);
             }
             Fact::Settled { queue, ranges, why } => self.queues.apply_settled_entries(
@@ -195,7 +195,7 @@ impl Shard {
                 .exchange_publishes += publishes;
         }
         self.topology.delete_exchange(id);
-        self.transiently_bound.remove(&id);
+        self.transiently_bound_exchanges.remove(&id);
         self.resumption.remove_exchange(id);
         for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
             self.apply_queue_deleted(QueueId::store_of(id, purpose));
@@ -217,7 +217,7 @@ impl Shard {
 
         let transiently_bound =
             auto_delete::parse_transient_binding_marker(&self.topology, section, key);
-        self.transiently_bound.extend(transiently_bound);
+        self.transiently_bound_exchanges.extend(transiently_bound);
         if let Some(number) = deleted_users::parse_user_deletion_marker(section, value) {
             self.users_deleted_through = number;
         }

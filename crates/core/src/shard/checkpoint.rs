@@ -401,7 +401,7 @@ impl Shard {
             next_queue: self.next_queue,
             users_deleted_through: self.users_deleted_through,
             audit: self.audit.clone(),
-            transiently_bound: self.transiently_bound.iter().copied().collect(),
+            transiently_bound: self.transiently_bound_exchanges.iter().copied().collect(),
             hold_facts: self.lockout.journaled_holds(),
             queue_users: self.lockout.users.snapshot(),
             interrupted_sessions: self.lockout.interrupted_sessions.clone(),
@@ -410,7 +410,7 @@ impl Shard {
             queues,
             bindings: self.topology.snapshot_bindings(),
             retained: self.sessions.snapshot_retained(),
-            forwarded: self.forwarded.snapshot(),
+            forwarded: self.forwarded_ids.snapshot(),
             resume: self.resumption.snapshot(),
             page_entries: self.settings.index_page_entries.max(1),
         }

@@ -263,7 +263,7 @@ impl Shard {
     /// Counts a dead letter that has no target queue as discarded, and sends a copy to its viewers.
     fn drop_dead_letter(&mut self, now: u64, source: QueueId, route: &DeadLetterRoute) {
         self.queues
-            .drop_dead_letter(&mut self.monitoring, source, route);
+            .count_dropped_dead_letter(&mut self.monitoring, source, route);
         if let DeadLetterRoute::Unroutable {
             viewer_copy: Some(message),
         } = route

@@ -149,13 +149,13 @@ pub struct Shard {
     links: clients::amqp1_link::Amqp1Links,
     /// The identifiers of messages from shovels and federation links, by which resends are
     /// detected.
-    forwarded: publish::forwarded::ForwardedIds,
+    forwarded_ids: publish::forwarded::ForwardedIds,
     /// The bytes that operators' moves, copies, replays and imports have stored in streams.
-    actions: operator::destination::ActionStreamBytes,
+    action_stream_bytes: operator::destination::ActionStreamBytes,
     /// The number of the last user deletion whose MQTT sessions this shard has ended.
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
-    transiently_bound: BTreeSet<ExchangeId>,
+    transiently_bound_exchanges: BTreeSet<ExchangeId>,
     /// The state that keeps queues from expiring while the broker refuses their clients.
     lockout: clients::lockout::Lockout,
     /// The state that lets connections continue on the next leader of a cluster.
@@ -193,10 +193,10 @@ impl Shard {
             streams: Streams::default(),
             budget: CpuBudget::default(),
             links: clients::amqp1_link::Amqp1Links::default(),
-            forwarded: publish::forwarded::ForwardedIds::default(),
-            actions: operator::destination::ActionStreamBytes::default(),
+            forwarded_ids: publish::forwarded::ForwardedIds::default(),
+            action_stream_bytes: operator::destination::ActionStreamBytes::default(),
             users_deleted_through: 0,
-            transiently_bound: BTreeSet::new(),
+            transiently_bound_exchanges: BTreeSet::new(),
             lockout: clients::lockout::Lockout::default(),
             resumption: replication::resume::ResumeState::default(),
             audit: operator::audit::AuditOutbox::default(),
@@ -562,10 +562,10 @@ impl Shard {
 
         // While a limit keeps a client from using its queues, they must not expire. The limit on
         // the number of queues is an exception, because expiry is what frees capacity there.
-        if refusal.is_own_limit() || matches!(refusal, Refusal::ConsumerLimit(_)) {
+        if refusal.is_menzil_specific_limit() || matches!(refusal, Refusal::ConsumerLimit(_)) {
             self.record_refusal(cx.now, key.connection);
         }
-        if refusal.is_own_limit() {
+        if refusal.is_menzil_specific_limit() {
             self.hold_queues_of_channel(key, cx.log);
         }
 

@@ -143,7 +143,7 @@ impl Shard {
         // A link has resent a message that is already stored. Confirm it when the original is
         // committed.
         if let Some(after) = forwarded_id
-            .and_then(|forwarded_id| self.forwarded.find_original_of_resend(forwarded_id))
+            .and_then(|forwarded_id| self.forwarded_ids.find_original_of_resend(forwarded_id))
         {
             self.queues.counters.deduplicated += 1;
             self.queues
@@ -200,7 +200,7 @@ impl Shard {
         }
 
         let waits_for_commit = transactional && (publish.mandatory || !unroutable);
-        let has_mqtt_metadata = !route.notes.is_empty();
+        let has_mqtt_metadata = !route.mqtt_metadata.is_empty();
         let has_nothing_to_store = route.targets.is_empty() && !has_mqtt_metadata;
         if has_nothing_to_store && !waits_for_commit {
             if reaches_reply_consumer {
@@ -208,7 +208,7 @@ impl Shard {
             }
             if let Some(forwarded_id) = forwarded_id {
                 let is_journaled = false;
-                self.forwarded
+                self.forwarded_ids
                     .remember_id(forwarded_id, is_journaled, NO_COMMIT_WAIT);
             }
             self.queues
@@ -324,7 +324,7 @@ impl Shard {
                 SourceChanges::default(),
             );
             if let Some(forwarded_id) = forwarded_id {
-                self.forwarded
+                self.forwarded_ids
                     .remember_id(forwarded_id, is_journaled, index);
             }
             return self
@@ -586,7 +586,7 @@ fn fits_fast_path_after_replies(route: &Route) -> bool {
     route.summary.allows_fast_path
         && !route.is_fast_path
         && route.stored_properties.is_none()
-        && route.notes.is_empty()
+        && route.mqtt_metadata.is_empty()
         && !route.has_viewers
 }
 
@@ -611,7 +611,7 @@ pub(crate) fn build_queued_message(
             .message_with_properties(stripped, chunk_bytes)
             .with_notes(&encode_bcc_metadata(publish.properties)),
     };
-    with_mqtt_metadata(message, &route.notes)
+    with_mqtt_metadata(message, &route.mqtt_metadata)
 }
 
 /// Combines a message with its route. `unroutable` says whether it is returned to its publisher.
@@ -629,7 +629,7 @@ fn routed_publish(message: Arc<Message>, route: &Route, unroutable: bool) -> Rou
         has_viewers: route.has_viewers,
         reply_addresses: route.reply_addresses.clone(),
         unroutable,
-        delay: route.delay,
+        delay_ms: route.delay,
         is_moved: false,
     }
 }

@@ -331,14 +331,15 @@ impl AmqpTarget {
         });
         let fix = failure.advice();
         let reason = failure.text;
-        Err(Exit::Unavailable.with_message(format!("{}: {reason}; {fix}", client.place)))
+        Err(Exit::Unavailable.with_message(format!("{}: {reason}; {fix}", client.display_address)))
     }
 
     /// Returns the URL scheme and the addresses to probe. If the user asked for TLS, no plain
     /// listener is returned.
     fn probe_candidates(&self, client: &Client, overview: &Value) -> (&'static str, Vec<String>) {
-        let wants_tls =
-            client.base.starts_with("https:") || self.ca_file.is_some() || self.cert_file.is_some();
+        let wants_tls = client.base_url.starts_with("https:")
+            || self.ca_file.is_some()
+            || self.cert_file.is_some();
         let addresses_of = |protocol| listeners::addresses(overview, protocol, client.host());
         let plain = addresses_of("amqp");
         let tls = addresses_of("amqp/ssl");
@@ -393,7 +394,7 @@ impl AmqpTarget {
 fn fetch_overview(client: &Client) -> Result<Value, Error> {
     client.get(&["overview"]).map_err(|error| {
         if error.cause == Cause::NoManagementTag {
-            let place = &client.place;
+            let place = &client.display_address;
             Exit::Denied.with_message(format!(
                 "{place}: the user has no management tag; {NAME_LISTENER_HINT}"
             ))
@@ -413,7 +414,7 @@ fn listener_port(client: &Client, name: &str, host: &str) -> Result<String, Erro
         Exit::Unavailable.with_message(format!(
             "{}: the server shows no {name} listener at {host}; log in with the monitoring \
                      tag, or name the listener with --connect",
-            client.place
+            client.display_address
         ))
     })?;
     Ok(port.to_owned())

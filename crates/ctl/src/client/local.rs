@@ -104,7 +104,7 @@ pub(super) fn warn_unused_variable(found: &Client) {
     let mut names = ["MENZIL_SOCKET_LINK", "MENZIL_CONFIG"].into_iter();
     if let Some(name) = names.find(|name| env_var(name).is_some()) {
         NOTED.call_once(|| {
-            let place = &found.place;
+            let place = &found.display_address;
             print_warning(&format!(
                 "menzil: note: {name} leads to no data directory; using {place}"
             ));

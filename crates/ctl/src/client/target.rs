@@ -127,7 +127,7 @@ impl Target {
         let address = address.first().ok_or_else(|| {
             Exit::Unavailable.with_message(format!(
                 "{}: the server has no {scheme} listener; omit --username, or pass --url",
-                socket.place
+                socket.display_address
             ))
         })?;
         Ok(format!("{scheme}://{address}"))
@@ -185,8 +185,10 @@ impl Target {
             return Ok(client_for_data_dir(&dir, timeout));
         }
         failures.push(match response {
-            Ok(_) => Exit::Unavailable
-                .with_message(format!("{}: the server is not Menzil", client.place)),
+            Ok(_) => Exit::Unavailable.with_message(format!(
+                "{}: the server is not Menzil",
+                client.display_address
+            )),
             Err(error) if error.exit == Exit::Denied => {
                 return Err(Exit::Denied.with_message(format!(
                     "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root \
@@ -234,8 +236,8 @@ impl Target {
         };
         Ok(Client {
             agent,
-            base: format!("{scheme}://{rest}"),
-            place: format!("{scheme}://{user}@{rest}"),
+            base_url: format!("{scheme}://{rest}"),
+            display_address: format!("{scheme}://{user}@{rest}"),
             authorization: Some(format!("Basic {login}")),
             folder: None,
         })
@@ -272,14 +274,14 @@ pub(super) fn percent_decode(text: &str) -> String {
 pub fn client_for_data_dir(dir: &Path, timeout: Duration) -> Client {
     let socket = dir.join(CONTROL_SOCKET);
     Client {
-        place: socket.display().to_string(),
+        display_address: socket.display().to_string(),
         agent: Agent::with_parts(
             agent_config(timeout).build(),
             UnixConnector(socket),
             DefaultResolver::default(),
         ),
         // The connector ignores the host, but a request needs a valid URL.
-        base: "http://127.0.0.1".to_owned(),
+        base_url: "http://127.0.0.1".to_owned(),
         authorization: None,
         folder: Some(dir.to_owned()),
     }

@@ -229,7 +229,7 @@ fn connect_to_any_address(host: &str, port: u16, timeout: Duration) -> io::Resul
 
 /// Opens a TCP connection to each listener.
 fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {
-    for listener in listeners(&context.whole_overview()?) {
+    for listener in listeners(&context.fetch_full_overview()?) {
         let interface = value_text(field(&listener, "interface"));
         let host = host.unwrap_or(&interface);
         let port: u16 = value_text(field(&listener, "port"))

@@ -90,7 +90,7 @@ fn move_leader_of_queue(context: &Context, queue: &str, node: &str) -> Result<()
     let client = &context.client;
     let vhost = context.vhost();
     let found = client.get(&["queues", vhost, queue]);
-    found.or_not_found(Exit::Data, &context.named("queue", queue))?;
+    found.or_not_found(Exit::Data, &context.describe_object("queue", queue))?;
     move_leader(context, node)
 }
 

@@ -294,7 +294,7 @@ pub(super) fn print_replicas(context: &Context, queue: Option<&str>) -> Result<(
         .any(|row| field(row, "Raft State") == "leader");
     if has_leader && let Some(queue) = queue {
         let found = client.get(&["queues", vhost, queue]);
-        found.or_not_found(Exit::Data, &context.named("queue", queue))?;
+        found.or_not_found(Exit::Data, &context.describe_object("queue", queue))?;
     }
     context
         .output

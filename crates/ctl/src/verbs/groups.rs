@@ -84,7 +84,7 @@ impl Verb {
 impl Group {
     fn fetch_members(&self, context: &Context) -> Result<Vec<Value>, Error> {
         fetch_groups(context)?.remove(self).ok_or_else(|| {
-            let stream = context.named("stream", &self.stream);
+            let stream = context.describe_object("stream", &self.stream);
             Exit::Unavailable.with_message(format!("{stream} has no group {:?}", self.reference))
         })
     }

@@ -201,7 +201,7 @@ fn run_with_banner(
     name: &str,
     request: &dyn Fn() -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let subject = context.named(component, name);
+    let subject = context.describe_object(component, name);
     context.output.print_banner(&format!("{action} {subject}"));
     request().or_not_found(Exit::Unavailable, &subject)
 }

@@ -67,14 +67,14 @@ impl Verb {
                 )
             }
             Self::ListMqttSubscriptions { client_id } => {
-                subject = context.named("MQTT session", &client_id);
+                subject = context.describe_object("MQTT session", &client_id);
                 context
                     .output
                     .print_banner(&format!("Listing subscriptions of {subject}"));
                 list_subscriptions(context, &client_id)
             }
             Self::DeleteMqttSession { client_id } => {
-                subject = context.named("MQTT session", &client_id);
+                subject = context.describe_object("MQTT session", &client_id);
                 context.output.print_banner(&format!("Deleting {subject}"));
                 client.delete(&["mqtt", "sessions", vhost, &client_id])
             }

@@ -167,7 +167,7 @@ impl Verb {
                 output.print_result(&status, &lines);
             }
             Self::Listeners => {
-                let listeners = listeners(&context.whole_overview()?);
+                let listeners = listeners(&context.fetch_full_overview()?);
                 let lines: Vec<_> = listeners.iter().map(format_listener).collect();
                 output.print_result(&json!({"result": "ok", "listeners": listeners}), &lines);
             }
@@ -185,7 +185,7 @@ impl Verb {
                 } else {
                     "product_version"
                 };
-                output.version(&value_text(field(&client.get(&["overview"])?, key)));
+                output.print_version(&value_text(field(&client.get(&["overview"])?, key)));
             }
             // The waiting has already happened, when the client connected.
             Self::AwaitStartup { .. } | Self::Wait { .. } => {}
@@ -201,7 +201,7 @@ impl Verb {
             Self::Revive => {
                 output.print_banner(&format!(
                     "Accepting connections again{}",
-                    context.on_member()
+                    context.node_suffix()
                 ));
                 client.delete(&["maintenance"])?;
             }
@@ -291,7 +291,10 @@ fn set_disk_monitoring(context: &Context, is_on: bool) -> Result<(), Error> {
 
 fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.print_banner(&format!("Refusing new connections{}", context.on_member()));
+    output.print_banner(&format!(
+        "Refusing new connections{}",
+        context.node_suffix()
+    ));
     // Send the field `force` only if it is set, because release 0.1.0 refuses it.
     let request = if force {
         json!({"close_connections": false, "force": true})
@@ -347,7 +350,7 @@ fn reset(context: &Context, target: &str) -> Result<(), Error> {
 
 fn stop(context: &Context, options: &Stop) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.print_banner(&format!("Stopping the server{}", context.on_member()));
+    output.print_banner(&format!("Stopping the server{}", context.node_suffix()));
     let target = if options.force {
         "stop?force=true"
     } else {
@@ -381,7 +384,7 @@ fn wait_for_data_dir_lock(context: &Context) -> Result<(), Error> {
 }
 
 fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
-    let overview = context.whole_overview()?;
+    let overview = context.fetch_full_overview()?;
     let node = context
         .client
         .get(&["nodes", &value_text(field(&overview, "node"))])?;

@@ -158,7 +158,7 @@ impl Verb {
         let vhost = context.vhost();
         match self {
             Self::PurgeQueue { queue } => {
-                let subject = context.named("queue", &queue);
+                let subject = context.describe_object("queue", &queue);
                 output.print_banner(&format!("Purging {subject}"));
                 client
                     .delete(&["queues", vhost, &queue, "contents"])
@@ -170,7 +170,7 @@ impl Verb {
                 if_unused,
                 ..
             } => {
-                let subject = context.named("queue", &queue);
+                let subject = context.describe_object("queue", &queue);
                 let path = encode_path(&["queues", vhost, &queue]);
                 output.print_banner(&format!("Deleting {subject}"));
                 let path = format!("{path}?if-empty={if_empty}&if-unused={if_unused}");
@@ -280,7 +280,7 @@ fn replay(
     to: Option<String>,
     options: &[(&str, bool)],
 ) -> Result<(), Error> {
-    let subject = context.named("queue", queue);
+    let subject = context.describe_object("queue", queue);
     context.client.warn_if_not_upgraded();
     context.output.print_banner(&format!("Replaying {subject}"));
     let count = count.map(|count| ("count", Value::from(count)));

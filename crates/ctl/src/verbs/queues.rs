@@ -195,7 +195,7 @@ fn fetch_message_page(context: &Context, queue: &str, query: &str) -> Result<Val
 
 fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
     let output = &context.output;
-    let subject = context.named("queue", queue);
+    let subject = context.describe_object("queue", queue);
     output.print_banner(&format!("Peeking at {subject} at position {position}"));
     let message = fetch_message_at(context, queue, position)?;
 
@@ -227,7 +227,7 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
 
 /// Fetches the ready message at `position`, where 1 is the head of the queue.
 fn fetch_message_at(context: &Context, queue: &str, position: u64) -> Result<Value, Error> {
-    let subject = context.named("queue", queue);
+    let subject = context.describe_object("queue", queue);
     let mut remaining = position;
     let mut after = String::new();
     // The API cannot seek to a position, so read pages until one ends with the wanted message.
@@ -254,7 +254,7 @@ fn fetch_message_at(context: &Context, queue: &str, position: u64) -> Result<Val
 fn print_matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
-    let subject = context.named(kind, name);
+    let subject = context.describe_object(kind, name);
     let banner = format!("Listing policies that match {subject}");
     context.output.print_banner(&banner);
     let mut apply_to_values = vec!["all", "exchanges"];
@@ -293,7 +293,7 @@ fn print_matching_policies(context: &Context, kind: &str, name: &str) -> Result<
 fn print_hash_ring(context: &Context, name: &str) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
-    let subject = context.named("consistent hash exchange", name);
+    let subject = context.describe_object("consistent hash exchange", name);
     context
         .output
         .print_banner(&format!("Inspecting {subject}"));

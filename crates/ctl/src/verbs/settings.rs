@@ -206,14 +206,17 @@ impl Verb {
                 name,
                 value,
             } => {
-                output.print_banner(&format!("Setting {}", context.named("parameter", &name)));
+                output.print_banner(&format!(
+                    "Setting {}",
+                    context.describe_object("parameter", &name)
+                ));
                 client.put(
                     &["parameters", &component, vhost, &name],
                     &json!({"value": value}),
                 )
             }
             Self::ClearParameter { component, name } => clear(
-                context.named("parameter", &name),
+                context.describe_object("parameter", &name),
                 &["parameters", &component, vhost, &name],
             ),
             Self::SetGlobalParameter { name, value } => {
@@ -283,7 +286,7 @@ fn set_policy(context: &Context, policy: &Policy, scope: &Scope) -> Result<(), E
 }
 
 fn clear_policy(context: &Context, name: &str, scope: &Scope) -> Result<(), Error> {
-    let subject = context.named(kind_name(scope.operator), name);
+    let subject = context.describe_object(kind_name(scope.operator), name);
     context.output.print_banner(&format!("Clearing {subject}"));
     scope.clear(&context.client, name)
 }

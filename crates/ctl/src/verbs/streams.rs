@@ -244,17 +244,17 @@ impl Verb {
             }
             | Self::SearchStream(Search { stream, .. })
             | Self::TailStream { stream, .. }
-            | Self::TruncateStream { stream, .. } => context.named("stream", stream),
+            | Self::TruncateStream { stream, .. } => context.describe_object("stream", stream),
             Self::ResetOffset(Reset {
                 stream, reference, ..
             }) => {
                 format!(
                     "offset {reference:?} of {}",
-                    context.named("stream", stream)
+                    context.describe_object("stream", stream)
                 )
             }
             Self::AddSuperStream(SuperStream { name, .. }) | Self::DeleteSuperStream { name } => {
-                context.named("super stream", name)
+                context.describe_object("super stream", name)
             }
             Self::ListStreamPublishers(_)
             | Self::ListStreamConsumers(_)

@@ -9,7 +9,7 @@ use menzil_model::TopicLevels;
 use serde_json::value::RawValue;
 
 use super::json::{self, Json};
-use super::{RESERVED, Row, Source, from_json, from_other, leaves, name_text, parse};
+use super::{RESERVED, Row, Source, from_json, from_non_json, leaves, name_text, parse};
 use crate::time;
 
 /// The longest array that is split. A longer one is stored as one document.
@@ -153,7 +153,7 @@ impl RowBuilder<'_> {
             } else {
                 PayloadWarning::NotJson
             });
-            from_other(payload)
+            from_non_json(payload)
         };
 
         // A document without fields is only an opening brace, and needs no comma.

@@ -63,7 +63,7 @@ impl QueryDeadline {
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
-        self.result()?;
+        self.recorded_result()?;
         self.control.check_not_stopped()?;
         if self.deadline.is_some_and(|end| Instant::now() >= end) {
             return Err(invalid_query(
@@ -74,7 +74,7 @@ impl QueryDeadline {
     }
 
     /// Counts one step of work within a document, and returns whether the query may continue. If
-    /// not, [`QueryDeadline::result`] returns the error.
+    /// not, [`QueryDeadline::recorded_result`] returns the error.
     pub(super) fn try_step(&self) -> bool {
         self.steps.set(self.steps.get().wrapping_add(1));
         if self.steps.get().is_multiple_of(STEPS_PER_CHECK) {
@@ -83,7 +83,7 @@ impl QueryDeadline {
         self.first_error.get().is_none()
     }
 
-    /// Whether `result` is a success. The first error is kept for [`QueryDeadline::result`].
+    /// Whether `result` is a success. The first error is kept for [`QueryDeadline::recorded_result`].
     pub(super) fn record_result(&self, result: Result<(), Error>) -> bool {
         let Err(error) = result else {
             return true;
@@ -92,7 +92,7 @@ impl QueryDeadline {
         false
     }
 
-    pub(super) fn result(&self) -> Result<(), Error> {
+    pub(super) fn recorded_result(&self) -> Result<(), Error> {
         match self.first_error.get() {
             Some(error) => Err(error.clone()),
             None => Ok(()),

@@ -18,7 +18,7 @@ impl Filter {
         deadline: &QueryDeadline,
     ) -> Result<bool, Error> {
         let matches = self.accepts(document, deadline);
-        deadline.result().and(matches)
+        deadline.recorded_result().and(matches)
     }
 
     /// Evaluates the filter. The result has no meaning once the deadline has ended the query.

@@ -32,7 +32,7 @@ impl<'a> Scope<'a> {
     pub(super) fn evaluate(&mut self, expression: &Expression) -> Result<Option<Value>, Error> {
         // `try_step` returns false once the query has timed out or been stopped.
         if !self.deadline.try_step() {
-            self.deadline.result()?;
+            self.deadline.recorded_result()?;
         }
         let value = match expression {
             Expression::Literal(value) => Some(value.clone()),

@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
-use super::tables::{Entry, RollupKey, Tables};
+use super::tables::{Entry, RollupRow, Tables};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
@@ -265,7 +265,7 @@ impl Aggregator {
                 rollups.extend(
                     summaries
                         .iter()
-                        .map(|summary| RollupKey::new(resolution, *number, *summary)),
+                        .map(|summary| RollupRow::new(resolution, *number, *summary)),
                 );
             }
             rollups.sort_by_key(|rollup| rollup.time);
@@ -289,10 +289,10 @@ impl Aggregator {
 fn replay_readings(
     tables: &mut Tables<'_>,
     resolution: Resolution,
-    rows: &[RollupKey],
+    rows: &[RollupRow],
 ) -> Result<(), Error> {
     let rows_by_rollup = rows.chunk_by(|a, b| a.time == b.time && a.series == b.series);
-    let mut rounds: Vec<Vec<RollupKey>> = Vec::new();
+    let mut rounds: Vec<Vec<RollupRow>> = Vec::new();
     for (round, row) in rows_by_rollup.flat_map(|rollup_rows| rollup_rows.iter().enumerate()) {
         match rounds.get_mut(round) {
             Some(rows) => rows.push(*row),

@@ -37,7 +37,7 @@ pub(super) const LATEST_COLUMNS: usize = 3;
 
 /// The readings of one series in one period.
 #[derive(Clone, Copy)]
-pub(super) struct RollupKey {
+pub(super) struct RollupRow {
     /// The start of the period.
     pub(super) time: i64,
     /// The number of the series.
@@ -61,7 +61,7 @@ pub(super) struct Entry<'a> {
     pub(super) latest: Reading,
 }
 
-impl RollupKey {
+impl RollupRow {
     pub(super) fn new(resolution: Resolution, series: i64, summary: Summary) -> Self {
         Self {
             time: resolution.period_start(summary.time()),
@@ -316,7 +316,7 @@ impl<'a> Tables<'a> {
     pub(super) fn add_rollups(
         &mut self,
         resolution: Resolution,
-        rows: &[RollupKey],
+        rows: &[RollupRow],
     ) -> Result<(), Error> {
         let assign_if = |column: &str, condition: &str| {
             format!("{column} = CASE WHEN {condition} THEN excluded.{column} ELSE own.{column} END")
@@ -343,7 +343,7 @@ impl<'a> Tables<'a> {
     pub(super) fn replace_rollups(
         &mut self,
         resolution: Resolution,
-        rows: &[RollupKey],
+        rows: &[RollupRow],
     ) -> Result<(), Error> {
         let conflict = replace_on_conflict("time, series", SUMMARY_SELECT_LIST)
             + " WHERE excluded.max_id >= own.max_id";
@@ -353,14 +353,14 @@ impl<'a> Tables<'a> {
     pub(super) fn insert_rollups(
         &mut self,
         resolution: Resolution,
-        rows: &[RollupKey],
+        rows: &[RollupRow],
         conflict: &str,
     ) -> Result<(), Error> {
         rows.chunks(INSERT_ROWS_MAX).try_for_each(|rows| {
             let integers =
-                |field: fn(&RollupKey) -> i64| Column::Integers(rows.iter().map(field).collect());
+                |field: fn(&RollupRow) -> i64| Column::Integers(rows.iter().map(field).collect());
             let floats =
-                |field: fn(&RollupKey) -> f64| Column::Floats(rows.iter().map(field).collect());
+                |field: fn(&RollupRow) -> f64| Column::Floats(rows.iter().map(field).collect());
             let columns = [
                 integers(|row| row.time),
                 integers(|row| row.series),

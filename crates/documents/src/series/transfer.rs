@@ -16,7 +16,7 @@ use super::Series;
 use super::state::State;
 use super::summary::{Resolution, Summary};
 use super::tables::{
-    self, Entry, LATEST_COLUMNS, LATEST_SELECT_LIST, RollupKey, SUMMARY_COLUMNS,
+    self, Entry, LATEST_COLUMNS, LATEST_SELECT_LIST, RollupRow, SUMMARY_COLUMNS,
     SUMMARY_SELECT_LIST, Tables,
 };
 use crate::Error;
@@ -223,7 +223,7 @@ impl Series<'_> {
                 let mut rollups = Vec::new();
                 for ((_, _, summary), number) in page.rows.iter().zip(numbers) {
                     if let Some(number) = number {
-                        rollups.push(RollupKey::new(resolution, number, *summary));
+                        rollups.push(RollupRow::new(resolution, number, *summary));
                     }
                 }
                 tables.replace_rollups(resolution, &rollups)?;

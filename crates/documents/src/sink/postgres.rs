@@ -330,12 +330,12 @@ impl From<tokio_postgres::Error> for Error {
         if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) {
             return errors::locked();
         }
-        Self::Unavailable(format!("PostgreSQL failed: {}", message(&error)))
+        Self::Unavailable(format!("PostgreSQL failed: {}", error_message(&error)))
     }
 }
 
 /// The text of an error without its detail, which can quote documents.
-fn message(error: &tokio_postgres::Error) -> String {
+fn error_message(error: &tokio_postgres::Error) -> String {
     match (error.as_db_error(), std::error::Error::source(error)) {
         (Some(error), _) => error.message().to_owned(),
         (None, Some(cause)) => format!("{error}: {cause}"),

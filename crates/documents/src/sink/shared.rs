@@ -45,7 +45,7 @@ impl Store {
 
     fn removable_with_fence(&self, vhost: &str, fence: Fence) -> Arc<dyn Removable> {
         let Database::Postgres(server) = &self.database else {
-            return self.removable(vhost);
+            return self.get_or_create_sink(vhost);
         };
         let server = Arc::clone(server);
         let schema = names::vhost_storage_name(vhost);

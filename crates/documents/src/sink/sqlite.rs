@@ -150,7 +150,7 @@ impl Sqlite {
     }
 
     /// Runs one transaction on a collection that must exist.
-    fn change<T>(
+    fn write_to_collection<T>(
         &self,
         name: &CollectionName,
         change: impl FnOnce(&Transaction<'_>) -> Result<T, Error>,
@@ -199,7 +199,7 @@ impl Sink for Sqlite {
         from: Cursor,
         to: Cursor,
     ) -> Result<(), Error> {
-        self.change(name, |transaction| {
+        self.write_to_collection(name, |transaction| {
             if !rows.is_empty() {
                 self.inventory.reserve.ensure_allocated()?;
             }
@@ -237,7 +237,7 @@ impl Sink for Sqlite {
         path: &str,
         key: &SimpleExpr,
     ) -> Result<bool, Error> {
-        self.change(name, |transaction| {
+        self.write_to_collection(name, |transaction| {
             self.inventory.reserve.ensure_allocated()?;
             index::create(transaction, name, path, key)
         })
@@ -298,11 +298,11 @@ impl From<rusqlite::Error> for Error {
                 || failure.extended_code.get() == rusqlite::ffi::SQLITE_IOERR_SHMSIZE
         };
         if is_corrupt(&error) {
-            errors::damage_detected(&format!("is damaged: {}", message(&error)))
+            errors::damage_detected(&format!("is damaged: {}", error_message(&error)))
         } else if error.sqlite_error().is_some_and(is_full) {
             errors::disk_full()
         } else {
-            errors::sqlite_failure(&message(&error))
+            errors::sqlite_failure(&error_message(&error))
         }
     }
 }
@@ -316,7 +316,7 @@ fn is_corrupt(error: &rusqlite::Error) -> bool {
 }
 
 /// The text of an error without the statement.
-fn message(error: &rusqlite::Error) -> String {
+fn error_message(error: &rusqlite::Error) -> String {
     if let rusqlite::Error::SqlInputError { msg, .. } = error {
         return msg.clone();
     }

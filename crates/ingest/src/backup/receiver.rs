@@ -61,7 +61,7 @@ impl Receiver {
         } else {
             create_directory(&self.directory)?;
             self.documents
-                .insert(create(&self.directory.join(DOCUMENTS))?)
+                .insert(create_private_file(&self.directory.join(DOCUMENTS))?)
         };
         let bytes = frame.encode()?;
         match frame {
@@ -87,7 +87,7 @@ impl Receiver {
     /// Replaces a file of the directory atomically and durably.
     fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temporary = self.directory.join(name).with_extension("tmp");
-        let mut file = create(&temporary)?;
+        let mut file = create_private_file(&temporary)?;
         file.write_all(bytes)?;
         file.sync_data()?;
         fs::rename(temporary, self.directory.join(name))?;
@@ -101,7 +101,7 @@ pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }
 
-pub(super) fn create(path: &Path) -> io::Result<File> {
+pub(super) fn create_private_file(path: &Path) -> io::Result<File> {
     File::options()
         .write(true)
         .create_new(true)

@@ -20,7 +20,7 @@ use menzil_node::metadata::changes;
 
 use super::backlogs::{Backlog, BacklogId, Backlogs};
 use super::frame::{Frame, Snapshot};
-use super::receiver::{create, create_directory, sync_directory};
+use super::receiver::{create_directory, create_private_file, sync_directory};
 use super::saved::Saved;
 use super::staging::StagingDatabase;
 use crate::rules::{Entry, Rules};
@@ -67,7 +67,7 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
     }
 
     fs::remove_file(directory.join(STAGING_FILE))?;
-    create(&directory.join(RESTORED_MARKER_FILE))?;
+    create_private_file(&directory.join(RESTORED_MARKER_FILE))?;
     sync_directory(&directory)?;
     Ok(warnings)
 }
@@ -148,7 +148,7 @@ fn restore_collections(
     saved: &Saved,
 ) -> io::Result<Vec<String>> {
     let path = directory.join(STAGING_FILE);
-    create(&path)?;
+    create_private_file(&path)?;
     let staging =
         StagingDatabase::load_from_journal(&path, journal, backlogs).map_err(io::Error::other)?;
     let mut warnings = Vec::new();

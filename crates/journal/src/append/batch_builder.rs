@@ -5,7 +5,7 @@
 //!
 //! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
 //! segment and in [`BATCH_BYTES_MAX`]. The checksums are computed while the batch is filled, which
-//! needs only read access to the record buffer. [`BatchBuilder::seal`] then copies them into the
+//! needs only read access to the record buffer. [`BatchBuilder::write_checksums`] then copies them into the
 //! records, so that readers of the buffer are blocked only briefly.
 
 use std::io::IoSlice;
@@ -146,7 +146,7 @@ impl BatchBuilder {
 
     /// Writes the checksums into the batch's records.
     #[inline(never)] // `scripts/bench locks` looks for this function.
-    pub(crate) fn seal(&mut self, buffer: &mut RecordBuffer) {
+    pub(crate) fn write_checksums(&mut self, buffer: &mut RecordBuffer) {
         let mut records = self.checksums.drain(..);
         for &ChunkRange { chunk, start, end } in &self.ranges {
             let chunk = buffer.chunk_mut(chunk).unwrap_or_default();

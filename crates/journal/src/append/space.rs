@@ -189,7 +189,7 @@ impl SegmentSpace {
 
     /// As [`has_space_for`](Self::has_space_for), but also counts the segment reserved for a full
     /// disk.
-    pub(crate) fn has_room_including_reserve(&self, bytes: u64) -> bool {
+    pub(crate) fn has_space_including_reserve(&self, bytes: u64) -> bool {
         self.unwritten_bytes() + disk_space_for_payload(bytes) <= self.free_bytes()
     }
 }

@@ -78,7 +78,7 @@ fn link_with_sidecar(
     name: FileName,
 ) -> io::Result<()> {
     link_or_copy(backup, target, name)?;
-    if file.contents.is_some() {
+    if file.sidecar_index.is_some() {
         link_or_copy(backup, target, FileName::Sidecar(file.segment.id))?;
     }
     Ok(())

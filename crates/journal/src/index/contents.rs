@@ -42,7 +42,7 @@ pub(crate) struct ShardRecords {
     pub(crate) first: u64,
     /// The shard's last record index in this file. A repair may have dropped that record.
     pub(crate) last: u64,
-    pub(crate) records: u32,
+    pub(crate) record_count: u32,
     pub(crate) sparse_index: Vec<SparseIndexEntry>,
     /// Only in a cold (compacted) file: each record's index minus the previous record's, or 0 for a
     /// record that has its own entry in the sparse index.
@@ -83,7 +83,10 @@ impl FileIndex {
     }
 
     pub(crate) fn record_count(&self) -> u64 {
-        self.shards.values().map(|run| u64::from(run.records)).sum()
+        self.shards
+            .values()
+            .map(|run| u64::from(run.record_count))
+            .sum()
     }
 
     pub(crate) fn live_record_count(&self) -> u64 {
@@ -124,7 +127,7 @@ impl ShardRecords {
     /// cold (compacted) file.
     pub(crate) fn has_dropped_records(&self) -> bool {
         let indexes = self.last.saturating_sub(self.first).saturating_add(1);
-        self.is_in_segment() && !self.is_empty() && u64::from(self.records) != indexes
+        self.is_in_segment() && !self.is_empty() && u64::from(self.record_count) != indexes
     }
 
     /// Adds the shard's next record in a log segment.
@@ -135,18 +138,20 @@ impl ShardRecords {
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         match self.sparse_index.last_mut() {
-            Some(entry) if entry.can_include_next_record(index, self.records, offset, size) => {
+            Some(entry)
+                if entry.can_include_next_record(index, self.record_count, offset, size) =>
+            {
                 entry.bytes = entry.bytes.saturating_add(size);
             }
             _ => self.sparse_index.push(SparseIndexEntry {
                 index,
                 offset,
-                ordinal: self.records,
+                ordinal: self.record_count,
                 bytes: size,
             }),
         }
         self.last = index;
-        self.records += 1;
+        self.record_count += 1;
         self.references.push(references);
     }
 
@@ -165,7 +170,9 @@ impl ShardRecords {
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let delta = u8::try_from(index.saturating_sub(self.last)).ok();
         match (self.sparse_index.last_mut(), delta) {
-            (Some(entry), Some(delta)) if entry.can_include_record(self.records, offset, size) => {
+            (Some(entry), Some(delta))
+                if entry.can_include_record(self.record_count, offset, size) =>
+            {
                 entry.bytes = entry.bytes.saturating_add(size);
                 self.index_deltas.push(delta);
             }
@@ -173,7 +180,7 @@ impl ShardRecords {
                 self.sparse_index.push(SparseIndexEntry {
                     index,
                     offset,
-                    ordinal: self.records,
+                    ordinal: self.record_count,
                     bytes: size,
                 });
                 self.index_deltas.push(0);
@@ -181,7 +188,7 @@ impl ShardRecords {
         }
 
         self.last = index;
-        self.records += 1;
+        self.record_count += 1;
         self.references.push(references);
     }
 
@@ -194,7 +201,7 @@ impl ShardRecords {
         }
         let mut next_index = self.last + 1;
         for entry in &batch.sparse_index {
-            let ordinal = self.records + entry.ordinal;
+            let ordinal = self.record_count + entry.ordinal;
             match self.sparse_index.last_mut() {
                 Some(last)
                     if entry.index == next_index
@@ -215,7 +222,7 @@ impl ShardRecords {
         }
 
         self.last = batch.last;
-        self.records += batch.records;
+        self.record_count += batch.record_count;
         self.references.extend(&batch.references);
     }
 
@@ -358,7 +365,7 @@ impl ShardRecords {
         count: u32,
         on_unapplied: &mut dyn FnMut(u64, u32),
     ) {
-        let records = self.records;
+        let records = self.record_count;
         self.for_each_record_index(first, last, |references, index, ordinal, _| {
             match ordinal.filter(|ordinal| references.count_of(*ordinal) > 0) {
                 Some(ordinal) => references.add(ordinal, count, records),
@@ -389,7 +396,7 @@ impl ShardRecords {
                 *bytes += average_bytes;
             }
         }
-        self.references.add(ordinal, count, self.records);
+        self.references.add(ordinal, count, self.record_count);
     }
 
     /// Adds references to the records from `first` to `last` in a segment. Returns the number of
@@ -403,7 +410,7 @@ impl ShardRecords {
     ) -> u64 {
         let mut found = 0;
         let mut added_bytes = 0;
-        let records = self.records;
+        let records = self.record_count;
         self.for_each_record_index(first, last, |references, index, ordinal, average_bytes| {
             let Some(ordinal) = ordinal else {
                 on_unapplied(index);
@@ -518,7 +525,7 @@ impl ShardRecords {
     fn end_ordinal_of_entry(&self, slot: usize) -> u32 {
         self.sparse_index
             .get(slot + 1)
-            .map_or(self.records, |next| next.ordinal)
+            .map_or(self.record_count, |next| next.ordinal)
     }
 
     fn entry_record_count(&self, entry: &SparseIndexEntry) -> u32 {
@@ -528,7 +535,7 @@ impl ShardRecords {
         let end = self
             .sparse_index
             .get(next)
-            .map_or(self.records, |next| next.ordinal);
+            .map_or(self.record_count, |next| next.ordinal);
         end - entry.ordinal
     }
 }

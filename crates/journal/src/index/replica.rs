@@ -13,16 +13,16 @@ impl<F> LocationIndex<F> {
     /// replicas may need them. `u64::MAX` removes the protection.
     pub(crate) fn keep_records_from_index(&mut self, shard: ShardId, first: u64) {
         if first == u64::MAX {
-            self.kept_from.remove(&shard);
+            self.first_protected_indexes.remove(&shard);
         } else {
-            self.kept_from.insert(shard, first);
+            self.first_protected_indexes.insert(shard, first);
         }
     }
 
     /// Whether any of these records of the shard must be kept for replication
     /// (`keep_records_from_index`).
     pub(crate) fn must_keep_records(&self, shard: ShardId, run: &ShardRecords) -> bool {
-        self.kept_from
+        self.first_protected_indexes
             .get(&shard)
             .is_some_and(|first| run.last >= *first)
     }

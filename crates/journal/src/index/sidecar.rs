@@ -41,7 +41,7 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &FileIndex) -> Vec<u8> {
     for (shard, run) in &contents.shards {
         let entry_count = to_u32(run.sparse_index.len());
         let delta_count = to_u32(run.index_deltas.len());
-        for field in [shard.0, entry_count, run.records, delta_count] {
+        for field in [shard.0, entry_count, run.record_count, delta_count] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
         for field in [run.first, run.last] {
@@ -142,7 +142,7 @@ fn decode_shard_records(
     let run = ShardRecords {
         first: u64_at(header, 16)?,
         last: u64_at(header, 24)?,
-        records: u32_at(header, 8)?,
+        record_count: u32_at(header, 8)?,
         sparse_index: byte_range(bytes, entries_start, deltas_start)?
             .chunks_exact(ENTRY_BYTES)
             .map(decode_entry)

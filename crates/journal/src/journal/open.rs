@@ -35,7 +35,7 @@ use crate::journal::writer::{ActiveSegment, Writer};
 use crate::journal::{Journal, lock_mutex};
 use crate::layout::to_usize;
 use crate::options::Options;
-use crate::recovery::cold_scan::{self, RecoveredCompactedFile};
+use crate::recovery::cold_scan::{self, RecoveredColdFile};
 use crate::recovery::listing::{
     DirectoryListing, FoundCheckpoints, SegmentFile, ensure_locked, list_files,
     lock_or_create_journal,
@@ -209,7 +209,7 @@ impl<D: Disk> Journal<D> {
 fn check_and_replay<F: DiskFile>(
     listing: &DirectoryListing<F>,
     replay: &mut dyn Replay,
-) -> Result<(FullLogScan, Vec<RecoveredCompactedFile<F>>), OpenError> {
+) -> Result<(FullLogScan, Vec<RecoveredColdFile<F>>), OpenError> {
     let mut log_scan = FullLogScan::strict(listing);
     log_scan.fail_on_file_problems(missing::required_file_problems(listing)?)?;
     log_scan.replay_checkpoints(listing, replay)?;
@@ -220,7 +220,7 @@ fn check_and_replay<F: DiskFile>(
         .map_err(|error| missing::identify_missing_file(listing, error))?;
     log_scan.check_last_segment(listing)?;
 
-    let cold_files = cold_scan::load_compacted_files(listing, &mut visitor, &mut log_scan.report)?;
+    let cold_files = cold_scan::load_cold_files(listing, &mut visitor, &mut log_scan.report)?;
     let contents: Vec<_> = cold_files.iter().map(|file| &file.contents).collect();
     log_scan.fail_on_file_problems(missing::infer_missing_files(
         listing, &log_scan, &contents, visitor,
@@ -259,7 +259,7 @@ fn writer_at_end_of_log<F: DiskFile>(
         next_batch: log_scan.last_batch + 1,
         builder: BatchBuilder::default(),
         average_batch_bytes: crate::layout::SECTOR,
-        progress: None,
+        unfinished_commit: None,
     }
 }
 
@@ -394,7 +394,7 @@ fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, log_scan: &FullLogSca
 fn build_location_index<F>(
     listing: DirectoryListing<F>,
     log_scan: FullLogScan,
-    cold_files: Vec<RecoveredCompactedFile<F>>,
+    cold_files: Vec<RecoveredColdFile<F>>,
 ) -> (LocationIndex<F>, Vec<u64>) {
     let mut locations = LocationIndex::default();
     let mut needs_sidecar = Vec::new();
@@ -408,7 +408,7 @@ fn build_location_index<F>(
         if contents.end_offset <= segment::HEADER_BYTES {
             continue;
         }
-        if !is_last && segment_file.contents.is_none() {
+        if !is_last && segment_file.sidecar_index.is_none() {
             needs_sidecar.push(segment_file.segment.id);
         }
         let kind = if is_last {

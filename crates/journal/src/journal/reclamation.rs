@@ -16,7 +16,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 use menzil_model::{Map, ShardId};
 
-use crate::cold::{self, CompactedFileWriter};
+use crate::cold::{self, ColdFileWriter};
 use crate::disk::{Disk, is_disk_full};
 use crate::error::StorageError;
 use crate::format::names::FileName;
@@ -303,16 +303,16 @@ impl<D: Disk> Journal<D> {
         target: TargetSpace,
     ) -> io::Result<Reclaimed> {
         let uses_reserve = matches!(target, TargetSpace::Reserve);
-        let mut cold = cold::create_compacted_file(&self.disk, self.next_file_id(), uses_reserve)?;
+        let mut cold = cold::create_cold_file(&self.disk, self.next_file_id(), uses_reserve)?;
         let moved = self
             .copy_records(state, &plan.record_sets, &mut cold)
-            .inspect_err(|_| cold::discard_compacted_file(&self.disk, &cold))?;
+            .inspect_err(|_| cold::discard_cold_file(&self.disk, &cold))?;
         if moved.is_empty() {
-            cold::discard_compacted_file(&self.disk, &cold);
+            cold::discard_cold_file(&self.disk, &cold);
             return Ok(Reclaimed::default());
         }
-        let (segment, contents) = cold::finish_compacted_file(&self.disk, &mut cold)
-            .inspect_err(|_| cold::discard_compacted_file(&self.disk, &cold))?;
+        let (segment, contents) = cold::finish_cold_file(&self.disk, &mut cold)
+            .inspect_err(|_| cold::discard_cold_file(&self.disk, &cold))?;
         self.add_to_file_inventory(FileName::Cold(segment.id))?;
         let records = contents.record_count();
         let bytes = contents.end_offset;
@@ -359,7 +359,7 @@ impl<D: Disk> Journal<D> {
         &self,
         state: &mut ReclamationState,
         record_sets: &[RecordsToCopy],
-        cold: &mut CompactedFileWriter<D::File>,
+        cold: &mut ColdFileWriter<D::File>,
     ) -> io::Result<Vec<MovedRecord>> {
         let mut moved = Vec::new();
         for (shard, records) in group_records_by_shard(record_sets) {

@@ -135,7 +135,7 @@ impl<D: Disk> Journal<D> {
     /// reference counts of zero. Their indexes must be ascending.
     pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
         let uses_reserve = false;
-        let mut file = cold::create_compacted_file(&self.disk, self.next_file_id(), uses_reserve)?;
+        let mut file = cold::create_cold_file(&self.disk, self.next_file_id(), uses_reserve)?;
         let written = records.into_iter().try_for_each(|(index, payload)| {
             let header = RecordHeader {
                 position: Position { shard, index },
@@ -147,9 +147,9 @@ impl<D: Disk> Journal<D> {
             };
             file.push_record(&header, &payload)
         });
-        let finished = written.and_then(|()| cold::finish_compacted_file(&self.disk, &mut file));
+        let finished = written.and_then(|()| cold::finish_cold_file(&self.disk, &mut file));
         let (segment, contents) =
-            finished.inspect_err(|_| cold::discard_compacted_file(&self.disk, &file))?;
+            finished.inspect_err(|_| cold::discard_cold_file(&self.disk, &file))?;
         if let Err(error) = self.add_to_file_inventory(FileName::Cold(segment.id)) {
             return Err(io::Error::other(
                 self.mark_failed(directory_error("importing records", error)),

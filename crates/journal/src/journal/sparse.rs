@@ -140,7 +140,7 @@ impl<D: Disk> Journal<D> {
         let end = shard_records
             .sparse_index
             .get(next_slot)
-            .map_or(shard_records.records, |next| next.ordinal);
+            .map_or(shard_records.record_count, |next| next.ordinal);
         Some(RecordExtent {
             segment: location.segment,
             bytes: limit_read_range(&location.extent),

@@ -58,7 +58,7 @@ pub(crate) struct Writer<F> {
     /// A moving average of the length of batches.
     pub(crate) average_batch_bytes: u64,
     /// `Some` while the current commit has records left that need further batches.
-    pub(crate) progress: Option<UnfinishedCommit>,
+    pub(crate) unfinished_commit: Option<UnfinishedCommit>,
 }
 
 /// The segment to which the next batch is written.
@@ -214,7 +214,7 @@ impl<D: Disk> Journal<D> {
         let mut commit = Commit::default();
         self.commit_batch(&mut writer, &mut commit)
             .map_err(|error| self.mark_failed(error))?;
-        Ok((commit, writer.progress.is_some()))
+        Ok((commit, writer.unfinished_commit.is_some()))
     }
 
     /// Commits the pending records, writes an end marker and closes the journal. Later appends are
@@ -273,13 +273,13 @@ impl<D: Disk> Journal<D> {
     ) -> Result<Option<Commit>, StorageError> {
         let mut commit = Commit::default();
         // Finish a commit that is already in progress.
-        while writer.progress.is_some() {
+        while writer.unfinished_commit.is_some() {
             self.commit_batch(writer, &mut commit)?;
         }
 
         // Commit the records that were appended since.
         self.commit_batch(writer, &mut commit)?;
-        while writer.progress.is_some() {
+        while writer.unfinished_commit.is_some() {
             self.commit_batch(writer, &mut commit)?;
         }
         Ok((commit.records > 0).then_some(commit))
@@ -291,8 +291,8 @@ impl<D: Disk> Journal<D> {
         writer: &mut Writer<D::File>,
         commit: &mut Commit,
     ) -> Result<(), StorageError> {
-        let progress = if writer.progress.is_some() {
-            writer.progress.take()
+        let progress = if writer.unfinished_commit.is_some() {
+            writer.unfinished_commit.take()
         } else {
             self.leave_emergency_segment(writer)?;
             self.take_pending_records()?
@@ -302,12 +302,14 @@ impl<D: Disk> Journal<D> {
         };
         let target = self.fill_batch(writer, &mut progress.cursor)?;
         // Copy the computed checksums into the records.
-        writer.builder.seal(&mut write_lock(&self.in_flight));
+        writer
+            .builder
+            .write_checksums(&mut write_lock(&self.in_flight));
         commit.bytes += self.write_batch(writer, target)?;
         self.advance_committed_indexes(&writer.builder, commit);
         // If a record did not fit, the commit continues with another batch.
         if writer.builder.overflow_bytes > 0 {
-            writer.progress = Some(progress);
+            writer.unfinished_commit = Some(progress);
             return Ok(());
         }
         commit.awaited += progress.awaited;

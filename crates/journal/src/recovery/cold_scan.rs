@@ -16,7 +16,7 @@ use crate::recovery::walk::LogVisitor;
 use crate::report::{Quarantined, Report};
 
 /// A cold (compacted) file and the index of its records, as loaded by recovery.
-pub(crate) struct RecoveredCompactedFile<F> {
+pub(crate) struct RecoveredColdFile<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: FileIndex,
     /// Whether the file was scanned, so that its sidecar (index file) must be rewritten.
@@ -28,13 +28,13 @@ pub(crate) struct RecoveredCompactedFile<F> {
 pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
     let is_empty =
         !segment_file.has_damaged_header && segment_file.segment.length == segment::HEADER_BYTES;
-    segment_file.contents.is_none() && segment_file.first_batch == 0 && !is_empty
+    segment_file.sidecar_index.is_none() && segment_file.first_batch == 0 && !is_empty
 }
 
 /// Whether the file is shorter than when it was written.
 pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
     let length = segment_file.segment.length;
-    match &segment_file.contents {
+    match &segment_file.sidecar_index {
         Some(contents) => length < contents.end_offset,
         // A cold file is written in whole sectors.
         None => length < round_up_to_sector(length),
@@ -43,22 +43,22 @@ pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
 
 /// Returns all cold (compacted) files with the index of their records. A file is scanned only if
 /// its sidecar (index file) is damaged or missing; damage found by the scan is reported.
-pub(crate) fn load_compacted_files<F: DiskFile>(
+pub(crate) fn load_cold_files<F: DiskFile>(
     listing: &DirectoryListing<F>,
     visitor: &mut dyn LogVisitor,
     report: &mut Report,
-) -> Result<Vec<RecoveredCompactedFile<F>>, OpenError> {
+) -> Result<Vec<RecoveredColdFile<F>>, OpenError> {
     let mut files = Vec::new();
     for segment_file in &listing.cold_files {
         if is_unreadable(segment_file) {
             continue;
         }
-        let is_rebuilt = segment_file.contents.is_none();
-        let contents = match &segment_file.contents {
+        let is_rebuilt = segment_file.sidecar_index.is_none();
+        let contents = match &segment_file.sidecar_index {
             Some(contents) => contents.clone(),
             None => rebuild_file_index(segment_file, visitor, report)?,
         };
-        files.push(RecoveredCompactedFile {
+        files.push(RecoveredColdFile {
             segment: segment_file.segment.clone(),
             contents,
             is_rebuilt,

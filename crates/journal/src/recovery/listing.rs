@@ -71,7 +71,7 @@ pub(crate) struct SegmentFile<F> {
     /// The number of the first batch, or 0 if the file has none.
     pub(crate) first_batch: u64,
     /// The index of the file's records, if it has a valid sidecar (index file).
-    pub(crate) contents: Option<FileIndex>,
+    pub(crate) sidecar_index: Option<FileIndex>,
 }
 
 /// An intact checkpoint: the state of a shard after its record `index`.
@@ -167,7 +167,7 @@ impl<F> DirectoryListing<F> {
             self.inventory.required_files().is_none()
                 && (last.segment.id + 1..unused.segment.id).any(is_missing)
         });
-        let has_sidecar = last.contents.is_some();
+        let has_sidecar = last.sidecar_index.is_some();
         (has_sidecar && is_next_missing).then_some(last.segment.id)
     }
 }
@@ -207,7 +207,7 @@ impl<F: DiskFile> SegmentFile<F> {
             salt: self.segment.salt,
             is_newly_allocated: self.is_newly_allocated,
             known_end: self
-                .contents
+                .sidecar_index
                 .as_ref()
                 .map(|known| (known.end_offset, known.last_batch)),
         }
@@ -501,7 +501,7 @@ fn open_segment_file<D: Disk>(
         has_damaged_header: header.is_none(),
         first_batch_header: first.filter(|first| first.offset == segment::HEADER_BYTES),
         first_batch,
-        contents,
+        sidecar_index: contents,
     })
 }
 

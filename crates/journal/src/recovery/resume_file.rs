@@ -32,7 +32,7 @@ pub(crate) fn decode<F: DiskFile>(
     };
     // Reference counts are not stored. Allocate them now, because later records are appended.
     for shard_records in contents.shards.values_mut() {
-        shard_records.references.resize(shard_records.records);
+        shard_records.references.resize(shard_records.record_count);
     }
     let next = segment_file.read_batch_header_at(contents.end_offset)?;
     let is_followed = next.is_some_and(|next| next.number == contents.last_batch + 1);

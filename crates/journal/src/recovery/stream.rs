@@ -207,7 +207,7 @@ impl<F: DiskFile> SegmentFile<F> {
         mut window: ReadWindow,
     ) -> io::Result<bool> {
         // If the segment has an index file, the index says where its data ends.
-        if let Some(contents) = &self.contents {
+        if let Some(contents) = &self.sidecar_index {
             return Ok(contents.end_offset == offset);
         }
         while offset < written_end.min(self.segment.length) {

@@ -119,7 +119,7 @@ impl FullLogScan {
             let next = used.peek().copied();
             // Skip a complete segment if it has an index file and checkpoints cover all its
             // records.
-            if let Some(contents) = &segment_file.contents
+            if let Some(contents) = &segment_file.sidecar_index
                 && next.is_some()
                 && self.can_skip(contents)
             {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::cold::{create_compacted_file, discard_compacted_file, finish_compacted_file};
+use crate::cold::{create_cold_file, discard_cold_file, finish_cold_file};
 use crate::disk::Disk;
 use crate::format::names::{FileName, quarantine_name};
 use crate::recovery::cold_scan::{is_truncated, is_unreadable};
@@ -19,7 +19,7 @@ pub(crate) fn repair_compacted_file<D: Disk>(
     let old_name = FileName::Cold(segment_file.segment.id).to_string();
     let bytes = segment_file.read()?;
     let uses_reserve = false;
-    let mut new_file = create_compacted_file(disk, new_id, uses_reserve)?;
+    let mut new_file = create_cold_file(disk, new_id, uses_reserve)?;
 
     let mut found_damage = false;
     let mut copy_result = Ok(());
@@ -50,13 +50,13 @@ pub(crate) fn repair_compacted_file<D: Disk>(
         || is_unreadable(segment_file)
         || is_truncated(segment_file);
     if !needs_repair {
-        discard_compacted_file(disk, &new_file);
+        discard_cold_file(disk, &new_file);
         return Ok(Vec::new());
     }
 
-    let finished = copy_result.and_then(|()| finish_compacted_file(disk, &mut new_file));
+    let finished = copy_result.and_then(|()| finish_cold_file(disk, &mut new_file));
     if finished.is_err() {
-        discard_compacted_file(disk, &new_file);
+        discard_cold_file(disk, &new_file);
     }
     let (_, contents) = finished?;
     let target = quarantine_name(disk, &old_name)?;

@@ -67,7 +67,7 @@ impl<D: Disk> Inspection<D> {
             classes: BTreeMap::new(),
         };
         scan.run(&listing, &mut counter)?;
-        let cold_files = cold_scan::load_compacted_files(&listing, &mut counter, &mut scan.report)?;
+        let cold_files = cold_scan::load_cold_files(&listing, &mut counter, &mut scan.report)?;
         let classes = counter.classes;
         let folder_bytes = total_file_bytes(disk)?;
         let prepared = listing.unused_segments.len() as u64;

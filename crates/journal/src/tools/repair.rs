@@ -218,7 +218,7 @@ fn repair_segment<D: Disk>(
         ));
     }
     if repaired_bytes != bytes {
-        let has_sidecar = segment_file.contents.is_some();
+        let has_sidecar = segment_file.sidecar_index.is_some();
         if has_sidecar && unrepaired.is_empty() {
             // Remove the sidecar (index file), which still lists the dropped records. Recovery then
             // scans the segment instead.
@@ -241,7 +241,7 @@ fn repair_segment<D: Disk>(
 /// Returns the greatest of the lengths that a segment's header, index and file give.
 fn length_before_truncation<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<u64> {
     let indexed_length = segment_file
-        .contents
+        .sidecar_index
         .as_ref()
         .map_or(0, |index| index.end_offset);
     let declared_length = segment_length_in_header(segment_file)?.unwrap_or(0);

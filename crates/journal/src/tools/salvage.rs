@@ -66,7 +66,7 @@ pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     let mut scan = FullLogScan::lenient(&listing);
     let mut visitor: &mut dyn Replay = &mut NoReplay;
     scan.run(&listing, &mut visitor)?;
-    let cold = cold_scan::load_compacted_files(&listing, &mut visitor, &mut Report::default())?;
+    let cold = cold_scan::load_cold_files(&listing, &mut visitor, &mut Report::default())?;
     let cold: Vec<&FileIndex> = cold.iter().map(|file| &file.contents).collect();
     let lost_shards = find_unrecoverable_shards(&listing, &scan, &cold);
 

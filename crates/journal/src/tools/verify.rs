@@ -50,7 +50,7 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     // Load the cold files again as `Journal::open` does, where a record counts as present if its
     // file's index lists it. Their damage was reported above, so these findings are discarded.
     let mut no_replay: &mut dyn Replay = &mut NoReplay;
-    let loaded = cold_scan::load_compacted_files(&listing, &mut no_replay, &mut Report::default())?;
+    let loaded = cold_scan::load_cold_files(&listing, &mut no_replay, &mut Report::default())?;
     let indexes: Vec<_> = loaded.iter().map(|file| &file.contents).collect();
     scan.fail_on_file_problems(missing::infer_missing_files(
         &listing, &scan, &indexes, visitor,

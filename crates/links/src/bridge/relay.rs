@@ -369,7 +369,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                     resume_at: Some(Instant::now() + BLOCKED_POLL_INTERVAL),
                 });
             }
-            if self.session.must_wait_for_turn() {
+            if self.session.must_wait_to_publish() {
                 return Ok(PublishDelay::until(Instant::now()));
             }
             if let Some(at) = self.waiting_in.throttled_until() {

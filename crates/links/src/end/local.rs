@@ -32,7 +32,7 @@ impl From<ClientError> for LinkError {
                 let text = violation.text();
                 // Released versions of `menzil migrate` depend on the wording "404 NOT_FOUND".
                 let text = format!("{code} {}", String::from_utf8_lossy(&text));
-                Self::of_reply(Some(code), text)
+                Self::from_reply(Some(code), text)
             }
             ClientError::Unavailable(reason) => reason.into(),
         }

@@ -105,8 +105,8 @@ pub(super) fn backup(
     let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
     let (uploaded, bytes) = with_progress_bar("{bytes} uploaded", |progress, _| {
         let uploaded = menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
-        // `downloaded_bytes` counts the transferred bytes of an upload too.
-        Ok((uploaded, progress.downloaded_bytes.load(Ordering::Relaxed)))
+        // `transferred_bytes` counts the transferred bytes of an upload too.
+        Ok((uploaded, progress.transferred_bytes.load(Ordering::Relaxed)))
     })
     .map_err(Failure::new)?;
     let id = uploaded.id;
@@ -278,7 +278,7 @@ fn with_progress_bar<T>(
     let result = thread::scope(|scope| {
         scope.spawn(move || {
             while stop_receiver.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let transferred_bytes = progress.downloaded_bytes.load(Ordering::Relaxed);
+                let transferred_bytes = progress.transferred_bytes.load(Ordering::Relaxed);
                 if transferred_bytes > 0 {
                     bar.update(|state| {
                         state.set_len(progress.total_bytes.load(Ordering::Relaxed));

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 use super::decoder::Decoder;
 use super::restore::Content;
-use super::{Format, counted, without_password};
+use super::{Format, format_count, without_password};
 use crate::Failure;
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -137,10 +137,13 @@ impl InputStats {
     pub(super) fn describe_empty(&self) -> Option<String> {
         match (self.empty.load(Relaxed), self.skipped.load(Relaxed)) {
             (0, 0) => None,
-            (0, skipped) => Some(format!("skipped {}", counted(skipped, "empty message"))),
+            (0, skipped) => Some(format!(
+                "skipped {}",
+                format_count(skipped, "empty message")
+            )),
             (empty, _) => Some(format!(
                 "the input has {}; --skip-empty leaves out empty lines",
-                counted(empty, "empty message")
+                format_count(empty, "empty message")
             )),
         }
     }

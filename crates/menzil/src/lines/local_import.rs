@@ -11,7 +11,7 @@ use super::input::{Input, Line};
 use super::notices::print_notice;
 use super::report::Report;
 use super::restore::Content;
-use super::{Signals, counted};
+use super::{Signals, format_count};
 use crate::Failure;
 
 struct LocalImport {
@@ -46,7 +46,10 @@ pub(super) async fn run(
     report.bar.finish_and_clear();
     report.print_failures();
     let noun = report.input_stats.item_noun();
-    print_notice(&format!("{} confirmed", counted(report.confirmed, noun)));
+    print_notice(&format!(
+        "{} confirmed",
+        format_count(report.confirmed, noun)
+    ));
     result.map_err(|failure| {
         if is_interrupted.load(Relaxed) {
             Failure::interrupted(failure.text)
@@ -57,7 +60,10 @@ pub(super) async fn run(
     match (report.confirmed, report.failed) {
         (0, 0) => Err(Failure::new(import.login_error)),
         (_, 0) => Ok(()),
-        (_, failed) => Err(Failure::new(format!("{} failed", counted(failed, noun)))),
+        (_, failed) => Err(Failure::new(format!(
+            "{} failed",
+            format_count(failed, noun)
+        ))),
     }
 }
 

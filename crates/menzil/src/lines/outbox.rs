@@ -20,7 +20,7 @@ use super::input::{Input, Line};
 use super::publish::{PublishRun, StopReason, TICK_INTERVAL};
 use super::restore::Content;
 use super::rows::{PAGE_ROWS, RowReporter};
-use super::{Signals, counted, notices::print_notice};
+use super::{Signals, format_count, notices::print_notice};
 use crate::Failure;
 
 /// How long the input waits for the first attempt to connect.
@@ -143,7 +143,10 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
         }
     }
     if discards_failed {
-        print_notice(&format!("discarded {}", counted(discarded, "failed line")));
+        print_notice(&format!(
+            "discarded {}",
+            format_count(discarded, "failed line")
+        ));
     }
     if let Some(line) = outbox.last_number().await? {
         print_notice(&format!(
@@ -156,7 +159,7 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
     if waiting > 0 {
         print_notice(&format!(
             "sending {} of an earlier run first",
-            counted(waiting, "line")
+            format_count(waiting, "line")
         ));
     }
     Ok(waiting)

@@ -23,7 +23,7 @@ use super::report::Report;
 use super::restore::Restore;
 use super::window::Window;
 use super::{
-    AFTER_HELP, Format, Signals, block_on, broker, counted, local_import, outbox, queue_name,
+    AFTER_HELP, Format, Signals, block_on, broker, format_count, local_import, outbox, queue_name,
     short_string,
 };
 use crate::Failure;
@@ -354,7 +354,7 @@ impl PublishRun {
         }
         report.advice.iter().for_each(|text| print_notice(text));
 
-        let mut summary = format!("{} confirmed", counted(report.confirmed, noun));
+        let mut summary = format!("{} confirmed", format_count(report.confirmed, noun));
         if report.failed > 0 {
             summary = format!("{summary}, {} failed", report.failed);
         }

@@ -11,7 +11,7 @@ use menzil_client::Failure;
 use menzil_client::outbox::{RelayEvent, SqliteOutbox};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::counted;
+use super::format_count;
 use super::notices::print_notice;
 use super::outbox::Totals;
 use super::publish::{OutboxError, PublishRun};
@@ -163,7 +163,7 @@ impl<'a> RowReporter<'a> {
             None => "/dev/null as its input; the same input would be sent twice".to_owned(),
         };
         let path = path.display();
-        let remaining_rows = counted(remaining_rows, "line");
+        let remaining_rows = format_count(remaining_rows, "line");
         report.advice.push(format!(
             "{path} keeps {remaining_rows}. To resume, run the command with {input}"
         ));

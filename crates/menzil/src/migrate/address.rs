@@ -4,7 +4,7 @@
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::Arguments;
-use super::source::{Source, items, number_field, text_field};
+use super::source::{Source, array_field, number_field, text_field};
 use crate::Failure;
 
 /// The default heartbeat timeout of a shovel's connection.
@@ -51,7 +51,7 @@ impl Address {
         } else {
             ("amqp", "amqp")
         };
-        let port = items(&source.overview, "listeners")
+        let port = array_field(&source.overview, "listeners")
             .iter()
             .find(|listener| text_field(listener, "protocol") == protocol)
             .and_then(|listener| number_field(listener, "port"))

@@ -8,7 +8,7 @@ use menzil_server::config::plugins::{Support, support};
 use serde_json::Value;
 
 use super::report::{Check, Object, Report};
-use super::source::{Source, items, number_field, text_field};
+use super::source::{Source, array_field, number_field, text_field};
 
 pub(super) fn check(source: &Source, report: &mut Report) {
     check_nodes_and_plugins(source, report);
@@ -118,7 +118,7 @@ const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 16] = [
 ];
 
 fn check_listeners(source: &Source, report: &mut Report) {
-    let listeners = items(&source.overview, "listeners").iter();
+    let listeners = array_field(&source.overview, "listeners").iter();
     let settings = listeners.filter_map(|listener| {
         let (name, setting, default_port) = LISTENER_SETTINGS
             .iter()

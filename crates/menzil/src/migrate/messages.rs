@@ -14,7 +14,7 @@ use menzil_ctl::Client;
 use super::address::Address;
 use super::reconciliation::{Attempts, movable_queues};
 use super::shovel::{Outcome, QueueMove, has_other_consumers, print_leftover_shovels};
-use super::source::{Source, describe, describe_queue, number_field};
+use super::source::{Source, describe_queue, describe_queue_by_name, number_field};
 use crate::lines::Signals;
 use crate::{Failure, print};
 
@@ -221,7 +221,7 @@ impl Migration<'_> {
             };
             let notice = format!(
                 "Messages of {} may be missing{condition}.\n",
-                describe(queue_move.vhost, queue_move.queue)
+                describe_queue_by_name(queue_move.vhost, queue_move.queue)
             );
             self.bar.suspend(|| print(&notice));
         }
@@ -233,7 +233,7 @@ impl Migration<'_> {
             let notice = format!(
                 "The {} was not durable when its move began. While the target's queue is not \
                  durable, a restart or failover loses the moved messages.\n",
-                describe(queue_move.vhost, queue_move.queue)
+                describe_queue_by_name(queue_move.vhost, queue_move.queue)
             );
             self.bar.suspend(|| print(&notice));
         }

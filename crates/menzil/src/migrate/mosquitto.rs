@@ -184,8 +184,8 @@ fn import(
 impl Report {
     fn format_text(&self) -> String {
         let mut out = format!("The file (format {}) has {}.\n", self.format, self.file);
-        output::section(&mut out, "Blockers", &self.blockers);
-        output::section(&mut out, "Differences", &self.differences);
+        output::write_section(&mut out, "Blockers", &self.blockers);
+        output::write_section(&mut out, "Differences", &self.differences);
         let _ = match &self.import {
             Some(counts) if self.messages_left_out > 0 => {
                 let messages = format_count(self.messages_left_out, "message");

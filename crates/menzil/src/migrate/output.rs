@@ -27,8 +27,8 @@ pub(super) fn format_text(report: &Report) -> String {
         format_count(source.connections, "connection"),
     ));
     out.push('\n');
-    section(&mut out, "Blockers", &report.blockers);
-    section(&mut out, "Differences", &report.differences);
+    write_section(&mut out, "Blockers", &report.blockers);
+    write_section(&mut out, "Differences", &report.differences);
     let blockers = format_count(report.blockers.len(), "blocker");
     let differences = format_count(report.differences.len(), "difference");
     let _ = writeln!(out, "\n{blockers}, {differences}.");
@@ -38,7 +38,7 @@ pub(super) fn format_text(report: &Report) -> String {
     out
 }
 
-pub(super) fn section(out: &mut String, heading: &str, findings: &[Finding]) {
+pub(super) fn write_section(out: &mut String, heading: &str, findings: &[Finding]) {
     if !findings.is_empty() {
         let _ = writeln!(out, "\n{heading}\n{}", "-".repeat(heading.len()));
     }

@@ -17,7 +17,8 @@ use super::EXIT_BLOCKERS;
 use super::limits::DeliveryLimit;
 use super::shovel::{Outcome, QueueMove, SourceQueue};
 use super::source::{
-    Source, bool_field, describe, describe_queue, number_field, object_key, text_field,
+    Source, bool_field, describe_queue, describe_queue_by_name, number_field, object_key,
+    text_field,
 };
 use crate::{Failure, print};
 
@@ -174,7 +175,7 @@ impl Attempts {
         // that only the definitions have.
         let listed: BTreeSet<_> = source.queues.iter().map(object_key).collect();
         for (vhost, queue) in exported.keys().filter(|queue| !listed.contains(*queue)) {
-            result.add_remainder(&describe(vhost, queue), None, NO_COUNT);
+            result.add_remainder(&describe_queue_by_name(vhost, queue), None, NO_COUNT);
         }
         for session in &source.sessions {
             result.add_session(session);
@@ -203,10 +204,16 @@ impl Attempts {
         for ((vhost, queue), attempt) in &self.0 {
             // Counts cannot rule this out, because new messages and duplicates hide missing ones.
             if attempt.may_have_lost_messages {
-                lines.push(format!("{}: {CONNECTION_LOST}", describe(vhost, queue)));
+                lines.push(format!(
+                    "{}: {CONNECTION_LOST}",
+                    describe_queue_by_name(vhost, queue)
+                ));
             }
             if attempt.may_have_lost_transient {
-                lines.push(format!("{}: {TARGET_RESTARTED}", describe(vhost, queue)));
+                lines.push(format!(
+                    "{}: {TARGET_RESTARTED}",
+                    describe_queue_by_name(vhost, queue)
+                ));
             }
             let expected_nothing = match attempt.expected {
                 Some(count) => count == 0,
@@ -218,7 +225,10 @@ impl Attempts {
                 && attempt.moved == 0
                 && empty_queues.contains(&(vhost.as_str(), queue.as_str()));
             if !had_nothing && let Some(reason) = attempt.outcome.failure() {
-                lines.push(format!("{}: {reason}", describe(vhost, queue)));
+                lines.push(format!(
+                    "{}: {reason}",
+                    describe_queue_by_name(vhost, queue)
+                ));
             }
         }
         lines

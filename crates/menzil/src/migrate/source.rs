@@ -79,7 +79,10 @@ impl Source {
 
     /// The plugins that are enabled on any node.
     pub(super) fn plugins(&self) -> BTreeSet<&str> {
-        let lists = self.nodes.iter().map(|node| items(node, "enabled_plugins"));
+        let lists = self
+            .nodes
+            .iter()
+            .map(|node| array_field(node, "enabled_plugins"));
         lists.flatten().filter_map(Value::as_str).collect()
     }
 
@@ -158,10 +161,10 @@ pub(super) fn object_key(object: &Value) -> (&str, &str) {
 
 /// Names an entry of the source's list of queues, for a message.
 pub(super) fn describe_queue(queue: &Value) -> String {
-    describe(text_field(queue, "vhost"), text_field(queue, "name"))
+    describe_queue_by_name(text_field(queue, "vhost"), text_field(queue, "name"))
 }
 
-pub(super) fn describe(vhost: &str, queue: &str) -> String {
+pub(super) fn describe_queue_by_name(vhost: &str, queue: &str) -> String {
     format!("queue {queue:?} in vhost {vhost:?}")
 }
 
@@ -178,7 +181,7 @@ pub(super) fn bool_field(object: &Value, field: &str) -> bool {
     object.get(field).and_then(Value::as_bool) == Some(true)
 }
 
-pub(super) fn items<'a>(object: &'a Value, field: &str) -> &'a [Value] {
+pub(super) fn array_field<'a>(object: &'a Value, field: &str) -> &'a [Value] {
     let list = object.get(field).and_then(Value::as_array);
     list.map_or(&[], Vec::as_slice)
 }

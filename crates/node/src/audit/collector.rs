@@ -208,7 +208,7 @@ fn store_in_catalog(
 
     // No user makes this change, so the user name is empty.
     let lock = CatalogLock::acquire(node, &Name::empty());
-    lock.check_granted()?;
+    lock.check_cluster_lock()?;
     let mut draft = lock.draft();
     let trail = &mut draft.catalog.audit;
     let mut new_records = Vec::new();

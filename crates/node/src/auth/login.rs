@@ -19,12 +19,12 @@ use crate::driver::Node;
 
 /// Authenticates a client. Waits if many logins are pending; dropping the future cancels the wait.
 pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
-    login_to(node, attempt, None).await
+    login_with_mqtt_context(node, attempt, None).await
 }
 
 /// Authenticates a client like [`login`]. `mqtt` holds the client identifier and the virtual
 /// host of an MQTT client, which the HTTP backend passes on.
-pub async fn login_to(
+pub async fn login_with_mqtt_context(
     node: &Node,
     attempt: Attempt<'_>,
     mqtt: Option<MqttLoginContext<'_>>,

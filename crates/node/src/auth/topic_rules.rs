@@ -31,8 +31,8 @@ struct RuleSet {
     /// Whether there is an ACL file or `mqtt_topics`.
     has_acl_or_topics: bool,
     dynamic_security: Option<DynamicSecurity>,
-    of_everybody: Vec<Rule>,
-    of_anonymous: Vec<Rule>,
+    for_all_clients: Vec<Rule>,
+    for_anonymous_clients: Vec<Rule>,
     by_user: BTreeMap<Vec<u8>, Vec<Rule>>,
 }
 
@@ -97,10 +97,10 @@ impl RuleSet {
                 code: configured.code,
             };
             match &configured.users {
-                None => rules.of_everybody.push(rule),
+                None => rules.for_all_clients.push(rule),
                 Some(users) => {
                     for user in users {
-                        rules.of_user(user).push(rule.clone());
+                        rules.user_rules_mut(user).push(rule.clone());
                     }
                 }
             }
@@ -109,13 +109,13 @@ impl RuleSet {
         Ok((rules.has_acl_or_topics || rules.dynamic_security.is_some()).then_some(rules))
     }
 
-    fn of_user(&mut self, user: &str) -> &mut Vec<Rule> {
+    fn user_rules_mut(&mut self, user: &str) -> &mut Vec<Rule> {
         self.by_user.entry(user.into()).or_default()
     }
 
     fn rights_of(&self, client_id: &[u8], user: &[u8], is_anonymous: bool) -> TopicRights {
         let anonymous_rules = if is_anonymous {
-            self.of_anonymous.as_slice()
+            self.for_anonymous_clients.as_slice()
         } else {
             &[]
         };
@@ -140,7 +140,7 @@ impl RuleSet {
         };
 
         for rule in self
-            .of_everybody
+            .for_all_clients
             .iter()
             .chain(anonymous_rules)
             .chain(user_rules)

@@ -168,7 +168,7 @@ impl Session {
     }
 
     /// Whether [`Session::wait_until_publish_allowed`] must precede the next publish.
-    pub fn must_wait_for_turn(&self) -> bool {
+    pub fn must_wait_to_publish(&self) -> bool {
         self.commit_quota.must_wait()
     }
 

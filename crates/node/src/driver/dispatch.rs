@@ -143,7 +143,7 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn effect(&mut self, mut effect: Effect) {
-        self.barrier.delay_effects(&mut effect);
+        self.barrier.delay_effect(&mut effect);
         if let Effect::Channel { after, .. }
         | Effect::Connection { after, .. }
         | Effect::Stream { after, .. }

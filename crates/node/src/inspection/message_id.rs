@@ -19,7 +19,7 @@
 use menzil_core::{EntryState, PeekedEntry};
 use menzil_model::Sequence;
 
-use crate::inspection::moment::{entry_key, place_key};
+use crate::inspection::moment::{entry_key, sequence_scramble_key};
 use crate::inspection::peek::Cursor;
 
 const ARRIVAL_MASK: u64 = (1 << 32) - 1;
@@ -39,7 +39,8 @@ impl Cursor {
         } else {
             check | TRANSIENT_MARKER
         };
-        let scrambled = entry.sequence().0 ^ place_key(&self.shard, self.queue, entry.is_durable());
+        let scrambled =
+            entry.sequence().0 ^ sequence_scramble_key(&self.shard, self.queue, entry.is_durable());
         (scrambled & !CHECK_MASK) | check
     }
 
@@ -66,7 +67,7 @@ impl Cursor {
     /// newest number with these bits is assumed.
     fn decode_sequence(&self, id: u64) -> Option<Sequence> {
         let is_durable = id & TRANSIENT_MARKER != TRANSIENT_MARKER;
-        let unscrambled = id ^ place_key(&self.shard, self.queue, is_durable);
+        let unscrambled = id ^ sequence_scramble_key(&self.shard, self.queue, is_durable);
         let next_arrival = self.shard.inspect(|shard| shard.next_arrival(self.queue))?;
         let last_arrival = next_arrival.checked_sub(1)?;
         let distance = last_arrival.wrapping_sub(unscrambled) & ARRIVAL_MASK;

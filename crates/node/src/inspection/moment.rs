@@ -123,7 +123,7 @@ pub(crate) fn entry_key(shard: &ShardDriver, queue: QueueId, entry: &PeekedEntry
 }
 
 /// Returns a key that differs between queues and, for transient entries, between shard drivers.
-pub(crate) fn place_key(shard: &ShardDriver, queue: QueueId, is_durable: bool) -> u64 {
+pub(crate) fn sequence_scramble_key(shard: &ShardDriver, queue: QueueId, is_durable: bool) -> u64 {
     let driver = if is_durable { 0 } else { driver_key(shard) };
     digest(&[queue_key(shard, queue), driver])
 }

@@ -39,7 +39,7 @@ use self::upstream::{Stage, Upstream};
 use self::wait::LeaderWait;
 use super::closing::{self, RemainingInput};
 use super::state::{CLOSED_BY_PEER, with_read_buffer};
-use super::{ConnectionState, Handler, arm, blocked};
+use super::{ConnectionState, Handler, blocked, set_timer_deadline};
 use crate::handover::Ticket;
 
 pub(super) use opening::{AcceptedClient, PendingTunnel, register};
@@ -346,7 +346,7 @@ impl ResumableTunnel {
         let Some(deadline_ms) = self.deadline_ms(now_ms) else {
             return Ok(NextStep::AfterWakeup);
         };
-        arm(
+        set_timer_deadline(
             timer.as_mut(),
             state.node.clock.instant_at(deadline_ms).into(),
         );

@@ -17,7 +17,9 @@ use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
 use menzil_node::auth::access::{self, Identity};
-use menzil_node::auth::login::{MqttLoginContext, PendingLogin, login_to, login_with_certificate};
+use menzil_node::auth::login::{
+    MqttLoginContext, PendingLogin, login_with_certificate, login_with_mqtt_context,
+};
 use menzil_node::auth::sessions::anonymous;
 use menzil_node::auth::users::{PasswordFingerprint, Users};
 use menzil_node::driver::Node;
@@ -268,7 +270,7 @@ async fn check_password(
     let identity = if !scope.is_empty() && table.is_file_user(user) {
         Box::pin(login_by_listener_files(node, attempt, scope)).await?
     } else {
-        login_to(node, attempt, context).await?
+        login_with_mqtt_context(node, attempt, context).await?
     };
     Ok(LoginStep::Authenticated(identity, None))
 }

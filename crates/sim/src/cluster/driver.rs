@@ -162,7 +162,7 @@ impl Driver {
         }
         for mut effect in effects {
             if self.bug != Some(Bug::NoBarrier) {
-                barrier.delay_effects(&mut effect);
+                barrier.delay_effect(&mut effect);
             }
             enqueue_effect(effect, &mut self.outputs, &mut self.fetches);
         }

@@ -106,7 +106,7 @@ impl Session {
     fn check_send(&self, frame: &Frame<'_>) -> Result<(), Fault> {
         if frame.header("message-id").is_some() {
             let detail = "'message-id' is not allowed on 'SEND'.\n";
-            return Err(Fault::new("Invalid header", detail));
+            return Err(Fault::non_fatal("Invalid header", detail));
         }
         let bytes_max = self.config.message_bytes_max;
         if frame.body.len() > bytes_max {

@@ -58,7 +58,7 @@ impl Session {
         let header_fault = |message, article| {
             let command = excerpt(frame.command);
             let detail = format!("\"{command}\" must include {article} \"{header}\" header\n");
-            Fault::new(message, detail)
+            Fault::non_fatal(message, detail)
         };
         let id = frame
             .header(header)
@@ -76,7 +76,7 @@ impl Session {
             .flatten()
             .ok_or_else(|| {
                 let detail = format!("Message with id \"{}\" has no subscription", excerpt(id));
-                Fault::new("Subscription not found", detail)
+                Fault::non_fatal("Subscription not found", detail)
             })?;
         let requeues = matches!(outcome, Outcome::Nack { requeue: true });
         Ok(Settlement {
@@ -105,7 +105,7 @@ impl Session {
                 "Transaction \"{}\" is aborted, because {reason}\n",
                 excerpt(id)
             );
-            return Err(Fault::new("Bad transaction", detail).into());
+            return Err(Fault::non_fatal("Bad transaction", detail).into());
         }
         let receipts = transaction.receipts.into_iter().chain(receipt_of(frame));
         self.apply_in_transaction(&transaction.operations, receipts, broker)
@@ -130,7 +130,7 @@ impl Session {
                 Operation::Settle(settlement) => apply_settlement(settlement, broker)?,
             }
         }
-        broker.with_outbound(|outbound| outbound.expect_reply(receipts));
+        broker.with_outbound(|outbound| outbound.send_receipts_after_reply(receipts));
         broker.request(Request::TxCommit)?;
         // Resetting the confirm mode also takes the channel out of transaction mode.
         broker.set_confirm(None);

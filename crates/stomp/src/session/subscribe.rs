@@ -14,7 +14,8 @@ use crate::outbound::{
     AckMode, DESTINATION_PREFIX, ID_PREFIX, Outbound, Subscription, describe_subscription,
 };
 use crate::queue::{
-    consumer_arguments, declaration, durable_id, durable_name, requested_name, subscription_name,
+    consumer_arguments, declaration, durable_id, durable_queue_name, requested_queue_name,
+    subscription_queue_name,
 };
 
 /// The prefix of a temporary reply queue's destination. The server subscribes to such a queue by
@@ -38,11 +39,13 @@ impl Session {
         // A subscription to a topic or an exchange gets a queue of its own, which is bound to the
         // exchange. Any other destination names its queue directly.
         let needs_binding = matches!(destination.kind, Kind::Topic | Kind::Exchange);
-        let queue = match (needs_binding, requested_name(frame)?, durable_id) {
+        let queue = match (needs_binding, requested_queue_name(frame)?, durable_id) {
             (false, ..) => Name::truncated_from(&destination.key),
             (true, Some(name), _) => name,
-            (true, None, Some(id)) => durable_name(&destination.key, id),
-            (true, None, None) => subscription_name(&self.retry.entropy(broker).to_be_bytes()),
+            (true, None, Some(id)) => durable_queue_name(&destination.key, id),
+            (true, None, None) => {
+                subscription_queue_name(&self.retry.entropy(broker).to_be_bytes())
+            }
         };
         let mut subscription = new_subscription(mode, queue);
         let request = consume_request(&tag, &subscription, arguments, broker);
@@ -67,7 +70,7 @@ impl Session {
         broker.set_prefetch(prefetch);
         broker.with_outbound(|outbound| {
             outbound.subscribe(tag, subscription);
-            outbound.expect_reply(receipt_of(frame));
+            outbound.send_receipts_after_reply(receipt_of(frame));
         });
         broker.request(request)
     }
@@ -149,7 +152,7 @@ fn subscribed_topic(tag: &Name, broker: &mut impl Broker) -> Result<Option<Name>
              found.\n",
             describe_subscription(tag.as_bytes())
         );
-        return Err(Fault::new("No subscription found", detail));
+        return Err(Fault::non_fatal("No subscription found", detail));
     };
     Ok(topic)
 }
@@ -165,7 +168,8 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
         && let Some(id) = durable_id
     {
         let delete = Request::QueueDelete {
-            queue: requested_name(frame)?.unwrap_or_else(|| durable_name(topic.as_bytes(), id)),
+            queue: requested_queue_name(frame)?
+                .unwrap_or_else(|| durable_queue_name(topic.as_bytes(), id)),
             if_unused: false,
             if_empty: false,
             nowait: false,
@@ -176,7 +180,7 @@ pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result
     } else {
         cancel_request(&tag)
     };
-    broker.with_outbound(|outbound| outbound.expect_reply(receipt_of(frame)));
+    broker.with_outbound(|outbound| outbound.send_receipts_after_reply(receipt_of(frame)));
     broker.request(last_request)?;
     broker.with_outbound(|outbound| outbound.cancel(&tag));
     Ok(())
@@ -233,11 +237,11 @@ fn consumer_tag_of(frame: &Frame<'_>) -> Result<Name, Fault> {
         (Some(id), _) if id.starts_with(TEMPORARY_PREFIX) => {
             let command = excerpt(frame.command);
             let detail = format!("{command} 'id' may not start with /temp-queue/\n");
-            Err(Fault::new("Invalid id", detail))
+            Err(Fault::non_fatal("Invalid id", detail))
         }
         (Some(id), _) => consumer_tag(ID_PREFIX, id, "id"),
         (None, Some(destination)) => consumer_tag(DESTINATION_PREFIX, destination, "destination"),
-        (None, None) => Err(Fault::new(
+        (None, None) => Err(Fault::non_fatal(
             "Missing destination or id",
             "UNSUBSCRIBE must include a 'destination' or 'id' header",
         )),

@@ -82,7 +82,7 @@ impl OldMessageCheck {
         }
         self.queues.sort_unstable_by_key(|queue| queue.oldest);
         for queue in &self.queues {
-            report.add_with(Kind::OldMessages, host.audience(), || {
+            report.add_lazily(Kind::OldMessages, host.audience(), || {
                 Some(queue.finding(host, self.now_ms))
             });
         }

@@ -5,7 +5,7 @@ use menzil_base::password::StoredPassword;
 
 use crate::http::diagnostics::overview::check_node;
 use crate::http::prelude::*;
-use crate::http::request::catalog::change;
+use crate::http::request::catalog::change_catalog;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -124,7 +124,7 @@ pub(crate) async fn hash_password(
 ) -> Reply {
     // This runs as a change of the user catalog only to take its lock. A hash can need much memory,
     // so only one is computed at a time.
-    let hash = change(node, caller, move |draft| {
+    let hash = change_catalog(node, caller, move |draft| {
         Ok(StoredPassword::from_password(
             &Secret::new(password),
             draft.settings.password_hashing,

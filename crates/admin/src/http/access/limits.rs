@@ -9,7 +9,7 @@ use menzil_model::{Name, text_of};
 use menzil_node::auth::users::UserDirectory;
 
 use crate::http::prelude::*;
-use crate::http::request::catalog::change;
+use crate::http::request::catalog::change_catalog;
 use crate::http::request::fields::Rest;
 
 #[derive(Deserialize)]
@@ -95,7 +95,7 @@ pub(crate) async fn put_of_vhost(
     Path((vhost, name)): Path<(String, String)>,
     Body(body): Body<LimitBody>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         draft.change_vhost(&vhost, |vhost| {
             vhost.limits.0.insert(name, body.value);
         })
@@ -114,7 +114,7 @@ pub(crate) async fn delete_of_vhost(
     caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         draft.change_vhost(&vhost, |vhost| {
             vhost.limits.0.remove(&name);
         })
@@ -184,7 +184,7 @@ pub(crate) async fn put_of_user(
     Path((user, name)): Path<(String, String)>,
     Body(body): Body<LimitBody>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         let result = draft.change_user_limits(&user, |limits| {
             limits.0.insert(name, body.value);
         });
@@ -206,7 +206,7 @@ pub(crate) async fn delete_of_user(
     caller: Caller,
     Path((user, name)): Path<(String, String)>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         draft.change_user_limits(&user, |limits| {
             limits.0.remove(&name);
         })

@@ -10,7 +10,7 @@ use menzil_node::metadata::changes::ChangeError;
 
 use crate::definitions::export;
 use crate::http::prelude::*;
-use crate::http::request::catalog::{change, require_removed};
+use crate::http::request::catalog::{change_catalog, require_removed};
 use crate::http::request::fields::Rest;
 
 /// Lists all permissions.
@@ -127,7 +127,7 @@ pub(crate) async fn put(
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<PermissionBody>,
 ) -> Reply {
-    let is_new = change(node, caller, move |draft| {
+    let is_new = change_catalog(node, caller, move |draft| {
         draft
             .set_permission(&user, &vhost, body.into())
             .map_err(into_bad_request)
@@ -146,7 +146,7 @@ pub(crate) async fn delete(
     caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         draft.clear_permission(&user, &vhost)
     })
     .await?;
@@ -208,7 +208,7 @@ pub(crate) async fn put_topic(
         )));
     }
     let [write, read] = [body.write, body.read].map(Expression::new);
-    let is_new = change(node, caller, move |draft| {
+    let is_new = change_catalog(node, caller, move |draft| {
         draft
             .set_topic_permission(
                 [&user, &vhost, &body.exchange],
@@ -233,7 +233,7 @@ pub(crate) async fn delete_topics(
     caller: Caller,
     Path((vhost, user)): Path<(String, String)>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         let permissions = &mut draft.catalog.topic_permissions;
         require_removed(permissions.remove_where(|[entry_user, entry_vhost, _]| {
             entry_user.as_bytes() == user.as_bytes() && entry_vhost.as_bytes() == vhost.as_bytes()
@@ -257,7 +257,7 @@ pub(crate) async fn delete_topic(
     caller: Caller,
     Path((vhost, user, exchange)): Path<(String, String, String)>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         require_removed(
             draft
                 .catalog

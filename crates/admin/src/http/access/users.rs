@@ -13,7 +13,7 @@ use menzil_node::metadata::changes::{CatalogDraft, ChangeError};
 
 use crate::definitions::export;
 use crate::http::prelude::*;
-use crate::http::request::catalog::change;
+use crate::http::request::catalog::change_catalog;
 use crate::http::request::fields::Rest;
 
 /// Lists all users.
@@ -108,7 +108,7 @@ pub(crate) async fn put(
     }
     let must_be_new = headers.get(IF_NONE_MATCH).is_some_and(|value| value == "*");
     let uses_control_socket = caller.identity.is_data_dir_owner;
-    let is_new = change(node, caller, move |draft| {
+    let is_new = change_catalog(node, caller, move |draft| {
         if must_be_new && draft.user_directory().account(user.as_bytes()).is_some() {
             return Err(ChangeError::UserExists(user));
         }
@@ -128,7 +128,7 @@ pub(crate) async fn patch(
     Body(body): Body<UserBody>,
 ) -> Reply {
     let uses_control_socket = caller.identity.is_data_dir_owner;
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         check_unprotected(draft, &user, uses_control_socket)?;
         let account = draft
             .user_directory()
@@ -185,7 +185,7 @@ pub(crate) async fn delete(
     Path(user): Path<String>,
 ) -> Reply {
     let uses_control_socket = caller.identity.is_data_dir_owner;
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         check_unprotected(draft, &user, uses_control_socket)?;
         draft.delete_user(&user)
     })
@@ -208,7 +208,7 @@ pub(crate) async fn bulk_delete(
     Body(body): Body<UserNames>,
 ) -> Reply {
     let uses_control_socket = caller.identity.is_data_dir_owner;
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         for user in &body.users {
             let exists = draft.user_directory().account(user.as_bytes()).is_some();
             if exists && check_unprotected(draft, user, uses_control_socket).is_ok() {

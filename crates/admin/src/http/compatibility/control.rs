@@ -172,7 +172,7 @@ fn set_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<Value, ApiErr
         arguments.operator,
         &arguments.parts,
     )?;
-    let set = crate::http::objects::policies::validate_policy(&shard, set)?;
+    let set = crate::http::objects::policies::describe_policy(&shard, set)?;
     Ok(json!({ "set": set }))
 }
 

@@ -12,7 +12,7 @@ use menzil_node::metadata::ingest_rules;
 
 use crate::http::access::caller::require_allowed;
 use crate::http::prelude::*;
-use crate::http::request::catalog::{authorize_creator, change as change_catalog};
+use crate::http::request::catalog::{authorize_creator, change_catalog};
 use crate::http::request::change::VhostRequest;
 
 /// Lists the ingest rules of all virtual hosts.

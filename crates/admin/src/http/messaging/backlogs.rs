@@ -103,7 +103,7 @@ pub(crate) async fn delayed(
     let queue =
         queue.ok_or_else(|| object_not_found("delayed exchange", name.as_bytes(), &vhost))?;
     let owner = Owner::from_identity(&request.node.users, &request.caller.identity);
-    scan::read(open_cursor(&request, queue), move |cursor| {
+    scan::run_with_cursor(open_cursor(&request, queue), move |cursor| {
         respond(&read_page(cursor, &query, |message| {
             let key = message.routing_key();
             Ok(is_allowed(owner.check_can_bind(
@@ -151,7 +151,7 @@ pub(crate) async fn of_session(
             Escaped(qos1.as_bytes())
         )));
     }
-    scan::read(open_cursor(&request, queue), move |cursor| {
+    scan::run_with_cursor(open_cursor(&request, queue), move |cursor| {
         let access = TopicReadAccess::new(
             &request.node,
             &request.caller,
@@ -212,7 +212,7 @@ fn read_page(
                 Ok(true) if filter.matches(message, None, entry.body_bytes()) => {
                     let item = backlog_message(start, entry, state, message, format);
                     match_count += 1;
-                    bytes += item.message.payload.bytes() + message.properties().len();
+                    bytes += item.message.payload.unescaped_bytes() + message.properties().len();
                     page.messages.push(item);
                 }
                 Ok(true) => {}

@@ -211,7 +211,7 @@ async fn set_creator(
         Name::from(CAPTURE),
         exchange.clone(),
     ];
-    catalog::change(
+    catalog::change_catalog(
         Arc::clone(&request.node),
         request.caller.clone(),
         move |draft| {
@@ -293,7 +293,7 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
     };
     let result = policies::set(node, shard, &name, IS_OPERATOR_POLICY, &parts)?;
     // Only the conversion of validation errors is needed here, not the description.
-    crate::http::objects::policies::validate_policy(shard, result).map(drop)
+    crate::http::objects::policies::describe_policy(shard, result).map(drop)
 }
 
 /// Returns a regular expression that matches only the name of this exchange.

@@ -139,7 +139,7 @@ pub(crate) async fn groups(
     let mut cursor = scan::open_cursor(&request, &name).await?;
     // The cause is in the headers, so no bodies are loaded.
     cursor.body_bytes = 0;
-    scan::read(cursor, move |cursor| {
+    scan::run_with_cursor(cursor, move |cursor| {
         scan::seek(cursor, &query)?;
         ok(&group_by_cause(cursor))
     })

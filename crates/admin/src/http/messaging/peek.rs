@@ -125,7 +125,7 @@ pub(crate) async fn list(
     query: Query,
 ) -> Reply {
     let cursor = scan::open_cursor(&request, &name).await?;
-    scan::read(cursor, move |cursor| {
+    scan::run_with_cursor(cursor, move |cursor| {
         let found = scan_matching(cursor, &query)?.messages;
         ok_with_payloads(&found, payloads(&found))
     })
@@ -141,7 +141,7 @@ pub(crate) async fn search(
     query: Query,
 ) -> Reply {
     let cursor = scan::open_cursor(&request, &name).await?;
-    scan::read(cursor, move |cursor| {
+    scan::run_with_cursor(cursor, move |cursor| {
         let found = scan_matching(cursor, &query)?;
         ok_with_payloads(&found, payloads(&found.messages))
     })
@@ -161,7 +161,7 @@ pub(crate) async fn show(
     let mut cursor = scan::open_cursor(&request, &name).await?;
     let format = parse_body_format(&query)?;
     cursor.body_bytes = format.truncate.unwrap_or(u64::MAX);
-    scan::read(cursor, move |cursor| {
+    scan::run_with_cursor(cursor, move |cursor| {
         let (entry, message) = find(cursor, id)?;
         let mut found = [describe_message(cursor, &entry, &message, format)];
         add_holders(cursor, &mut found);
@@ -178,7 +178,7 @@ pub(crate) async fn download(
     Path((_, name, id)): Path<(String, Short, u64)>,
 ) -> Reply {
     let cursor = scan::open_cursor(&request, &name).await?;
-    scan::read(cursor, move |cursor| {
+    scan::run_with_cursor(cursor, move |cursor| {
         let (_, message) = find(cursor, id)?;
         let mut body = ResponseBody::default();
         body.push(Payload::verbatim(message.body_parts()));
@@ -226,7 +226,7 @@ fn scan_matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiE
             entry.body_bytes(),
         ) {
             let item = describe_message(&start, entry, message, format);
-            bytes += item.message.payload.bytes() + message.properties().len();
+            bytes += item.message.payload.unescaped_bytes() + message.properties().len();
             messages.push(item);
         }
         (messages.len() as u64) < count.min(MESSAGES_MAX) && bytes < MESSAGES_BYTES_MAX

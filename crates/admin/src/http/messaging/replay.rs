@@ -15,7 +15,7 @@ use menzil_node::client::{Client, MissedTargets, ReplayKind, ReplayReport, Repla
 use menzil_node::inspection::selection::Selection;
 use serde::Serialize;
 
-use self::refusal::{RefusedReplay, describe};
+use self::refusal::{RefusedReplay, describe_target};
 use super::cause::DeadLetterCause;
 use super::message_filter::Filter;
 use super::position::Position;
@@ -165,7 +165,7 @@ pub(crate) async fn replay(
         check_capture_queue(&request, &name).await?;
     }
     let (mut selection, mut position) = open_selection(&request, &name, &body).await?;
-    let resolved_ids = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
+    let resolved_ids = selection::resolve_ids(&selection.cursor, body.ids.as_deref()).await?;
     let unknown_id_count = resolved_ids
         .as_ref()
         .map_or(0, |resolved_ids| resolved_ids.missing_count);
@@ -252,7 +252,7 @@ fn build_result(
         is_whole_queue,
         replays_dead_letters,
     } = *plan;
-    let left_out = skipped_targets(&outcome.missed, may_see_client_ids);
+    let left_out = left_out_targets(&outcome.missed, may_see_client_ids);
     let unexamined = position.unexamined.saturating_sub(outcome.scanned());
     // A message that was no longer ready counts as skipped if the request named its ID, and as
     // missing if the request covers the whole queue.
@@ -315,7 +315,7 @@ fn check_not_interrupted(outcome: &ReplayReport) -> Result<(), ApiError> {
     Err(ApiError::unavailable(reason).with_possible_effect())
 }
 
-pub(super) fn skipped_targets(
+pub(super) fn left_out_targets(
     missed: &MissedTargets,
     may_see_client_ids: bool,
 ) -> Vec<LeftOutTarget> {
@@ -323,7 +323,7 @@ pub(super) fn skipped_targets(
         .targets
         .iter()
         .map(|(target, &missed)| LeftOutTarget {
-            target: describe(target, may_see_client_ids),
+            target: describe_target(target, may_see_client_ids),
             missed,
         })
         .collect()

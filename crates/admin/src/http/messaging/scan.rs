@@ -73,7 +73,7 @@ pub(crate) fn seek(cursor: &mut Cursor, query: &Query) -> Result<(), ApiError> {
 }
 
 /// Runs `work` with the cursor on a blocking thread, as [`run_with_read_permit`] describes.
-pub(crate) async fn read(
+pub(crate) async fn run_with_cursor(
     mut cursor: Cursor,
     work: impl FnOnce(&mut Cursor) -> Reply + Send + 'static,
 ) -> Reply {

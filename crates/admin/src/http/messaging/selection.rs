@@ -75,7 +75,7 @@ pub(super) struct ResolvedIds {
 }
 
 /// Looks up message IDs in the cursor's queue. Returns `None` if no IDs are given.
-pub(super) async fn resolve(
+pub(super) async fn resolve_ids(
     cursor: &Cursor,
     ids: Option<&[Count]>,
 ) -> Result<Option<ResolvedIds>, ApiError> {

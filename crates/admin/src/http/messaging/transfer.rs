@@ -18,7 +18,7 @@ use self::result::TransferResult;
 use self::result::{StartState, build_result, stopped_result};
 use super::message_filter::Filter;
 use super::position::Position;
-use super::replay::skipped_targets;
+use super::replay::left_out_targets;
 use super::selection::{self, MessageConditions, RequeuedMessages};
 use crate::http::access::caller::require_allowed;
 use crate::http::prelude::*;
@@ -127,8 +127,8 @@ async fn transfer(request: VhostRequest, name: &Short, body: TransferRequest, ki
     let work = move |mut client: Client| async move { client.transfer(work).await };
     let outcome = request.execute(work).await?;
 
-    let left_out =
-        (outcome.missed.messages > 0).then(|| skipped_targets(&outcome.missed, may_see_client_ids));
+    let left_out = (outcome.missed.messages > 0)
+        .then(|| left_out_targets(&outcome.missed, may_see_client_ids));
     let mut result = build_result(&shard, name, &body, kind, start, outcome)?;
     result.left_out = left_out;
     ok(&result)
@@ -193,7 +193,7 @@ async fn prepare(
     selection.needs_messages = needs_messages;
     selection.cursor.body_bytes = if needs_bodies { u64::MAX } else { 0 };
 
-    let resolved_ids = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
+    let resolved_ids = selection::resolve_ids(&selection.cursor, body.ids.as_deref()).await?;
     // Unknown IDs are reported only once, by the first request that examines messages.
     let is_first_scan = position.after == Sequence(0) && body.count != Some(0);
     let unknown_id_count = match &resolved_ids {

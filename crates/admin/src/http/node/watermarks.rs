@@ -56,7 +56,7 @@ pub(crate) async fn show_watermarks(State(node): State<Arc<Node>>) -> Reply {
 
 /// Sets the watermarks until the server restarts.
 #[cfg_attr(test, utoipa::path(put, path = "/api/watermarks", tag = "health", request_body = WatermarksBody))]
-pub(crate) async fn move_watermarks(
+pub(crate) async fn set_watermarks(
     State(node): State<Arc<Node>>,
     Body(body): Body<WatermarksBody>,
 ) -> Reply {

@@ -15,7 +15,9 @@ use menzil_model::text_of;
 use menzil_node::metadata::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
 
 use crate::http::prelude::*;
-use crate::http::request::catalog::{authorize_creator, change, require_removed, vhost_not_found};
+use crate::http::request::catalog::{
+    authorize_creator, change_catalog, require_removed, vhost_not_found,
+};
 
 /// The fields that all links have.
 #[derive(Serialize)]
@@ -310,7 +312,7 @@ pub(crate) async fn delete_shovel(
             ),
         ));
     }
-    change(admin.node, caller, move |draft| {
+    change_catalog(admin.node, caller, move |draft| {
         require_removed(draft.remove_parameter([&vhost, SHOVEL, &name]))
     })
     .await?;
@@ -447,7 +449,7 @@ async fn set_paused(
         } else {
             BRIDGE
         };
-        change(admin.node, caller, move |draft| {
+        change_catalog(admin.node, caller, move |draft| {
             draft.set_static_link([&vhost, component, &name], Some(is_paused))
         })
         .await?;
@@ -458,7 +460,7 @@ async fn set_paused(
     }
     // Only the caller's name as a creator is needed, so the closure checks no permissions.
     let created_by = authorize_creator(&admin.node, &caller, |_, _| Ok(())).await?;
-    change(admin.node, caller, move |draft| {
+    change_catalog(admin.node, caller, move |draft| {
         draft.pause_link([&vhost, &component, &name], created_by, is_paused)
     })
     .await?;
@@ -498,7 +500,7 @@ pub(crate) async fn put(
         menzil_links::authorize_definition(node, owner, &vhost, &component, &definition)
     })
     .await?;
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         if let Some(expected) = &expected {
             edit::check_unchanged(draft, &key, expected)?;
         }

@@ -11,7 +11,7 @@ use menzil_node::metadata::changes::VHOST_LIMITS;
 
 use crate::definitions::{OPERATOR_POLICY, export};
 use crate::http::prelude::*;
-use crate::http::request::catalog::{change, require_removed, vhost_not_found};
+use crate::http::request::catalog::{change_catalog, require_removed, vhost_not_found};
 use crate::http::request::fields::Rest;
 
 #[derive(Deserialize)]
@@ -156,7 +156,7 @@ pub(crate) async fn put(
             "Validation failed\n\ncomponent {component} not found\n"
         )));
     }
-    let is_new = change(node, caller, move |draft| {
+    let is_new = change_catalog(node, caller, move |draft| {
         let is_new = draft.catalog.vhost(vhost.as_bytes()).limits.0.is_empty();
         draft.set_parameter([&vhost, &component, &name], &body.value)?;
         Ok(is_new)
@@ -179,7 +179,7 @@ pub(crate) async fn delete(
     Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> Reply {
     check_changeable(&node, &caller, &component, &vhost)?;
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         if component != VHOST_LIMITS {
             return require_removed(draft.remove_parameter([&vhost, &component, &name]));
         }
@@ -253,7 +253,7 @@ pub(crate) async fn put_global(
     check_global_changeable(&caller, &name)?;
     let Body(body) = body?;
     created(
-        change(node, caller, move |draft| {
+        change_catalog(node, caller, move |draft| {
             let is_new = draft.set_global_parameter(&name, body.value)?;
             draft.catalog.global_parameters.check_size()?;
             Ok(is_new)
@@ -273,7 +273,7 @@ pub(crate) async fn delete_global(
     Path(name): Path<String>,
 ) -> Reply {
     check_global_changeable(&caller, &name)?;
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         require_removed(draft.catalog.global_parameters.remove([name]))
     })
     .await?;
@@ -311,7 +311,7 @@ pub(crate) async fn put_cluster_name(
     caller: Caller,
     Body(body): Body<ClusterName>,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         draft.set_global_parameter(CLUSTER_NAME, body.name.into())
     })
     .await?;

@@ -256,7 +256,7 @@ fn set(
         &parts,
     )?;
     if query.flag("describe") {
-        return ok(&validate_policy(&vhost_request.shard, result)?);
+        return ok(&describe_policy(&vhost_request.shard, result)?);
     }
     result.map_err(validation_error)?;
     created(is_new)
@@ -349,7 +349,7 @@ fn check_shared_subscriptions(
 }
 
 /// Returns the policy and the kinds of object that it can affect, or its errors in plain words.
-pub(crate) fn validate_policy(
+pub(crate) fn describe_policy(
     shard: &ShardDriver,
     result: Result<PolicyDefinition, Vec<PolicyError>>,
 ) -> Result<Value, ApiError> {

@@ -13,7 +13,7 @@ use crate::definitions::export;
 use crate::http::cluster::dispatch::TIMEOUT;
 use crate::http::diagnostics::overview::check_node;
 use crate::http::prelude::*;
-use crate::http::request::catalog::change;
+use crate::http::request::catalog::change_catalog;
 use crate::http::request::fields::{Flag, Rest};
 use crate::http::request::read_request::ReadRequest;
 use crate::http::response::rates::Rates;
@@ -62,7 +62,7 @@ pub(crate) async fn show(request: ReadRequest) -> Reply {
 
 fn with_statistics(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
     let mut object = catalog_fields(node, &shard.name);
-    rates.add_of_virtual_host(&mut object, shard);
+    rates.add_vhost_fields(&mut object, shard);
     object
 }
 
@@ -140,7 +140,7 @@ pub(crate) async fn put(
     // permissions.
     let internal_user = caller.identity.password_fingerprint.map(|_| caller.name());
     let name = vhost.clone();
-    let is_new = change(Arc::clone(&node), caller, move |draft| {
+    let is_new = change_catalog(Arc::clone(&node), caller, move |draft| {
         let is_new = draft.add_vhost(&vhost)?;
         body.apply(draft, &vhost)?;
         if is_new && let Some(user) = internal_user {
@@ -172,7 +172,7 @@ pub(crate) async fn patch(
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
-    change(node, caller, move |draft| body.apply(draft, &vhost)).await?;
+    change_catalog(node, caller, move |draft| body.apply(draft, &vhost)).await?;
     no_content()
 }
 
@@ -249,7 +249,7 @@ async fn set_protection(
     vhost: String,
     is_protected: bool,
 ) -> Reply {
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         draft.change_vhost(&vhost, |vhost| vhost.protected_from_deletion = is_protected)
     })
     .await?;

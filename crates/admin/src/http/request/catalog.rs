@@ -8,7 +8,7 @@ use super::change::not_found_with_reason;
 use crate::http::prelude::*;
 
 /// Changes the catalog on behalf of the caller. The handler must have checked the permissions.
-pub(crate) async fn change<T: Send + 'static>(
+pub(crate) async fn change_catalog<T: Send + 'static>(
     node: Arc<Node>,
     caller: Caller,
     work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError> + Send + 'static,

@@ -69,7 +69,7 @@ impl ReadRequest {
     ) -> Reply {
         static PERMITS: Semaphore = Semaphore::const_new(2);
         // The user's permit comes first, so that one user cannot hold both global permits.
-        let user_permit = Arc::clone(&self.caller.quota.read_requests)
+        let user_permit = Arc::clone(&self.caller.quota.object_listings)
             .acquire_owned()
             .await;
         let global_permit = PERMITS.acquire().await;

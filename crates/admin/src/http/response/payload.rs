@@ -101,7 +101,7 @@ impl Payload {
     }
 
     /// Returns the size of the string, without escapes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn unescaped_bytes(&self) -> usize {
         let bytes: usize = self.parts.iter().map(Bytes::len).sum();
         if self.format == PayloadFormat::Base64 {
             bytes.div_ceil(3) * 4

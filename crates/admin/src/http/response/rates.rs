@@ -106,7 +106,7 @@ impl<'a> Rates<'a> {
     }
 
     /// Adds the counters and rates of a virtual host. This visits all of its queues.
-    pub(crate) fn add_of_virtual_host(&self, object: &mut Value, shard: &ShardDriver) {
+    pub(crate) fn add_vhost_fields(&self, object: &mut Value, shard: &ShardDriver) {
         self.add_fields(
             object,
             ObjectMetrics::from_vhost(shard, QueueLengthTotals::from_queues(views::queues(shard))),

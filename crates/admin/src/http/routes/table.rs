@@ -518,7 +518,7 @@ routes! {
         POST "/api/maintenance/reset" => maintenance::reset, Administrator, Local,
             Destroys(audit("node.data.deleted").with_fields(fields::FORCE)), Plain, 1;
         GET "/api/watermarks" => watermarks::show_watermarks, Monitoring, Local, Reads, Plain, 1;
-        PUT "/api/watermarks" => watermarks::move_watermarks, Administrator, Local,
+        PUT "/api/watermarks" => watermarks::set_watermarks, Administrator, Local,
             Changes(audit("node.watermarks.set").with_fields(fields::WATERMARKS)), Plain, 1;
         POST "/api/stop" => process::stop, Administrator, Local,
             Changes(final_audit("node.stopped").with_fields(fields::FORCE)), Plain, 1;

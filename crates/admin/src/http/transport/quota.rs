@@ -39,7 +39,7 @@ pub(crate) struct Quota {
     /// Changes are limited separately, so that reads still work while changes wait for the disk.
     changes: Arc<RequestLimiter>,
     /// Allows one request at a time to copy and sort the objects of virtual hosts.
-    pub(crate) read_requests: Arc<Semaphore>,
+    pub(crate) object_listings: Arc<Semaphore>,
     /// The memory for request bodies, with one permit for each byte.
     pub(crate) body_bytes: Arc<Semaphore>,
     /// Limits the open event streams of `/api/live`.
@@ -67,7 +67,7 @@ impl Quota {
             Arc::new(Self {
                 reads: RequestLimiter::new(stall_timeout),
                 changes: RequestLimiter::new(stall_timeout),
-                read_requests: permits(1),
+                object_listings: permits(1),
                 streams: permits(STREAMS_MAX),
                 queries: permits(QUERIES_MAX),
                 exports: permits(EXPORTS_MAX),

@@ -22,7 +22,7 @@ impl QueueIndex {
         });
         let listed = self.head.len() + self.tail.len() + self.requeued.len();
         // A delayed entry counts twice, because the checkpoint also has its retry time.
-        let decoded = listed as u64 + self.unsettled.len() + 2 * self.delayed_count();
+        let decoded = listed as u64 + self.unacked.len() + 2 * self.delayed_count();
         let tail = if self.packed_tail.is_empty() {
             0
         } else {

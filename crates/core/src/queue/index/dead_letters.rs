@@ -58,16 +58,16 @@ impl QueueIndex {
         sequences.sort_unstable();
         // The removal subtracted the messages from the memory totals, but they stay in the index.
         for loaded in taken.entries {
-            self.content_bytes += loaded.evictable_bytes();
-            self.transient_bytes += loaded.item.memory_only_bytes();
-            self.unsettled.insert(loaded);
+            self.evictable_bytes += loaded.evictable_bytes();
+            self.memory_only_bytes += loaded.item.memory_only_bytes();
+            self.unacked.insert(loaded);
         }
         sequences
     }
 
     /// Returns where the message of a pending dead letter is: in memory, on disk or being read.
     pub(crate) fn dead_letter_load_state(&self, sequence: Sequence) -> DeadLetterLoadState {
-        match self.unsettled.get(sequence) {
+        match self.unacked.get(sequence) {
             None => DeadLetterLoadState::Removed,
             Some(loaded) => match &loaded.content {
                 Some(message) => DeadLetterLoadState::InMemory(Arc::clone(message)),
@@ -86,7 +86,7 @@ impl QueueIndex {
     ) -> Vec<FetchRequest> {
         let mut batch = DiskReadBatch::with_limits(limits);
         for sequence in sequences.take(limits.messages) {
-            let Some(loaded) = self.unsettled.get_mut(sequence) else {
+            let Some(loaded) = self.unacked.get_mut(sequence) else {
                 continue;
             };
             if !batch.add(loaded) {
@@ -104,22 +104,22 @@ impl QueueIndex {
         sequence: Sequence,
         content: Option<Arc<Message>>,
     ) -> bool {
-        let loaded = self.unsettled.get_mut(sequence);
+        let loaded = self.unacked.get_mut(sequence);
         let Some(loaded) = loaded.filter(|loaded| loaded.is_loading) else {
             return false;
         };
         loaded.is_loading = false;
         if content.is_some() && loaded.content.is_none() {
             loaded.content = content;
-            self.content_bytes += loaded.evictable_bytes();
+            self.evictable_bytes += loaded.evictable_bytes();
         }
         true
     }
 
     /// Drops the message of a pending dead letter from memory, if it can be read again from disk.
     pub(crate) fn evict_dead_letter_message(&mut self, sequence: Sequence) {
-        if let Some(loaded) = self.unsettled.get_mut(sequence) {
-            self.content_bytes -= loaded.evict_message();
+        if let Some(loaded) = self.unacked.get_mut(sequence) {
+            self.evictable_bytes -= loaded.evict_message();
         }
     }
 }

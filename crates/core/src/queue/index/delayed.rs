@@ -65,7 +65,7 @@ impl DelayedRetries {
 
 impl QueueIndex {
     pub(crate) fn unacked_item(&self, sequence: Sequence) -> Option<&QueueItem> {
-        self.unsettled.get(sequence).map(|loaded| &loaded.item)
+        self.unacked.get(sequence).map(|loaded| &loaded.item)
     }
 
     /// Applies a requeue. The entry is usually unacknowledged, but during recovery it may be in any
@@ -88,7 +88,7 @@ impl QueueIndex {
     }
 
     fn take_entry_in_any_state(&mut self, sequence: Sequence) -> Option<LoadedItem> {
-        if let Some(loaded) = self.unsettled.remove(sequence) {
+        if let Some(loaded) = self.unacked.remove(sequence) {
             return Some(loaded);
         }
         if let Some(delayed) = &mut self.delayed
@@ -199,8 +199,8 @@ impl QueueIndex {
                 .collect();
             for sequence in sequences_in_range {
                 if let Some(loaded) = delayed.remove(sequence) {
-                    self.content_bytes -= loaded.evictable_bytes();
-                    self.transient_bytes -= loaded.item.memory_only_bytes();
+                    self.evictable_bytes -= loaded.evictable_bytes();
+                    self.memory_only_bytes -= loaded.item.memory_only_bytes();
                     on_removed(&loaded);
                 }
             }
@@ -214,7 +214,7 @@ impl QueueIndex {
             .values()
             .chain(&self.head)
             .chain(&self.tail)
-            .chain(self.unsettled.iter())
+            .chain(self.unacked.iter())
             .filter(|loaded| loaded.item.has_delivery_counts())
             .map(|loaded| loaded.item.to_requeue_record(None))
             .collect();

@@ -248,7 +248,7 @@ impl QueueIndex {
         loaded.is_loading = false;
         if content.is_some() && loaded.content.is_none() {
             loaded.content = content;
-            self.content_bytes += loaded.evictable_bytes();
+            self.evictable_bytes += loaded.evictable_bytes();
             self.read_ahead.undelivered += 1;
         }
         true

@@ -59,7 +59,7 @@ impl QueueIndex {
             .ready_entries_to_transfer()
             .map(|loaded| (loaded, Placement::Ready));
         let unacked = self
-            .unsettled
+            .unacked
             .iter()
             .map(|loaded| (loaded.clone(), Placement::Unacked));
         let delayed = self
@@ -108,8 +108,8 @@ impl QueueIndex {
 
     /// Returns which entries may have been delivered before the last crash.
     pub(crate) fn recovered_watermarks(&self) -> RecoveredWatermarks {
-        let recovered = &self.recovered;
-        let by_priority = recovered.classes.as_deref();
+        let recovered = &self.delivered_before_crash;
+        let by_priority = recovered.priority_bounds.as_deref();
         RecoveredWatermarks {
             below: by_priority.map_or_else(|| vec![recovered.below], <[u64]>::to_vec),
             sent_bits: recovered.sent_bits,
@@ -164,7 +164,7 @@ impl QueueIndex {
             self.take_for_dead_letter(&ranges);
         }
 
-        let mut unrestored = std::mem::take(&mut self.unsettled);
+        let mut unrestored = std::mem::take(&mut self.unacked);
         for entry in entries {
             let loaded = match entry.message_position {
                 None => unrestored.remove(entry.sequence),
@@ -192,13 +192,13 @@ impl QueueIndex {
             self.insert(item, loaded.content, memory_limit);
             return;
         }
-        self.transient_bytes += item.memory_only_bytes();
+        self.memory_only_bytes += item.memory_only_bytes();
         match entry.placement {
             Placement::Ready => self.make_entry_ready(loaded),
-            Placement::Unacked => self.unsettled.insert(loaded),
+            Placement::Unacked => self.unacked.insert(loaded),
             Placement::Delayed(retry_at) => {
                 // `apply_requeue` delays only an entry that is already in the index.
-                self.unsettled.insert(loaded);
+                self.unacked.insert(loaded);
                 self.apply_requeue(&item.to_requeue_record(Some(retry_at)));
             }
         }

@@ -28,7 +28,7 @@ impl QueueIndex {
             .sum();
         let in_pages: u64 = self.pages.iter().map(|page| page.evictable_bytes).sum();
         assert_eq!(
-            self.content_bytes,
+            self.evictable_bytes,
             decoded + in_pages,
             "content bytes are off"
         );
@@ -43,7 +43,7 @@ impl QueueIndex {
             let at = items.iter().filter_map(|item| item.expires_at).min();
             assert_eq!(page.earliest_expiry, at);
         }
-        for loaded in self.unsettled.iter() {
+        for loaded in self.unacked.iter() {
             assert!(!self.requeued.contains_key(&loaded.sequence()));
             assert!(!ready.iter().any(|item| item.sequence == loaded.sequence()));
         }

@@ -12,7 +12,7 @@ use crate::queue::item::{LoadedItem, QueueItem};
 impl QueueIndex {
     /// Iterates over the unacknowledged entries, in no particular order.
     pub(crate) fn unacked_items(&self) -> impl Iterator<Item = &QueueItem> {
-        self.unsettled.iter().map(|loaded| &loaded.item)
+        self.unacked.iter().map(|loaded| &loaded.item)
     }
 
     /// Iterates in order over the ready entries after a sequence, except requeued ones.
@@ -82,7 +82,7 @@ impl QueueIndex {
     /// Iterates over all entries, in no particular order.
     pub(crate) fn all_items(&self) -> impl Iterator<Item = QueueItem> {
         self.ready_items()
-            .chain(self.unsettled.iter().map(|loaded| loaded.item))
+            .chain(self.unacked.iter().map(|loaded| loaded.item))
             .chain(
                 self.delayed
                     .iter()
@@ -104,7 +104,7 @@ impl QueueIndex {
 
         let delayed = self.delayed.iter().flat_map(|delayed| delayed.iter());
         let mut excluded: Vec<Sequence> = self
-            .unsettled
+            .unacked
             .iter()
             .chain(delayed)
             .map(LoadedItem::sequence)
@@ -135,7 +135,7 @@ impl QueueIndex {
             .iter()
             .chain(&self.tail)
             .chain(self.requeued.values())
-            .chain(self.unsettled.iter())
+            .chain(self.unacked.iter())
             .chain(self.delayed.iter().flat_map(|delayed| delayed.iter()))
     }
 }

@@ -62,7 +62,7 @@ impl QueueIndex {
     /// Returns the lowest arrival counter of the unacknowledged and the delayed entries.
     pub(crate) fn oldest_unsettled_counter(&self, order: DeliveryOrder) -> Option<u64> {
         lowest_counter(order, |from| {
-            let (mut in_order, mut out_of_order) = self.unsettled.iter_from(from);
+            let (mut in_order, mut out_of_order) = self.unacked.iter_from(from);
             let delayed = self
                 .delayed
                 .as_deref()

@@ -15,7 +15,7 @@ impl QueueIndex {
     #[inline]
     pub(crate) fn pageable_bytes(&self) -> u64 {
         // The mask is 0 if there is no temporary disk space, and all ones otherwise.
-        self.transient_bytes & self.pageable_mask
+        self.memory_only_bytes & self.pageable_mask
     }
 
     /// Inserts an entry that is too far back in the queue to keep its message in memory, and pages
@@ -55,17 +55,17 @@ impl QueueIndex {
         };
 
         let front = self.requeued.values_mut().chain(&mut self.head);
-        self.transient_bytes -= front.map(page_out).sum::<u64>();
+        self.memory_only_bytes -= front.map(page_out).sum::<u64>();
         for page in &mut self.pages {
             if page.transient_bytes > 0 {
                 let mut entries = page.take_entries(self.durable);
-                self.transient_bytes -= entries.iter_mut().map(page_out).sum::<u64>();
+                self.memory_only_bytes -= entries.iter_mut().map(page_out).sum::<u64>();
                 if let Some(rebuilt) = IndexPage::from_entries(entries, &page_budget) {
                     *page = rebuilt;
                 }
             }
         }
-        self.transient_bytes -= self.tail.iter_mut().map(page_out).sum::<u64>();
+        self.memory_only_bytes -= self.tail.iter_mut().map(page_out).sum::<u64>();
 
         // The oldest unacknowledged messages were paged out earlier, so the loop can usually end
         // early.
@@ -73,13 +73,13 @@ impl QueueIndex {
             .delayed
             .iter_mut()
             .flat_map(|retries| retries.iter_mut());
-        for loaded in self.unsettled.iter_newest_first().chain(delayed) {
-            if self.transient_bytes == exempt_bytes {
+        for loaded in self.unacked.iter_newest_first().chain(delayed) {
+            if self.memory_only_bytes == exempt_bytes {
                 break;
             }
-            self.transient_bytes -= page_out(loaded);
+            self.memory_only_bytes -= page_out(loaded);
         }
-        self.transient_bytes == exempt_bytes
+        self.memory_only_bytes == exempt_bytes
     }
 
     fn items_exempt_from_paging(&self, keeps_next: bool) -> [Option<QueueItem>; 2] {
@@ -88,7 +88,7 @@ impl QueueIndex {
         } else {
             None
         };
-        let last_delivered = self.unsettled.last().map(|loaded| loaded.item);
+        let last_delivered = self.unacked.last().map(|loaded| loaded.item);
         [next_to_deliver, last_delivered]
     }
 }

@@ -160,7 +160,7 @@ impl QueueIndex {
             return;
         };
         let evicted_bytes = loaded.evict_message();
-        self.content_bytes -= evicted_bytes;
+        self.evictable_bytes -= evicted_bytes;
     }
 
     fn ready_entry_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {

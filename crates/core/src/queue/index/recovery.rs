@@ -21,7 +21,7 @@ pub(super) struct DeliveredBeforeCrash {
     /// One past the last sequence at the time of recovery.
     pub(super) end: u64,
     /// For a priority queue, the end of the possibly delivered sequences of each priority.
-    pub(super) classes: Option<Box<[u64]>>,
+    pub(super) priority_bounds: Option<Box<[u64]>>,
 }
 
 impl DeliveredBeforeCrash {
@@ -33,7 +33,7 @@ impl DeliveredBeforeCrash {
 
     #[cold]
     fn was_delivered_at_its_priority(&self, sequence: Sequence) -> bool {
-        let Some(classes) = &self.classes else {
+        let Some(classes) = &self.priority_bounds else {
             return true;
         };
         let at = classes.partition_point(|below| *below <= sequence.0);
@@ -53,11 +53,11 @@ impl QueueIndex {
         let last = below.last().copied().unwrap_or_default();
         // If the highest bound has no priority bits, that one bound covers all entries.
         let has_one_priority = first_sequence_of_priority(Sequence(last)) == 0;
-        self.recovered = DeliveredBeforeCrash {
+        self.delivered_before_crash = DeliveredBeforeCrash {
             below: last,
             sent_bits,
             end,
-            classes: (!has_one_priority).then(|| below.into()),
+            priority_bounds: (!has_one_priority).then(|| below.into()),
         };
         self.compact_requeued_entries();
     }

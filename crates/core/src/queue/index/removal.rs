@@ -53,9 +53,9 @@ impl SequenceRangeCursor<'_> {
 impl QueueIndex {
     /// Removes an entry in any state. Usually it is the oldest or newest unacknowledged entry.
     pub(crate) fn remove(&mut self, sequence: Sequence, visitor: &mut impl RemovedEntryVisitor) {
-        if let Some(loaded) = self.unsettled.remove(sequence) {
-            self.content_bytes -= loaded.evictable_bytes();
-            self.transient_bytes -= loaded.item.memory_only_bytes();
+        if let Some(loaded) = self.unacked.remove(sequence) {
+            self.evictable_bytes -= loaded.evictable_bytes();
+            self.memory_only_bytes -= loaded.item.memory_only_bytes();
             visitor.on_entry_removed(&loaded.item);
             if self.is_idle() {
                 self.release_buffers();
@@ -64,8 +64,8 @@ impl QueueIndex {
         }
         if let Some(loaded) = self.take_ready_entry(sequence) {
             self.subtract_from_totals(&loaded);
-            self.content_bytes -= loaded.evictable_bytes();
-            self.transient_bytes -= loaded.item.memory_only_bytes();
+            self.evictable_bytes -= loaded.evictable_bytes();
+            self.memory_only_bytes -= loaded.item.memory_only_bytes();
             self.refill_head_buffer();
             visitor.on_loaded_entry_removed(&loaded);
             return;
@@ -84,9 +84,9 @@ impl QueueIndex {
         releases: &mut JournalReferencesToRelease,
         pool: &mut MessagePool,
     ) -> Option<bool> {
-        let durable = self.unsettled.inspect_and_remove(sequence, |loaded| {
-            self.content_bytes -= loaded.evictable_bytes();
-            self.transient_bytes -= loaded.item.memory_only_bytes();
+        let durable = self.unacked.inspect_and_remove(sequence, |loaded| {
+            self.evictable_bytes -= loaded.evictable_bytes();
+            self.memory_only_bytes -= loaded.item.memory_only_bytes();
             releases.add_removed_entry(&loaded.item);
             pool.recycle(loaded.content.take());
             loaded.item.durable
@@ -144,10 +144,10 @@ impl QueueIndex {
         self.remove_delayed_entries(ranges, |loaded| visitor.on_loaded_entry_removed(loaded));
 
         let mut removed = RemovedEntryTotals::default();
-        if self.unsettled.len() > 0 {
-            self.unsettled.remove_ranges(ranges, |loaded| {
-                self.content_bytes -= loaded.evictable_bytes();
-                self.transient_bytes -= loaded.item.memory_only_bytes();
+        if self.unacked.len() > 0 {
+            self.unacked.remove_ranges(ranges, |loaded| {
+                self.evictable_bytes -= loaded.evictable_bytes();
+                self.memory_only_bytes -= loaded.item.memory_only_bytes();
                 visitor.on_entry_removed(&loaded.item);
             });
         }
@@ -188,8 +188,8 @@ impl QueueIndex {
         self.ready_count -= removed.count;
         self.ready_bytes -= removed.body_bytes;
         self.ready_total_bytes -= removed.total_bytes;
-        self.content_bytes -= removed.content_bytes;
-        self.transient_bytes -= removed.transient_bytes;
+        self.evictable_bytes -= removed.content_bytes;
+        self.memory_only_bytes -= removed.transient_bytes;
     }
 
     fn remove_requeued_entries(
@@ -262,7 +262,7 @@ impl QueueIndex {
 
     /// Evicts the message of every ready entry that can be read again.
     pub(crate) fn evict_all_messages(&mut self) {
-        if self.content_bytes == 0 {
+        if self.evictable_bytes == 0 {
             return;
         }
         let evicted_bytes: u64 = self
@@ -272,7 +272,7 @@ impl QueueIndex {
             .chain(self.requeued.values_mut())
             .map(LoadedItem::evict_message)
             .sum();
-        self.content_bytes -= evicted_bytes;
+        self.evictable_bytes -= evicted_bytes;
         self.read_ahead.record_eviction();
 
         for page in &mut self.pages {
@@ -284,7 +284,7 @@ impl QueueIndex {
             if evicted_bytes == 0 {
                 continue;
             }
-            self.content_bytes -= evicted_bytes;
+            self.evictable_bytes -= evicted_bytes;
             if let Some(rebuilt) = IndexPage::from_entries(entries, &self.page_budget) {
                 *page = rebuilt;
             }

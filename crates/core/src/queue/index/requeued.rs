@@ -60,7 +60,7 @@ impl QueueIndex {
             self.insert_as_index_pages(page_index, entries);
         }
 
-        self.unsettled.shrink();
+        self.unacked.shrink();
         self.refill_head_buffer();
     }
 

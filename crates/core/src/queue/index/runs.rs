@@ -24,7 +24,7 @@ impl QueueIndex {
             .map_or(Sequence(0), |loaded| loaded.item.sequence);
         // There is no run if a requeued entry may come first, or if a later entry is
         // unacknowledged.
-        let is_in_order = self.requeued.is_empty() && self.unsettled.can_append(first);
+        let is_in_order = self.requeued.is_empty() && self.unacked.can_append(first);
         let count = if is_in_order {
             self.deliveries_until_read_ahead()
         } else {
@@ -37,7 +37,7 @@ impl QueueIndex {
             let continues_run = item.sequence.0 == sequence
                 && !item.redelivered
                 && item.acquired_count == 0
-                && !self.recovered.was_delivered(item.sequence);
+                && !self.delivered_before_crash.was_delivered(item.sequence);
             if !continues_run {
                 return None;
             }
@@ -59,11 +59,11 @@ impl QueueIndex {
             pool.recycle(loaded.take_evictable_message());
         }
 
-        self.unsettled.append(self.head.drain(..count), body_bytes);
+        self.unacked.append(self.head.drain(..count), body_bytes);
         self.ready_count -= count as u64;
         self.ready_bytes -= body_bytes;
         self.ready_total_bytes -= total_bytes;
-        self.content_bytes -= evicted_bytes;
+        self.evictable_bytes -= evicted_bytes;
         self.read_ahead.record_deliveries(count as u64);
         if self.head.is_empty() {
             self.refill_head_buffer();
@@ -81,12 +81,12 @@ impl QueueIndex {
         pool: &mut MessagePool,
     ) -> (u64, bool) {
         let durable = self
-            .unsettled
+            .unacked
             .first()
             .is_some_and(|loaded| loaded.item.durable);
         let mut next = first.0;
         let end = first.0 + count;
-        self.unsettled.remove_oldest_while(|loaded| {
+        self.unacked.remove_oldest_while(|loaded| {
             let continues_run =
                 next != end && loaded.item.sequence.0 == next && loaded.item.durable == durable;
             if !continues_run {
@@ -94,9 +94,9 @@ impl QueueIndex {
             }
             next += 1;
             releases.add_removed_entry(&loaded.item);
-            self.transient_bytes -= loaded.item.memory_only_bytes();
+            self.memory_only_bytes -= loaded.item.memory_only_bytes();
             if loaded.content.is_some() {
-                self.content_bytes -= loaded.evictable_bytes();
+                self.evictable_bytes -= loaded.evictable_bytes();
                 pool.recycle(loaded.content.take());
             }
             true

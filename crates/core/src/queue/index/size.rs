@@ -7,7 +7,7 @@ use crate::queue::page::{IndexPage, IndexPageContent};
 impl QueueIndex {
     /// Bytes of the bodies of all entries that are not ready.
     pub(crate) fn unsettled_bytes(&self) -> u64 {
-        self.unsettled.body_bytes() + self.delayed_body_bytes()
+        self.unacked.body_bytes() + self.delayed_body_bytes()
     }
 
     /// Bytes of the bodies of the entries that wait for a delayed retry.
@@ -26,7 +26,7 @@ impl QueueIndex {
         let index_bytes = entry_slots * size_of::<LoadedItem>() as u64
             + buffer_bytes as u64
             + self.index_page_memory_bytes();
-        index_bytes + self.content_bytes + self.transient_bytes
+        index_bytes + self.evictable_bytes + self.memory_only_bytes
     }
 
     /// Estimates the memory of encoded index pages from a sample. Decoded pages count as 0 here,
@@ -51,7 +51,7 @@ impl QueueIndex {
             transient_bytes += item.memory_only_bytes();
         }
         assert_eq!(self.ready_bytes + self.unsettled_bytes(), body_bytes);
-        assert_eq!(self.transient_bytes, transient_bytes);
+        assert_eq!(self.memory_only_bytes, transient_bytes);
     }
 }
 

@@ -77,12 +77,12 @@ impl QueueIndex {
             pages: Vec::new(),
             remaining: 0,
             durable: self.durable,
-            recovered: self.recovered.clone(),
+            recovered: self.delivered_before_crash.clone(),
         };
         match state {
             EntryState::Ready => self.snapshot_ready_entries(&mut snapshot),
             EntryState::Unacknowledged => {
-                let (in_order, out_of_order) = self.unsettled.iter_from(first);
+                let (in_order, out_of_order) = self.unacked.iter_from(first);
                 snapshot.add(in_order.map(|loaded| (loaded.clone(), None)));
                 snapshot.add(out_of_order.map(|loaded| (loaded.clone(), None)));
             }

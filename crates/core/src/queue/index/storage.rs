@@ -56,7 +56,7 @@ impl QueueIndex {
 
         let ready = self.count_decoded_ready(&mut visits_left)?;
         let mut unacked = EntryTotals::default();
-        unacked.visit(self.unsettled.iter());
+        unacked.visit(self.unacked.iter());
         unacked.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
 
         // The remaining ready entries are encoded, so their messages are only on disk.

@@ -105,7 +105,7 @@ fn test_item(sequence: u64, size: u64, expires_at: Option<u64>, stored: bool) ->
         },
         expires_at,
         durable: stored,
-        stays_unpacked: false,
+        must_stay_decoded: false,
         redelivered: false,
         failed_count: 0,
         acquired_count: 0,

@@ -84,7 +84,7 @@ impl Queues {
         };
 
         if self.is_replicated {
-            queue.mark_entry_non_durable(&mut item);
+            queue.keep_transient_entry_decoded(&mut item);
             self.has_transient_messages |= !item.durable;
             if self.is_resent_publish && !target.is_message_journaled {
                 mark_possible_duplicate(queue, &mut item);
@@ -234,6 +234,6 @@ fn mark_possible_duplicate(queue: &Queue, item: &mut QueueItem) {
     if matches!(queue.role, QueueRole::Classic | QueueRole::Session(_)) {
         item.redelivered = true;
         // The compact encoding of new entries cannot hold the redelivered flag.
-        item.stays_unpacked = true;
+        item.must_stay_decoded = true;
     }
 }

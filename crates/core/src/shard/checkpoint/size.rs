@@ -57,7 +57,7 @@ impl Shard {
             .map(|policy| OBJECT_BYTES + policy.pattern.len() + policy.definition.as_bytes().len())
             .sum();
         let other_state = self.sessions.retained_checkpoint_bytes()
-            + self.forwarded.checkpoint_bytes()
+            + self.forwarded_ids.checkpoint_bytes()
             + self.audit.checkpoint_bytes()
             + self.resumption.checkpoint_bytes();
         let definitions =

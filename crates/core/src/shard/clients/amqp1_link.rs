@@ -175,7 +175,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         // Mark the channel as a link first, so that a refusal does not close its connection.
         if let Some(channel) = self.clients.channels.get_mut(&key) {
-            channel.link = Some(Box::default());
+            channel.amqp1_link = Some(Box::default());
         }
         if self.queue_id(name.as_bytes()).is_some() || name.as_bytes().starts_with(DIRECT_REPLY_TO)
         {
@@ -203,7 +203,7 @@ impl Shard {
         is_temporary: bool,
     ) -> Result<LinkOutput, Refusal> {
         if let Some(channel) = self.clients.channels.get_mut(&key) {
-            channel.link = Some(Box::new(Amqp1LinkState {
+            channel.amqp1_link = Some(Box::new(Amqp1LinkState {
                 is_temporary,
                 ..Amqp1LinkState::default()
             }));
@@ -354,11 +354,11 @@ impl Clients {
     pub(crate) fn is_amqp1_link(&self, key: ChannelKey) -> bool {
         self.channels
             .get(&key)
-            .is_some_and(|channel| channel.link.is_some())
+            .is_some_and(|channel| channel.amqp1_link.is_some())
     }
 
     fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Amqp1LinkState> {
-        self.channel_mut(key)?.link.as_deref_mut()
+        self.channel_mut(key)?.amqp1_link.as_deref_mut()
     }
 
     /// Sends a link the reason for the negative confirm that its publish is about to get.

@@ -50,7 +50,7 @@ impl Dispatcher<'_> {
         let content = match publish.body {
             Body::Whole(_) => DeliveryContent::Passing {
                 publish: &publish,
-                envelope: route.number,
+                envelope: route.envelope_id,
             },
             Body::Parts(_) => {
                 message = Arc::new(publish.message(self.settings.chunk_bytes));
@@ -92,11 +92,9 @@ impl Dispatcher<'_> {
         // Replies do not wait for flow control, so they can make the connection's credit negative.
         // That deficit is limited, to bound the memory of unread replies.
         let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
-        let lacks_link_credit = self
-            .clients
-            .channels
-            .get(&to)
-            .is_some_and(|channel| channel.link.is_some() && !channel.has_prefetch_capacity());
+        let lacks_link_credit = self.clients.channels.get(&to).is_some_and(|channel| {
+            channel.amqp1_link.is_some() && !channel.has_prefetch_capacity()
+        });
         let has_too_many_unread_bytes = connection.credit <= -reply_bytes_max;
         if has_too_many_unread_bytes || lacks_link_credit {
             let source = DiscardSource::Queue(name.clone());

@@ -171,7 +171,10 @@ impl Shard {
         let is_plain_requeue = is_exempt
             || nacks_on_close
             || channel.link_source.is_some()
-            || channel.link.as_ref().is_some_and(|link| link.is_detaching)
+            || channel
+                .amqp1_link
+                .as_ref()
+                .is_some_and(|link| link.is_detaching)
             || self.clients.is_closed_by_broker(key.connection);
         let settlement = if is_plain_requeue {
             Settlement::Requeue
@@ -227,7 +230,7 @@ impl Shard {
         if let Some(source) = channel.link_source.filter(|source| source.is_link_deleted) {
             self.end_link_hold(cx, source);
         }
-        if let Some(link) = &channel.link
+        if let Some(link) = &channel.amqp1_link
             && let Some((id, _)) = link.queue
         {
             self.links.detach_link(id, key);

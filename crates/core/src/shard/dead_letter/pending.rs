@@ -238,7 +238,7 @@ impl Queues {
     }
 
     /// Counts and reports a dead letter that has no queue to go to.
-    pub(super) fn drop_dead_letter(
+    pub(super) fn count_dropped_dead_letter(
         &mut self,
         monitoring: &mut Monitoring,
         source: QueueId,

@@ -176,7 +176,7 @@ impl DeadLetterState {
                 pending_letters.retry_target_queue_now(id);
             }
             // Delayed messages that are due may wait for the same target.
-            if let Some(wait_lists) = queue.wait_lists.as_deref_mut() {
+            if let Some(wait_lists) = queue.refused_messages.as_deref_mut() {
                 wait_lists.retry_target_queue_now(id);
             }
             queues.schedule_queue(source);

@@ -18,7 +18,7 @@ impl Shard {
     pub(crate) fn record_transient_binding(&mut self, cx: &mut Context<'_>, source: ExchangeId) {
         let exchange = self.topology.exchange_by_id(source);
         if exchange.is_some_and(|exchange| exchange.durable && exchange.auto_delete)
-            && !self.transiently_bound.contains(&source)
+            && !self.transiently_bound_exchanges.contains(&source)
             && cx.log.has_room(0)
         {
             self.journal_and_apply(cx, transient_binding_marker(source), true);
@@ -27,9 +27,11 @@ impl Shard {
 
     /// After recovery, deletes the auto-delete exchanges that had only transient bindings.
     pub(crate) fn delete_unbound_exchanges(&mut self, cx: &mut Context<'_>) {
-        for id in self.transiently_bound.clone() {
+        for id in self.transiently_bound_exchanges.clone() {
             // An earlier iteration may already have deleted this exchange as part of a cascade.
-            if self.transiently_bound.contains(&id) && !self.topology.has_bindings_from(id) {
+            if self.transiently_bound_exchanges.contains(&id)
+                && !self.topology.has_bindings_from(id)
+            {
                 let deleted =
                     cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
                 self.record_cascading_deletion(cx, None, &deleted);

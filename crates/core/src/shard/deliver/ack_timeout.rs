@@ -38,7 +38,7 @@ impl Shard {
             let Some(ack_timeout) = &mut consumer.ack_timeout else {
                 continue;
             };
-            ack_timeout.timer = None;
+            ack_timeout.registered_deadline = None;
             if ack_timeout.deadline().is_some_and(|at| at <= cx.now) {
                 timed_out.push((consumer.channel, id));
             } else {
@@ -182,7 +182,7 @@ impl DeliverySettler<'_> {
         );
         self.streams.cancel_stream_consumer(consumer.queue, id);
         if let Some(ack_timeout) = &consumer.ack_timeout
-            && let Some(at) = ack_timeout.timer
+            && let Some(at) = ack_timeout.registered_deadline
         {
             self.clients.consumer_timers.remove(&(at, id));
         }
@@ -203,9 +203,9 @@ impl Clients {
         let Some(ack_timeout) = consumer.and_then(|consumer| consumer.ack_timeout.as_mut()) else {
             return;
         };
-        ack_timeout.timer = ack_timeout.deadline();
-        ack_timeout.is_armed = ack_timeout.timer.is_some();
-        if let Some(at) = ack_timeout.timer {
+        ack_timeout.registered_deadline = ack_timeout.deadline();
+        ack_timeout.is_armed = ack_timeout.registered_deadline.is_some();
+        if let Some(at) = ack_timeout.registered_deadline {
             self.consumer_timers.insert((at, id));
         }
     }

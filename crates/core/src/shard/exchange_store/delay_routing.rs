@@ -82,7 +82,7 @@ enum DelayedRoutingResult {
 
 impl Queue {
     fn has_too_many_refused_messages(&self) -> bool {
-        self.wait_lists
+        self.refused_messages
             .as_deref()
             .is_some_and(RefusedMessageLists::is_full)
     }
@@ -106,7 +106,7 @@ impl Queue {
 
     /// Returns when the delayed messages that target queues refused must be retried.
     pub(crate) fn delayed_message_retry_at(&self) -> Option<u64> {
-        let at = self.wait_lists.as_deref()?.next_retry_at()?;
+        let at = self.refused_messages.as_deref()?.next_retry_at()?;
         Some(at.max(self.unused_since))
     }
 }
@@ -141,12 +141,12 @@ impl Shard {
             let Some(queue) = self.queues.by_id.get_mut(&store_id) else {
                 return false;
             };
-            let Some(refused_lists) = queue.wait_lists.as_deref_mut() else {
+            let Some(refused_lists) = queue.refused_messages.as_deref_mut() else {
                 return true;
             };
             let Some((target, sequence)) = refused_lists.next_due_retry(cx.now) else {
                 if refused_lists.next_retry_at().is_none() {
-                    queue.wait_lists = None;
+                    queue.refused_messages = None;
                 }
                 return true;
             };
@@ -453,14 +453,17 @@ impl Queues {
         &mut self,
         store_id: QueueId,
     ) -> Option<&mut RefusedMessageLists> {
-        self.by_id.get_mut(&store_id)?.wait_lists.as_deref_mut()
+        self.by_id
+            .get_mut(&store_id)?
+            .refused_messages
+            .as_deref_mut()
     }
 
     /// Postpones the due messages that wait for room in the queue `target`, which refused the first
     /// one again.
     fn postpone_refused_messages(&mut self, cx: &Context<'_>, store_id: QueueId, target: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&store_id)
-            && let Some(refused_lists) = queue.wait_lists.as_deref_mut()
+            && let Some(refused_lists) = queue.refused_messages.as_deref_mut()
         {
             for sequence in refused_lists.postpone_retry(target, cx.now + RETRY_DELAY_MS) {
                 queue.index.evict_dead_letter_message(sequence);
@@ -488,7 +491,7 @@ impl Queues {
         };
 
         let sequences = queue
-            .wait_lists
+            .refused_messages
             .as_deref()
             .map(|refused_lists| refused_lists.entries_to_read_from_disk(target))
             .unwrap_or_default()
@@ -506,7 +509,7 @@ impl Queues {
         route: &mut DelayedMessageRoute,
     ) -> Vec<QueueId> {
         let queue = self.by_id.get(&store_id);
-        let Some(refused_lists) = queue.and_then(|queue| queue.wait_lists.as_deref()) else {
+        let Some(refused_lists) = queue.and_then(|queue| queue.refused_messages.as_deref()) else {
             return Vec::new();
         };
         let targets = &mut route.publish.targets;
@@ -578,7 +581,7 @@ impl Queues {
             queue.index.take_for_dead_letter(&[single_range(sequence)]);
         }
         queue.index.evict_dead_letter_message(sequence);
-        let refused_lists = queue.wait_lists.get_or_insert_default();
+        let refused_lists = queue.refused_messages.get_or_insert_default();
         refused_lists.set_queues_to_wait_for(sequence, remaining_queues, cx.now + RETRY_DELAY_MS);
         for target in remaining_queues {
             let bytes_needed = 0;

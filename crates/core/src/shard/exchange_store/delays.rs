@@ -124,7 +124,7 @@ impl DelayedMessageState {
             } else {
                 let name = &queue.definition.name;
                 assert!(
-                    queue.wait_lists.is_none(),
+                    queue.refused_messages.is_none(),
                     "queue {name} has overdue messages but is not a delay store"
                 );
             }
@@ -147,7 +147,7 @@ fn check_delay_store(queue: &Queue) {
     );
     // With the time `u64::MAX`, every retry counts as due.
     if let Some((_, next)) = queue
-        .wait_lists
+        .refused_messages
         .as_deref()
         .and_then(|overdue| overdue.next_due_retry(u64::MAX))
     {

@@ -166,7 +166,7 @@ impl Shard {
             persistent: is_event,
             ttl: None,
             priority: 0,
-            delay: 0,
+            delay_ms: 0,
             targets,
             sessions: Vec::new(),
             shared_queues: Vec::new(),

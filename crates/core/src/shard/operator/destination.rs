@@ -156,7 +156,7 @@ impl Shard {
             source.removal_changes(),
         );
         if let MessageSource::Import(Some(id)) = source {
-            self.forwarded.remember_id(id, is_journaled, index);
+            self.forwarded_ids.remember_id(id, is_journaled, index);
         }
         Ok(index)
     }
@@ -180,8 +180,11 @@ impl Shard {
             if let Some(queue) = self.queues.by_id.get(id)
                 && queue.role.is_stream()
             {
-                self.actions
-                    .add_stream_bytes(step, queue, publish.message.total_bytes());
+                self.action_stream_bytes.add_stream_bytes(
+                    step,
+                    queue,
+                    publish.message.total_bytes(),
+                );
             }
         }
     }

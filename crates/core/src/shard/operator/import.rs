@@ -229,7 +229,7 @@ impl Shard {
                 is_resent: id.is_resent || announced_id.is_none(),
                 ..id
             };
-            if let Some(index) = self.forwarded.find_original_of_resend(lookup) {
+            if let Some(index) = self.forwarded_ids.find_original_of_resend(lookup) {
                 return Ok(StoredImport {
                     index,
                     may_have_discarded: false,

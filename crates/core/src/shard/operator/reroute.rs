@@ -397,7 +397,7 @@ impl Router<'_> {
             sessions: subscribers.sessions,
             shared_queues: subscribers.groups,
             has_viewers: self.has_matching_viewer(targets, &keys),
-            delay,
+            delay_ms: delay,
             ..build_republish(queues, message, properties)
         }
     }
@@ -432,7 +432,7 @@ pub(crate) fn build_republish(
         has_viewers: false,
         reply_addresses: Vec::new(),
         unroutable: false,
-        delay: 0,
+        delay_ms: 0,
         is_moved: true,
     }
 }

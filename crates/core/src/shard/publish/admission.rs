@@ -377,7 +377,7 @@ fn new_entry(
     // A delayed message is ordered by its due time, and its TTL starts only then.
     let (ordering_time, ttl) = if queue.holds_delayed_messages() {
         offset += queue.delay_counter_offset(now);
-        (now.saturating_add(publish.delay), None)
+        (now.saturating_add(publish.delay_ms), None)
     } else {
         (now, publish.ttl)
     };

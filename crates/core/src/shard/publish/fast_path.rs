@@ -316,7 +316,7 @@ impl Dispatcher<'_> {
             properties: None,
             content: DeliveryContent::Passing {
                 publish: incoming.publish,
-                envelope: incoming.route.number,
+                envelope: incoming.route.envelope_id,
             },
         });
         // A message over an AMQP 1.0 link's size limit ends the link, which must get no further

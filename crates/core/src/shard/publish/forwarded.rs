@@ -250,7 +250,7 @@ impl Shard {
     /// yet. Call it at each start, before anything is published. The identity is recorded again to
     /// obtain a current journal index.
     pub(crate) fn begin_message_id_epoch(&mut self, cx: &mut Context<'_>) {
-        if let Some(identity) = self.forwarded.identity {
+        if let Some(identity) = self.forwarded_ids.identity {
             let durable = true;
             let index = self.journal_and_apply(cx, Fact::Identity(identity), durable);
             let epoch = RestartEpoch {
@@ -271,10 +271,10 @@ impl Shard {
         entropy: u128,
     ) -> u64 {
         let random = hash_with_seed(cx.now, &entropy.to_be_bytes());
-        if self.forwarded.identity.is_none() {
+        if self.forwarded_ids.identity.is_none() {
             self.journal_and_apply(cx, Fact::Identity(random), true);
         }
-        let identity = self.forwarded.identity.unwrap_or(random);
+        let identity = self.forwarded_ids.identity.unwrap_or(random);
         hash_with_seed(identity, &queue.0.to_be_bytes())
     }
 
@@ -293,8 +293,8 @@ impl Shard {
         let source = self.queue_identity(cx, queue, entropy);
         MessageIdGenerator {
             source: reader.map_or(source, |name| hash_with_seed(source, name.as_bytes())),
-            transient_seed: *self.forwarded.transient_seed.get_or_insert(random),
-            epochs: self.forwarded.epochs.as_slice().into(),
+            transient_seed: *self.forwarded_ids.transient_seed.get_or_insert(random),
+            epochs: self.forwarded_ids.epochs.as_slice().into(),
         }
     }
 }

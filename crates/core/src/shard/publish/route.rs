@@ -79,7 +79,7 @@ impl Shard {
         // Each distinct route gets a new number, which protocols use as the cache key of encoded
         // deliveries.
         self.next_route += 1;
-        route.number = self.next_route;
+        route.envelope_id = self.next_route;
         route.reset_for_publish(self.topology.generation(), publish);
         self.find_route(key, publish, &mut route)?;
         route.update_fast_path_eligibility();
@@ -138,7 +138,7 @@ impl Shard {
             route.apply_cached_route(generation, publish, cached);
         }
         self.next_route += 1;
-        route.number = self.next_route;
+        route.envelope_id = self.next_route;
         true
     }
 
@@ -242,7 +242,7 @@ impl Shard {
             && !route.has_viewers
             && dependency == RouteDependency::Keys
             && !targets.used_headers()
-            && route.notes.is_empty()
+            && route.mqtt_metadata.is_empty()
             && route.reply_addresses.is_empty();
         self.targets = targets;
         dependency

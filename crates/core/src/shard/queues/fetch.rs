@@ -59,7 +59,7 @@ impl Shard {
 
         queue.index.record_disk_read_completed();
         // Delayed messages that a full queue refused may have waited for this read.
-        if let Some(wait_lists) = queue.wait_lists.as_deref_mut() {
+        if let Some(wait_lists) = queue.refused_messages.as_deref_mut() {
             wait_lists.record_disk_read_completed();
         }
         let mut damaged = Vec::new();

@@ -316,7 +316,7 @@ pub(super) fn item_for_retained_message(retained: &RetainedRecord) -> QueueItem 
         extent: retained.extent,
         expires_at: retained.expires_at,
         durable: true,
-        stays_unpacked: false,
+        must_stay_decoded: false,
         redelivered: false,
         failed_count: 0,
         acquired_count: 0,

@@ -227,7 +227,7 @@ impl Shard {
             return;
         };
         if self.queues.is_replicated {
-            queue.mark_entry_non_durable(&mut item);
+            queue.keep_transient_entry_decoded(&mut item);
             self.queues.has_transient_messages |= !may_be_redelivered;
         }
 

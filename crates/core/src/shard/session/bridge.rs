@@ -139,7 +139,7 @@ impl Shard {
         }
         route.shared_queues = recipients.groups;
         route.sessions = recipients.sessions;
-        route.notes = recipients.notes;
+        route.mqtt_metadata = recipients.notes;
         route.retains = recipients.should_retain;
     }
 }

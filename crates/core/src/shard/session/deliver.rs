@@ -422,7 +422,7 @@ fn is_head_unauthorized(queue: &Queue) -> bool {
         && let Some(notes) = TopicNotes::read(message.notes())
         && let Some(session) = queue.role.session()
     {
-        session.subscriptions.matches_only_suspended(notes.topic)
+        session.subscriptions.matches_only_forbidden(notes.topic)
     } else {
         false
     }

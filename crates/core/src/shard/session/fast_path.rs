@@ -196,7 +196,7 @@ impl Sessions {
         };
         let mut item = QueueItem::from_entry(entry, incoming.origin, incoming.message_sizes());
         if queues.is_replicated {
-            queue.mark_entry_non_durable(&mut item);
+            queue.keep_transient_entry_decoded(&mut item);
         }
 
         if DeliveryFlags::from_sequence(item.sequence).qos == 0 {

@@ -57,7 +57,7 @@ impl RoutedPublish {
             persistent: publish.qos > 0,
             ttl: publish.ttl(),
             priority: 0,
-            delay: 0,
+            delay_ms: 0,
             targets: route.queues.clone(),
             sessions,
             shared_queues: route.shared_queues.clone(),

@@ -365,7 +365,7 @@ impl Queues {
         };
         let end = queue.sequence_after_last_entry();
         if let Some(session) = queue.role.session_mut()
-            && session.subscriptions.has_suspended_subscription()
+            && session.subscriptions.has_forbidden_subscription()
         {
             session.revoked_below = end;
         }

@@ -122,7 +122,7 @@ impl Shard {
             deliveries: session
                 .in_flight
                 .iter()
-                .map(InFlightMessage::to_client_delivery)
+                .map(InFlightMessage::as_client_delivery)
                 .collect(),
             has_resent_all_pubrels: session
                 .awaiting_pubcomp

@@ -63,7 +63,7 @@ impl Shard {
         }
         // An AMQP 1.0 link has its own flow control. Other consumers need a prefetch limit and
         // manual acknowledgements.
-        if channel.link.is_some() {
+        if channel.amqp1_link.is_some() {
             Ok(arguments)
         } else if channel.prefetch_next == 0 {
             Err(Refusal::StreamPrefetch(stream.clone()))

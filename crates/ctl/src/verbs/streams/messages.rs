@@ -107,7 +107,7 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
     )?;
     let mut next_offset = number_field(&page, "next_offset");
     let mut identity = StreamIdentity::from_page(&page);
-    let subject = context.named("stream", stream);
+    let subject = context.describe_object("stream", stream);
     context
         .output
         .print_banner(&format!("Following {subject} from offset {next_offset}"));

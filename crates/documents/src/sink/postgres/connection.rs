@@ -8,7 +8,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Config};
 
 use super::session::Session;
-use super::{Server, message};
+use super::{Server, error_message};
 use crate::Error;
 
 pub(super) struct Connection {
@@ -119,7 +119,7 @@ async fn connect(server: &Server) -> Result<Client, String> {
 }
 
 fn login_failure(error: &tokio_postgres::Error) -> String {
-    let text = message(error);
+    let text = error_message(error);
     if text.ends_with("password missing") {
         return "the server needs a password: put it in the URL or in PGPASSWORD".to_owned();
     }

@@ -12,7 +12,7 @@ use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 
-use super::message;
+use super::error_message;
 use super::session::Session;
 use crate::Error;
 use crate::sink::pool::READ_TIMEOUT;
@@ -158,7 +158,7 @@ pub(super) fn query_error(error: tokio_postgres::Error) -> Error {
         Some(code) if *code == SqlState::QUERY_CANCELED => errors::timeout(),
         Some(code) if is_query_fault(code) => Error::Invalid(format!(
             "PostgreSQL cannot run the query: {}",
-            message(&error)
+            error_message(&error)
         )),
         _ => error.into(),
     }

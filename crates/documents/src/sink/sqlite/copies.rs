@@ -104,7 +104,7 @@ impl Store {
     /// Returns the copies of a virtual host without any I/O, or `None` with PostgreSQL.
     pub fn copies(&self, vhost: &str, cluster: &str) -> Option<Copies> {
         self.is_sqlite().then(|| Copies {
-            sink: self.removable(vhost),
+            sink: self.get_or_create_sink(vhost),
             cluster: cluster.to_owned(),
         })
     }
@@ -167,7 +167,7 @@ impl Copies {
 
     /// The rows that follow the id `after`, up to the cursor.
     pub fn read(&self, name: &CollectionName, after: u64) -> Result<Page, Error> {
-        self.sqlite()?.change(name, |db| {
+        self.sqlite()?.write_to_collection(name, |db| {
             db.execute_batch(SCHEMA)?;
             let source = self.require_state(db, name)?;
             let (rows, is_last) =
@@ -390,7 +390,7 @@ impl Database for CopyDatabase<'_> {
     fn run_read(&self, _: Instant, work: &mut TransactionBody<'_>) -> Result<(), Error> {
         self.copies
             .sqlite()?
-            .change(self.name, |db| work(&mut self.check_generation(db)?))
+            .write_to_collection(self.name, |db| work(&mut self.check_generation(db)?))
     }
 
     fn run_write(&self, work: &mut TransactionBody<'_>) -> Result<(), Error> {

@@ -58,7 +58,7 @@ impl Store {
     /// Returns the file of a virtual host if the inventory lists it, without any I/O.
     pub fn listed_file(&self, vhost: &str) -> Option<CollectionFile> {
         let is_listed = self.inventory.entry(&Self::sqlite_file_name(vhost)) != Entry::default();
-        is_listed.then(|| CollectionFile(self.removable(vhost)))
+        is_listed.then(|| CollectionFile(self.get_or_create_sink(vhost)))
     }
 
     /// Returns a handle on a file that nothing in this process has opened, or `None` with

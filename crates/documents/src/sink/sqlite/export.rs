@@ -8,7 +8,7 @@ use menzil_model::CollectionName;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::checksums::RowVerifier;
-use super::{message, read};
+use super::{error_message, read};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::pool::READ_TIMEOUT;
@@ -30,7 +30,7 @@ impl Store {
         vhost: &str,
         timeout: Duration,
     ) -> Result<Vec<CollectionInfo>, Error> {
-        let sink = self.removable(vhost);
+        let sink = self.get_or_create_sink(vhost);
         let Some(sqlite) = sink.as_sqlite() else {
             return Ok(Vec::new());
         };
@@ -46,7 +46,7 @@ impl Store {
         name: &CollectionName,
         after_id: u64,
     ) -> Result<Option<(Cursor, Vec<Row>)>, Error> {
-        let sink = self.removable(vhost);
+        let sink = self.get_or_create_sink(vhost);
         let Some(sqlite) = sink.as_sqlite() else {
             return Ok(None);
         };
@@ -85,7 +85,7 @@ pub(super) fn read_row_range(
     let reason = match read_rows(db, name, after_id, last, page_bytes) {
         Ok(ReadOutcome::Intact { rows, is_last }) => return Ok((rows, is_last)),
         Ok(ReadOutcome::Changed { id }) => format!("the document with _id {id} has changed"),
-        Err(error) if is_unreadable(&error) => message(&error),
+        Err(error) if is_unreadable(&error) => error_message(&error),
         Err(error) => return Err(error.into()),
     };
     Err(errors::damage_detected(&format!(
@@ -157,5 +157,5 @@ fn is_unreadable(error: &rusqlite::Error) -> bool {
             | InvalidColumnType(..)
             | Utf8Error(..)
     ) || super::is_corrupt(error)
-        || message(error).starts_with("malformed JSON")
+        || error_message(error).starts_with("malformed JSON")
 }

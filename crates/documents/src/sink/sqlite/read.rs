@@ -4,7 +4,7 @@ use rusqlite::types::Value as Parameter;
 use rusqlite::{Connection, ErrorCode, params_from_iter};
 use sea_query::{SelectStatement, SqliteQueryBuilder, Value};
 
-use super::message;
+use super::error_message;
 use crate::Error;
 use crate::sink::{CollectionInfo, EachRow, errors};
 
@@ -69,7 +69,7 @@ fn to_parameter(value: Value) -> Result<Parameter, Error> {
 }
 
 fn query_error(error: rusqlite::Error) -> Error {
-    let text = message(&error);
+    let text = error_message(&error);
     if text.starts_with("no such table") {
         errors::table_not_found()
     } else if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) {

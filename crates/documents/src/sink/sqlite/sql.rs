@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use self::access::Access;
 use self::temporary::TemporaryFiles;
-use super::{file, message, read};
+use super::{error_message, file, read};
 use crate::Error;
 use crate::control::{MemoryReservation, QueryControl};
 use crate::sink::SqlResult;
@@ -174,7 +174,7 @@ fn deny_missing_table(
     error: &rusqlite::Error,
     may_read: &dyn Fn(&CollectionName) -> bool,
 ) -> Option<Error> {
-    let text = message(error);
+    let text = error_message(error);
     let qualified = text.strip_prefix("no such table: ")?;
     let table = qualified.rsplit('.').next()?;
     if may_read(&table.parse().ok()?) {
@@ -279,7 +279,7 @@ fn statement_error(error: rusqlite::Error) -> Error {
     ) {
         access::not_a_select()
     } else if read::is_statement_error(&error) {
-        let text = message(&error);
+        let text = error_message(&error);
         let advice = ADVICE
             .iter()
             .find(|(start, _)| text.starts_with(start))

@@ -118,7 +118,7 @@ impl Frame {
             _ => return None,
         };
         let error = self.format_error_field(error_index).unwrap_or_default();
-        Some(LinkError::of_reply(
+        Some(LinkError::from_reply(
             None,
             format!("the broker closed the {scope}{error}"),
         ))
@@ -252,7 +252,10 @@ async fn log_in(
     // The SASL outcome code 0 means success.
     if fields.fields().map(as_u32) != [Some(0)] {
         let text = format!("the broker refused the login with SASL {}", uri.mechanism);
-        return Err(LinkError::of_reply(Some(crate::end::ACCESS_REFUSED), text));
+        return Err(LinkError::from_reply(
+            Some(crate::end::ACCESS_REFUSED),
+            text,
+        ));
     }
     Ok(())
 }

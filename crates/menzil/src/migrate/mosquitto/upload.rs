@@ -6,7 +6,7 @@ use menzil_ctl::{Client as Api, Error};
 use menzil_mqtt::mosquitto_db::{Database, Entry, Message, Session};
 use serde_json::{Value, json};
 
-use super::super::source::{items, number_field, text_field};
+use super::super::source::{array_field, number_field, text_field};
 use super::findings::{SkippedItem, SkippedItems};
 use super::owners::Owners;
 use super::{Arguments, Counts};
@@ -229,7 +229,7 @@ impl<'a> Upload<'a> {
         self.counts.sessions += count("sessions");
         self.counts.subscriptions += count("subscriptions");
         self.counts.messages += count("messages");
-        for item in items(&outcome, "left_out") {
+        for item in array_field(&outcome, "left_out") {
             let key = SkippedItem {
                 reason: text_field(item, "reason").to_owned(),
                 kind: text_field(item, "kind").to_owned(),

@@ -11,7 +11,7 @@ use menzil_ctl::Client;
 use serde_json::Value;
 
 use super::{Outcome, STALL_TIMEOUT, StallCause};
-use crate::migrate::source::{describe, number_field, text_field};
+use crate::migrate::source::{describe_queue_by_name, number_field, text_field};
 use crate::print;
 
 /// A queue is busy if messages still arrive this long after its backlog was moved.
@@ -137,7 +137,7 @@ impl Progress {
             && !self.has_printed_wait_reason
         {
             self.has_printed_wait_reason = true;
-            let queue = describe(vhost, queue);
+            let queue = describe_queue_by_name(vhost, queue);
             bar.suspend(|| print(&format!("Waiting for {queue}: {reason}.\n")));
         }
 

@@ -16,7 +16,9 @@ use super::{
 };
 use crate::migrate::address::{Address, percent_encode};
 use crate::migrate::limits::{DISCONNECTS_MAX, prefetch_count};
-use crate::migrate::source::{bool_field, describe, number_field, object_key, text_field};
+use crate::migrate::source::{
+    bool_field, describe_queue_by_name, number_field, object_key, text_field,
+};
 use crate::print;
 
 /// The key of a shovel's definition that stores [`QueueMove::leadership`]. The server ignores it.
@@ -42,7 +44,7 @@ impl<'a> QueueMove<'a> {
             print(&format!(
                 "An earlier release began to move {}. The upgrade may have lost the moved \
                  messages that were transient or in a queue that was not durable.\n",
-                describe(vhost, queue)
+                describe_queue_by_name(vhost, queue)
             ));
         }
 

@@ -39,7 +39,7 @@ pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), Strin
                     if matches!(rule.access, Access::Deny) {
                         denying_patterns.push((rule.pattern.clone(), location));
                     }
-                    rules.of_everybody.push(rule);
+                    rules.for_all_clients.push(rule);
                 }
             }
             Some(("topic", rest)) => {
@@ -47,8 +47,8 @@ pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), Strin
                     location.warn("%c and %u are replaced only in `pattern` lines", &[]);
                 }
                 let list = match &user {
-                    Some(user) => rules.of_user(user),
-                    None => &mut rules.of_anonymous,
+                    Some(user) => rules.user_rules_mut(user),
+                    None => &mut rules.for_anonymous_clients,
                 };
                 list.extend(parse_rule(rest, Pattern::without_placeholders, location)?);
             }
@@ -119,7 +119,7 @@ fn warn_about_overlap(denying: &Pattern, rules: &RuleSet, location: LineLocation
         .by_user
         .iter()
         .map(|(user, user_rules)| (Some(user.as_slice()), user_rules));
-    for (user, user_rules) in named_users.chain([(None, &rules.of_anonymous)]) {
+    for (user, user_rules) in named_users.chain([(None, &rules.for_anonymous_clients)]) {
         let Some(denied) = filter_for_any_client(denying, user) else {
             continue;
         };

@@ -37,7 +37,7 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
             GroupId::CATALOG => None,
             _ => Some(SEND_PERMITS.acquire().await),
         };
-        if !space::check(&node, cluster, group, to).await {
+        if !space::check_space_for_snapshot(&node, cluster, group, to).await {
             // The receiver lacks disk space, so report the snapshot as not sent.
             return cluster.engine().end_snapshot(group, to, false);
         }

@@ -60,19 +60,19 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     });
 }
 
-/// Spawns a [`check`] for a follower that the engine reports as behind with a full disk.
+/// Spawns a [`check_space_for_snapshot`] for a follower that the engine reports as behind with a full disk.
 pub(super) fn spawn_check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follower: NodeId) {
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
         if let Some(cluster) = &node.cluster {
-            check(&node, cluster, group, follower).await;
+            check_space_for_snapshot(&node, cluster, group, follower).await;
         }
     });
 }
 
 /// Returns whether the follower can take a snapshot now. Otherwise its replica is rebuilt, or the
 /// engine notes how much space it needs.
-pub(super) async fn check(
+pub(super) async fn check_space_for_snapshot(
     node: &Arc<Node>,
     cluster: &Cluster,
     group: GroupId,

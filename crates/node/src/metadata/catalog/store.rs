@@ -21,7 +21,7 @@ pub struct CatalogStore {
     /// The lock that is held during a change.
     pub(crate) change_lock: Mutex<()>,
     /// The size of the last checkpoint and the records since, in bytes.
-    pub(crate) bytes: AtomicU64,
+    pub(crate) stored_bytes: AtomicU64,
     /// What a running import will add to the checkpoints.
     pub import_bytes: AtomicU64,
 }
@@ -47,7 +47,8 @@ impl CatalogStore {
         for fact in facts {
             fact.encode(&mut record);
         }
-        self.bytes.fetch_add(record.len() as u64, Ordering::Relaxed);
+        self.stored_bytes
+            .fetch_add(record.len() as u64, Ordering::Relaxed);
         let mut catalog = changed.clone();
         catalog.clear_changes();
         *self.committed.lock() = Arc::new(catalog);
@@ -60,7 +61,7 @@ impl CatalogStore {
 
     /// Estimates the size of the catalog's checkpoint, including the objects of a running import.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed) + self.import_bytes.load(Ordering::Relaxed)
+        self.stored_bytes.load(Ordering::Relaxed) + self.import_bytes.load(Ordering::Relaxed)
     }
 
     /// The journal position and payload for a checkpoint; `None` if nothing was ever written.
@@ -73,13 +74,14 @@ impl CatalogStore {
         (freeze.index() > 0).then(|| (freeze, self.encode_and_measure(&catalog)))
     }
 
-    /// Encodes a catalog as a checkpoint, and records its size in `bytes`.
+    /// Encodes a catalog as a checkpoint, and records its size in `stored_bytes`.
     fn encode_and_measure(&self, catalog: &Catalog) -> Vec<u8> {
         let mut payload = Vec::new();
         for fact in catalog.clone().into_facts() {
             write_checkpoint_fact(&fact, &mut payload);
         }
-        self.bytes.store(payload.len() as u64, Ordering::Relaxed);
+        self.stored_bytes
+            .store(payload.len() as u64, Ordering::Relaxed);
         payload
     }
 }

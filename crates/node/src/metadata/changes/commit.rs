@@ -47,7 +47,7 @@ impl<'a> CatalogLock<'a> {
     }
 
     /// Fails if this node did not get the cluster-wide lock. Its catalog may then be stale.
-    pub fn check_granted(&self) -> Result<(), ChangeError> {
+    pub fn check_cluster_lock(&self) -> Result<(), ChangeError> {
         if let Some(cluster_lock) = &self.cluster_lock
             && let Err(error) = &*cluster_lock.borrow()
         {
@@ -72,7 +72,7 @@ impl<'a> CatalogLock<'a> {
         *slot.borrow_mut() = cluster
             .block_on(commit)
             .unwrap_or(Err(ChangeError::Stopping));
-        self.check_granted()
+        self.check_cluster_lock()
     }
 
     pub fn draft(&self) -> CatalogDraft<'a> {
@@ -122,7 +122,7 @@ impl<'a> CatalogLock<'a> {
     pub fn commit(&self, mut draft: CatalogDraft<'_>) -> Result<(), ChangeError> {
         let node = self.node;
 
-        self.check_granted()?;
+        self.check_cluster_lock()?;
         if let Some(cluster) = &node.cluster {
             draft.place_groups(&cluster.view());
             draft.assign_deletion_number(node.clock.now_ms());
@@ -187,7 +187,7 @@ impl<'a> CatalogLock<'a> {
         *appended = Arc::clone(&catalog);
         drop(appended);
         store
-            .bytes
+            .stored_bytes
             .fetch_add(record.len() as u64, Ordering::Relaxed);
         node.log.sync_journal(ShardId::CATALOG);
         review::before_change(node, changed);

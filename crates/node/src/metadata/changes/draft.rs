@@ -67,7 +67,7 @@ pub fn change_catalog<T>(
     work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError>,
 ) -> Result<T, ChangeError> {
     let lock = CatalogLock::acquire(node, actor);
-    lock.check_granted()?;
+    lock.check_cluster_lock()?;
     let mut draft = lock.draft();
     let result = work(&mut draft)?;
     lock.commit(draft)?;

@@ -167,7 +167,7 @@ impl CatalogDraft<'_> {
 pub fn delete_vhost(node: &Node, actor: &Actor, name: &str) -> Result<(), ChangeError> {
     let lock = CatalogLock::acquire(node, actor);
     let draft = lock.draft();
-    lock.check_granted()?;
+    lock.check_cluster_lock()?;
     let key = draft.vhost_name(name).map_err(|_| ChangeError::NotFound)?;
     if draft.catalog.vhost(name.as_bytes()).protected_from_deletion {
         return Err(ChangeError::Protected(name.to_owned()));

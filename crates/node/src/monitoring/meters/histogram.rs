@@ -5,7 +5,7 @@ pub struct Scale {
     /// The inclusive upper bound of each bucket.
     pub bounds: &'static [u64],
     /// The divisor that converts values to the reported unit, such as microseconds to seconds.
-    pub per_unit: u64,
+    pub unit_divisor: u64,
 }
 
 /// RabbitMQ's buckets for message sizes.
@@ -20,14 +20,14 @@ pub const BYTES: Scale = Scale {
         50_000_000,
         100_000_000,
     ],
-    per_unit: 1,
+    unit_divisor: 1,
 };
 
 pub const MICROSECONDS: Scale = Scale {
     bounds: &[
         100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 100_000, 250_000, 1_000_000,
     ],
-    per_unit: 1_000_000,
+    unit_divisor: 1_000_000,
 };
 
 /// Counts of observed values by bucket.

@@ -29,7 +29,7 @@ impl RefusedReplay {
         let reason = match &refusal.target {
             Some(target) => format!(
                 "{} {}",
-                describe(target, may_see_client_ids),
+                describe_target(target, may_see_client_ids),
                 advice(refusal.error, target)
             ),
             None => refusal.error.describe(b""),
@@ -65,7 +65,7 @@ impl RefusedReplay {
     }
 }
 
-pub(super) fn describe(target: &TargetName, may_see_client_ids: bool) -> String {
+pub(super) fn describe_target(target: &TargetName, may_see_client_ids: bool) -> String {
     let (kind, name) = match target {
         TargetName::Session(_) if !may_see_client_ids => return "an MQTT session".to_owned(),
         TargetName::Session(client_id) => ("MQTT session", &client_id[..]),

@@ -11,7 +11,7 @@ use menzil_node::metadata::changes::{CatalogDraft, ChangeError};
 
 use super::passwords::{has_placeholder, mask, restore};
 use crate::http::prelude::*;
-use crate::http::request::catalog::change;
+use crate::http::request::catalog::change_catalog;
 use crate::http::request::change::not_found_with_reason;
 
 /// The keys that change neither which messages a link takes nor where they go.
@@ -100,7 +100,7 @@ async fn put_keeping_creator(
     stored: Value,
 ) -> Reply {
     super::validate(&parameter_key, &value)?;
-    change(node, caller, move |draft| {
+    change_catalog(node, caller, move |draft| {
         check_unchanged(draft, &parameter_key, &stored)?;
         let parameter_key = parameter_key.each_ref().map(String::as_str);
         let creator = draft.catalog.creator(parameter_key).map(str::to_owned);

@@ -35,7 +35,7 @@ impl Shard {
         is_echo_requested: bool,
     ) {
         let Some(Channel {
-            link: Some(link),
+            amqp1_link: Some(link),
             last_tag,
             ..
         }) = self.clients.channel_mut(key)
@@ -117,7 +117,7 @@ impl Clients {
             .messages_available_to_link(queues, streams, dead_letter_state, key)
             .unwrap_or_default();
         let Some(Channel {
-            link: Some(link),
+            amqp1_link: Some(link),
             last_tag,
             ..
         }) = self.channel_mut(key)

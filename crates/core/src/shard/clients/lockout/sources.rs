@@ -105,14 +105,14 @@ impl Shard {
         };
         let id = source.queue;
         if !self.needs_link_hold(key, id) {
-            self.remove_link_hold(id, source.link, log);
+            self.remove_link_hold(id, source.link_name_hash, log);
             return;
         }
         if !self.lockout.link_holds.is_held(id) {
             self.warn_of_hold(id);
         }
 
-        let link = self.lockout.link_holds.holder_id(id, source.link);
+        let link = self.lockout.link_holds.holder_id(id, source.link_name_hash);
         if self.lockout.link_holds.storage_of(id, link) == Some(HoldStorage::Journal) {
             return;
         }
@@ -138,7 +138,7 @@ impl Shard {
             .keys()
             .filter_map(|key| self.link_source(*key))
             .filter(|source| source.queue == id)
-            .map(|source| source.link)
+            .map(|source| source.link_name_hash)
             .collect()
     }
 
@@ -175,7 +175,9 @@ impl Shard {
             return;
         };
         let links = self.lockout.link_holds.links_holding(id);
-        if !links.contains(&source.link) || self.connected_links(id).contains(&source.link) {
+        if !links.contains(&source.link_name_hash)
+            || self.connected_links(id).contains(&source.link_name_hash)
+        {
             return;
         }
 
@@ -184,7 +186,7 @@ impl Shard {
         if is_last_holder && queue.index.len() > 0 {
             self.hold_queue(id, cx.log);
         }
-        self.remove_link_hold(id, source.link, cx.log);
+        self.remove_link_hold(id, source.link_name_hash, cx.log);
         if is_unused {
             self.delete_source_unless_needed(cx, id);
         }

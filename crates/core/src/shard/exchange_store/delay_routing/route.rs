@@ -93,7 +93,7 @@ impl Router<'_> {
                 retain: subscribers.should_retain,
                 has_viewers,
                 unroutable: false,
-                delay: 0,
+                delay_ms: 0,
                 // A delayed dead letter is only moving between queues, and so is not deduplicated.
                 // A delayed publish reaches its queues for the first time.
                 is_moved: metadata.is_dead_letter(),

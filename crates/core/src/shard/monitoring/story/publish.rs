@@ -66,7 +66,7 @@ impl Shard {
         let Some(recorder) = self.monitoring.recorder_mut() else {
             return;
         };
-        let topic = TopicNotes::read(&route.notes).map(|notes| notes.topic);
+        let topic = TopicNotes::read(&route.mqtt_metadata).map(|notes| notes.topic);
         let is_routed_to = |id| {
             route
                 .targets
@@ -95,7 +95,7 @@ impl Shard {
         recorder.record_route(
             &self.topology,
             message,
-            route.number,
+            route.envelope_id,
             is_routed,
             is_routed_to,
         );
@@ -310,7 +310,7 @@ impl TraceRecorder {
         } else {
             let sessions = route.sessions.iter().map(|target| target.session);
             let recipients = sessions.chain(route.shared_queues.iter().map(|(queue, _)| *queue));
-            self.record_missed_subscribers(queues, &route.notes, recipients);
+            self.record_missed_subscribers(queues, &route.mqtt_metadata, recipients);
         }
     }
 

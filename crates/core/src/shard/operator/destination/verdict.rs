@@ -336,7 +336,7 @@ impl Predictor<'_, '_> {
             return false;
         };
 
-        let is_amqp1_link = channel.link.is_some();
+        let is_amqp1_link = channel.amqp1_link.is_some();
         let is_only_target = self.reached.len() == 1;
         let shares_prefetch = channel.prefetch_channel > 0 && channel.consumers.len() > 1;
         !is_amqp1_link && (is_only_target || !shares_prefetch)
@@ -373,7 +373,9 @@ impl Predictor<'_, '_> {
     fn predict_for_stream(&self, queue: &Queue, arrival: Arrival<'_>) -> Outcome {
         let TargetRequirements { step, options, .. } = self.requirements;
         let action_bytes = arrival.earlier.total_bytes
-            + step.map_or(0, |step| self.shard.actions.stream_bytes(step, queue));
+            + step.map_or(0, |step| {
+                self.shard.action_stream_bytes.stream_bytes(step, queue)
+            });
         let bytes_max = queue
             .settings
             .stream

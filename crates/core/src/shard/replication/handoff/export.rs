@@ -137,7 +137,7 @@ impl Shard {
 /// Returns why a channel prevents its connection from moving, or `None` if it does not.
 fn channel_move_blocker(channel: &Channel) -> Option<&'static str> {
     // A channel with a link belongs to an AMQP 1.0 connection.
-    if channel.link.is_some() {
+    if channel.amqp1_link.is_some() {
         Some(OTHER_PROTOCOL)
     } else if channel.link_source.is_some() || channel.publish_ids.is_some() {
         // Their duplicate detection depends on identifiers that change with the leader.
@@ -290,7 +290,7 @@ impl Exporter<'_> {
             persistent: publish.persistent,
             ttl: publish.ttl,
             priority: publish.priority,
-            delay: publish.delay,
+            delay: publish.delay_ms,
             targets: publish.targets.clone(),
             sessions: publish
                 .sessions

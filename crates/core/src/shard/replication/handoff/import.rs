@@ -341,7 +341,7 @@ impl<'a> Importer<'a> {
             persistent: moved.persistent,
             ttl: moved.ttl,
             priority: moved.priority,
-            delay: moved.delay,
+            delay_ms: moved.delay,
             targets: moved.targets,
             sessions: sessions.collect(),
             shared_queues: moved
