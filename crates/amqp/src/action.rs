@@ -2,7 +2,8 @@
 //!
 //! The *inbound half*, [`crate::Inbound`], parses a client's bytes and performs no I/O. The
 //! *driver* is the caller that owns the socket, and that executes commands in the *core*, the state
-//! machine of exchanges and queues.
+//! machine of exchanges and queues. The core has one *shard* for each virtual host, and returns its
+//! results as *effects*. The *session* is this crate's protocol state for one connection.
 
 use bytes::Bytes;
 

@@ -156,7 +156,8 @@ pub(crate) fn login_refused(mechanism: &str, error: AuthError) -> Violation {
 pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Violation {
     let vhost = vhost.as_bytes();
     let user = user.as_bytes();
-    // Shovels and federation links of released brokers depend on the wording "refused for user".
+    // Shovels and federation links in released versions of Menzil depend on the wording "refused
+    // for user".
     let access_refused = [
         b"access to vhost '",
         vhost,
@@ -175,7 +176,7 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
         }
         OpenError::UserLimit(limit) => {
             let reason = format!("': user connection limit ({limit}) is reached");
-            // Released brokers depend on the wording "refused for user" here too.
+            // Released versions of Menzil depend on the wording "refused for user" here too.
             [b"connection refused for user '", user, reason.as_bytes()].concat()
         }
         OpenError::NodeLimit(limit) => {

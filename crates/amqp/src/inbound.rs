@@ -14,7 +14,8 @@
 //!
 //! The *driver* is the caller that owns the socket and performs the actions. The *core* is the
 //! state machine of exchanges and queues. Input is *paused* while the driver checks access, and
-//! *blocked* while a publish waits for a resource alarm to clear.
+//! *blocked* while a publish waits for a resource alarm to clear. Independently of both, the driver
+//! may stop reading the socket, which it reports with [`Inbound::hold`].
 
 mod assembly;
 mod channel;
@@ -155,7 +156,8 @@ impl Inbound {
     }
 
     /// Records that another node has already sent `connection.start` and `connection.tune` to the
-    /// client.
+    /// client. The client's side of the handshake is then *replayed* here, without sending those
+    /// two frames again.
     pub fn set_replayed(&mut self) {
         self.is_replayed = true;
     }
@@ -293,7 +295,7 @@ impl Inbound {
     }
 
     /// Handles the frame at the start of the input. Returns the bytes consumed, or 0 if the frame
-    /// must wait.
+    /// is incomplete, or is a publish that an alarm blocks.
     fn handle_first_frame(
         &mut self,
         input: &[u8],
@@ -452,8 +454,8 @@ impl Inbound {
     }
 
     /// Sets whether a resource alarm blocks new publishes. A partially received message is still
-    /// completed, because no consumer could free its memory. A publish that is already blocked
-    /// resumes only after [`Inbound::unblock`].
+    /// completed, because consumers can free its memory only after it has reached a queue. A
+    /// publish that is already blocked resumes only after [`Inbound::unblock`].
     pub fn set_alarm(&mut self, is_active: bool) {
         self.has_alarm = is_active || self.is_blocked;
     }

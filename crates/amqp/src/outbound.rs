@@ -1,14 +1,15 @@
 //! The outbound half of a connection: turns effects into bytes.
 //!
-//! Tasks of other connections add deliveries, so this half is behind the driver's lock and shares
-//! no state with [`crate::Inbound`]. It uses no sockets or clocks. An output is sent only after its
-//! journal index is committed, and each channel's outputs keep the order in which the core produced
-//! them. An output *bypasses* its channel's buffer if it can be encoded at once.
+//! The *driver* is the caller that owns the socket. Tasks of other connections add deliveries, so
+//! this half is behind the driver's lock and shares no state with [`crate::Inbound`]. It uses no
+//! sockets or clocks. An output is sent only after its journal index is committed, and each
+//! channel's outputs keep the order in which the core produced them. An output *bypasses* its
+//! channel's buffer if it can be encoded at once.
 //!
 //! An *effect* is a result of the core, the state machine of exchanges and queues. Its `after`
-//! value is the journal index that must be committed before it is sent; 0 needs no commit. The
-//! *driver* is the caller that owns the socket. *Credit* is the size charged for a delivery, which
-//! returns to the core when the delivery is sent or dropped, and allows further deliveries.
+//! value is the journal index that must be committed before it is sent; 0 needs no commit. *Credit*
+//! limits the unsent deliveries of a connection: the core charges each delivery's size, and gets
+//! that amount back when the delivery is sent or dropped.
 
 mod channel_buffer;
 mod close;
@@ -375,9 +376,9 @@ impl Outbound {
         self.outbox.advance(count) + std::mem::take(&mut self.dropped_credit)
     }
 
-    /// Moves pending bytes into `sending` if its previous contents have been sent. Unlike with
-    /// [`Outbound::transmit`], the caller can write them without holding the lock. It then calls
-    /// [`Outbound::has_sent`].
+    /// Moves pending bytes into `sending` if the previous contents of `sending` have been sent.
+    /// Unlike with [`Outbound::transmit`], the caller can write them without holding the lock. It
+    /// then calls [`Outbound::has_sent`].
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.outbox);
     }

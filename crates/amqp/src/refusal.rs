@@ -37,7 +37,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 b" access to ",
                 &topic.unwrap_or_default(),
             ]);
-            // Shovels and federation links of released brokers depend on this wording.
+            // Shovels and federation links in released versions of Menzil depend on this wording.
             let refused_for = join(&[b" refused for user '", user.as_bytes(), b"'"]);
             let hint = match object {
                 // The hint explains a refusal that concerns the queue of an MQTT shared
@@ -264,7 +264,8 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
         Refusal::UserId { given, user } => (
             Code::PreconditionFailed,
             join(&[
-                // Shovels and federation links of released brokers depend on this wording.
+                // Shovels and federation links in released versions of Menzil depend on this
+                // wording.
                 b"user_id property set to '",
                 given.as_bytes(),
                 b"' but authenticated user was '",

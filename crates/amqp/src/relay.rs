@@ -55,7 +55,8 @@ pub struct AmqpRelay {
     /// The state of the heartbeats and blocked notices that the relay itself sends to the client.
     notifier: ClientNotifier,
     frame_bytes_max: u32,
-    /// The limit on the frames of all incomplete publishes. Beyond it, a message is not kept.
+    /// The limit on the frames of all incomplete publishes. Beyond it, a message is forwarded
+    /// without keeping a copy.
     incomplete_bytes_max: usize,
     /// A counter that increases with the client's input. Kept input is sent again in this order.
     input_position: u64,
@@ -180,8 +181,9 @@ impl AmqpRelay {
         self.channels.memory_usage().complete_bytes + self.secret_update_bytes
     }
 
-    /// Drops the executed publishes of open transactions if the kept input has reached its limit. A
-    /// transaction may be larger than the limit, and must still reach its commit.
+    /// Drops the executed publishes of open transactions if the kept input has reached its limit.
+    /// The relay stops reading at the limit, so it would otherwise never read the `tx.commit` of a
+    /// transaction that is larger than the limit.
     fn trim_kept_input(&mut self) {
         if self.kept_bytes() >= KEPT_BYTES_MAX {
             self.channels.update_all(Channel::drop_executed_publishes);
@@ -189,7 +191,7 @@ impl AmqpRelay {
     }
 
     /// Returns the time at which a publisher that waits for a leader gets `connection.blocked`,
-    /// unless its buffer fills up sooner.
+    /// unless the relay reaches a limit on buffered input sooner.
     fn block_at_ms(&self) -> Option<u64> {
         let leader_wait = self.leader_wait.as_ref()?;
         let is_waiting_publisher = self.has_published && self.kept_bytes() > 0;

@@ -2,7 +2,8 @@
 //!
 //! The state holds no password or token, and its encoding starts with a version number. After a
 //! *move*, a planned change of leader, the whole state is available. After a crash, only the result
-//! of the handshake is, and the node that the client is connected to reports the channels.
+//! of the handshake is available, and the node that the client is connected to reports the
+//! channels.
 
 use std::sync::Arc;
 
@@ -92,7 +93,8 @@ impl SuspendedSession {
         }
     }
 
-    /// Restores the inbound half. It assumes that the shard has the connection and its channels.
+    /// Restores the inbound half. It assumes that the connection and its channels are registered
+    /// with the shard, the state machine of the virtual host.
     pub fn restore_inbound(
         &self,
         config: Arc<SessionConfig>,

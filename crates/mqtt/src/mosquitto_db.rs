@@ -5,12 +5,12 @@
 //! chunk := type:u16 (u32 from format 5)  length:u32  content
 //! ```
 //!
-//! The settings come first, then the messages, each client with its references to them, the
-//! subscriptions, and the references to retained messages. The file has no checksum and no end
+//! The settings come first, then the messages, each client with references to its queued messages,
+//! the subscriptions, and the references to retained messages. The file has no checksum and no end
 //! marker, so a changed payload or a truncation between two chunks cannot be detected.
 //!
-//! The result borrows from the file, and its size is linear in the file's size. The exception is
-//! that unfinished QoS 2 publishes are routed to their subscribers, which adds up to
+//! The parsed [`Database`] borrows from the file, and its size is linear in the file's size. The
+//! exception is that unfinished QoS 2 publishes are routed to their subscribers, which adds up to
 //! [`ROUTED_ENTRIES_MAX`] queue entries.
 
 mod chunk;
@@ -160,7 +160,8 @@ impl<'a> Database<'a> {
     /// Routes a QoS 2 message that awaits PUBREL to the matching sessions, and returns the number
     /// of queue entries added. `position` is the message's position in `messages`.
     ///
-    /// This is needed because mosquitto routes such a message at PUBREL, and Menzil at PUBLISH.
+    /// This is needed because mosquitto routes such a message at PUBREL, whereas Menzil routes it
+    /// at PUBLISH.
     fn route_unreleased(&mut self, position: usize, retain: bool) -> usize {
         let Some(message) = self
             .messages

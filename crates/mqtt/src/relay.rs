@@ -52,7 +52,8 @@ pub struct MqttRelay {
     deliveries: Deliveries,
     /// The PINGREQ packets that the leader has yet to answer.
     pings_at_leader: u64,
-    /// How many of the leader's next PINGRESP packets the relay has already sent.
+    /// The number of PINGREQ packets that the relay has answered itself. That many of the leader's
+    /// next PINGRESP packets are discarded.
     pings_answered_by_relay: u64,
     /// The time at which to free the buffers that are not in use.
     shrink_at_ms: Option<u64>,
@@ -176,7 +177,8 @@ impl MqttRelay {
 
     fn on_client_packet(&mut self, packet: &RawPacket<'_>) {
         if !self.is_resumable() {
-            // An earlier packet of this input made the connection unresumable. That reason is kept.
+            // An earlier packet of this input made the connection unresumable. The call keeps that
+            // earlier reason.
             return self.mark_unresumable(INVALID_PACKET);
         }
         let Some(kind) = PacketType::of(packet.first_byte) else {
@@ -308,8 +310,8 @@ impl MqttRelay {
     }
 
     /// Answers every outstanding PINGREQ while the connection waits for a leader, so that the
-    /// client does not time out. Buffered requests are still forwarded later, and the leader's
-    /// responses to them are dropped.
+    /// client does not time out. Buffered PINGREQ packets are still forwarded later, and the
+    /// leader's responses to them are dropped.
     fn answer_pings(&mut self, out: &mut RelayOutput) {
         if self.phase != Phase::Open {
             return;
@@ -377,7 +379,7 @@ impl Relay for MqttRelay {
         if !self.is_resumable() {
             return;
         }
-        // MQTT has no channels, so its progress is reported as that of a single channel.
+        // MQTT has no channels, so the report has a single channel entry for the whole connection.
         let Some(progress) = progress.channels.first() else {
             return;
         };
@@ -480,6 +482,7 @@ impl Relay for MqttRelay {
         matches!(self.phase, Phase::Refused | Phase::Disconnected)
     }
 
+    /// Whether the leader has accepted the client. This stays true after DISCONNECT.
     fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open | Phase::Disconnected)
     }

@@ -1,5 +1,6 @@
 //! An AMQP connection: the client's codec, the broker's protocol session, and the bytes between
-//! them, which arrive in pieces of random size.
+//! them, which arrive in pieces of random size. The broker is also called the *node*, and its
+//! *shard* is the state machine that executes commands.
 
 use std::sync::Arc;
 
@@ -98,12 +99,14 @@ impl AmqpTransport {
         } = &mut effect
             && self.confirms_early
         {
+            // The confirm now waits for journal index 0, which needs no commit.
             *after = 0;
         }
         self.session.handle(effect);
     }
 
-    /// Sends the output whose records are committed. Returns the credit bytes of its deliveries.
+    /// Sends the output whose records are committed. Returns the flow-control credit, in bytes,
+    /// that the sent deliveries give back to the shard.
     pub(crate) fn send_committed(&mut self, now: u64, committed: u64) -> u64 {
         self.session.committed(committed);
         let (bytes, credit) = self.session.poll_transmit(now);

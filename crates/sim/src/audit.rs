@@ -42,6 +42,7 @@ pub(crate) fn recover_state(
 struct Auditor {
     node: Node,
     now: u64,
+    /// The set of features that the run uses. Level 0 has no dead-lettering.
     level: FeatureLevel,
     /// The number of channels opened so far.
     channel_count: u16,
@@ -89,7 +90,8 @@ impl Auditor {
         self.recovered
     }
 
-    /// Records which of the queues and exchanges that clients declare and delete at random exist.
+    /// Records which *dynamic* queues and exchanges exist. Clients declare and delete these at
+    /// random.
     fn record_dynamic_resources(&mut self) {
         for queue in self.node.shard.queues() {
             if DYNAMIC_QUEUES
@@ -134,8 +136,8 @@ impl Auditor {
         }
     }
 
-    /// Drains all queues. Returns whether any had a message, because draining may make room for
-    /// dead letters.
+    /// Drains all queues. Returns whether any had a message, in which case the caller must drain
+    /// again: dead letters may have been waiting for room in that queue.
     fn drain_all(&mut self, key: &mut ChannelKey) -> bool {
         let mut had_messages = false;
         for queue in self.node.shard.queues() {
@@ -195,6 +197,7 @@ impl Auditor {
         for fetch in std::mem::take(&mut self.node.fetches) {
             let mut messages = Vec::new();
             for wanted in &fetch.wanted {
+                // The last argument is a read counter, which only planted bugs use.
                 let read = self.node.read(&fetch, wanted, 1);
                 if let Err(error) = &read {
                     let index = wanted.origin.index;
@@ -271,8 +274,8 @@ impl Auditor {
         })
     }
 
-    /// Empties a queue with `basic.get`. Returns the number and the `redelivered` flag of each
-    /// message.
+    /// Empties a queue with `basic.get`. Returns the `redelivered` flag of each message, paired
+    /// with the number that identifies the message in the simulation.
     fn drain(&mut self, key: ChannelKey, queue: &Name) -> Vec<(u64, bool)> {
         let mut messages = Vec::new();
         loop {

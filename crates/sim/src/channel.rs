@@ -80,11 +80,13 @@ pub(crate) struct Channel {
     pub(crate) deliveries: Vec<u64>,
     /// The `no_ack` flag of each consumer that has not been cancelled, by consumer tag.
     pub(crate) consumers: BTreeMap<Vec<u8>, bool>,
+    /// The number of consumers started so far, including cancelled ones.
     pub(crate) consumer_count: u64,
     /// The `no_ack` flag of the pending `basic.get`.
     pub(crate) get_no_ack: bool,
     /// The number of publishes and settlements in the open transaction.
     pub(crate) transaction_operations: u64,
+    /// Whether the workload has run the setup step that precedes the channel's regular traffic.
     pub(crate) is_set_up: bool,
 }
 

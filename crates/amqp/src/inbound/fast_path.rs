@@ -38,8 +38,9 @@ impl Inbound {
         }
     }
 
-    /// Handles a complete publish that has at most one body frame, and any that repeat it with
-    /// another body. Returns the bytes consumed, or `None` if the general path is needed.
+    /// Handles a complete publish that has at most one body frame, and the following publishes that
+    /// differ from it only in the bytes of their bodies. Returns the bytes consumed, or `None` if
+    /// the general path is needed.
     fn fast_publish(&mut self, input: &[u8], out: &mut dyn Sink) -> Option<usize> {
         let mut reader = Reader::new(input);
         let (channel, method) = read_frame(&mut reader, METHOD, self.frame_bytes_max)?;
@@ -274,5 +275,5 @@ const METHOD_START_BYTES: usize = FRAME_HEADER_BYTES + METHOD_ID_BYTES;
 const ACK_PAYLOAD_BYTES: u8 = 13;
 /// The size of a `basic.ack` frame, which ends with an 8-byte tag, the flags and the end marker.
 const ACK_FRAME_BYTES: usize = METHOD_START_BYTES + 10;
-/// The maximum acks per batch, which covers a typical prefetch count.
+/// The maximum acks per batch, which covers a typical `basic.qos` prefetch count.
 const ACK_BATCH_MAX: usize = 256;

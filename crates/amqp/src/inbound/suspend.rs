@@ -33,8 +33,8 @@ impl Inbound {
         )
     }
 
-    /// Turns deferred publishes and acknowledgements back into input for the next leader. Returns
-    /// `None` if there is any other action.
+    /// Turns publishes and acknowledgements that were parsed but not executed back into input for
+    /// the next leader. Returns `None` if there is any other action.
     #[doc(hidden)]
     pub fn encode(&self, actions: &[Action]) -> Option<Vec<u8>> {
         let payload_bytes_max = self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES;

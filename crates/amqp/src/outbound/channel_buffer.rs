@@ -1,4 +1,5 @@
-//! Buffers one channel's outputs in order until the journal commits the changes that they reveal.
+//! Buffers one channel's outputs in order until the journal commits the changes that they report,
+//! so that a client never learns of a change that a crash could undo.
 //!
 //! An *output* is anything that the channel sends other than a publisher confirm, such as a reply
 //! or a delivery. It is sent when it is first in the buffer and its journal index is committed.

@@ -27,7 +27,8 @@ use crate::methods::BasicDeliver;
 pub(super) struct DeliveryTemplate {
     bytes: Vec<u8>,
     consumer_tag: Name,
-    /// The envelope number whose content header follows the method frame in `bytes`, if any.
+    /// The envelope number whose content header follows the method frame in `bytes`, or
+    /// `NO_ENVELOPE_NUMBER`.
     envelope_number: u64,
     /// The envelope number of the last delivery that was encoded from its parts.
     previous_envelope_number: u64,
@@ -266,6 +267,7 @@ impl Default for DeliveryTemplate {
 /// Appends the content header frame, except its end marker.
 #[inline]
 fn write_header(channel: ChannelId, content: &Content<'_>, out: &mut Vec<u8>) {
+    // Stored properties may start with data of other protocols, which is not sent.
     let (_, properties) = Properties::split(content.properties);
     let mut start = [0; BODY_SIZE_OFFSET + size_of::<u64>()];
     let size = encode_frame_size(start.len() - FRAME_HEADER_BYTES + properties.len());

@@ -103,7 +103,9 @@ impl Outbound {
         }
     }
 
-    /// Encodes a method and its content. Returns false if the content header exceeds a frame.
+    /// Encodes a method and its content. Returns false if the content header exceeds a frame. If
+    /// `properties` is given, it replaces the message's own properties, and includes the headers
+    /// that the broker added for this delivery.
     fn write_content<'a>(
         &mut self,
         channel: ChannelId,

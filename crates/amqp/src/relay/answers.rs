@@ -36,8 +36,8 @@ pub(super) struct PublishOutcomes {
     pub(super) return_count: u64,
     /// The number of returns that the client has received.
     returns_forwarded: u64,
-    /// The frames of returned publishes that the client lacks, each with the value of
-    /// `return_count` that counted it.
+    /// The frames of returned publishes that the client lacks, each with its serial number among
+    /// the channel's returns.
     returns: VecDeque<(u64, Vec<u8>)>,
     /// The total size of the frames in `returns`.
     pub(super) return_bytes: usize,
@@ -72,8 +72,8 @@ impl PublishOutcomes {
     }
 
     /// Records the outcomes of the publishes that `progress` newly reports as executed. To find the
-    /// frames of a returned message, this drops the earlier `publishes`, but none after number
-    /// `last_droppable`.
+    /// frames of a returned message, this drops the kept copies before that message from
+    /// `publishes`. Copies with numbers above `last_droppable` are never dropped.
     pub(super) fn record(
         &mut self,
         progress: &ChannelProgress,

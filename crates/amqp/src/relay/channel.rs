@@ -33,7 +33,8 @@ use crate::suspended::SentConfirms;
 #[derive(Debug, Default)]
 pub(super) struct Channel {
     pub(super) number: u16,
-    /// The serial number of this channel's `channel.open` among all those of the connection.
+    /// The serial number of this channel's `channel.open` within the connection. Progress records
+    /// call it `open_ordinal`.
     pub(super) generation: u64,
     /// The position of the client's `channel.open` in its input, while that is unanswered.
     pub(super) open_position: Option<u64>,
@@ -60,7 +61,8 @@ pub(super) struct Channel {
     /// count.
     pub(super) pending_flows: u64,
     pub(super) pending_access_requests: u64,
-    /// The number of the last publish before a complete request.
+    /// The number of the last publish before the latest complete request. All publishes up to this
+    /// one must have been executed.
     pub(super) publishes_before_reply: u64,
 }
 
@@ -295,8 +297,9 @@ impl Channel {
     }
 
     /// Whether a client with stale deliveries has cancelled all its consumers. If such a client
-    /// requeues all its deliveries, that nack must reach the leader. Otherwise closing the channel
-    /// would count as a failed delivery of those messages.
+    /// requeues all its deliveries, the nack must not be discarded as referring only to stale
+    /// deliveries. If the leader did not get the nack, closing the channel would count as a failed
+    /// delivery of those messages.
     fn is_shutting_down_with_stale_deliveries(&self) -> bool {
         if !self.deliveries.has_stale() || self.transaction.is_some() {
             return false;
@@ -332,6 +335,7 @@ impl Channel {
 
     fn keep_request(&mut self, request: &Method<'_>, bytes: &[u8], position: u64) {
         let has_reply = match requests::has_reply(request) {
+            // A channel that cannot be resumed keeps no requests.
             Ok(has_reply) if self.is_resumable() => has_reply,
             Ok(_) => return,
             Err(reason) => return self.disable_resumption(reason),

@@ -72,6 +72,8 @@ impl Channels {
         self.update_at(number, |_| Some(0), change);
     }
 
+    /// Applies `change` to the opening with this *generation*, the serial number of its
+    /// `channel.open` within the connection.
     pub(super) fn update(
         &mut self,
         number: u16,
@@ -113,7 +115,7 @@ impl Channels {
         Some(result)
     }
 
-    /// Applies `change` to every opening. It must not end a channel.
+    /// Applies `change` to every opening. The change must not end a channel.
     pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut Channel)) {
         for channel in self.openings.values_mut().flatten() {
             let before = channel.memory_usage();

@@ -1,5 +1,6 @@
-//! The delivery tags of one channel. A tag is *stale* if its delivery came before a leader's crash:
-//! that message was requeued, and the current leader does not know the tag.
+//! The delivery tags of one channel. A tag is *stale* if its delivery came before a crash of the
+//! *leader*, the node that runs the virtual host: that message was requeued, and the current leader
+//! does not know the tag.
 //!
 //! The relay, which forwards a connection to the leader, uses this state to recognize settlements
 //! (acks, nacks and rejects) of stale tags. It stores only counts, not the tags.

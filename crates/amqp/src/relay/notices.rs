@@ -31,9 +31,10 @@ impl ClientNotifier {
         }
     }
 
-    /// Returns the time of the relay's next heartbeat. Without a leader, that is after half an
-    /// interval, when a leader would send one. Otherwise it is after three quarters, because a
-    /// frozen leader is not detected at once.
+    /// Returns the time of the relay's next heartbeat. Without a leader, the relay sends a
+    /// heartbeat after half an interval of silence, as a leader would. With a leader, it waits
+    /// three quarters of an interval, so it sends one only if the leader is late. This keeps the
+    /// client connected until a frozen leader is detected.
     pub(super) fn heartbeat_at_ms(&self, is_waiting_for_leader: bool) -> Option<u64> {
         let quarters = if is_waiting_for_leader { 2 } else { 3 };
         (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms / 4 * quarters)
@@ -81,7 +82,8 @@ impl ClientNotifier {
         }
     }
 
-    /// Unblocks the client after a crash, because the next leader assumes that it is not blocked.
+    /// Unblocks the client after a crash, because the next leader assumes that the client is not
+    /// blocked.
     pub(super) fn reset_for_new_leader(&mut self, out: &mut Vec<u8>) {
         if self.is_leader_blocking {
             // Take over the leader's block, so that `unblock` sends the notice.

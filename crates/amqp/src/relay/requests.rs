@@ -1,5 +1,7 @@
-//! The incomplete requests of one relayed channel. If the leader crashes, the relay either answers
-//! each request itself or sends it to the next leader; the functions here decide which is possible.
+//! The incomplete requests of one relayed channel. The *relay* forwards a client's connection to
+//! the *leader*, the node that runs its virtual host. If the leader crashes, the relay either
+//! answers each request itself or sends it to the next leader; the functions here decide which is
+//! possible.
 //!
 //! A request is *complete* when the client has its reply or, if it has none, when it is known to be
 //! executed. Requests complete in order. They are numbered as in `ChannelProgress::requests`.
@@ -63,9 +65,9 @@ impl Requests {
         position.map_or(0, |index| index + 1)
     }
 
-    /// Whether a close may have dropped a `basic.get` that was waiting for its message. The leader
-    /// does not count such a request, so its count no longer tells which of the later requests were
-    /// executed.
+    /// Whether the client's `channel.close` may have dropped a `basic.get` that was waiting for its
+    /// message. The leader does not count such a request, so its count no longer tells which of the
+    /// later requests were executed.
     pub(super) fn may_have_skipped_a_get(&self) -> bool {
         let mut executed = self.iter().take(self.executed_count());
         let has_uncounted_requests = self.executed < self.completed + self.log.count();

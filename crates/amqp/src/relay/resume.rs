@@ -66,6 +66,8 @@ impl AmqpRelay {
             remaining.extend(openings);
         }
 
+        // The client will process no more deliveries, so do not restore consumers that would lose
+        // messages.
         if self.has_client_closed || self.is_client_gone {
             for channel in &mut state.channels {
                 channel.consumers.retain(is_safe_without_client);

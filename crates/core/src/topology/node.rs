@@ -1,4 +1,7 @@
 //! A node of the topology graph: a queue or exchange with its bindings.
+//!
+//! Nodes and bindings refer to each other by *slot*, an index into the topology's tables. A deleted
+//! node stays in its slot until the incremental cleanup has freed all its bindings.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, QueueId, StorePurpose, Table, Value};
@@ -45,7 +48,7 @@ pub(crate) struct Exchange {
     /// The slot of the definition's copy in the topology's table of definitions.
     pub(crate) definition_slot: usize,
     pub(crate) index: BindingIndex,
-    /// The arguments from policies that change how its bindings match.
+    /// The arguments from policies that change how the exchange's bindings match.
     pub(crate) policy_arguments: Table,
     /// The alternate exchange, from the `alternate-exchange` argument or a policy.
     pub(crate) alternate: Option<Name>,

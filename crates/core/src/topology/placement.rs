@@ -137,8 +137,8 @@ struct RendezvousScore {
 
 impl RendezvousScore {
     /// Whether this destination scores higher than `other`. The lower [`negative_log2`] of the draw
-    /// per unit of weight wins, so a destination of weight w wins as often as the best of w of
-    /// weight 1 would.
+    /// per unit of weight wins, so a destination of weight w wins as often as w destinations of
+    /// weight 1 would win together.
     fn scores_higher_than(
         &self,
         other: &Self,

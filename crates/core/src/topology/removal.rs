@@ -1,12 +1,12 @@
 //! Removal of bindings, queues and exchanges. A *node* is a queue or an exchange, and a *slot* is
 //! the index of a node or a binding in the topology's tables.
 //!
-//! A node can have any number of bindings, and freeing them all at once would stall the shard.
-//! Deletion therefore releases the name and marks the node as deleted. Its bindings become
-//! *dead*: they route nothing and are not listed. Their memory is freed in steps, with a pause
-//! after each. Every new binding also frees a dead one, so dead bindings cannot accumulate. The
-//! emptied tables of a large node can only be freed as a whole, and go to the I/O driver's
-//! [`Disposer`].
+//! A node can have any number of bindings, and freeing them all at once would stall the shard, the
+//! state machine that executes all commands of the virtual host. Deletion therefore releases the
+//! name and marks the node as deleted. Its bindings become *dead*: they route nothing and are not
+//! listed. Their memory is freed in steps, with a pause after each. Every new binding also frees a
+//! dead one, so dead bindings cannot accumulate. The emptied tables of a large node can only be
+//! freed as a whole, so they go to a [`Disposer`], which drops them on another thread.
 
 use std::collections::VecDeque;
 
@@ -40,7 +40,7 @@ const DELETE_BUDGET: usize = if cfg!(test) { 2 } else { 16 };
 /// The cleanup budget that each new binding spends. It frees one dead binding of any size.
 const BIND_BUDGET: usize = 1;
 
-/// The number of bindings from which a node's index and lists go to the [`Disposer`].
+/// A node's index and lists go to the [`Disposer`] if it has room for at least this many bindings.
 const DISPOSED_BINDINGS_MIN: usize = if cfg!(test) { 4 } else { 1024 };
 
 /// Drops a structure on another thread.
@@ -283,7 +283,8 @@ impl Topology {
         }
     }
 
-    /// Removes a binding from its destination's list and source counts.
+    /// Removes a binding from the incoming list and the source counts of its target (its
+    /// destination).
     fn detach_from_target(&mut self, record: &BindingRecord) {
         if let Some(node) = self.nodes.get_mut(record.target) {
             let moved = node.incoming.remove(record.incoming_position);

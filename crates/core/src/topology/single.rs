@@ -4,8 +4,8 @@
 //! name, so the order survives a restart and the redeclaration of a queue. In a consistent hash
 //! exchange, the oldest binding to a destination sets its weight.
 //!
-//! A *member* is a bound queue or exchange. It is *live* unless it has been deleted and awaits
-//! cleanup.
+//! A *member* is this index's record of one destination, which is a bound queue or exchange. It is
+//! *live* unless it has been deleted and awaits cleanup.
 
 use std::cmp::Ordering;
 
@@ -203,7 +203,7 @@ impl SingleDestinationIndex {
         key(left).cmp(&key(right))
     }
 
-    /// Removes a binding, given its slot and that of its destination.
+    /// Removes a binding, given the topology slots of the binding and of its destination.
     pub(crate) fn remove(&mut self, binding_slot: usize, node_slot: usize) {
         let Some(member_slot) = self.member_slots.get(&node_slot).copied() else {
             return;

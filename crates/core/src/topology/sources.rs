@@ -10,7 +10,7 @@ use menzil_model::{ExchangeId, Map};
 use super::Topology;
 use super::node::TopologyNode;
 
-/// The number of incoming bindings from which a node counts them by source.
+/// A node counts its incoming bindings by source once it has this many.
 const COUNTED_BINDINGS_MIN: usize = if cfg!(test) { 3 } else { 256 };
 
 /// Numbers of bindings, by the slot of their source. No count is zero.

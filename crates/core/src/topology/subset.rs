@@ -1,4 +1,5 @@
-//! An index of integer sets that finds all subsets of a given set.
+//! An index of integer sets that finds all subsets of a given set. A headers exchange uses it to
+//! find the bindings whose conditions a message meets.
 //!
 //! Each set is a path of ascending numbers in a trie. A search follows only numbers in the given
 //! set, so it skips all other branches, however many sets they hold.

@@ -4,6 +4,8 @@
 //! reached, so cycles terminate. The alternate exchange is used if an exchange has no matching
 //! destination. A matching exchange counts as a destination even if it routes the message nowhere.
 //!
+//! A *slot* is the index of a queue or exchange in the topology's table of nodes.
+//!
 //! The event and trace exchanges route only messages from the broker itself. Any other message
 //! stops there, whether it arrives through a binding, an alternate exchange or dead-lettering.
 
@@ -302,7 +304,8 @@ impl Topology {
         {
             reached.retention_queues.push(queue);
         }
-        // An ingest rule is not a binding, so it does not count as a match below.
+        // An ingest rule copies matching messages to an internal queue, from which they are written
+        // to a database. It is not a binding, so it does not count as a match below.
         if !self.ingest_rules.is_empty() {
             self.ingest_rules.collect_matching_ingest_queues(
                 exchange,

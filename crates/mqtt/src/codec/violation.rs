@@ -254,8 +254,9 @@ impl Violation {
     }
 
     /// Whether to send DISCONNECT or CONNACK with the reason before closing, which §4.13 leaves
-    /// optional. False if the peer is not using MQTT or has itself sent DISCONNECT. Before 5.0, a
-    /// server cannot send DISCONNECT at all.
+    /// optional. False if the violation suggests that the peer is not using MQTT, or is an invalid
+    /// reason code in the peer's own DISCONNECT. Before 5.0, a server cannot send DISCONNECT at
+    /// all.
     pub fn wants_answer(&self) -> bool {
         let is_not_mqtt = matches!(
             self.rule,

@@ -102,7 +102,7 @@ fn read_settings<'a>(
     reader: &mut Reader<'a>,
     is_structured: bool,
 ) -> Result<Chunk<'a>, ChunkError> {
-    // The last message number comes first from format 5, and last before that.
+    // The number of the newest message starts a structured chunk, and ends an unstructured one.
     if is_structured {
         let _last_message_id = reader.u64()?;
     }
@@ -232,6 +232,7 @@ fn build_entry_chunk<'a>(
     id: MessageId,
     fields: &EntryFields,
 ) -> Result<Chunk<'a>, ChunkError> {
+    // These are mosquitto's numbers for the direction and the state of an entry.
     const INCOMING: u8 = 0;
     const OUTGOING: u8 = 1;
     const RESEND_PUBREL: u8 = 6;

@@ -1,13 +1,12 @@
 //! The client's packets that a new leader may need again, and the answers that the client awaits.
 //!
+//! The *relay* runs on the node that has the client's socket, and forwards packets to the *leader*,
+//! the node that runs the virtual host. It keeps copies to send again after a leader's crash.
+//!
 //! The publishes of a connection are numbered from 1. Each is kept until the leader's *progress*
 //! report or its *answer* (PUBACK or PUBREC) shows that it was executed. An answer is sufficient,
 //! because the leader sends it only after the progress is committed. Other requests can safely be
 //! executed twice, so they are kept until they are answered.
-//!
-//! The *relay* runs on the node that has the socket of a client. It forwards packets to and from
-//! the *leader*, the node that runs the virtual host, and keeps what is needed to continue on
-//! another leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -54,7 +53,7 @@ struct KeptPublish {
 struct Answer {
     packet_id: u16,
     qos: u8,
-    /// The reason code, or `None` if the leader no longer knew it.
+    /// The reason code, or `None` if the leader had already dropped it from its progress report.
     reason: Option<ReasonCode>,
 }
 
@@ -150,7 +149,8 @@ impl InputBuffer {
         }
     }
 
-    /// Handles PUBACK or PUBREC. Answers are in order, so no earlier publish will get one.
+    /// Handles PUBACK or PUBREC. Answers are in order, so an earlier publish that is still
+    /// unanswered will never be answered.
     fn on_publish_answered(&mut self, packet_id: u16, qos: u8) {
         if let Some(index) = self
             .unanswered

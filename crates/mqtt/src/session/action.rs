@@ -2,7 +2,8 @@
 //!
 //! The *inbound half* of a connection decodes the input, and the *outbound half* encodes the
 //! output. The *driver* is the task that owns the socket and performs the actions that the protocol
-//! code requests. The *core* holds the sessions, subscriptions and messages of a virtual host.
+//! code requests. The *core* holds the sessions, subscriptions and messages of a virtual host, in a
+//! state machine called a *shard*. It returns its results as *effects*.
 
 use std::fmt;
 use std::sync::Arc;
@@ -60,8 +61,9 @@ pub trait Sink {
         true
     }
 
-    /// Returns the client's topic permissions, or `None` if it is unrestricted. Called when the
-    /// connection is accepted, and by [`super::Inbound::permissions_changed`].
+    /// Returns the client's topic permissions (its *rights*), or `None` if the client is
+    /// unrestricted. Called when the connection is accepted, and by
+    /// [`super::Inbound::permissions_changed`].
     fn rights(&mut self) -> Option<Arc<TopicRights>> {
         None
     }

@@ -79,17 +79,20 @@ pub struct Inbound {
     forwarded_properties: Vec<u8>,
     /// The number of QoS 1 and 2 messages received.
     publish_count: u64,
-    /// The last value of [`Sink::answered`]: the number of those messages that are complete.
+    /// The last value of [`Sink::answered`]: the number of received QoS 1 and 2 messages whose
+    /// final acknowledgement has been encoded.
     answered: u64,
     /// The keep alive timeout, which is 1.5 times the interval; 0 disables it.
     keep_alive_timeout_ms: u64,
     now_ms: u64,
     last_received_ms: u64,
+    /// Whether the driver has stopped reading the socket; see [`Inbound::hold`].
     is_read_paused: bool,
     /// Whether input waits for permissions that must be fetched from a remote server.
     precheck: precheck::Precheck,
     /// Whether a resource alarm blocks publishes.
     alarm: AlarmState,
+    /// The rate limits on input, if any are configured.
     throttle: Option<Box<Throttle>>,
     /// The deadline for completing authentication, after which the socket is closed.
     connect_deadline_ms: Option<u64>,
@@ -384,7 +387,8 @@ impl Inbound {
         self.connection
     }
 
-    /// The limits outside of which a delivery to this client is dropped.
+    /// Returns the client's Maximum Packet Size and its listener's topic prefix (mount point). A
+    /// delivery is dropped if it is larger, or if its topic lacks the prefix.
     #[doc(hidden)]
     pub fn receive_limits(&self) -> menzil_core::ReceiveLimits {
         menzil_core::ReceiveLimits {

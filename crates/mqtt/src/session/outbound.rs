@@ -1,8 +1,8 @@
 //! The outbound half of a connection: turns effects into bytes.
 //!
-//! Tasks of other connections add messages, so this half is behind the driver's lock and shares no
-//! state with [`crate::Inbound`]. It uses no sockets or clocks. An output is sent only after its
-//! journal index is committed.
+//! Tasks of other connections add messages, so this half is behind a lock and shares no state with
+//! [`crate::Inbound`]. It uses no sockets or clocks. An output is sent only after its journal index
+//! is committed.
 //!
 //! CONNACK is sent first. After it, two buffers are each sent in order. One holds responses, so
 //! that PUBACK and PUBREC keep the order of their publishes (MQTT-4.6.0-2, MQTT-4.6.0-3). The other
@@ -47,7 +47,7 @@ pub use self::compact::CompactOutbound;
 pub use self::reasons::Reasons;
 
 /// The outbound half of one connection.
-// A new field needs a place in `compact::Idle`, or must keep a connection from being idle.
+// A new field needs a place in `compact::Idle`, or must prevent compaction while it is in use.
 #[derive(Debug)]
 pub struct Outbound {
     outbox: Outbox,
@@ -166,6 +166,8 @@ impl Outbound {
         }
     }
 
+    /// Turns an output of the core into a packet. If optional reason codes are disabled, success
+    /// replaces them, so every packet identifier is reported as known.
     fn handle_session_output(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {
         match output {
             SessionOutput::Opened { session_present } => {
@@ -201,6 +203,7 @@ impl Outbound {
             }
             SessionOutput::Subscribed { packet_id, codes } => {
                 self.send_response(after, Response::SubAck { packet_id, codes });
+                // If SUBACK had to be buffered, later deliveries must wait for it.
                 if !self.responses.is_empty() {
                     self.deliveries
                         .push_back((self.responses_commit_index, PendingDelivery::SubAckBarrier));
@@ -371,8 +374,8 @@ impl Outbound {
         self.write_ready_deliveries();
     }
 
-    /// Moves pending bytes into `sending` if its previous contents have been sent. The caller
-    /// writes them without holding the lock, then calls [`Outbound::has_sent`].
+    /// Moves pending bytes into `sending` if the previous contents of `sending` have been sent. The
+    /// caller writes them without holding the lock, then calls [`Outbound::has_sent`].
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         let before = self.outbox.pending_bytes();
         sending.take_over(&mut self.outbox);

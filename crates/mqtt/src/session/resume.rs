@@ -65,14 +65,16 @@ pub struct SuspendedState {
     pub(crate) withheld: Vec<WithheldDelivery>,
 }
 
-/// For each rate limit, the time that the configured rate needs to cover the input so far.
+/// For each rate limit, the time that must still pass until the input received so far is within the
+/// configured rate. Keeping it prevents a change of leader from resetting the limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RateDebts {
     pub(super) publishes_ns: u64,
     pub(super) bytes_ns: u64,
 }
 
-/// A delivery that was not sent to the client, and is not settled yet.
+/// A delivery that was not sent, because it is too large for the client or the client may not read
+/// it. The server has yet to acknowledge it on the client's behalf.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WithheldDelivery {
     pub(crate) packet_id: u16,

@@ -145,6 +145,7 @@ struct Total {
     commands: u64,
     crashes: u64,
     checkpoints: u64,
+    /// The number of records that space reclamation moved.
     evacuated: u64,
     fetches: u64,
     tally: Tally,
@@ -220,6 +221,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--trace" => {
                 arguments.settings.trace_lines = usize::try_from(number()?).unwrap_or(usize::MAX);
             }
+            // This option selects the feature level of the simulated workload.
             "--later" => {
                 let level = usize::try_from(number()?).unwrap_or(usize::MAX);
                 arguments.settings = arguments.settings.later(level);

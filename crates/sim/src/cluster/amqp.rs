@@ -1,4 +1,4 @@
-//! AMQP clients: publishers with confirms or transactions, consumers, and one that changes a
+//! AMQP clients: publishers with confirms or transactions, consumers, and a client that changes a
 //! binding.
 //!
 //! A *target* is a queue that a message must reach. The clients record what they send and receive
@@ -163,6 +163,7 @@ impl Role for Publisher {
                 self.publish(context);
             }
         } else if self.unconfirmed.is_empty() {
+            // A transaction is identified by the number of its first message.
             let first = context.env.history.next_number();
             for _ in 0..=context.env.prng.below(4) {
                 let number = self.publish(context);

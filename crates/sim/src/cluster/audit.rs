@@ -2,6 +2,10 @@
 //!
 //! A fact is one change to the durable state of a virtual host. Replicas that have applied the same
 //! facts must have the same state.
+//!
+//! A *host* is a simulated node, a *group* is a Raft group, and a *shard* is a replica's state of
+//! one virtual host. The journal counts the references to each record, to know when it can be
+//! freed.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
 //! A simulated client. It connects to a node that acts as the leader of its group, and reconnects
 //! when the node steps down or stops responding.
 //!
-//! A group is the Raft group of one virtual host. Time is counted in steps of the simulation.
-//! A driver executes the group's commands on the leader. A planted bug is a deliberate defect that
-//! the simulation must detect.
+//! A group is the Raft group of one virtual host. Time is counted in steps of the simulation. A
+//! host is a simulated node. A run ends with a recovery phase, in which no faults occur. A driver
+//! executes the group's commands on the leader. A planted bug is a deliberate defect that the
+//! simulation must detect.
 
 use std::collections::BTreeMap;
 
@@ -111,7 +112,7 @@ impl<'a> ClientContext<'a> {
         }
     }
 
-    /// Sends a request that counts as an operation.
+    /// Sends a request that counts towards the run's total of client operations.
     pub(super) fn send_operation(&mut self, input: Input) {
         self.env.operations += 1;
         self.inputs.push(input);

@@ -1,5 +1,6 @@
 //! A simulated node's disk. It finds message bodies in the written bytes and records which ones are
-//! synced, so that confirms can be checked. It can also corrupt bodies on reads.
+//! synced, so that the simulation can check that a confirmed message is on disk. It can also
+//! corrupt bodies on reads.
 
 use std::io::{self, IoSlice};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! The shard of a group that a node leads, driven as the server's `ShardDriver` drives it.
+//! The shard of a group that a node leads, with the code that runs its commands. This is the
+//! simulation's counterpart of the server's `ShardDriver`.
 //!
 //! A shard is the state of one virtual host. It executes commands in batches, appends facts
 //! (durable changes) to the log of its Raft group, and produces effects (output for clients). A
@@ -43,9 +44,11 @@ pub(super) struct Driver {
     /// Commands that run before the next batch.
     pub(super) queued_commands: Vec<Input>,
     bug: Option<Bug>,
-    /// With [`Bug::StaleFacts`]: the encoded facts, by index.
+    /// The encoded facts that the planted bug [`Bug::StaleFacts`] appends again, with their
+    /// indexes.
     pub(super) facts: Vec<(u64, Vec<u8>)>,
-    /// The number of records that combine several stream facts and are not in the report yet.
+    /// The number of records that combine several stream facts and are not counted in the run's
+    /// statistics yet.
     pub(super) regrouped_records: u64,
 }
 
@@ -54,7 +57,9 @@ pub(super) enum Input {
     /// An MQTT publish, and its payload.
     Topic(ConnectionId, TopicPublish<'static>, Vec<Bytes>),
     Stream(ConnectionId, stream::Request),
+    /// Starts the shard on a new leader.
     Start,
+    /// Runs the shard's timers that are due.
     Expire,
 }
 
@@ -217,7 +222,8 @@ impl Input {
 
 impl<'a> GroupLog<'a> {
     /// Whether [`Bug::EarlyRelease`] applies to fact `index`. That bug changes a record's reference
-    /// count at once, before the change is committed.
+    /// count at once, before the change is committed. It applies only if the record itself is
+    /// already committed.
     fn releases_early(&self, index: u64) -> bool {
         let is_committed = index <= self.leadership.committed() && !self.leadership.is_log_closed();
         self.bug == Some(Bug::EarlyRelease) && is_committed

@@ -153,7 +153,8 @@ properties! {
     TopicAliasMaximum = 34, "Topic Alias Maximum", Short, CONNECT | CONNACK, "§3.1.2.11.5";
     /// A number in place of a topic name.
     TopicAlias = 35, "Topic Alias", Short, PUBLISH, "MQTT-3.3.2-8";
-    /// The highest QoS that the server supports, 0 or 1. If the property is absent, that is 2.
+    /// The highest QoS that the server supports, 0 or 1. If the property is absent, the maximum is
+    /// 2.
     MaximumQos = 36, "Maximum QoS", Flag, CONNACK, "§3.2.2.3.4";
     /// Whether the server supports retained messages.
     RetainAvailable = 37, "Retain Available", Flag, CONNACK, "§3.2.2.3.5";

@@ -1,7 +1,7 @@
 //! The ways in which a connection is closed. The *final packet* tells the client why: it is a
 //! CONNACK with an error before the client is accepted, and a DISCONNECT afterwards (MQTT 5.0
-//! only). Where it is `None`, the socket is closed without a packet. The *driver* is the task that
-//! owns the socket.
+//! only). If there is no final packet, the socket is closed without a packet. The *driver* is the
+//! task that owns the socket.
 
 use std::sync::Arc;
 

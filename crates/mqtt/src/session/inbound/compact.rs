@@ -37,8 +37,9 @@ struct Idle {
     /// The number of QoS 1 and 2 publishes received.
     publish_count: u64,
     last_received_ms: u64,
-    /// The number of those publishes that are not known to be complete. It can saturate only before
-    /// MQTT 5.0, where the Receive Maximum is not enforced and the value is not used.
+    /// The number of QoS 1 and 2 publishes that are not known to be fully acknowledged. The count
+    /// can saturate only before MQTT 5.0, where the Receive Maximum is not enforced and the value
+    /// is not used.
     unanswered: u32,
     peer_packet_bytes_max: u32,
     keep_alive_seconds: u16,

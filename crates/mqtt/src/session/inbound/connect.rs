@@ -359,6 +359,7 @@ impl Inbound {
     /// Returns the will topic of a client that is being authenticated.
     pub fn will_topic(&self) -> Option<&[u8]> {
         let will = self.pending_connect.as_ref()?.open_request.will.as_ref()?;
+        // The topic is stored in the message's notes, which hold protocol-specific metadata.
         Some(menzil_core::TopicNotes::read(will.message.notes())?.topic)
     }
 
@@ -374,7 +375,7 @@ impl Inbound {
         if self.is_registered {
             let rights = out.rights();
             // Tell the core first, so that no shared subscription assigns this client a message
-            // that would then be withheld.
+            // that the client may no longer read. Such a message would be dropped instead of sent.
             if let Some(rights) = &rights {
                 out.request(SessionRequest::Restrict(Arc::clone(rights)));
             }

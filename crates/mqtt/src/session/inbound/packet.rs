@@ -141,7 +141,7 @@ impl Inbound {
     }
 
     /// Handles UNSUBSCRIBE. A denied filter is replaced by the empty filter, which no subscription
-    /// has.
+    /// has. The request then removes nothing for it, and UNSUBACK still has a code in its position.
     fn handle_unsubscribe(&self, unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
         let mut filters: Vec<_> = unsubscribe
             .filters

@@ -1,5 +1,5 @@
 //! Blocks publishes during a resource alarm, and scans the remaining input of a blocked client that
-//! has disconnected.
+//! has disconnected. The scan looks for DISCONNECT, which decides whether the will is published.
 //!
 //! The *driver* is the task that owns the socket and performs the actions that the protocol code
 //! requests.
@@ -49,8 +49,9 @@ impl Inbound {
 
     /// Makes [`Inbound::receive`] skip everything except DISCONNECT, which discards the will
     /// (MQTT-3.14.4-3). Use this when the client has gone and its remaining publishes cannot be
-    /// accepted. Acknowledgements are skipped too, because they may confirm work whose result was
-    /// in a skipped publish.
+    /// accepted. Acknowledgements are skipped too, because the client may have published the result
+    /// of processing a delivery before acknowledging it. That result is skipped, so the delivery
+    /// must stay unacknowledged.
     pub fn scan_for_disconnect(&mut self) {
         if !self.is_scanning_for_disconnect() {
             let partial = self.partial_publish.take();

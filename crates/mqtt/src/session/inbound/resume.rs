@@ -1,4 +1,5 @@
-//! Suspends a connection for a change of leader, and rebuilds it.
+//! Suspends a connection for a change of leader, and rebuilds it on the next leader. The *leader*
+//! is the node that runs the virtual host.
 //!
 //! The *inbound half* of a connection decodes the input, and the *outbound half* encodes the
 //! output. The *core* holds the sessions, subscriptions and messages of a virtual host.
@@ -113,8 +114,8 @@ impl Inbound {
             peer_packet_bytes_max: parameters.peer_packet_bytes_max,
             has_expiry: parameters.has_expiry,
             authentication: method.map(|method| Box::new(Authentication::new(method))),
-            // The new outbound half counts completed publishes from 0, so count only the open ones
-            // here.
+            // The new outbound half counts completed publishes from 0, so count only the publishes
+            // that are still in flight here.
             publish_count: state.open_publishes.min(u16::MAX.into()),
             keep_alive_timeout_ms: keep_alive_timeout_ms(parameters.keep_alive_s),
             connect_deadline_ms: None,

@@ -1,6 +1,7 @@
 //! Reduces the memory of idle connections. An [`Outbound`], the half of a connection that encodes
 //! output, is replaced by a small struct while it has nothing to send. A connection with few recent
-//! writes is compacted at once, and any other only after a pause.
+//! writes is compacted at once, and a busier connection is compacted only after a pause in its
+//! writes.
 
 use std::sync::Arc;
 

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A delivery's *notes* hold the topic and the publisher's properties. A *mount point* is a topic
-//! prefix that is hidden from the client.
+//! prefix that is hidden from the client. A message that is delivered as it is published has an
+//! *envelope number*; equal numbers imply the same topic and properties.
 
 use menzil_core::{CopyContent, TopicDelivery};
 use menzil_model::wire::{Writer, is_same};
