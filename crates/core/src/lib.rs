@@ -1,5 +1,9 @@
 //! The deterministic core of the broker: topology, routing and queues of one virtual host.
 //!
+//! A *shard* is the state of one virtual host, and the *driver* is the code that calls the shard
+//! and performs its I/O. A *collection* is a database table to which messages are written. A
+//! *viewer* watches MQTT topics without a subscription.
+//!
 //! [`Shard::execute`] takes a command, decides its outcome (facts), passes each durable fact to the
 //! [`Log`], applies it, and emits instructions for the driver (effects). Time, IDs and randomness
 //! are passed as arguments, and nothing here blocks.

@@ -1,4 +1,5 @@
-//! The decisions that all publish paths share: AMQP and MQTT, each with a fast path, and streams.
+//! The decisions that publishing with AMQP, MQTT and the stream protocol has in common. AMQP and
+//! MQTT each have a *fast path* for simple cases, and a *general path* for all others.
 //!
 //! 1. **Admission.** A recipient accepts a message if it stays within its length limits or may drop
 //!    older entries and, if the message must be written, the disk has room. A fast path never

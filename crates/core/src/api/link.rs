@@ -62,8 +62,8 @@ pub enum LinkRequest {
     /// The client is detaching the link, so its unsettled messages are requeued without counting as
     /// failed deliveries.
     Release,
-    /// The link is about to be closed for lack of a permission. Its queue is put on hold, which
-    /// keeps it from expiring or being auto-deleted.
+    /// The link is about to be closed for lack of a permission. The request keeps the link's queue
+    /// from expiring or being auto-deleted.
     #[doc(hidden)]
     HoldQueue,
     /// Waits until the link's earlier settlements are committed. Answered by
@@ -87,7 +87,8 @@ pub enum LinkRequest {
 /// The broker's end of a link.
 #[derive(Clone, Debug)]
 pub enum Terminus {
-    /// The AMQP 1.0 management node, or an anonymous target: each message has its own address.
+    /// The link has no queue or exchange. It ends at the AMQP 1.0 management node, or at an
+    /// anonymous target, where each message has its own address.
     Unbound,
     /// The client sends to an exchange.
     Exchange(Name),

@@ -71,7 +71,8 @@ impl SendBuffer {
         if self.0.pending_bytes > 0 || outbox.pending_bytes == 0 {
             return;
         }
-        // The outbox gets the empty buffers for reuse, and its positions continue where they ended.
+        // The outbox gets the empty buffers for reuse, and keeps its output position, which is the
+        // total number of bytes written to it.
         let end = outbox.end();
         std::mem::swap(&mut self.0, outbox);
         outbox.sent_bytes_total = end;

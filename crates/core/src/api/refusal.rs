@@ -171,8 +171,8 @@ pub enum Refusal {
     /// The channel has reached this limit of consumers. Closes the connection.
     #[doc(hidden)]
     ConsumerLimit(u64),
-    /// A moved or imported message has this `user_id` property, which names another user whom this
-    /// user may not impersonate.
+    /// An operator moved or imported a message with this `user_id` property, but may not
+    /// impersonate the user that it names.
     #[doc(hidden)]
     Impersonation(Name),
     /// An imported message is invalid, for this reason.

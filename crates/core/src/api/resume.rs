@@ -18,7 +18,7 @@ pub struct ClientId {
     pub number: u64,
 }
 
-/// How much of a client's input was executed. A channel that is not listed has not changed.
+/// How much of a client's input was executed. A channel is left out if its counts have not changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// The progress of each channel. An MQTT connection has only channel 0.
@@ -145,7 +145,7 @@ pub trait Relay: Send + Sync {
 
     /// Continues the connection after a leader's crash, given all the progress that the new leader
     /// has. The relay answers the requests that were executed, replaces `out.to_leader` with the
-    /// input that was not, and ends the wait.
+    /// input that was not executed, and ends the wait.
     ///
     /// Returns the encoded state from which the leader rebuilds the connection, or the reason why
     /// the connection must be closed.
@@ -161,8 +161,8 @@ pub trait Relay: Send + Sync {
     fn on_client_disconnected(&mut self) {}
 
     /// Drops the kept input, and from now on only passes both byte streams on. This is called if
-    /// the leader has opened the connection as one that cannot be resumed, so that no progress will
-    /// come.
+    /// the leader has opened the connection as one that cannot be resumed, and will therefore never
+    /// report a [`Progress`] for it.
     fn switch_to_passthrough(&mut self);
 
     /// Returns how long the client may be silent according to its heartbeat or keep-alive, or

@@ -1,11 +1,14 @@
 //! Message traces, and the stories that they record (ADR 0039).
 //!
+//! A *collection* is a table in an external database. Its *backlog* is the internal queue of the
+//! messages that wait to be written to that table.
+//!
 //! All times are wall-clock milliseconds since 1970.
 //!
 //! A *trace* selects messages by exchange, queue or topic for a limited time. The *story* of a
 //! selected message is the list of *steps* that happened to it, such as being enqueued or
-//! delivered. A virtual host keeps its stories in memory, in its *record*. The *driver* is the code
-//! that calls the shard and performs its I/O; it fills in the details that the shard does not know.
+//! delivered. A virtual host keeps its stories in memory. The *driver* is the code that calls the
+//! shard and performs its I/O; it fills in the details that the shard does not know.
 
 use std::sync::{Arc, OnceLock};
 
@@ -49,7 +52,7 @@ pub struct Trace {
     pub skipped: u64,
 }
 
-/// The state of a virtual host's record of stories.
+/// A summary of a virtual host's traces and stories.
 #[derive(Clone, Debug, Default)]
 pub struct TracingSummary {
     /// The running and recently ended traces.

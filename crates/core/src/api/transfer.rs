@@ -67,7 +67,7 @@ pub enum TargetName {
     Session(Bytes),
     /// An MQTT shared subscription, by the name of its queue.
     SharedSubscription(Name),
-    /// The ingest backlog of a collection.
+    /// The queue of messages that wait to be written to a collection, which is a database table.
     Collection(Name),
     /// An exchange that would delay the message.
     DelayedExchange(Name),
@@ -89,7 +89,7 @@ impl TransferError {
     }
 
     /// Whether the error is caused by a length limit. A replay that is told to skip full targets
-    /// does so for these errors.
+    /// skips a target that has such an error.
     pub fn is_full(self) -> bool {
         matches!(
             self,

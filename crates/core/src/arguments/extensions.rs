@@ -144,7 +144,7 @@ fn target_of_argument(name: &[u8]) -> Option<ArgumentTarget> {
 }
 
 /// Refuses unknown arguments that share a prefix with one of Menzil's extensions. Call it only for
-/// a new object, so that an existing one is not refused later.
+/// a new object, so that redeclaring an existing object with its original arguments still succeeds.
 pub(crate) fn check_extension_arguments(
     target: ArgumentTarget,
     table: &Table,

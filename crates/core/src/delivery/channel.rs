@@ -1,8 +1,8 @@
 //! The state of an open channel in a shard.
 //!
-//! An AMQP 1.0 link is represented as a channel too; it is unrelated to the links of shovels and
-//! federation. A *viewer* observes copies of published messages without being one of their
-//! recipients.
+//! An AMQP 1.0 link is represented as a channel too; such a link is unrelated to the links of
+//! shovels and federation. A *viewer* observes copies of published messages without being one of
+//! their recipients.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -51,7 +51,8 @@ pub(crate) struct Channel {
     pub(crate) reads_streams: bool,
     /// The last declared queue, to which an empty queue name refers.
     pub(crate) last_queue: Option<Name>,
-    /// The queue of the last import, which the audit trail has recorded.
+    /// The queue into which the channel last imported messages. The audit trail already has a
+    /// record of that import.
     pub(crate) import_queue: Option<QueueId>,
     /// The route of the last publish; most publishers repeat it.
     pub(crate) route: Option<Box<Route>>,
@@ -156,8 +157,9 @@ impl RoutedPublish {
         (self.targets.len() + self.sessions.len() + self.shared_queues.len()) as u64
     }
 
-    /// How many messages this one counts as against the limit of a transaction. The work of a
-    /// commit grows with the recipients too, but more slowly.
+    /// How many messages this one counts as against the limit of a transaction. A commit does work
+    /// for each recipient too, but less than for each message, so several recipients count as one
+    /// message.
     pub(crate) fn transaction_weight(&self) -> u64 {
         const RECIPIENTS_PER_MESSAGE: u64 = 8;
         self.recipient_count()
@@ -234,6 +236,7 @@ impl Channel {
         let delivered_on_this_node = self.last_tag - self.previous_leader_last_tag;
         Consumed {
             ack: self.acknowledged,
+            // The `ack` count that this call derives is replaced above, so its input is 0.
             ..self
                 .delivery_counters
                 .counts_by_kind(delivered_on_this_node, 0)

@@ -38,7 +38,8 @@ impl Delivery {
         std::mem::replace(self, placeholder)
     }
 
-    /// Whether this delivery is a stub that only keeps its tag valid. Settling it has no effect.
+    /// Whether this delivery is a placeholder that only keeps its tag valid. Settling it has no
+    /// effect.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.queue == NO_QUEUE
     }
@@ -98,8 +99,8 @@ impl UnackedDeliveries {
         }));
     }
 
-    /// Removes the oldest deliveries as long as they have these tags, the queue and consumer of
-    /// `previous`, and the sequences that follow its sequence. Returns their number.
+    /// Removes the oldest deliveries as long as they continue the run of `previous` and their tags
+    /// match `tags` in order. Returns the number of removed deliveries.
     #[inline]
     pub(crate) fn take_run_after(&mut self, previous: &Delivery, tags: &[DeliveryTag]) -> usize {
         // Only the first contiguous part of the ring buffer is examined, so the run may end early.

@@ -1,5 +1,7 @@
-//! The message identifiers by which shovels and federation links detect duplicates: their state on
-//! consumers and channels. See [`crate::forwarding`].
+//! The message identifiers by which shovels and federation links detect duplicates. The consumer at
+//! the source generates an identifier for each delivery, and sends it in place of the consumer tag.
+//! The link announces the identifiers to its channel at the destination before it publishes the
+//! messages. See [`crate::forwarding`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -65,8 +67,8 @@ impl MessageIdGenerator {
             .to_consumer_tag(is_durable)
     }
 
-    /// Returns the hash seed of the epoch that wrote this journal index. It is 0
-    /// before the first epoch, so that those records keep their identifiers of version 0.2.0.
+    /// Returns the hash seed of the epoch that wrote this journal index. It is 0 before the first
+    /// epoch, so that those records keep the identifiers that version 0.2.0 gave them.
     fn hash_seed_at_journal_index(&self, index: u64) -> u64 {
         let started_epochs = self
             .epochs

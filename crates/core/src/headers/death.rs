@@ -1,5 +1,8 @@
 //! Dead-letter history: RabbitMQ 4's `x-death`, `x-first-death-*` and `x-last-death-*` headers.
 //!
+//! A *death* is one dead-lettering. A *transfer* is a move of the message by an operator, and a
+//! *replay* sends a dead letter back to where its history says that it came from.
+//!
 //! The history is stored in the headers. The message's notes (internal metadata that no client can
 //! write) record that the broker wrote those headers, and keep the keys of a removed `BCC` header.
 
@@ -64,6 +67,7 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
 
     let repeats_earlier_death = trusts_history
         && x_death_entries(&properties).any(|entry| entry_matches_event(death, entry));
+    // A repeated `x-death` entry keeps its first time, so the latest time is stored separately.
     if repeats_earlier_death {
         let reason = death.reason.header_value();
         encoded_properties = with_last_death(
@@ -121,8 +125,8 @@ fn encode_with_history(
 }
 
 /// Returns the number of `x-death` entries that are newer than the last move by an operator, once
-/// `death` is recorded. Its entry moves to the front, so `count` grows unless the entry was already
-/// among them.
+/// `death` is recorded. `count` is the previous number. The entry for `death` moves to the front of
+/// the header, so the number grows unless that entry was already among the first `count`.
 fn count_death_since_transfer(
     count: u16,
     properties: &Properties<'_>,

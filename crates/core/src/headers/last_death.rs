@@ -1,4 +1,5 @@
-//! Reads where a dead letter came from, and restores the message for a replay.
+//! Reads where a dead letter came from, and restores the message for a *replay*, in which an
+//! operator sends it back there.
 
 use menzil_model::table::{Fields, write_value};
 use menzil_model::wire::Writer;

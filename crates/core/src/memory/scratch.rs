@@ -47,7 +47,8 @@ pub trait Scratch: fmt::Debug + Send + Sync {
 pub(crate) struct IndexMemoryBudget {
     scratch: Option<Arc<dyn Scratch>>,
     pager: Option<Box<dyn Pager>>,
-    /// The memory limit for pages. With a limit of 0, even the smallest pages go to disk.
+    /// The memory limit for pages. With a limit of 0, even pages below `SPILL_BYTES_MIN` go to
+    /// disk.
     bytes_max: u64,
     memory_bytes: AtomicU64,
     scratch_bytes: AtomicU64,

@@ -3,8 +3,8 @@
 //! A pattern is a literal prefix and an automaton whose states are the bits of one integer, so a
 //! match takes one step per byte of the topic and never backtracks.
 //!
-//! Redis channels are mapped to MQTT topics, so each pattern also has a topic filter that covers
-//! it.
+//! Redis channels are mapped to MQTT topics, so each pattern also has a topic filter, which matches
+//! at least the topics of the pattern's channels.
 
 use bytes::Bytes;
 use menzil_model::mqtt::channel_to_topic;

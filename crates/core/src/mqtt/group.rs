@@ -1,9 +1,10 @@
 //! Groups of sessions that share a subscription (MQTT 5.0 §4.8.2).
 //!
 //! A group's messages wait in the group's own queue, which can be consumed like any other queue.
-//! From there, each entry is assigned to the session of one member. The entry is then in both
-//! queues, and counts as unacknowledged in the group's queue, until it is removed from both or
-//! returned to the group. A session is identified by the id of its queue.
+//! From there, each entry is assigned to the session of one member. An *entry* is a message's place
+//! in a queue. An assigned entry is in both queues, and counts as unacknowledged in the group's
+//! queue, until it is removed from both or returned to the group. A session is identified by the id
+//! of its queue.
 //!
 //! The *rotation* is the round-robin order of the members. A member is *suspended* while it lacks
 //! the read permission. Invariant: the rotation holds only connected members that are not
@@ -29,8 +30,8 @@ pub(crate) const SHARED_FILTER_ARGUMENT: &[u8] = b"x-mqtt-filter";
 /// The length of the hash suffix of a truncated queue name: `~` and 16 hexadecimal digits.
 const HASH_SUFFIX_BYTES: usize = 17;
 
-/// For an entry that a shared subscription assigned to a session, its position in the shared
-/// subscription's queue.
+/// The origin of an entry that was assigned to a session: the group's queue, and the position of
+/// the entry in that queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SharedMessageAssignment {
     pub(crate) group: QueueId,

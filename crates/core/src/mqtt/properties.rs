@@ -16,7 +16,7 @@
 //! do not fit are omitted, and `x-mqtt-headers-cut` is set.
 //!
 //! From AMQP to MQTT, string, number and boolean headers become user properties. Tables, arrays of
-//! anything but strings, and headers that begin with `x-mqtt-` do not.
+//! anything but strings, and headers that begin with `x-mqtt-` are omitted.
 
 use menzil_amqp1_codec::{Address, ENCODED_BODY_TYPE};
 use menzil_model::table::write_value;
@@ -226,7 +226,8 @@ fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
     write_value(out, value);
 }
 
-/// Whether a header identifies the publisher or affects routing, bypassing topic permissions.
+/// Whether an MQTT client must not set this header. Such a header identifies the publisher, or
+/// affects routing and could thus bypass the topic permissions.
 fn is_reserved_header(name: &[u8]) -> bool {
     name.starts_with(RESERVED_PREFIX) || matches!(name, b"CC" | b"BCC" | b"x-death")
 }

@@ -29,7 +29,8 @@ pub struct ClientInFlight {
     pub incoming_qos2_ids: Vec<u16>,
     /// The number of publishes that were executed.
     pub publishes: u64,
-    /// How many of the next publishes an earlier leader has received, without durable effect.
+    /// The number of upcoming publishes that are resent: an earlier leader received them, but they
+    /// had no durable effect there.
     pub resent_publishes: u64,
     /// The number of SUBSCRIBE and UNSUBSCRIBE packets that were answered.
     pub requests: u64,

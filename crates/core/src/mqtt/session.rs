@@ -25,7 +25,7 @@ use crate::memory::SlotIndex;
 pub(crate) const SESSION_FLAG_BITS: u32 = 5;
 
 /// The QoS and flags with which a queued message is delivered. They are the low bits of its
-/// sequence number in the queue, so they are stored wherever that is.
+/// sequence number in the queue, so every record that stores the sequence also stores the flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DeliveryFlags {
     /// Quality of service.
@@ -91,9 +91,10 @@ pub(crate) struct RetainedDeliveryCursor {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client_id: Bytes,
-    /// The session's owner, as an encoded [`super::SessionOwner`].
+    /// The identity of the clients that may resume the session, as an encoded
+    /// [`super::SessionOwner`].
     pub(crate) user: Name,
-    /// The topic permissions of the session's client; `None` allows everything.
+    /// The topics that the session's client may read and write; `None` allows everything.
     pub(crate) rights: Option<Arc<TopicRights>>,
     /// The glob patterns of a Redis `PSUBSCRIBE` client, which narrow its wildcard subscriptions.
     pub(crate) redis_patterns: Option<Arc<[Arc<Glob>]>>,
@@ -251,8 +252,9 @@ impl Session {
         }
     }
 
-    /// Returns an entry's subscription identifiers: for a retained message that of the subscription
-    /// that requested it, otherwise those of all matching subscriptions (MQTT-3.3.4-3).
+    /// Returns an entry's subscription identifiers. A retained message gets the identifier of the
+    /// subscription that requested it. Any other message gets the identifiers of all matching
+    /// subscriptions (MQTT-3.3.4-3).
     pub(crate) fn subscription_ids_for(&self, sequence: Sequence, topic: &[u8]) -> SubscriptionIds {
         let mut retained = self.retained_subscription_ids.iter();
         match retained.find(|(sequences, _)| sequences.contains(&sequence)) {
@@ -301,7 +303,8 @@ impl Session {
         }
     }
 
-    /// Whether permissions or topic rules deny the shared subscription with that filter.
+    /// Whether the shared subscription with this filter is suspended for lack of a permission, or
+    /// is refused by the client's `rights`.
     pub(crate) fn is_subscription_denied(&self, filter: &[u8]) -> bool {
         let subscribed = self.subscriptions.get(filter);
         subscribed.is_some_and(|settings| settings.options.is_suspended())

@@ -1,4 +1,5 @@
-//! The checkpoint of a session, apart from its queue.
+//! The state of an MQTT session, apart from its queue, as a checkpoint stores it. A checkpoint
+//! consists of *facts*, which have the form of journal records and recreate the state at recovery.
 
 use std::collections::BTreeMap;
 
@@ -74,8 +75,8 @@ impl SessionSnapshot {
                 id: settings.id,
             })
             .collect();
-        // Omit QoS 2 packet identifiers that are not in the journal, because their PUBREL is not
-        // written to it either.
+        // Omit QoS 2 packet identifiers that are not in the journal, whose index is 0, because
+        // their PUBREL is not written to it either.
         self.awaiting_pubrel = session
             .awaiting_pubrel
             .iter()

@@ -35,7 +35,8 @@ pub(crate) struct TopicRoute {
     properties_start: usize,
     /// The receiving sessions, sorted by id, without duplicates.
     pub(crate) sessions: Vec<SessionTarget>,
-    /// The receiving AMQP queues and database ingest queues, without duplicates.
+    /// The receiving AMQP queues and the internal queues of messages for a database, without
+    /// duplicates.
     pub(crate) queues: Vec<QueueId>,
     /// Whether any of `queues` is reached through a binding of the AMQP exchange.
     pub(crate) has_amqp_binding: bool,

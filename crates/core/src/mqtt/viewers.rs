@@ -98,7 +98,8 @@ impl Viewers {
         is_matched
     }
 
-    /// Returns the viewers that see a topic, starting with those that need most of the payload.
+    /// Returns the viewers that see a topic, in descending order of the payload bytes that they
+    /// need.
     pub(crate) fn matching_topic(&self, topic: &[u8]) -> Vec<ViewerId> {
         let mut ids = Vec::new();
         for_each_match(
@@ -135,7 +136,8 @@ impl Viewers {
             let Some(viewer) = self.by_id.get_mut(id) else {
                 continue;
             };
-            // Viewers with similar limits share a copy, so all copies cost at most twice the first.
+            // A shorter copy is made only for a viewer that needs less than half of the current
+            // one. All copies together therefore take at most twice the size of the first.
             let bytes_max = viewer.options.payload_bytes_max;
             if message.payload.len() / 2 > bytes_max {
                 message.payload = copy_body_prefix([&message.payload], bytes_max);

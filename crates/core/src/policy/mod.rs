@@ -5,8 +5,8 @@
 //! are selected in the same way, and their values constrain those of ordinary policies. The result
 //! is merged with the object's arguments, key by key (see `keys`).
 //!
-//! This module does not depend on queue state. Names are unique within each of the two policy
-//! kinds.
+//! This module does not depend on queue state. Names are unique among the ordinary policies, and
+//! among the operator policies.
 
 mod check;
 mod error;
@@ -65,7 +65,7 @@ struct Policy {
     supported_kinds: [bool; 4],
 }
 
-/// Maximum number of policies of each kind in a virtual host.
+/// The maximum number of ordinary policies, and also of operator policies, in a virtual host.
 pub(crate) const POLICIES_MAX: usize = 1000;
 
 /// The effective value of a key, and the policy that set it.

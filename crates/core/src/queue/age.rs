@@ -1,4 +1,4 @@
-//! Keeps a queue's arrival times, and finds those of its oldest entries.
+//! Keeps a queue's arrival times, and finds out when its oldest entries arrived.
 //!
 //! Entries are numbered in arrival order by their *arrival counter*. Instead of a time for each
 //! entry, the queue stores a *mark* for each second in which entries arrive, with the counter of
@@ -127,7 +127,8 @@ impl Queue {
         }
     }
 
-    /// Returns the arrival times for a checkpoint or a handoff; none if the queue is empty.
+    /// Returns the arrival times for a checkpoint or a planned change of leader. The result is
+    /// empty if the queue is empty.
     pub(crate) fn snapshot_arrivals(&self) -> ArrivalTimes {
         if self.index.len() == 0 {
             return ArrivalTimes::default();

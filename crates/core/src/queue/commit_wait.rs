@@ -12,7 +12,8 @@ use super::item::QueueItem;
 const ALL_RECORDS: u64 = u64::MAX;
 
 /// The journal indexes that must be committed before messages moved here from other queues, as by
-/// dead-lettering, are delivered. Entries from earlier records may also wait, each for its own.
+/// dead-lettering, are delivered. Only the index of the last move is kept. Every durable entry up
+/// to that index therefore waits for its own record, even if the entry was not moved.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DeliveryCommitWait {
     /// The journal index of the last record that moved a message here as a durable entry. That

@@ -114,8 +114,8 @@ impl MessageMemory {
     }
 
     /// Returns how many bytes of messages a queue may keep in memory, apart from the next one to
-    /// deliver. A queue without consumers keeps none, so that idle queues do not take memory from
-    /// active ones.
+    /// deliver. The limit is 0 unless `keeps_messages` is true. It is normally false for a queue
+    /// without consumers, so that idle queues do not take memory from active ones.
     #[inline]
     pub(crate) fn queue_memory_limit(&self, keeps_messages: bool) -> u64 {
         if keeps_messages {

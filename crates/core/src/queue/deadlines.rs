@@ -52,8 +52,9 @@ impl Queue {
             return None;
         }
         let expires_at = self.index.next_expiry()?;
-        // In a stream and in a database ingest queue, `expires_at` holds the arrival time (in the
-        // latter as an encoded `Receipt`), not an expiry.
+        // In two kinds of queue, `expires_at` is not an expiry time. A stream stores the arrival
+        // time there. A queue of messages for a database stores an encoded `Receipt`, which
+        // includes the arrival time.
         if self.role.is_database_ingest_queue() || self.role.is_stream() {
             return None;
         }

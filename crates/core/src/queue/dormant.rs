@@ -3,8 +3,9 @@
 //! Invariant: the queue that is rebuilt from the compact form behaves like the one that it
 //! replaced. Only spare capacity, cached routes and the arrival times of past entries are lost.
 //!
-//! Most counters and times of such a *dormant* session are 0, so only the others are stored.
-//! `Queue::visit_saved_fields` visits them in a fixed order, both to save and to restore them.
+//! Most counters and times of such a *dormant* session are 0, so only the nonzero values are
+//! stored. `Queue::visit_saved_fields` visits all of these fields in a fixed order, both to save
+//! and to restore them.
 
 use std::sync::Arc;
 
@@ -127,7 +128,7 @@ impl Queue {
             message_groups,
             pending_dead_letters,
             deferred_requeues,
-            refused_messages: wait_lists,
+            refused_messages,
             deduplication_windows,
             annotations,
             // A dormant session keeps these.
@@ -163,7 +164,7 @@ impl Queue {
             && message_groups.is_none()
             && pending_dead_letters.is_none()
             && deferred_requeues.is_none()
-            && wait_lists.is_none()
+            && refused_messages.is_none()
             && deduplication_windows.is_none()
             && annotations.is_none()
     }

@@ -35,12 +35,13 @@ use crate::queue::single_range;
 use crate::topology::{ValueSource, put_canonical_value};
 
 /// The number of waiting entries that are listed individually before message groups keep only
-/// sequence ranges. Entries that are requeued or have a higher priority may double that.
+/// sequence ranges. Entries that are requeued or have a higher priority may raise the number to
+/// twice this limit.
 const WAITING_MAX: usize = 4096;
 
 /// The maximum number of sequence ranges of waiting entries, over all message groups; each takes 16
-/// bytes. Beyond this a group extends its last range over the entries of other groups, which it
-/// then has to read to find its own.
+/// bytes. Beyond this a group extends its last range over the entries of other groups, and must
+/// later read those entries too in order to find its own.
 const RANGES_MAX: usize = 1 << 19;
 
 /// The group of a message: a hash of the header's value, or `None` for a message in no group.
@@ -328,9 +329,9 @@ impl MessageGroups {
             .collect()
     }
 
-    /// Records the search of the first waiting range of `group`.
-    /// `found` is the range's first ready entry, with its group: other groups' entries lie in
-    /// between.
+    /// Records the search of the first waiting range of `group`. `found` is the range's first ready
+    /// entry, with the group of that entry. The two groups may differ, because a range can include
+    /// entries of other groups.
     pub(crate) fn record_waiting_range_scan(
         &mut self,
         group: MessageGroupKey,

@@ -9,8 +9,9 @@
 //! changes its sequence, so a requeued entry returns to its original position. The `insertion`
 //! module handles insertions in the middle. The head and the tail almost always hold at most one
 //! page of entries each. The pages between them are compactly encoded (packed) where possible, and
-//! are not decoded until they become the head. The head is a plain list. So is the tail, unless it
-//! only grows and all its messages are only on disk: then entries are encoded as they arrive.
+//! are not decoded until they become the head. The head is a plain list. The tail has two forms.
+//! While entries are only appended and their messages are only on disk, they are encoded into
+//! `packed_tail` as they arrive. Otherwise they are in the plain list `tail`.
 //!
 //! Invariants:
 //! - An entry is in exactly one of these parts.
@@ -76,10 +77,13 @@ const IDLE_TAIL_BYTES: usize = 64;
 #[repr(C, align(64))]
 pub(crate) struct QueueIndex {
     ready_count: u64,
+    /// The total body size of the ready entries.
     ready_bytes: u64,
+    /// The total size of the ready entries' whole messages.
     ready_total_bytes: u64,
     /// Memory used by messages that can be read again from disk, in all parts of the index.
     evictable_bytes: u64,
+    /// The number of entries at which the tail becomes a page.
     page_entries: u32,
     /// The queue is durable: an entry whose message is in the journal is itself recorded there.
     durable: bool,
@@ -191,6 +195,7 @@ impl QueueIndex {
         self.page_entries as usize
     }
 
+    /// Returns the number of unacknowledged entries.
     pub(crate) fn unsettled_count(&self) -> u64 {
         self.unacked.len()
     }
@@ -213,8 +218,8 @@ impl QueueIndex {
 
     /// Inserts an entry in order, almost always at the end. Its message stays in memory if it is
     /// the next to be delivered, or if the whole queue then uses at most `memory_limit` bytes of
-    /// memory. Otherwise it is read back before delivery, and paged out now if it is not in the
-    /// journal.
+    /// memory. Otherwise the message is read from disk before its delivery. If it is not in the
+    /// journal, it is therefore paged out now, which means written to temporary disk space.
     pub(crate) fn insert(
         &mut self,
         item: QueueItem,

@@ -1,4 +1,7 @@
 //! A queue entry in memory, optionally with its message.
+//!
+//! An *entry* is a message's place in a queue, and is called an *item* in the names of these types.
+//! The entries of a long queue are compactly encoded in blocks called *index pages*.
 
 use std::sync::Arc;
 
@@ -22,8 +25,8 @@ pub(crate) struct QueueItem {
     pub(crate) expires_at: Option<u64>,
     /// The journal records that the message is in this queue, so the entry survives a restart.
     pub(crate) durable: bool,
-    /// The entry is transient in a durable queue. It must not be encoded in an index page, which
-    /// has no per-entry flag and would restore it as durable.
+    /// The entry is transient in a durable queue. The entry must not be encoded in an index page,
+    /// which has no per-entry flag and would restore it as durable.
     pub(crate) must_stay_decoded: bool,
     /// The entry was delivered before, or may have been before a crash.
     pub(crate) redelivered: bool,

@@ -100,8 +100,9 @@ pub(crate) use wait_lists::RefusedMessageLists;
 
 /// A queue with its entries, consumers and settings.
 ///
-/// The fields that an insertion reads come first. With those of the index they fill two or three
-/// cache lines, which matters when publishes alternate between many queues and none is cached.
+/// The fields that an insertion reads come first. Together with the first fields of the index, they
+/// fill two or three cache lines, which matters when publishes alternate between many queues and
+/// none is cached.
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(crate) struct Queue {
@@ -133,7 +134,7 @@ pub(crate) struct Queue {
     pub(crate) definition: QueueDefinition,
     /// The queue's effective settings. All MQTT sessions share one instance.
     pub(crate) settings: Arc<Settings>,
-    /// Owner of an exclusive queue.
+    /// The connection that owns the queue, if the queue is exclusive.
     pub(crate) owner: Option<ConnectionId>,
     /// When the queue was last used, for `x-expires` while it has no consumer. In the queue of an
     /// exchange's delayed messages, this is instead the time before which no message is routed.
@@ -153,7 +154,7 @@ pub(crate) struct Queue {
     /// The journal indexes that deliveries must wait for if their messages were moved here from
     /// another queue, as by dead-lettering.
     pub(crate) commit_wait: DeliveryCommitWait,
-    /// How much of the time messages wait for consumers. `None` until one has had to wait.
+    /// How much of the time messages wait for consumers. `None` until a message has had to wait.
     pub(crate) lag: Option<Box<ConsumerLag>>,
     /// The headers that AMQP 1.0 consumers have added to entries.
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
@@ -405,9 +406,10 @@ impl Queue {
         self.consumers.is_single_active_consumer() && self.settings.is_quorum
     }
 
-    /// Keeps a transient entry of a replicated shard out of the compact encoding, which would make
-    /// it durable. If it became durable on the leader alone, checkpoints and later journal facts
-    /// would refer to a record that followers have freed.
+    /// Keeps a transient entry of a replicated shard out of the compact encoding, because every
+    /// journaled entry of a durable queue is decoded as durable. If it became durable on the leader
+    /// alone, checkpoints and later journal facts would refer to a record that followers have
+    /// freed.
     pub(crate) fn keep_transient_entry_decoded(&self, item: &mut QueueItem) {
         item.must_stay_decoded = !item.durable && item.is_journaled() && self.is_durable();
     }

@@ -1,4 +1,5 @@
-//! The bit layout of a sequence, for each queue order.
+//! The bit layout of a *sequence*, the number that gives an entry its position in a queue. The
+//! layout depends on the queue's order, and always has a counter of the arriving entries.
 //!
 //! ```text
 //! arrival    counter
@@ -10,8 +11,9 @@
 //!
 //! The lowest sequence is delivered first. Entries with the same priority or time in the upper bits
 //! are in arrival order. The upper bits of a quorum queue's entry are 0 if it was stored without a
-//! priority, by a release before 0.3.0 or below feature level 2. Such entries are the oldest, and
-//! are delivered first. The upper bits that encode a priority are called the entry's class.
+//! priority, by a release before 0.3.0 or in a cluster whose nodes did not all support priorities
+//! yet (below feature level 2). Such entries are the oldest, and are delivered first. The upper
+//! bits that encode a priority are called the entry's class.
 
 use menzil_model::Sequence;
 
@@ -150,9 +152,9 @@ impl DeliveryOrder {
             | Self::Priority(_)
             | Self::Quorum { .. }
             | Self::Session => next.max(counter.saturating_add(1)),
-            // A sequence number holds only the low bits of the arrival counter. One that seems far
-            // ahead is old: a delayed message reuses it when only some of its target queues
-            // accepted it.
+            // This sequence holds only the low bits of the arrival counter, so an old sequence
+            // seems to be far ahead, and must not advance the counter. A delayed message reuses its
+            // old sequence when only some of its target queues have accepted the message.
             Self::DueTime => {
                 let distance = (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK;
                 let is_reused = distance > TIME_COUNTER_MASK / 2;

@@ -1,6 +1,7 @@
 //! A compactly encoded page of queue entries, plus the entries inserted into its range since it was
-//! encoded. Re-encoding a page costs as much for one entry as for several, so the first few are
-//! buffered separately.
+//! encoded. Re-encoding a page costs as much for one entry as for several, so the first few
+//! insertions are buffered separately. The page's *delivery history* holds the redelivered flags
+//! and the delivery counts of its requeued entries.
 //!
 //! Invariants: sequences are unique, and a page with a delivery history has no buffered entries.
 

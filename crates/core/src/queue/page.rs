@@ -1,5 +1,5 @@
 //! A page of entries in the middle of a queue, which are not needed soon. Pages are shared with
-//! checkpoint snapshots and never changed in place.
+//! checkpoint snapshots and are copied before a change if they are shared.
 //!
 //! Invariants: a page has at least one entry, its sequences ascend, and its totals match its
 //! entries.

@@ -11,8 +11,8 @@ use super::{DeliveryOrder, Queue, first_sequence_at_time, mqtt_session_sequence,
 /// 2^64 divided by the golden ratio, the factor of Fibonacci hashing.
 const FIBONACCI_HASH_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// The width of [`Queue::delay_counter_offset`]. It is less than that of the counter, because a
-/// step of half the counter's range would be read as a wrap.
+/// The width of [`Queue::delay_counter_offset`]. It is less than the width of the counter, because
+/// a sequence that is more than half the counter's range ahead is taken for an old one.
 const DELAY_OFFSET_BITS: u32 = 20;
 
 impl Queue {
@@ -81,7 +81,8 @@ impl Queue {
     }
 
     /// Returns how many counter values an exchange skips before its first delayed message. The
-    /// number is a hash of the time, so that a recreated exchange is unlikely to repeat an ID.
+    /// number is a hash of the time, so that a recreated exchange is unlikely to give a message the
+    /// sequence of an earlier one.
     pub(crate) fn delay_counter_offset(&self, now: u64) -> u64 {
         let is_first_message = self.next_sequence == 1;
         if is_first_message {

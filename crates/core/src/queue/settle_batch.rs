@@ -3,9 +3,9 @@
 //! settlement never follows a later publish.
 //!
 //! The exception is a batch that holds only automatic acknowledgements: a later publish may be
-//! written before it, unless a publisher confirm would show that the journal has passed that point.
-//! Otherwise every message that goes straight to a consumer would need a separate record for its
-//! settlement.
+//! written before it, unless that publish gets a confirm, which guarantees that earlier
+//! acknowledgements are on disk. Without this exception, every message that goes straight to a
+//! consumer would need a separate record for its settlement.
 //!
 //! A *settlement* removes a delivered entry from its queue, as an acknowledgement or a rejection
 //! does. A *fact* is the content of a journal record.

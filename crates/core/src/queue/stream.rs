@@ -1,4 +1,7 @@
 //! The durable state that a stream has in addition to its entries.
+//!
+//! A shovel or federation link stores its offset as a named consumer does. The *owner* of that
+//! offset is the user who last read the stream under the link's name.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +20,8 @@ pub(crate) const OFFSET_BEFORE_FIRST: u64 = u64::MAX;
 /// The name prefix under which the owner of a shovel's or federation link's offset is stored.
 ///
 /// The owner's hash is stored as the offset of a pseudo-consumer, whose name is this prefix
-/// followed by the link's name. A cluster member of version 0.2.0 therefore preserves it too.
+/// followed by the link's name. A cluster member of version 0.2.0, which does not know about
+/// owners, therefore preserves the hash too.
 const OWNER_PREFIX: &[u8] = b"\xff\xff";
 
 /// An upper bound on what a checkpoint stores for a publisher, consumer or owner besides its name.

@@ -19,8 +19,9 @@ use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
 pub(crate) struct QueueTable {
     resident: SlotMap<QueueId, Queue>,
     /// The dormant sessions by slot; the list may be shorter than the table. A box is kept, empty,
-    /// while its session is resident. Otherwise, after a message to all sessions, new boxes would
-    /// be allocated between their queues and fragment the heap.
+    /// while its session is resident. A message to all sessions makes them all resident. If they
+    /// then needed new boxes to become dormant again, those boxes would be allocated between the
+    /// queues and fragment the heap.
     dormant: Vec<Option<Box<Option<DormantSlot>>>>,
     page_entries: usize,
     page_budget: Arc<IndexMemoryBudget>,

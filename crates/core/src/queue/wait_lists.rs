@@ -53,8 +53,8 @@ impl RefusedMessageLists {
     }
 
     /// Returns the target queues that a message must wait for if it has to reach all of `targets`
-    /// or none. If an earlier message waits for any target, these are all targets with waiting
-    /// messages; otherwise there are none.
+    /// or none. If an earlier message waits for any target, the result has every target with
+    /// waiting messages. Otherwise the result is empty.
     pub(crate) fn blocking_target_queues(
         &self,
         sequence: Sequence,

@@ -5,9 +5,11 @@
 //!          properties
 //! ```
 //!
-//! `properties` are forwarded to subscribers unchanged and in order (MQTT-3.3.2-17, -18): all those
-//! of PUBLISH except the message expiry interval, the topic alias and the subscription identifier.
-//! `others` are the notes for AMQP, which begin with a byte below 0x80 when stored on their own.
+//! `properties` are forwarded to subscribers unchanged and in order (MQTT-3.3.2-17, -18): they are
+//! all the properties of PUBLISH except the message expiry interval, the topic alias and the
+//! subscription identifier. `others` are the notes for AMQP, such as the dead-letter state. A
+//! message without MQTT metadata stores only those notes. Their first byte is below 0x80, so the
+//! two forms cannot be confused.
 //!
 //! The first byte combines the marker 0x80, the flag 0x40 and the QoS. `others` and its length are
 //! present only if that flag is set.

@@ -28,8 +28,8 @@ impl Options {
     pub(crate) const ENDED_AND_FORBIDDEN: Self = Self(0xC0);
 
     /// An ended subscription whose queued messages the client may still read. The suspended bit is
-    /// set because it collects no new messages. A cluster stores this value only from feature level
-    /// 3 on, when every node understands it.
+    /// set because it collects no new messages. A cluster stores this value only once every node
+    /// understands it, which the cluster records as feature level 3.
     pub(crate) const ENDED: Self = Self(0xC1);
 
     const SUSPENDED: u8 = 0x80;

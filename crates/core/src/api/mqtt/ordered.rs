@@ -1,4 +1,5 @@
-//! Topic rules of which the first match decides, as in mosquitto's dynamic security plugin.
+//! MQTT access rules that are tried in order. The first rule that matches decides, as in
+//! mosquitto's dynamic security plugin.
 //!
 //! A filter *covers* another filter if it matches every topic that the other matches.
 
@@ -49,7 +50,7 @@ impl OrderedRules {
             && decide(&self.subscribe, plain_filter(filter), filter_covers) != Some(false)
     }
 
-    /// Whether the client may end that subscription.
+    /// Whether the client may unsubscribe from `filter`.
     pub fn may_unsubscribe(&self, filter: &[u8]) -> bool {
         decide(&self.unsubscribe, filter, filter_covers) == Some(true)
     }

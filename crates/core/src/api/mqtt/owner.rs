@@ -1,12 +1,12 @@
 //! The owner of an MQTT session: the identity of the clients that may resume it.
 //!
-//! A session's journal record stores its owner as a single name. *Marks*, which are bytes that
+//! A session's journal record stores its owner as a single name. *Markers*, which are bytes that
 //! cannot occur in UTF-8, say what kind of owner it is. This distinguishes anonymous clients, for
-//! example, from a real user with the name under which they are listed.
+//! example, from a real user who has the name that listings show for anonymous clients.
 //!
-//! The stored name has up to three parts, in this order: the mark `EXTERNAL`; the mark `LISTENER`
-//! with the listener's name, if that listener has its own access rules; and the owner's mark and
-//! name.
+//! The stored name has up to three parts, in this order: the marker `EXTERNAL`; the marker
+//! `LISTENER` with the listener's name, if that listener has its own access rules; and the owner's
+//! marker and name.
 
 use menzil_model::Name;
 
@@ -36,9 +36,10 @@ const USER: u8 = 0xFE;
 const CERTIFICATE: u8 = 0xFD;
 /// In an encoded [`SessionOwner::Unverified`], this byte precedes each of the two names.
 const UNVERIFIED: u8 = 0xFC;
-/// The mark that is followed by the length of a listener's name, that name, and the encoded owner.
+/// The marker that is followed by the length of a listener's name, that name, and the encoded
+/// owner.
 const LISTENER: u8 = 0xFB;
-/// The mark of a user of an external authentication backend. It precedes all other marks.
+/// The marker of a user of an external authentication backend. It precedes all other markers.
 const EXTERNAL: u8 = 0xFA;
 
 impl SessionOwner {
@@ -69,7 +70,7 @@ impl SessionOwner {
     /// Encodes the owner as the value for [`crate::SessionOpen::user`].
     pub fn encode(&self) -> Name {
         let marked =
-            |mark: u8, name: &Name| Name::truncated_from(&[&[mark], name.as_bytes()].concat());
+            |marker: u8, name: &Name| Name::truncated_from(&[&[marker], name.as_bytes()].concat());
         match self {
             Self::Anonymous(name) => marked(ANONYMOUS, name),
             Self::Unverified { listed, given } => {
@@ -95,7 +96,8 @@ impl SessionOwner {
         Name::new(&[&head, listener, owner.as_bytes()].concat())
     }
 
-    /// Marks an encoded owner as a user of an external backend, if the name has room for the mark.
+    /// Marks an encoded owner as a user of an external backend, if the name has room for the
+    /// marker.
     #[doc(hidden)]
     pub fn mark_external(stored: Name) -> Name {
         Name::new(&[&[EXTERNAL], stored.as_bytes()].concat()).unwrap_or(stored)
@@ -113,10 +115,11 @@ impl SessionOwner {
         Name::truncated_from(listener)
     }
 
-    /// Whether two encoded owners are the same. The `USER` mark is ignored, because a user has it
-    /// only while a file defines that user, which can change during the life of a session.
+    /// Whether two encoded owners are the same. The `USER` marker is ignored, because a user has
+    /// that marker only while a configuration or password file defines the user, and the file can
+    /// change during the life of a session.
     pub(crate) fn is_same(left: &Name, right: &Name) -> bool {
-        split_without_user_mark(left) == split_without_user_mark(right)
+        split_without_user_marker(left) == split_without_user_marker(right)
     }
 
     /// The name that operators see.
@@ -135,7 +138,7 @@ impl SessionOwner {
     }
 
     /// Returns the unauthenticated user name that an anonymous client sent, if it selects topic
-    /// permissions.
+    /// rules.
     pub fn unverified_name(&self) -> Option<&Name> {
         match self {
             Self::Unverified { given, .. } => Some(given),
@@ -155,11 +158,11 @@ impl SessionOwner {
     }
 }
 
-/// Like [`split_listener`], but removes the `USER` mark if the name is unambiguous without it.
-fn split_without_user_mark(stored: &Name) -> (&[u8], &[u8]) {
+/// Like [`split_listener`], but removes the `USER` marker if the name is unambiguous without it.
+fn split_without_user_marker(stored: &Name) -> (&[u8], &[u8]) {
     let (listener, owner) = split_listener(stored.as_bytes());
     match owner {
-        // `EXTERNAL` is the lowest mark, so a smaller byte cannot be mistaken for one.
+        // `EXTERNAL` is the lowest marker, so a smaller byte cannot be mistaken for a marker.
         [USER, name @ ..] if name.first().is_some_and(|byte| *byte < EXTERNAL) => (listener, name),
         _ => (listener, owner),
     }

@@ -16,7 +16,7 @@ use crate::api::Body;
 pub enum SessionRequest {
     /// CONNECT, after authentication. The first request of a connection.
     Open(Box<SessionOpen>),
-    /// Replaces the client's topic permissions.
+    /// Replaces the client's topic rights, which say what topics it may read and write.
     Restrict(Arc<TopicRights>),
     /// The connection ended.
     Leave {
@@ -73,7 +73,7 @@ pub struct SessionOpen {
     pub repeats_refused: bool,
     /// The client identifier; not empty.
     pub client_id: Bytes,
-    /// The user that the client logged in as.
+    /// The identity that the client logged in with, as an encoded [`crate::SessionOwner`].
     pub user: Name,
     /// Whether an existing session is discarded.
     pub clean_start: bool,
@@ -85,7 +85,7 @@ pub struct SessionOpen {
     pub will: Option<Box<Will>>,
     /// An exchange from [`crate::SessionSettings::other_exchanges`] to use instead of the default.
     pub exchange: Option<Name>,
-    /// The client's topic permissions; `None` allows everything.
+    /// The topics that the client may read and write; `None` allows everything.
     pub rights: Option<Arc<TopicRights>>,
 }
 

@@ -1,4 +1,5 @@
-//! Which topics a client may read and write.
+//! The *topic rights* of an MQTT client: the topics that it may read and write. The manual calls
+//! their configuration *topic rules*.
 //!
 //! A topic is allowed only if a filter allows it, and a denial takes precedence. Filters match as
 //! in subscriptions: one that begins with a wildcard does not match `$` topics.
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use super::filter::{matches, plain_filter, split_shared_filter};
 use super::ordered::{self, OrderedRules, Target};
 
-/// The topic permissions of one client. An unrestricted client has no `TopicRights`, so nothing is
+/// The topic rights of one client. An unrestricted client has no `TopicRights`, so nothing is
 /// checked for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicRights {
@@ -18,8 +19,8 @@ pub struct TopicRights {
     pub write: Vec<Bytes>,
     /// Filters of the topics denied for both reading and writing, each with its SUBACK reason code.
     pub denied: Vec<(Bytes, u8)>,
-    /// Rules of which the first match decides. They are tried after `denied`, and before `read` and
-    /// `write`.
+    /// An ordered list of rules, in which the first matching rule decides. These rules are tried
+    /// after `denied`, and before `read` and `write`.
     #[doc(hidden)]
     pub ordered: Option<Box<OrderedRules>>,
 }
@@ -58,14 +59,15 @@ impl TopicRights {
 
     /// Returns the reason code if a subscription is refused (MQTT 5.0 §3.9.3).
     ///
-    /// An ordinary subscription may be wider than the permissions; messages that the client may not
-    /// read are then withheld. A shared subscription may not be wider, because a message withheld
-    /// from one member would be lost to the others.
+    /// An ordinary subscription may be wider than the client's rights; messages that the client may
+    /// not read are then withheld. A shared subscription may not be wider, because a message
+    /// withheld from one member would be lost to the others.
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
         let is_shared = split_shared_filter(filter).is_some();
         let unshared_filter = plain_filter(filter);
         // A shared subscription is denied if any of its topics is denied, and allowed only if all
-        // are allowed. For an ordinary subscription it is the other way round.
+        // are allowed. An ordinary subscription is denied only if all of its topics are denied, and
+        // allowed if any of them is allowed.
         let denies = if is_shared { overlaps } else { filter_covers };
         let allows = if is_shared { filter_covers } else { overlaps };
         if let Some((_, code)) = self

@@ -18,7 +18,7 @@ pub struct ViewerId(pub(crate) u64);
 pub struct ViewerOptions {
     /// The topic filters to watch. They must be well-formed and must not be shared subscriptions.
     pub filters: Vec<String>,
-    /// The topic rules of the viewer's user; `None` allows every topic.
+    /// The topics that the viewer's user may read; `None` allows every topic.
     pub rights: Option<Arc<TopicRights>>,
     /// The number of bytes of each payload that the viewer needs.
     pub payload_bytes_max: usize,
@@ -27,7 +27,7 @@ pub struct ViewerOptions {
 }
 
 impl ViewerOptions {
-    /// Whether the topic rules let the viewer see a topic.
+    /// Whether the user's rights let the viewer see a topic.
     pub fn may_read(&self, topic: &[u8]) -> bool {
         let rights = self.rights.as_ref();
         rights.is_none_or(|rights| rights.may_read(topic))

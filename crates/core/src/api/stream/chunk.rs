@@ -18,8 +18,8 @@ use crate::api::DELIVERY_OVERHEAD_BYTES;
 /// less than a separate part in a vectored write.
 const SENT_IN_PLACE_BYTES_MIN: u64 = 4 << 10;
 
-/// The size from which a batch's checksum is cached. Combining a known checksum with the chunk's
-/// then costs less than computing it again.
+/// The size from which a batch's checksum is cached. Combining a known checksum with the checksum
+/// of the chunk then costs less than reading the batch again.
 const CACHED_CHECKSUM_BYTES_MIN: usize = 16 << 10;
 
 /// The content of one `Deliver` frame.

@@ -1,4 +1,7 @@
 //! Requests and outputs of the stream protocol.
+//!
+//! A stream stores its messages in *entries*. An entry is one message or a batch of messages, so it
+//! can cover several offsets.
 
 mod batch;
 mod chunk;

@@ -1,5 +1,7 @@
 //! The dead-lettering state and the `BCC` keys in a message's notes.
 //!
+//! A *replay* sends a dead letter back to where its `x-death` history says that it came from.
+//!
 //! *Notes* are internal metadata that clients cannot write. They hold a byte of flags, the `BCC`
 //! keys, and the optional parts that the flags announce. A *death* is one dead-lettering, and a
 //! *transfer* is a move of the message by an operator.
@@ -26,8 +28,8 @@ pub(super) const HISTORY_OMITTED: u8 = 2;
 const PENDING_QUEUES: u8 = 4;
 /// The message was a firehose trace before it was dead-lettered.
 pub(super) const TRACE: u8 = 8;
-/// The `BCC` keys are followed by two bytes: the number of deaths since an operator's action.
-/// Releases up to 0.3.0 ignore them, because they are too short to be a key.
+/// The `BCC` keys are followed by two bytes: the number of deaths since the last transfer. Releases
+/// up to 0.3.0 ignore these bytes, because they are too short to be a key.
 const TRANSFERRED: u8 = 16;
 /// The message's `x-death` history, or the internal exchange that it names, was supplied by an
 /// import or a client. Later deaths still increment the counts in the history and keep this flag,

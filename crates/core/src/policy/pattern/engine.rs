@@ -2,9 +2,10 @@
 //! them.
 //!
 //! Each byte becomes the character with that number. PCRE's `$` also matches before a final
-//! newline, which the linear engine cannot express. So each earlier newline becomes
-//! [`INNER_NEWLINE`], and `$` becomes the multi-line `$`. A backreference must see all newlines as
-//! equal, so a pattern that has one gets the name unchanged and uses look-ahead for `$`.
+//! newline, which the linear engine cannot express. Every other newline in the name is therefore
+//! replaced with [`INNER_NEWLINE`]. The multi-line `$`, which matches before any newline, then has
+//! the meaning of PCRE's `$`. A backreference must see all newlines as equal, so a pattern with a
+//! backreference gets the name unchanged and uses look-ahead for `$`.
 
 use std::borrow::Cow;
 

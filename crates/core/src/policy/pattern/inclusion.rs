@@ -51,8 +51,9 @@ fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     if outer.backtracks || inner.has_backreference {
         return None;
     }
-    // Without its look-around, the inner pattern may match more names. Inclusion of those names is
-    // still a proof, but a counterexample may then be false.
+    // Without its look-around, the inner pattern may match more names. If the outer pattern matches
+    // all of those names, it also includes the original inner pattern. A counterexample, however,
+    // may be a name that the original does not match.
     let is_exact = !inner.backtracks;
     let mut inner = Automaton::new(&strip_lookaround_assertions(&inner.text))?;
     let mut outer = Automaton::new(&outer.text)?;

@@ -1,5 +1,5 @@
-//! The entries that a planned change of leader transfers, because the journal does not describe
-//! them fully: transient entries, and durable ones that have been delivered.
+//! A *handoff* is a planned change of leader. The previous leader transfers the entries that the
+//! journal does not describe fully: transient entries, and durable ones that have been delivered.
 //!
 //! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
 //! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.
@@ -160,7 +160,7 @@ impl QueueIndex {
         let durable = entries.iter().filter(|entry| entry.is_durable());
         let ranges = sequences_to_ranges(durable.map(|entry| entry.sequence).collect());
         if !ranges.is_empty() {
-            // This only moves the entries to `unsettled`; nothing is dead-lettered.
+            // This only moves the entries to `unacked`; nothing is dead-lettered.
             self.take_for_dead_letter(&ranges);
         }
 

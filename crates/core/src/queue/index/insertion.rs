@@ -6,8 +6,8 @@
 //! which stays decoded for later insertions. The least recently used decoded page is encoded again.
 //! With random positions, a page is decoded once for each full buffer.
 //!
-//! An oversized page is split just after the insertion point if it grows at one position, which
-//! leaves full pages behind, and otherwise in half.
+//! An oversized page is normally split in half. If the page grows at one position, it is split just
+//! after that position instead, so that continued growth there produces full pages.
 //!
 //! The ready entries of a queue are, in delivery order, in its *head*, its *index pages* and its
 //! *tail*. Pages and the tail may be compactly encoded. Requeued entries are in a separate map.

@@ -79,7 +79,8 @@ impl QueueIndex {
         entries.map(|entry| QueueItem::from_stored_entry(entry, self.durable))
     }
 
-    /// Iterates over all entries, in no particular order.
+    /// Iterates over all entries: first the ready ones, then the unacknowledged and the delayed
+    /// ones.
     pub(crate) fn all_items(&self) -> impl Iterator<Item = QueueItem> {
         self.ready_items()
             .chain(self.unacked.iter().map(|loaded| loaded.item))
@@ -129,7 +130,7 @@ impl QueueIndex {
         ranges
     }
 
-    /// Iterates over the entries, in any state, that are not compactly encoded.
+    /// Iterates over the entries, in any state, that are neither in a page nor in the encoded tail.
     pub(super) fn entries_held_in_memory(&self) -> impl Iterator<Item = &LoadedItem> {
         self.head
             .iter()

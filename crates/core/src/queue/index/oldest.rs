@@ -1,6 +1,7 @@
 //! The entries of a queue that arrived first.
 //!
-//! The entries of one priority are in order of arrival, so only the first of each is a candidate.
+//! The entries of one priority are in order of arrival, so only the first entry of each priority is
+//! a candidate.
 //!
 //! An entry's *arrival counter* is its sequence without the bits for priority and flags. The oldest
 //! entry has the lowest counter.

@@ -188,8 +188,8 @@ impl QueueIndex {
         self.ready_count -= removed.count;
         self.ready_bytes -= removed.body_bytes;
         self.ready_total_bytes -= removed.total_bytes;
-        self.evictable_bytes -= removed.content_bytes;
-        self.memory_only_bytes -= removed.transient_bytes;
+        self.evictable_bytes -= removed.evictable_bytes;
+        self.memory_only_bytes -= removed.memory_only_bytes;
     }
 
     fn remove_requeued_entries(
@@ -299,9 +299,9 @@ struct RemovedEntryTotals {
     body_bytes: u64,
     total_bytes: u64,
     /// The memory of the messages that are also on disk, and so can be evicted.
-    content_bytes: u64,
+    evictable_bytes: u64,
     /// The memory of the messages that exist only in memory.
-    transient_bytes: u64,
+    memory_only_bytes: u64,
 }
 
 impl RemovedEntryTotals {
@@ -309,16 +309,16 @@ impl RemovedEntryTotals {
         self.count += 1;
         self.body_bytes += loaded.item.extent.body_bytes;
         self.total_bytes += loaded.item.extent.total_bytes;
-        self.content_bytes += loaded.evictable_bytes();
-        self.transient_bytes += loaded.item.memory_only_bytes();
+        self.evictable_bytes += loaded.evictable_bytes();
+        self.memory_only_bytes += loaded.item.memory_only_bytes();
     }
 
     fn add_index_page(&mut self, page: &IndexPage) {
         self.count += page.count;
         self.body_bytes += page.body_bytes;
         self.total_bytes += page.total_bytes;
-        self.content_bytes += page.evictable_bytes;
-        self.transient_bytes += page.transient_bytes;
+        self.evictable_bytes += page.evictable_bytes;
+        self.memory_only_bytes += page.transient_bytes;
     }
 }
 

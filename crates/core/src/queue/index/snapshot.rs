@@ -34,7 +34,7 @@ pub(crate) struct EntriesSnapshot {
     /// snapshot's first index page.
     remaining: u64,
     durable: bool,
-    recovered: DeliveredBeforeCrash,
+    delivered_before_crash: DeliveredBeforeCrash,
 }
 
 impl EntriesSnapshot {
@@ -55,7 +55,7 @@ impl EntriesSnapshot {
         entries.sort_by_key(|(loaded, _)| loaded.sequence());
         entries.truncate(self.count);
         for (loaded, _) in &mut entries {
-            loaded.item.redelivered |= self.recovered.was_delivered(loaded.sequence());
+            loaded.item.redelivered |= self.delivered_before_crash.was_delivered(loaded.sequence());
         }
         (entries, remaining)
     }
@@ -77,7 +77,7 @@ impl QueueIndex {
             pages: Vec::new(),
             remaining: 0,
             durable: self.durable,
-            recovered: self.delivered_before_crash.clone(),
+            delivered_before_crash: self.delivered_before_crash.clone(),
         };
         match state {
             EntryState::Ready => self.snapshot_ready_entries(&mut snapshot),

@@ -129,7 +129,7 @@ impl QueueIndex {
 }
 
 /// Whether none of the page's messages is on disk. That is so if the memory of its memory-only
-/// messages equals that of all its messages.
+/// messages equals the memory of all its messages.
 fn is_only_in_memory(page: &IndexPage) -> bool {
     page.transient_bytes == page.total_bytes + page.count * ENTRY_OVERHEAD_BYTES
 }
