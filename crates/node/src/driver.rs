@@ -9,6 +9,10 @@
 //! every socket for which the batch produced output (ADR 0001). Invariant: tasks are woken only by
 //! sockets and timers, never by messages. Output that waits for a commit is sent by the journal's
 //! thread.
+//!
+//! A *drain* puts the node into maintenance mode, which refuses new clients and finally closes the
+//! connected clients. An *in-process client*, such as a link or an HTTP request, uses a shard
+//! without a socket of its own.
 
 mod audit;
 pub(crate) mod checkpointer;
@@ -55,7 +59,8 @@ pub(crate) use commit::commit_loop;
 /// Publishers are paused when the prepared segments have less free space than this.
 const FREE_SEGMENT_BYTES_MIN: u64 = 256 << 10;
 
-/// Publishers are paused when more than this many segments of dead bytes await space reclamation.
+/// Publishers are paused when obsolete records that await reclamation fill more than this many
+/// segments.
 const UNRECLAIMED_SEGMENTS_MAX: u64 = 8;
 
 /// How many times one flush may return credit and send the resulting deliveries (ADR 0001).
@@ -68,7 +73,7 @@ pub struct Endpoint {
     pub address: std::net::SocketAddr,
 }
 
-/// The sources of links, by virtual host.
+/// The queues that links consume from, by virtual host.
 pub type LinkSources = HashMap<menzil_model::Name, SourceQueues>;
 
 /// The queues of one virtual host that links read.
@@ -76,7 +81,7 @@ pub type LinkSources = HashMap<menzil_model::Name, SourceQueues>;
 pub struct SourceQueues {
     /// The names of the queues.
     pub names: Arc<std::collections::BTreeSet<menzil_model::Name>>,
-    /// For each source, the creator of one of its links.
+    /// For each of these queues, the user who created one of the links that read it.
     pub creators: Arc<std::collections::BTreeMap<menzil_model::Name, menzil_model::Name>>,
 }
 
@@ -109,8 +114,8 @@ pub struct Node {
     pub(crate) fetch_queue: FetchQueue,
     pub pager: Arc<crate::storage::pager::Pager>,
     pub connections: Mutex<HashMap<ConnectionId, Arc<ConnectionHandle>>>,
-    /// Has a receiver for each HTTP connection that may still send a response. A stop waits for
-    /// them.
+    /// Each HTTP connection that may still send a response holds a receiver of this channel. A
+    /// shutdown waits for these receivers to be dropped.
     pub http_connections: watch::Sender<()>,
     pub connections_accepted: AtomicU64,
     pub connections_refused: AtomicU64,
@@ -157,8 +162,9 @@ impl Node {
         }
     }
 
-    /// Whether this is the leader's end of a tunnel from this same node. Its client already counts
-    /// against the limits of the node and the listener, with its socket.
+    /// Whether the connection is a tunnel that both starts and ends on this node. Such a tunnel
+    /// does not count against the connection limits, because the client's socket is already
+    /// counted.
     pub fn is_loopback_tunnel(&self, connection: &ConnectionHandle) -> bool {
         match (&connection.tunnel_origin, &self.cluster) {
             (Some(origin), Some(cluster)) => origin.node == cluster.local_id(),
@@ -290,7 +296,8 @@ impl Node {
         }
     }
 
-    /// Executes the requests that a connection's outbound has queued for its shard.
+    /// Executes the requests that a connection's output encoder, its outbound, has queued for the
+    /// shard.
     fn execute_outbound_requests(
         &self,
         connection: &Arc<ConnectionHandle>,
@@ -301,7 +308,8 @@ impl Node {
         };
         let mut batch = shard.batch(self);
         if shard.is_deleted() {
-            // After an export, the requests move to the next leader with their connection.
+            // If the shard has moved to another leader, the requests move there with their
+            // connection.
             return;
         }
         let requests = batch
@@ -398,8 +406,8 @@ impl Node {
         }
     }
 
-    /// The number of connections that have opened a virtual host. Port probes do not count, nor,
-    /// during a drain, connections that ignore it.
+    /// The number of connections that have opened a virtual host, which excludes port probes.
+    /// During a drain, connections that have asked for `ignore-maintenance` are not counted either.
     pub fn client_count(&self) -> usize {
         let connections = self.connections.lock();
         let is_client = |connection: &&Arc<ConnectionHandle>| {
@@ -437,7 +445,8 @@ impl Node {
             self.interrupt_clients();
         }
         if let Some(cluster) = &self.cluster {
-            // A transfer closes some connections, so it waits for the last stage.
+            // Transferring a leadership closes some connections, so transfers wait for the stage
+            // that closes connections anyway.
             cluster.engine().set_draining(closes_connections);
         }
         self.maintenance.set_stage(stage, is_deferred);
@@ -449,16 +458,16 @@ impl Node {
         self.wake_connections();
     }
 
-    /// Interrupts the clients of all shards. Call it before the node closes them. See
-    /// [`menzil_core::Shard::interrupt`].
+    /// Tells all shards that the broker is about to close their clients, so that closing them
+    /// destroys nothing that a crash would keep. See [`menzil_core::Shard::interrupt`].
     pub fn interrupt_clients(&self) {
         for shard in self.shards.all() {
             shard.with_batch(self, |batch, _| batch.interrupt_all());
         }
     }
 
-    /// Whether maintenance mode refuses the client. Until it closes connections, the node still
-    /// serves the clients of other nodes, which can use no other leader.
+    /// Whether maintenance mode refuses the client. A client that another node forwards is served
+    /// until the stage that closes connections, because its virtual host has no other leader yet.
     pub fn refuses_client(&self, connection: &ConnectionHandle) -> bool {
         self.maintenance
             .refuses_connection(connection.tunnel_origin.is_some())

@@ -56,8 +56,8 @@ pub struct Startup {
     /// The connections to other nodes and the runtime for their tasks, if this node is a cluster
     /// member.
     pub member: Option<(Arc<menzil_peers::Peers>, tokio::runtime::Handle)>,
-    /// The MQTT topic rules. They are needed at the start, because a member may lead a virtual host
-    /// and review its sessions before it has listeners.
+    /// The MQTT topic access rules. They are needed at startup, because a cluster member may become
+    /// a leader and check the permissions of stored sessions before it has listeners.
     pub topic_rules: Option<Arc<TopicRules>>,
     pub clock: Clock,
     backends: Backends,

@@ -107,10 +107,11 @@ pub(crate) async fn await_login<T>(
     None
 }
 
-/// Applies what other tasks have decided about the connection. This must precede any input.
+/// Applies the shard's closures of channels or of the connection, and changes to the user's
+/// permissions. This must precede any input.
 pub(crate) fn apply_pending_changes(handler: &mut impl Handler) {
     apply_refusals(handler);
-    // Input may be ready before the timer is.
+    // Credentials may have expired although their timer has not fired yet.
     review_if_expired(handler);
     handler.review_permissions();
 }
@@ -182,8 +183,9 @@ fn on_timer(handler: &mut impl Handler) {
     handler.state().flush();
 }
 
-/// Ends a connection whose stream has failed. An entry node closes a tunnel in order only when its
-/// client has left, so any other end was caused by that node's stop or failure.
+/// Ends a connection whose stream has failed. An entry node closes a tunnel cleanly only when its
+/// client has left. If a tunnel ends in any other way, the entry node has stopped or failed, so the
+/// shard is told that the client did not cause the close.
 fn lose_socket<R>(state: &mut ConnectionState<R>, reason: &str) {
     if state.connection.tunnel_origin.is_some() && !state.connection.writer().is_closed_by_peer() {
         state.interrupt();
@@ -236,7 +238,8 @@ impl<H: Handler> Task<H> {
                 closing::send_confirms(&mut self.handler).await;
             }
             if self.handler.state().is_resumable() {
-                // After a reset, the entry node would wait for another leader.
+                // Close the tunnel cleanly. After a reset, the entry node would wait for another
+                // leader.
                 pipe::close_write(self.handler.state().connection.writer());
             }
         }
@@ -307,7 +310,7 @@ impl<H: Handler> Task<H> {
                 continue;
             }
 
-            // This precedes the timer, because resuming changes the deadline.
+            // This runs before the timer is set, because resuming reads changes the deadline.
             self.update_paused(&mut events);
             self.arm_timer(&mut events, closing.is_some());
             // A publisher with too many uncommitted bytes is not read until some are committed.
@@ -479,6 +482,8 @@ impl<H: Handler> Drop for Task<H> {
         let ConnectionState {
             node, connection, ..
         } = self.handler.state();
+        // If the user's password was cleared after the login, this protects the client's queues
+        // from expiry.
         if !connection.protocol.is_mqtt() {
             cleared_passwords::after_disconnect(node, connection, None);
         }

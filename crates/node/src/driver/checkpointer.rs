@@ -4,6 +4,9 @@
 //! disk. To *renew* it is to free used segments by checkpoints and make them available again.
 //!
 //! Invariant: a failed checkpoint loses nothing; the journal keeps every record until one succeeds.
+//!
+//! A *checkpoint* is a stored copy of a shard's durable state. Recovery replays only the records
+//! that follow it. To *freeze* a shard is to copy its state together with its journal position.
 
 mod replicas;
 
@@ -127,8 +130,8 @@ impl LastCheckpoint {
         } else {
             node.settings.checkpoint_seconds.saturating_mul(1000)
         };
-        // A checkpoint must gain more than twice the size of the last one, so that a large state is
-        // not rewritten for a small gain.
+        // The growth of the journal, or the space to free, is weighed against twice the size of the
+        // last checkpoint, so that a large state is not rewritten for a small gain.
         let checkpoint_cost_bytes = self.size.saturating_mul(2);
         let unneeded = node.journal.unneeded_bytes();
         let has_dropped_replica = node
@@ -262,8 +265,8 @@ fn checkpoint_shard(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     node.log
         .wait_for_commit_blocking(&shard.commit_progress, index)
         .map_err(|error| error.to_string())?;
-    // Delivery counts are dropped if space is short: only they grow without reserving space, and no
-    // message depends on them.
+    // Delivery counts are left out if the checkpoint would not fit. They are the only state that
+    // grows without reserving space, and no message is lost without them.
     if delivery_count_ranges.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {
         delivery_count_ranges.clear();
     } else {
@@ -288,8 +291,8 @@ fn excluding_ranges<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8
 const DELIVERY_COUNTS_OMITTED: &str =
     "no space for delivery counts and retry delays in a checkpoint: a restart now would reset them";
 const CHECKPOINT_FAILED: &str = "checkpoint failed; it will be retried";
-/// A renewal takes two rounds of checkpoints. Two more may start before the journal's writer has
-/// switched segments.
+/// A renewal needs two rounds of checkpoints after the journal's writer has switched segments. Two
+/// more rounds are allowed, because they may start before that switch.
 const RENEWAL_ROUNDS: usize = 4;
 /// Early checkpoints take at most about a tenth of the checkpointer's time.
 const EARLY_PAUSE_FACTOR: u64 = 10;

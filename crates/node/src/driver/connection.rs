@@ -4,9 +4,10 @@
 //! what it depends on. A client of another cluster node, its *entry node*, arrives through a
 //! *tunnel*, which may be a substream of a *trunk*, a shared connection between the nodes.
 //!
-//! Any thread may pass effects to a connection and flush it. The connection's task is woken only
-//! when the socket is full. Lock order: the shard or `sending`, then the outbound, then the shard's
-//! list of waiting connections. No lock is held across an await.
+//! Any thread may pass effects to a connection and flush it. A flush leaves the writing to the
+//! connection's task if the socket is full. The shard or `sending` is locked before the outbound,
+//! and the outbound is locked before the shard's list of waiting connections. No lock is held
+//! across an await.
 
 mod closing;
 mod flush;
@@ -100,7 +101,7 @@ pub struct ConnectionHandle {
     pub writes: AtomicU64,
 }
 
-/// The node that a tunnelled client is connected to, and that end of its connection.
+/// The entry node of a tunnelled client, and the details of the client's socket on that node.
 pub struct TunnelOrigin {
     pub node: NodeId,
     /// The address that the client connected to.
@@ -347,7 +348,8 @@ impl ConnectionHandle {
 
     /// Sets the connection's shard. Call it once, before the shard learns of the connection.
     pub(crate) fn set_shard(&self, shard: Arc<ShardDriver>) {
-        // A second opening is refused by the protocol session.
+        // The shard cannot be set already, because the protocol lets a client open only one virtual
+        // host.
         let _ = self.shard.set(shard);
     }
 
@@ -388,8 +390,8 @@ impl ConnectionHandle {
         self.credit_to_return.load(Ordering::Relaxed) >= bytes_min.max(1)
     }
 
-    /// Takes the bytes of sent deliveries if there are at least `bytes_min`, for the shard's
-    /// credit.
+    /// Takes the byte count of the sent deliveries, which the caller returns to the shard as credit
+    /// for further deliveries. Returns 0 if the count is below `bytes_min`.
     pub(crate) fn take_delivery_credit(&self, bytes_min: u64) -> u64 {
         if self.credit_to_return.load(Ordering::Relaxed) < bytes_min.max(1) {
             return 0;
@@ -397,8 +399,8 @@ impl ConnectionHandle {
         self.credit_to_return.swap(0, Ordering::AcqRel)
     }
 
-    /// Returns and clears the flag that [`Outbound::take_requests`] has requests. The caller must
-    /// execute them.
+    /// Returns whether the outbound has requests for the shard, and clears that flag. The caller
+    /// must then execute the result of [`Outbound::take_requests`].
     pub(crate) fn take_requests_flag(&self) -> bool {
         self.has_requests.load(Ordering::Relaxed) && self.has_requests.swap(false, Ordering::AcqRel)
     }

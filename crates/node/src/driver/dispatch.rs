@@ -1,12 +1,13 @@
 //! Writes a shard's effects directly into the outbound buffers of their connections.
 //!
 //! An *outbound* is a connection's protocol encoder. An effect's `after` is the journal index that
-//! must be committed before it is sent. In-process clients and MQTT bridges have no outbound, and
-//! get their output through channels.
+//! must be committed before the effect is sent. Clients inside the broker, such as shovels and MQTT
+//! bridges, have no outbound, and get their output through Tokio channels.
 //!
-//! A limited number of outbounds stay locked until the batch ends, so a delivery needs no lock or
-//! lookup of its own. Invariant: only the holder of the shard locks more than one outbound, which
-//! rules out deadlock.
+//! A *batch* is the commands that run while the shard is locked once. A limited number of outbounds
+//! stay locked until the batch ends, so a delivery needs no lock or lookup of its own. Invariant:
+//! only the thread that has locked the shard locks more than one outbound, which rules out
+//! deadlock.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

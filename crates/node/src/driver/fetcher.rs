@@ -39,7 +39,7 @@ struct Backlog {
     fetches: VecDeque<Fetch>,
     /// Reads of large bodies that wait for room in the budget.
     awaiting_budget: VecDeque<Fetch>,
-    /// Since when the oldest waiting read has not been admitted.
+    /// The time from which [`ADMISSION_TIMEOUT`] is measured for the oldest waiting read.
     stalled_since: Option<Instant>,
     /// Bytes of the admitted large reads that are not finished.
     reserved_bytes: u64,
@@ -124,6 +124,7 @@ impl FetchQueue {
         if backlog.awaiting_budget.is_empty() {
             return None;
         }
+        // An unused budget admits any read, even a read that is larger than the whole budget.
         let used_bytes = self.chunks.bytes() + backlog.reserved_bytes;
         let available_bytes = budget_bytes(node).saturating_sub(used_bytes);
         let fits =
@@ -167,8 +168,8 @@ impl FetchQueue {
         chunk_count * node.shards.settings.chunk_bytes as u64 + paged_bytes
     }
 
-    /// Calls `read_from_journal` unless another thread is reading ahead for the queue. Both would
-    /// wait for the same block, and so would the queue's next read.
+    /// Calls `read` unless another thread is reading ahead for the queue. Otherwise both threads
+    /// would wait for the same disk block, and so would the queue's next read.
     fn read_ahead_once(&self, shard: ShardId, queue: QueueId, read: impl FnOnce()) {
         let key = (shard, queue);
         let mut backlog = self.backlog.lock();

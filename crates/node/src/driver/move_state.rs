@@ -25,7 +25,8 @@ const MOVES_MAX: usize = 8;
 pub(crate) type PromotionHook = Box<dyn Fn(&Arc<Node>, Promotion) + Send>;
 
 pub struct MoveState {
-    /// The promotion hook. It stays locked while a shard starts, so that it sees each shard once.
+    /// The promotion hook. The mutex stays locked while a shard starts, so that the hook sees each
+    /// shard once.
     pub(crate) hook: Mutex<Option<PromotionHook>>,
     pub(crate) has_hook: AtomicBool,
     /// The moves that run or wait for their turn.
@@ -86,7 +87,7 @@ pub(crate) struct Handoff {
 }
 
 pub(crate) enum ShardState {
-    /// The old leader's own copy, which is seldom needed.
+    /// The old leader's own copy of the state. It stays encoded, because it is seldom needed.
     Encoded(Vec<u8>),
     Decoded(Box<menzil_core::Handoff>),
 }

@@ -1,6 +1,9 @@
 //! Rebuilds shards from a data directory, applying checkpoints and records as they are read.
 //!
 //! Invariant: a stored virtual host is kept even if the settings no longer list it.
+//!
+//! A *shard* is the state of one virtual host. The *catalog* is the state outside virtual hosts,
+//! such as users. A damaged record is *quarantined*: recovery reports it and continues without it.
 
 pub mod inventory;
 

@@ -52,8 +52,8 @@ pub struct ShardDriver {
     pub commit_progress: ShardCommitProgress,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
-    /// Each [`AdmissionGuard`] holds a read guard, so a change of leader can wait for the clients
-    /// that are entering the shard by taking the write lock.
+    /// Each client that is entering the shard holds a read guard in its [`AdmissionGuard`]. A
+    /// change of leader takes the write lock to wait for these clients.
     admissions: Arc<tokio::sync::RwLock<()>>,
     /// The same mechanism as `admissions`, for HTTP requests that may change the shard.
     requests: Arc<tokio::sync::RwLock<()>>,
@@ -84,7 +84,8 @@ pub struct ShardDriver {
     stories: stories::StoryState,
 }
 
-/// Identifies a virtual host among all that have used, or will use, the same shard.
+/// Identifies one driver. The shard ID alone is not enough, because a deleted virtual host's ID is
+/// reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct InstanceId {
     pub(crate) shard: ShardId,
@@ -112,7 +113,9 @@ impl ShardDriver {
         mut shard: Shard,
         commit_progress: ShardCommitProgress,
     ) -> Self {
-        // In a cluster, holds become durable only once the feature level allows it.
+        // A hold keeps a queue from being deleted automatically while its user has no access. A
+        // single node always stores holds in the journal, and a cluster does so once all members
+        // can read them.
         if commit_progress.leadership().is_none() {
             shard.enable_durable_holds();
         }

@@ -33,7 +33,7 @@ pub struct Shards {
     /// Counters of deleted virtual hosts. Locked before any shard, and held while totals are read
     /// or a virtual host is emptied, so that each is counted exactly once.
     deleted_totals: Mutex<Totals>,
-    /// In a cluster, the same shards by group.
+    /// In a cluster, the same shards by the ID of their Raft group.
     by_group: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
     pub(crate) settings: ShardSettings,
     /// Notified when a shard is added or removed.
@@ -139,6 +139,7 @@ impl Shards {
                     .release_run(first, count);
             }
         });
+        // A new virtual host may now reuse the ID.
         self.vacant.lock().insert(driver.id);
     }
 
@@ -161,7 +162,8 @@ impl Shards {
         old_shard
     }
 
-    /// Empties a shard for a move; see [`ShardDriver::export`]. It stays listed until its demotion.
+    /// Empties a shard for a planned change of leader; see [`ShardDriver::export`]. The shard stays
+    /// listed until [`Shards::demote`] is called.
     pub(crate) fn export(
         &self,
         node: &Node,

@@ -1,10 +1,11 @@
-//! Distinguishes the messages of a queue at one moment from later ones with the same sequence.
-//!
-//! A sequence is unique only while one shard driver runs. It is used again after a crash has lost
-//! transient messages, after a restore, and in a queue or virtual host that is created again.
+//! Distinguishes the messages that a queue had at one moment from later messages, so that an
+//! operator's action never affects the wrong message.
 //!
 //! A *sequence* is an entry's position in its queue. A *shard driver* runs one virtual host, and is
 //! replaced at every restart and every change of leader.
+//!
+//! A sequence is unique only while one shard driver runs. It is used again after a crash has lost
+//! transient messages, after a restore, and in a queue or virtual host that is created again.
 
 use std::fmt;
 use std::sync::LazyLock;
@@ -46,9 +47,10 @@ impl QueueVersion {
         }
     }
 
-    /// Describes the next request of an operator's action, such as a move, that began at this
-    /// version. `sent_bytes` is the most that the action has sent so far. It is passed on only to a
-    /// new shard driver, which has not seen the earlier requests.
+    /// Describes the next request of an operator's action that began at this version, such as
+    /// moving messages. `sent_bytes` is an upper bound on the bytes that the action has sent so
+    /// far. Only a new shard driver is told that number, because it has not seen the earlier
+    /// requests.
     pub fn action_step(&self, shard: &ShardDriver, sent_bytes: u64) -> ActionStep {
         ActionStep {
             action_id: digest(&[

@@ -3,8 +3,9 @@
 //! The shard is locked only to copy entries. Index pages and bodies are read afterwards, so these
 //! functions block and async tasks must not call them.
 //!
-//! A *run* is a bounded group of consecutive entries that are read together. An entry's *sequence*
-//! is its position in the queue, and its *arrival number* ignores its priority.
+//! A *run* is a bounded group of consecutive entries that are read together. An entry's *arrival
+//! number* counts the entries that the queue has received. Its *sequence* combines that number with
+//! its priority, and is its position in the queue.
 
 use std::sync::Arc;
 
@@ -19,13 +20,13 @@ use crate::driver::shard_driver::ShardDriver;
 use crate::driver::{Node, fetcher};
 use crate::monitoring::views;
 
-/// Entries that are copied while the shard is locked.
+/// The most entries of one state that are copied each time the shard is locked.
 const RUN_MESSAGES_MAX: usize = 256;
 
 /// The most message bytes read at once, unless a single message is larger.
 const RUN_BYTES_MAX: u64 = 4 << 20;
 
-/// Dead-letter routes that are resolved while the shard is locked.
+/// The most dead-letter routes that are resolved each time the shard is locked.
 const ROUTES_PER_LOCK: usize = 64;
 
 /// A position in a queue, from which messages are read in order.
@@ -410,6 +411,7 @@ fn read_body_prefix(
 
     let exchange = Name::truncated_from(head.exchange());
     let key = Name::truncated_from(head.routing_key());
+    // An inline limit of 0 keeps the chunks instead of copying them.
     let prefix = Message::new(&exchange, &key, head.properties(), chunks, 0);
     Some(Arc::new(prefix.with_notes(head.notes())))
 }

@@ -4,8 +4,9 @@
 //! if it adds messages to the same queue. If `ready_ranges` is set, it also contains no message
 //! that was delivered to a consumer at that time.
 //!
-//! A *batch* is the group of consecutive messages that one read returns. An entry's *sequence* is
-//! its position in the queue, and its *arrival number* ignores its priority.
+//! A *batch* is the group of consecutive messages that one read returns. An entry's *arrival
+//! number* counts the entries that the queue has received. Its *sequence* combines that number with
+//! its priority, and is its position in the queue.
 
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ const STREAM_BATCH_BYTES_MAX: u64 = 4 << 20;
 /// The memory of a selected message beside its bytes, approximately.
 const MESSAGE_OVERHEAD_BYTES: u64 = 250;
 
-/// Tells whether a message is selected, from its properties with delivery counts and its body size.
+/// Decides whether a message is selected. The arguments are the message, its properties with the
+/// delivery count added if it has such a count, and the size of its body.
 pub type Predicate = dyn Fn(&Message, Option<&[u8]>, u64) -> bool + Send + Sync;
 
 /// Selected messages, and how far they have been read.
@@ -61,7 +63,7 @@ pub struct ScanBatch {
     pub first_unreadable: Option<u64>,
     /// Whether a message was skipped because of a restart or a change of leader.
     pub has_unverified: bool,
-    /// From the first to the last offset of a stream that was removed before it could be read.
+    /// The range of a stream's offsets that were removed before they could be read.
     pub removed_offsets: Option<std::ops::Range<u64>>,
     /// The cursor's `after` for the next batch; `None` at the end.
     pub next_position: Option<Sequence>,
@@ -108,7 +110,8 @@ impl Selection {
                 break;
             }
             if entry.arrival() >= self.end {
-                // Older messages can follow only with a lower priority.
+                // This entry is too new, and so is the rest of its priority. The scan continues
+                // with the lower priorities, which may still have older entries.
                 batch.next_position = entry
                     .has_priority()
                     .then(|| entry.last_sequence_of_priority());

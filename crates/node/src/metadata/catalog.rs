@@ -34,7 +34,8 @@ pub struct Catalog {
     /// Deleted users whose names would otherwise have implicit permissions: `guest`, and the user
     /// of anonymous clients.
     pub(crate) deleted_default_users: Section<1, ()>,
-    /// In a cluster, deleted users with the ascending numbers of their deletions.
+    /// In a cluster, each deleted user with the sequence number of the deletion. Shards use the
+    /// numbers to end each deleted user's MQTT sessions once.
     pub(crate) deleted_users: Section<1, u64>,
     pub user_limits: Section<1, Limits>,
     /// The permissions, keyed by user and virtual host. An entry of `None` revokes the implicit
@@ -42,14 +43,16 @@ pub struct Catalog {
     pub permissions: Section<2, Option<Permission>>,
     /// The topic permissions, keyed by user, virtual host and exchange.
     pub topic_permissions: Section<3, TopicPermission>,
-    /// Virtual hosts by name. One from the settings has an entry only after it was modified.
+    /// The virtual hosts by name. A virtual host from the settings has an entry only after it has
+    /// been modified.
     pub(crate) vhosts: Section<1, VirtualHost>,
     /// The runtime parameters, keyed by virtual host, component and name.
     pub parameters: Section<3, Value>,
     /// The state of shovels and upstreams, under the key of their parameter.
     pub links: Section<3, link::LinkState>,
     pub global_parameters: Section<1, Value>,
-    /// The ingest rules, keyed by virtual host and name.
+    /// The ingest rules, keyed by virtual host and name. Each selects messages to store as
+    /// documents in a database table, which is called a collection.
     pub ingest_rules: Section<2, IngestRule>,
     /// Deleted virtual hosts whose collections may still exist in the document database.
     pub deleted_collections: Section<1, ()>,

@@ -1,7 +1,9 @@
 //! The ingest rules in effect: those of the settings, and those of the catalog.
 //!
-//! An *ingest rule* selects messages to store as documents in a *collection*. A rule is *suspended*
-//! while its creator lacks the permissions to consume those messages.
+//! An *ingest rule* selects messages to store as documents in a database table, which is called a
+//! *collection*. A rule's *creator* is the user who set it, and an [`Owner`] is such a user with
+//! their current permissions. A rule is *suspended* while its creator lacks the permissions to
+//! consume the selected messages.
 
 use std::borrow::{Borrow, Cow};
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,7 +124,7 @@ impl RuleChecker<'_> {
         owner.check(vhost, Subject::Queue(key.as_bytes(), Right::Read))
     }
 
-    /// The names of the rules that their creators could not set now, in order.
+    /// Returns the suspended rules, sorted by name, each with the reason why its creator is denied.
     pub fn suspended_rules(&self, vhost: &Name) -> Vec<(Name, Denial)> {
         self.suspended_in(&self.users.catalog.read(), vhost)
     }

@@ -34,7 +34,8 @@ impl Totals {
         outcomes
     }
 
-    /// Returns the outcomes of AMQP 0-9-1 publishes, which are those of no other protocol.
+    /// Returns the outcomes of AMQP 0-9-1 publishes, by subtracting all other protocols from the
+    /// total.
     pub fn amqp(&self) -> PublishCounters {
         PublishCounters::from_counters(&self.counters)
             .minus(self.meters.mqtt)

@@ -164,7 +164,8 @@ pub(crate) async fn maintain(node: Arc<Node>) {
             .filter(|shard| shard.has_stories())
             .collect();
         let bytes_max = STORIES_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
-        // A review may wait for a quorum, which must not delay the limits.
+        // A review may wait for a quorum, so it runs in its own task and does not delay the
+        // trimming of stories.
         if !shards.is_empty() && review_task.as_ref().is_none_or(JoinHandle::is_finished) {
             let node = Arc::clone(&node);
             // The guard lets a test wait for this background work.

@@ -1,7 +1,7 @@
 //! Creates the first user and virtual host of an empty data directory, and their defaults.
 //!
-//! Invariant: their record precedes those of all shards, so after a crash the directory either has
-//! them or still counts as empty.
+//! Invariant: the journal record with these entries precedes the records of all shards. After a
+//! crash, the directory therefore either has the entries or still counts as empty.
 
 use menzil_base::config::Settings;
 use menzil_base::log;

@@ -105,8 +105,8 @@ pub fn prepare_first_member(node: &Node, local_peer: &Peer) -> Result<(), Change
         for shard in node.shards.all() {
             let group = Group {
                 id: shard.id.0.into(),
-                // Founders would start with an empty log, but this group continues an existing
-                // shard.
+                // A group's founders create it with an empty log. This group has no founders,
+                // because it continues an existing shard.
                 founders: Vec::new(),
                 voters: vec![local_peer.id],
             };

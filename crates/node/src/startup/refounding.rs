@@ -1,4 +1,8 @@
-//! Turns the journal of a cluster's member into that of the only member of a new cluster.
+//! Recovers a cluster from the data directory of one member, which becomes the only member of a new
+//! cluster.
+//!
+//! Each virtual host is replicated by a Raft *group*. A group's *founders* are the nodes that
+//! create it with an empty log, so a group that keeps its data has no founders.
 
 use menzil_base::config::Settings;
 use menzil_cluster::{GroupId, OfflineReplicas, Recovery};

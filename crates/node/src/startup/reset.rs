@@ -19,7 +19,8 @@ pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeEr
     check_can_reset(node)?;
     let lock = CatalogLock::acquire(node, actor);
 
-    // The first draft only marks the collections as deleted. The second replaces the catalog.
+    // The first draft only schedules the deletion of the collections, the database tables in which
+    // messages are stored as documents. The second draft replaces the catalog.
     let mut collections_draft = lock.draft();
     let mut defaults_draft = lock.draft();
     for shard in node.shards.all() {
@@ -31,6 +32,7 @@ pub fn reset(node: &Node, actor: &Actor, is_forced: bool) -> Result<(), ChangeEr
                 shard.name
             )));
         }
+        // Each collection has a backlog, the queue of messages that wait to be stored in it.
         let has_collections = !shard.inspect(Shard::backlogs).is_empty();
         let uses_postgres = !node.settings.ingest_url.is_empty();
         if has_collections || uses_postgres {

@@ -1,4 +1,8 @@
 //! Starts the recovered shards and logs what was recovered.
+//!
+//! A *shard* is the state of one virtual host. It holds a *reference* to a journal record for each
+//! queue entry that needs the record's message. The references are registered again at each start,
+//! so that the journal knows which records to keep.
 
 use std::sync::Arc;
 

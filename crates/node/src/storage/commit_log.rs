@@ -3,6 +3,9 @@
 //! This is the only code that appends to the journal or decides what "committed" means, which
 //! `scripts/checks/layers` checks. Other code uses the journal directly only for what is local to
 //! this node: disk space, checkpoints and statistics.
+//!
+//! A *fact* is one change to a shard, the state of a virtual host. It is *committed* once it is on
+//! this node's disk or, in a cluster, on the disks of a majority of the shard's replicas.
 
 mod facts;
 mod marks;
@@ -71,7 +74,8 @@ impl CommitLog {
         ShardCommitProgress::Journal(self.journal.marks(shard))
     }
 
-    /// Starts the commit of delayed records now, if `index` is not committed yet.
+    /// Requests a commit now if `index` is not committed yet. The journal otherwise delays the
+    /// commit of messages that no output waits for.
     fn request_commit_of(&self, progress: &ShardCommitProgress, index: u64) {
         if let ShardCommitProgress::Journal(indexes) = progress
             && indexes.committed() < index

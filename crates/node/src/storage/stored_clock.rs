@@ -1,9 +1,9 @@
 //! Stores the node's clock, so that a restart does not set it back.
 //!
-//! Usually it equals the system time, which every journal batch records. While the two differ, the
-//! catalog holds the node's time. It is a time and not an offset: a stale offset would be added to
-//! a corrected system clock and expire everything. A manual clock is not stored, because its time
-//! outlives the node.
+//! The node's time usually equals the system time, which every journal batch records. While the two
+//! times differ, the catalog holds the node's time. The catalog does not hold an offset, because a
+//! stale offset would be added to a corrected system clock and expire everything. The manual clock
+//! of a test is not stored, because it keeps its time when the node restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +97,7 @@ fn stored_ms(catalog: &Catalog) -> Option<u64> {
 
 const NO_KEY: [&str; 0] = [];
 const RECORD_BYTES: u64 = 4096;
-/// The maximum age of a batch's time, or of the stored time.
+/// How far the time in a journal batch or in the catalog may lag behind the actual time.
 const RESOLUTION_MS: u64 = 1000;
 /// The update interval while the node's clock is behind, as after a suspend. The next start is then
 /// unlikely to need the stored time.

@@ -145,7 +145,8 @@ impl Handler for Connection {
         match self.state.check_alarms(is_near_protocol_limit) {
             Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
             Some(CloseCause::NearConnectionLimit) => {
-                // The slot is needed now, so do not wait for `connection.close-ok`.
+                // The node is near its connection limit, so the connection ends without waiting for
+                // `connection.close-ok`.
                 self.force_close(NEAR_LIMIT_TEXT);
                 self.state.end_reason = Some(forced_end(NEAR_LIMIT_TEXT));
             }

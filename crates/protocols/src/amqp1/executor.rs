@@ -168,8 +168,8 @@ impl<'a> Executor<'a> {
         self.batch.with_outbound(|outbound| work(outbound.amqp1()?))
     }
 
-    /// Executes the endpoint's pending actions. The end of a link does not wait for deferred
-    /// requests.
+    /// Executes the endpoint's pending actions. An action that detaches a link runs even while
+    /// requests are deferred.
     fn execute_actions(&mut self) -> Result<(), StopReason> {
         while let Some(action) = self.with_endpoint(Endpoint::next_action) {
             match (action, &mut *self.slot) {

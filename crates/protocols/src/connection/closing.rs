@@ -228,7 +228,8 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
     state.connection.is_closing_for_transfer() && state.connection.writer().is_closed_by_peer()
 }
 
-/// Sends the output that commits in time, and drops the rest. The connection has left its shard.
+/// Sends the output whose commit completes in time, and drops the remaining output. Call it after
+/// the connection has left its shard.
 pub(super) async fn send_confirms(handler: &mut impl Handler) {
     let ConnectionState {
         node, connection, ..

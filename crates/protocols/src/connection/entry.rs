@@ -140,8 +140,8 @@ impl ResumableTunnel {
         reason
     }
 
-    /// Leaves the leader and the registry, and queues the client's last message. Returns the
-    /// client's side, which has yet to be flushed, and the reason for the log.
+    /// Drops the substream and the registration, and queues the client's last message. Returns the
+    /// client's side of the tunnel, which has yet to be flushed, and the reason for the log.
     fn close(mut self, handler: &impl Handler, end: End) -> (Downstream, String) {
         self.downstream.push(self.upstream.take_output());
         let reason = match end {
@@ -231,7 +231,8 @@ impl ResumableTunnel {
         }
     }
 
-    /// Starts, limits or ends the wait for a leader.
+    /// Starts or ends the wait for a leader, according to this node's view of the cluster. Fails if
+    /// the wait has lasted too long or the connection cannot be resumed.
     fn update_leader_wait<R>(
         &mut self,
         state: &ConnectionState<R>,
@@ -457,7 +458,8 @@ impl ResumableTunnel {
     fn on_timer<R>(&mut self, state: &ConnectionState<R>, now_ms: u64) -> Result<(), End> {
         self.upstream.on_timer(now_ms);
         if self.stall_check_ms.is_some_and(|at_ms| at_ms <= now_ms) {
-            // During a wait, the unread input is for the next leader.
+            // While the tunnel waits for a leader, it stays open even if the client is gone, so
+            // that the next leader gets the unread input.
             if !self.awaits_leader() && self.is_client_gone(state) {
                 return Err(End::Stalled);
             }

@@ -72,7 +72,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Handles the shard's notice that it has closed a channel, the session or the connection.
     fn on_refusal(&mut self, _closure: ShardClosure) {}
 
-    /// Closes the connection if its outbound has met something that it cannot send.
+    /// Closes the connection if its output encoder was given something that it cannot send.
     fn check_outbound(&mut self) {}
 
     /// When [`Handler::on_timer`] is due, in the node's milliseconds.
@@ -138,9 +138,9 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
         false
     }
 
-    /// Stops the session after its shard's export, when all of its output is encoded. After that,
-    /// [`Handler::leave_shard`] executes no command. Returns `None`, and changes nothing, if the
-    /// session cannot be suspended.
+    /// Stops the session for a move, once the shard's state is copied for the next leader and all
+    /// of the session's output is encoded. After that, [`Handler::leave_shard`] executes no
+    /// command. Returns `None`, and changes nothing, if the session cannot be suspended.
     fn suspend(&mut self, _exported: &ExportedConnection) -> Option<SuspendedConnection> {
         None
     }

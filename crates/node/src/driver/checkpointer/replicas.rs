@@ -1,4 +1,5 @@
-//! The checkpoints of a cluster member. Each replica makes its own.
+//! The checkpoints of a cluster member. The catalog and each virtual host have a Raft *group*, and
+//! the *engine* runs this node's replicas of all groups. Each replica writes its own checkpoints.
 //!
 //! A follower's state is behind the engine's lock, which all virtual hosts share. It is therefore
 //! read in short slices of work, and the lock is released between them.
@@ -78,7 +79,9 @@ pub(crate) fn checkpoint_replica(
     Ok(())
 }
 
-/// As [`menzil_cluster::Engine::freeze`], but copies most queues beforehand.
+/// Copies a follower's state for a checkpoint. Unlike [`menzil_cluster::Engine::freeze`], this
+/// first copies most queues into a draft in short steps, so that the engine is never locked for
+/// long.
 fn freeze_follower(cluster: &Cluster, group: GroupId) -> Option<Checkpoint> {
     let Some(mut draft) = with_follower(cluster, group, Shard::draft) else {
         // There is no follower shard, so this is the catalog, or a group that this node leads or

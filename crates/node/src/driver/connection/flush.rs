@@ -156,9 +156,10 @@ impl ConnectionHandle {
         }
     }
 
-    /// Releases committed output. The connection joins the waiting list before the commit index is
-    /// read again, so a commit in between is either seen here or finds the entry. The flush
-    /// precedes `awaited_index`, which considers only the oldest confirm.
+    /// Releases committed output. If more output waits, the connection joins the shard's list of
+    /// waiters and reads the commit index again. A concurrent commit is therefore either seen here,
+    /// or finds the connection in the list. The outbound is flushed before `awaited_index` is
+    /// called, because that method considers only the oldest confirm.
     pub(super) fn release(self: &Arc<Self>, shard: &ShardDriver, outbound: &mut Outbound) {
         outbound.release_committed(shard.commit_progress.committed());
         outbound.flush();

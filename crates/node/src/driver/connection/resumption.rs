@@ -116,7 +116,8 @@ impl Resumption {
         self.reports.lock().stage != Stage::Unregistered
     }
 
-    /// While this is set, the end of the leadership does not reset the substream.
+    /// Marks the connection as taking part in a move. Meanwhile, the end of the leadership does not
+    /// reset the substream.
     pub fn set_moving(&self, is_moving: bool) {
         if is_moving {
             self.change_stage(Stage::Registered, Stage::Moving);
@@ -310,7 +311,8 @@ impl ConnectionHandle {
         cork_guard
     }
 
-    /// Resets the substream, unless the virtual host was deleted and so has no next leader.
+    /// Resets the substream, which makes the entry node wait for the next leader. It does nothing
+    /// if the virtual host was deleted, because there is no next leader then.
     #[cold]
     fn leave_to_successor(&self, node: &Node, shard: &ShardDriver, substream: &Substream) {
         let group = node

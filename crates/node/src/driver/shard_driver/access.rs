@@ -111,7 +111,7 @@ impl ShardDriver {
     pub(super) fn take_state_locked(&self, node: &Node, state: &mut State) -> (Shard, Totals) {
         let empty = Shard::new(node.shards.settings.clone());
         if self.is_deleted() {
-            // A move has already exported the shard.
+            // A planned change of leader has already taken the shard's state.
             return (empty, Totals::default());
         }
         if self.commit_progress.leadership().is_none() {
@@ -200,8 +200,9 @@ impl Batch<'_> {
         shard.interrupt_all(log);
     }
 
-    /// Writes the facts that the next leader needs if it gets only the log, and therefore starts as
-    /// after a crash.
+    /// Prepares a change of leader in which the next leader gets only the log. This records which
+    /// messages were never delivered, so that they are not flagged as redelivered, and renews the
+    /// MQTT sessions that are due.
     pub(crate) fn prepare_transfer(&mut self) {
         let mut flush_list = FlushList::new();
         let (shard, effects, log) = self.parts(&mut flush_list);

@@ -59,13 +59,15 @@ impl Batch<'_> {
 
     pub fn remove_connection(&mut self, id: ConnectionId) {
         if let Some(connection) = self.state.connections.remove(&id) {
-            // A move must not wait for a connection that has left.
+            // Dropping the request tells a planned change of leader not to wait for this
+            // connection.
             drop(connection.take_move_request());
             self.removed_connection = Some(connection);
         }
     }
 
-    /// Returns credit to the shard for the deliveries that the connection has sent.
+    /// Tells the shard how many bytes of deliveries the connection has sent, so that the shard can
+    /// deliver more.
     pub fn return_credit(&mut self, connection: &ConnectionHandle, flush_list: &mut FlushList) {
         let bytes_min = 1;
         let bytes = connection.take_delivery_credit(bytes_min);
@@ -349,6 +351,7 @@ impl Drop for Batch<'_> {
             self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
             if self.driver.commit_progress.leadership().is_some() {
+                // These steps serve the clients that can continue on the next leader.
                 self.queue_progress();
                 self.track_removed_records();
             }
@@ -357,6 +360,7 @@ impl Drop for Batch<'_> {
         self.request_awaited_commits();
 
         self.record_metrics();
+        // A story is the recorded steps of one traced message.
         if self.state.shard.has_stories() {
             self.complete_traced_steps();
         }

@@ -23,7 +23,8 @@ use crate::storage::commit_log::ShardLog;
 /// these guards.
 pub struct AdmissionGuard {
     _guard: OwnedRwLockReadGuard<()>,
-    /// Held while an HTTP request may change the shard. Every transfer waits longer for this.
+    /// This guard is held while an HTTP request may change the shard. Every change of leader waits
+    /// for it, with a longer timeout than for `_guard`.
     request: parking_lot::Mutex<Option<OwnedRwLockReadGuard<()>>>,
 }
 
@@ -40,7 +41,8 @@ pub(crate) struct ShardExport {
     pub(crate) log: ClosedLog,
     /// The exported connections.
     pub(crate) connections: BTreeMap<ConnectionId, InitialRelayState>,
-    /// The old shard, which owns the pages that the export has yet to read.
+    /// The old shard. It is kept because it owns the paged-out data that the export has yet to
+    /// read.
     pub(crate) shard: Shard,
 }
 
@@ -77,8 +79,8 @@ impl ShardDriver {
         drop(self.admissions.write().await);
     }
 
-    /// Asks the connections that would not survive a transfer to close. Returns whether there are
-    /// any.
+    /// Asks the connections that would not survive a change of leader to close. Returns whether
+    /// there are any.
     pub(crate) fn close_for_transfer(&self, survives: fn(&ConnectionHandle) -> bool) -> bool {
         let state = self.state.lock();
         let mut has_any = false;
@@ -96,7 +98,7 @@ impl ShardDriver {
     }
 
     /// Asks the AMQP 0-9-1 and MQTT connections to quiesce, and returns a receiver for each answer.
-    /// If a connection leaves the shard, its channel is closed without an answer.
+    /// If a connection leaves the shard, its receiver is closed without an answer.
     pub(crate) fn request_move(
         &self,
     ) -> Vec<(ConnectionId, oneshot::Receiver<QuiescedConnection>)> {

@@ -1,5 +1,9 @@
-//! Changes to a shard's MQTT state. Those that cover many sessions or retained messages release the
-//! shard between steps. They block, so async tasks must not call them.
+//! Changes to a shard's MQTT state. An operation on many sessions or retained messages unlocks the
+//! shard between its steps. Such an operation blocks, so async tasks must not call it.
+//!
+//! A session's *owner* identifies the user whose permissions apply to it, and is stored as an
+//! encoded name. A client's *progress* says how much of its input was executed, so that another
+//! leader can continue from there.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -44,7 +48,8 @@ impl ShardDriver {
         has_any
     }
 
-    /// Records the number of the last user deletion whose sessions this shard has ended.
+    /// Records that this shard has ended the sessions of deleted users up to deletion `number`. A
+    /// cluster numbers its deletions of users, so that each shard applies each deletion once.
     pub(crate) fn set_users_deleted_through(&self, node: &Node, number: u64) {
         self.with_batch(node, |batch, flush_list| {
             let (shard, mut effects, log) = batch.parts(flush_list);
@@ -108,8 +113,8 @@ impl ShardDriver {
         node.discards.add(&self.name, [discard]);
     }
 
-    /// Deletes the sessions of `clients` that satisfy `is_selected` when they are reached. Returns
-    /// their number once the deletion is on disk.
+    /// Deletes the sessions of `clients`, checking each with `is_selected` just before its
+    /// deletion. Returns the number of deleted sessions once the deletions are on disk.
     pub fn delete_sessions(
         &self,
         node: &Node,
@@ -160,6 +165,7 @@ impl ShardDriver {
             // Sync after each step, or millions of deletions could queue up for the disk.
             node.log.sync_blocking(&self.commit_progress)?;
             count += step.found.len();
+            // `behind` is the topic after which the next step begins, or `None` at the end.
             cursor = step.behind;
             if cursor.is_none() {
                 return Ok(Some((count, true)));
@@ -182,7 +188,8 @@ impl Batch<'_> {
         shard.review_permissions(effects.now_ms, (id, permitted), log, &mut effects);
     }
 
-    /// Sets a session's topic permissions. With `None`, it may read and write every topic.
+    /// Sets the rights that the MQTT topic rules give a session. With `None`, the session may read
+    /// and write every topic.
     pub fn review_rules(
         &mut self,
         id: QueueId,

@@ -61,8 +61,8 @@ impl ShardDriver {
         self.state.lock().shard.set_tracing(is_tracing);
     }
 
-    /// Returns the counters of the virtual host. The caller adds `traffic`, which takes several
-    /// locks of the shard to read.
+    /// Returns the counters of the virtual host without `traffic`. The caller adds that field,
+    /// because reading it locks the shard several times.
     pub(in crate::driver) fn totals(&self) -> Totals {
         self.totals_of(&self.state.lock())
     }
@@ -210,7 +210,8 @@ impl Batch<'_> {
             self.state.meters.amqp1 += outcomes;
             ReplyKind::Amqp1Confirm
         } else {
-            // AMQP 0-9-1 has no publish counters of its own here.
+            // The counters of AMQP 0-9-1 are derived by subtracting the other protocols from the
+            // total.
             ReplyKind::AmqpConfirm
         }
     }

@@ -21,7 +21,8 @@ const KEEP_DURATION_MAX: Duration = Duration::from_secs(10);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct User {
     pub(super) name: Name,
-    /// The owner of the data directory differs from a user with the same name.
+    /// Whether this is the operating system user who owns the data directory. That user does not
+    /// share a budget with a broker user of the same name.
     pub(super) is_data_dir_owner: bool,
 }
 
@@ -64,7 +65,8 @@ struct Account {
 #[derive(Default)]
 struct Usage<'a> {
     bytes: BTreeMap<&'a User, u64>,
-    /// Responses that cannot be ended. They are not in `bytes`, and make only their own user wait.
+    /// The bytes of responses that cannot be evicted. They are not in `bytes`, and make only their
+    /// own user wait.
     sole_copy_bytes: BTreeMap<&'a User, u64>,
     /// The users whose readers have a permit now.
     permit_holders: Vec<&'a User>,

@@ -19,7 +19,8 @@ pub const HTTP: &str = "http";
 pub const LOCAL_SOCKET: &str = "local-socket";
 const DEFINITIONS: &str = "definitions";
 
-/// The actions that applications may repeat through the API in a loop.
+/// The actions that applications may repeat through the API in a loop. They belong to
+/// [`Category::Client`], so that they cannot evict the records of operators.
 const CLIENT_ACTIONS: [&str; 3] = [
     "messages.published",
     "messages.consumed",
@@ -45,7 +46,7 @@ pub struct Actor {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SystemUser {
     pub name: String,
-    /// The user who logged in, if it is another, as after `sudo`.
+    /// The user who originally logged in, if that user differs from `name`, as after `sudo`.
     pub login: Option<String>,
 }
 
@@ -114,7 +115,8 @@ pub struct Record {
     pub protocol: String,
     pub address: Option<SocketAddr>,
     pub details: Map<String, Value>,
-    /// Set if the record was first written ahead of its action, which needs feature level 3.
+    /// The revision, if the record was first written before its action began. A cluster writes this
+    /// field only once all members run release 0.4.0 or later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Revision>,
 }

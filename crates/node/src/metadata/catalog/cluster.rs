@@ -1,7 +1,8 @@
 //! The catalog's entries about a cluster: its members, and where its groups are meant to be.
 //!
-//! Invariant: node and group numbers are never reused. Raft's membership is authoritative, and
-//! these entries are the intent that leaders follow.
+//! The catalog and each virtual host are replicated by a Raft *group*. These entries state the
+//! intended members of each group, and the group's leader changes the actual membership to match.
+//! Invariant: node and group numbers are never reused.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ pub struct Member {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Group {
     pub id: u64,
-    /// See [`Placement::initial_voters`]. Empty for a virtual host that a single node had.
+    /// The voters that create the group; see [`Placement::initial_voters`]. The list is empty if
+    /// the virtual host existed before its node became a cluster member.
     pub founders: Vec<NodeId>,
     pub voters: Vec<NodeId>,
 }
@@ -43,7 +45,7 @@ pub struct ClusterEntry {
     pub feature_level: u32,
 }
 
-/// A join token, by its digest.
+/// A token with which a new node joins the cluster. Its key in the catalog is the token's digest.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct JoinToken {
     pub expires_at_ms: u64,

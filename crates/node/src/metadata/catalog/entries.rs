@@ -2,6 +2,9 @@
 //!
 //! Invariant: field names are stored in the journal. A field may be added with a default, but never
 //! renamed.
+//!
+//! A cluster's *feature level* is the newest format that all of its members can read. Level 2 is
+//! the format of release 0.3.0.
 
 use std::collections::BTreeMap;
 

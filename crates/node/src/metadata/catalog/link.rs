@@ -1,4 +1,5 @@
-//! The state of links, and the creators of ingest rules and captures.
+//! The stored state of links and of other definitions that act on behalf of a user. That user is
+//! the definition's *creator*.
 //!
 //! A *link* is a shovel, a federation upstream or an MQTT bridge. Entries are keyed by virtual
 //! host, *component* and name, where the component is one of the constants below.
@@ -29,9 +30,9 @@ pub fn is_link(component: &str) -> bool {
     [SHOVEL, UPSTREAM, UPSTREAM_SET].contains(&component)
 }
 
-/// Whether a link's parameter is paused. A parameter without a state was stored by a release that
-/// ran no links. Such a shovel or upstream is paused. An upstream set is not, because its upstreams
-/// are.
+/// Whether a link is paused. A parameter without a state was stored by a release that ran no links,
+/// so such a shovel or upstream counts as paused. An upstream set without a state does not count as
+/// paused, because each of its upstreams is paused individually.
 pub fn is_paused(component: &str, state: Option<&LinkState>) -> bool {
     let starts_paused = [SHOVEL, UPSTREAM].contains(&component);
     state.map_or(starts_paused, |state| state.is_paused)
@@ -43,7 +44,8 @@ pub struct LinkState {
     /// A random number that distinguishes this link's queues on a remote broker from those of other
     /// sites.
     pub id: u32,
-    /// The user on whose behalf it acts. Without one, it belongs to the administrators.
+    /// The user on whose behalf the link acts. A link without a creator belongs to the
+    /// administrators.
     pub creator: Option<String>,
     pub is_paused: bool,
     /// Whether the link has ever run. If it has not, its queues may belong to another broker.
@@ -56,7 +58,8 @@ impl Catalog {
         self.links.get(key)?.creator.as_deref()
     }
 
-    /// The names of a component's definitions that have a creator, with that user, in order.
+    /// Returns the name and the creator of each definition of a component, sorted by name.
+    /// Definitions without a creator are skipped.
     pub(crate) fn creators<'a>(
         &'a self,
         vhost: &'a Name,

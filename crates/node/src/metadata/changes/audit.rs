@@ -1,6 +1,9 @@
 //! Logs catalog changes and their authors under RabbitMQ's event names.
 //!
 //! Invariant: password hashes and parameter values are never reported.
+//!
+//! A *link* is a shovel, a federation upstream or an MQTT bridge. An *ingest rule* selects messages
+//! to store in a database.
 
 use menzil_base::log::{self, Field};
 use menzil_model::{Name, text_of};

@@ -59,7 +59,8 @@ impl<'a> CatalogLock<'a> {
     /// Commits the record in a cluster, whose nodes then apply it.
     fn replicate(&self, cluster: &Cluster, record: Vec<u8>) -> Result<(), ChangeError> {
         let slot = self.cluster_lock.as_ref().ok_or(ChangeError::Stopping)?;
-        // The future takes the lock, and returns it only if the commit succeeds.
+        // The future owns the cluster-wide lock, and gives it back only if the commit succeeds. The
+        // error is a placeholder until then.
         let mut cluster_lock = slot.replace(Err(ChangeError::Stopping))?;
         // The future must own the node, so it gets an `Arc` from the node's weak self-reference.
         let node = self.node.weak_self.upgrade();
@@ -236,7 +237,7 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
             shard.revoke_sessions(node, |session| review::is_owned_by(node, session, &users))
         };
         if has_ended_sessions {
-            // If this fails, the next leader ends them.
+            // If the commit fails, the next leader ends the sessions.
             let _ = node.log.sync_blocking(&shard.commit_progress);
         }
     }
@@ -291,7 +292,8 @@ fn request_permission_checks(node: &Node, changed: &Catalog) {
     }
 }
 
-/// A change of at most this size may use the reserve, while that has [`RESERVE_BYTES_MIN`].
+/// A change of at most this size may use the reserve, as long as [`RESERVE_BYTES_MIN`] bytes of the
+/// reserve are free.
 const SMALL_CHANGE_BYTES_MAX: u64 = 4096;
 const RESERVE_BYTES_MIN: u64 = 4 * SMALL_CHANGE_BYTES_MAX;
 

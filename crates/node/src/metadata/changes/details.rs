@@ -1,6 +1,7 @@
 //! The changed values in the audit record of a catalog change.
 //!
-//! Invariant: a parameter may hold secrets anywhere, so only known fields of links are recorded.
+//! Invariant: a runtime parameter may hold secrets anywhere, so only the cluster name and known
+//! fields of *links*, which are shovels and federation upstreams, are recorded.
 
 use serde_json::{Map, Value, json};
 

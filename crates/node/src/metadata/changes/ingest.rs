@@ -1,4 +1,6 @@
-//! Changes to ingest rules, which select the messages that are stored in collections.
+//! Changes to ingest rules. An *ingest rule* selects messages to store as documents in a database
+//! table, which is called a *collection*. The rule acts with the permissions of its *creator*, the
+//! user who set it.
 
 use menzil_base::config::IngestRule;
 use menzil_model::Name;

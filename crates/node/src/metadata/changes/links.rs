@@ -1,4 +1,7 @@
 //! Changes to the definitions of shovels and federation upstreams, and to their state.
+//!
+//! Both are called *links*. A link's definition is a runtime parameter, whose *component* is the
+//! kind of link. Its *creator* is the user on whose behalf it acts.
 
 use menzil_model::Name;
 use serde_json::Value;
@@ -75,7 +78,8 @@ impl CatalogDraft<'_> {
         Ok(())
     }
 
-    /// Sets or removes the creator of an ingest rule or a capture.
+    /// Sets or removes the creator of a definition that is not a link: an ingest rule, or a capture
+    /// of unroutable messages.
     pub fn set_creator(&mut self, key: [impl AsRef<[u8]>; 3], creator: Option<String>) {
         if creator.is_none() {
             self.catalog.links.remove(key);

@@ -1,7 +1,7 @@
-//! Places the groups of virtual hosts on the members of a cluster.
+//! Chooses the cluster members that hold the replicas of each virtual host.
 //!
-//! Invariant: after every change each virtual host has a group, with as many voters as it can have.
-//! Only a leaving member's replicas move by themselves.
+//! Invariant: after every change, each virtual host has a Raft group with as many voters as
+//! possible. A replica is moved automatically only if its node is leaving the cluster.
 //!
 //! A *group* is the Raft group of one virtual host. Its *founders* are its first voters, and the
 //! first of them is expected to lead it.
@@ -72,7 +72,8 @@ impl<'a> Load<'a> {
     }
 
     fn count_group(&mut self, group: &Group) {
-        // A claim names the current leader. Without one, the first founder is assumed to lead.
+        // A claim is a node's announcement that it leads the group. Without a claim, the first
+        // founder is assumed to lead.
         let claim = self.view.claims.get(&menzil_cluster::GroupId(group.id));
         let leader = claim
             .map(|claim| &claim.leader)

@@ -1,6 +1,9 @@
 //! Changes to users, their permissions and their limits.
 //!
 //! Invariant: a user defined in the settings cannot be replaced or deleted here.
+//!
+//! The built-in `guest` and users from the settings have *implicit permissions*, which apply
+//! without an entry in the catalog.
 
 use menzil_base::entropy::entropy;
 use menzil_base::password::StoredPassword;

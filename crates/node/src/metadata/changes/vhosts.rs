@@ -202,7 +202,8 @@ fn delete_in_cluster(
     draft.vhosts.remove(name);
     draft.catalog.groups.remove([name]);
     if stores_documents_in_postgres(node) {
-        // Each node deletes its SQLite file by itself, but PostgreSQL is shared.
+        // Stored documents must be deleted too. Each node deletes its own SQLite file, but
+        // PostgreSQL is shared, so the catalog records that its deletion is pending.
         draft.catalog.deleted_collections.set([name.clone()], ());
     }
     draft.remove_vhost_entries(name);
@@ -224,7 +225,8 @@ fn delete_on_single_node<'a>(
         .get(name.as_bytes())
         .ok_or(ChangeError::NotFound)?;
 
-    // The documents that ingest rules have stored must be deleted too. In PostgreSQL, the virtual
+    // Ingest rules store messages as documents in database tables, called collections, which must
+    // be deleted too. The shard has a backlog queue for each collection. In PostgreSQL, the virtual
     // host's schema remains even after its last collection is gone.
     let has_collections = !shard.inspect(Shard::backlogs).is_empty();
     if has_collections || stores_documents_in_postgres(node) {

@@ -49,7 +49,8 @@ enum CreditChange {
     OnlyLower,
 }
 
-/// Divides an eighth of the watermark among the connections, as their delivery credit.
+/// Divides an eighth of the watermark among the connections, as their delivery credit. The result
+/// is stored as a reduction from the setting `delivery_credit_bytes`.
 fn divide_credit(node: &Node, change: CreditChange) {
     let memory = &node.subscriber_memory;
     let watermark = node.alarms.usage().memory_limit;

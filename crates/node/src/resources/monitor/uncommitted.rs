@@ -1,7 +1,7 @@
 //! Closes connections whose open transactions or partly received messages sustain a memory alarm.
 //!
-//! No consumer can free that memory, and the alarm keeps its owner from finishing, so the alarm
-//! would never end. None of this input has been acknowledged.
+//! No consumer can free that memory, and the alarm keeps the publisher from finishing its
+//! transaction or message, so the alarm would never end. None of this input has been acknowledged.
 //!
 //! A *survey* records how much such input each connection holds. A connection is *stalled* if that
 //! amount has hardly changed since the previous survey.

@@ -7,8 +7,8 @@ use menzil_cluster::{Barrier, Leadership};
 use menzil_journal::ShardIndexes;
 use menzil_model::{FactIndex, RecordIndex};
 
-/// The appended and committed indexes of a shard. They are fact indexes, which on a single node
-/// equal the journal's.
+/// The indexes of the last appended and the last committed fact of a shard. On a single node, a
+/// fact's index equals the index of its record in the journal.
 #[derive(Clone)]
 pub enum ShardCommitProgress {
     /// Committed means on this node's disk.

@@ -171,8 +171,9 @@ impl Log for ShardLog<'_> {
         }
     }
 
-    /// Checks for space, and prepares more if needed. Flow control does not cover messages that the
-    /// shard moves itself, and a full disk is detected only when a segment is prepared.
+    /// Checks for space, and prepares another segment if needed. This check is necessary because
+    /// pausing publishers does not stop the messages that the shard moves itself, and because a
+    /// full disk is detected only when a segment is prepared.
     fn has_room(&self, bytes: u64) -> bool {
         let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
         if let Some(leadership) = self.progress.leadership() {

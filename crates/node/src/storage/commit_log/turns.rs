@@ -1,5 +1,5 @@
-//! Limits the bytes that one client has waiting for a commit, so that the others get into the next
-//! one (ADR 0007).
+//! Limits the bytes that one client has waiting for a commit, so that the messages of other clients
+//! fit into the next commit (ADR 0007).
 //!
 //! A client over its limit is not read until its oldest bytes are committed. Its input stays in
 //! order in its socket, and no message is split or refused. Invariant: a wait ends after

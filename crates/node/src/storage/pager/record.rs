@@ -80,6 +80,7 @@ pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<
     } else {
         let exchange = Name::new(exchange)?;
         let routing_key = Name::new(routing_key)?;
+        // An inline limit of 0 keeps the chunks instead of copying them.
         Message::new(&exchange, &routing_key, properties, chunks, 0)
     };
     Some(Arc::new(message.with_notes(notes)))

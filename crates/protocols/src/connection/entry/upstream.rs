@@ -204,8 +204,9 @@ impl Upstream {
         (is_replaced, expectation)
     }
 
-    /// Starts or ends the relay's wait. A replaced leader's substream stays in use, because the
-    /// view may change back, and `Moved` may still be on its way.
+    /// Tells the relay whether the tunnel waits for a leader. The substream of a replaced leader
+    /// stays in use, because this node's view of the cluster may change back, and `Moved` may still
+    /// be on its way.
     pub(super) fn set_leader_replaced(
         &mut self,
         now_ms: u64,
@@ -353,7 +354,8 @@ impl Upstream {
                 None => self.on_substream_end(now_ms)?,
             }
         }
-        // A ticket precedes the reply that opens the connection.
+        // A leader sends the ticket before the reply that opens the connection. If the connection
+        // is open without a ticket, it cannot be resumed, so the relay need not keep any input.
         if matches!(self.ticket, Ticket::Awaited) && self.relay.is_open() {
             self.ticket = Ticket::Denied;
             self.relay.switch_to_passthrough();
@@ -481,7 +483,8 @@ impl Upstream {
         self.flush = None;
     }
 
-    /// The ticket, or why the connection ends with its leader.
+    /// Returns the ticket if the connection can be resumed, and otherwise the reason why the tunnel
+    /// ends.
     fn ticket_for_resume(&self) -> Result<&[u8], End> {
         if self.relay.is_closed() {
             return Err(End::Closed);

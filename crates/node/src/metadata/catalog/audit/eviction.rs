@@ -3,19 +3,21 @@
 //! A *share* is the records of one user in one virtual host. A share is *full* when it has
 //! `records_max` records.
 //!
-//! Invariant: whatever one user or one virtual host does, the others lose nothing while they have
-//! at most `records_max` records together.
+//! Invariant: one busy user or virtual host cannot evict the records of the others, as long as the
+//! others have at most `records_max` records together.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::Record;
 
-/// A category holds this many full shares. With three, a user or virtual host that fills it has
-/// more records than any other can have, even one with which it has a share in common.
+/// A category holds this many full shares. Three are needed for the invariant: a busy user or
+/// virtual host that overfills the category then has more than twice `records_max` records. No
+/// other user or virtual host can have as many, even if it has one full share in common with the
+/// busy one.
 pub(crate) const FULL_SHARES_MAX: usize = 3;
-/// Shares below this fraction of the limit count as equal, so that old ones make way for active
-/// ones.
+/// Shares of up to `records_max` divided by this number count as equal in size, so that inactive
+/// shares lose their records before active shares do.
 const SMALL_SHARE_DIVISOR: usize = 50;
 
 /// Returns the positions of the records to evict. `records` are of one category, oldest first.
@@ -62,7 +64,8 @@ struct Share<'a> {
 }
 
 impl Share<'_> {
-    /// Evicts the oldest record of the most frequent action, so that a loop hides no other action.
+    /// Evicts the oldest record of the most frequent action, so that a repeated action does not
+    /// displace the records of other actions.
     fn evict(&mut self) -> Option<usize> {
         let most_frequent = self
             .positions_by_action
