@@ -51,8 +51,9 @@ pub(crate) struct ConnectContext {
 }
 
 impl ConnectContext {
-    /// The largest body that a remote end keeps. It discards a larger one as it arrives, because
-    /// ending the connection would count toward a delivery limit.
+    /// The largest body that a remote end keeps. A larger body is discarded as it arrives, and its
+    /// message stays unacknowledged at the source. Closing the connection instead would requeue the
+    /// message, which counts toward the queue's delivery limit.
     fn body_bytes_max(&self) -> usize {
         self.node.settings.message_bytes_max.as_usize()
     }
@@ -217,7 +218,8 @@ impl BrokerConnection {
         }
     }
 
-    /// As [`BrokerConnection::call`] for each request, with one round trip and one commit for many.
+    /// As [`BrokerConnection::call`] for each request, with one round trip and one commit for each
+    /// batch of requests.
     pub(crate) async fn call_all(&mut self, requests: Vec<Request>) -> Result<(), LinkError> {
         for batch in requests.chunks(BATCH_REQUESTS_MAX) {
             match self {

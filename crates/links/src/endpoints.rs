@@ -30,7 +30,7 @@ pub struct Endpoint {
     pub topics: Vec<String>,
 }
 
-/// The ends of a link's current plan.
+/// The source and the destination in a link's current definition.
 #[derive(Default)]
 pub struct Endpoints {
     pub source: Endpoint,
@@ -66,7 +66,8 @@ impl Endpoints {
         match &plan.task_kind {
             Ok(TaskKind::Forward(spec)) => {
                 let source = source_of(spec);
-                // The creator of a suspended link may have lost access to another virtual host.
+                // A link is suspended while the user who created it lacks a permission. Its status
+                // must then not reveal the length of a queue in another virtual host.
                 let may_count =
                     plan.suspension_reason.is_none() || source.vhost.as_ref() == Some(vhost);
                 Self {

@@ -4,8 +4,9 @@
 //! exchange ─(the downstream's bindings)─► "QUEUE A" or "QUEUE B" ─► QUEUE ─► the link
 //! ```
 //!
-//! Each connection fills the internal exchange that was not in use, and then deletes the other. So
-//! bindings that were removed meanwhile disappear, and no message falls between the two.
+//! "QUEUE A" and "QUEUE B" are *internal exchanges*. On each connection, the link creates the
+//! unused one with the current bindings, and then deletes the other. This removes outdated
+//! bindings, and no message is missed, because one of the exchanges is always bound.
 //!
 //! The *upstream* is the broker that messages come from, and the *downstream* is this one. A *hop*
 //! is one passage over a link. A *namesake* is another broker with the same default cluster name as
@@ -207,8 +208,9 @@ impl UpstreamBindings {
 fn remaining_hops(path: &[Value<'_>], hops_max: u32, peer: &Peer) -> Option<i16> {
     let mut hops = i128::from(hops_max);
     if let Some(latest_hop) = path.first() {
-        // The loop check is skipped for a namesake. Its bindings travel only one hop, so an
-        // entry with the shared name refers to this broker.
+        // The loop check is skipped for a namesake. A broker without its own cluster name lets its
+        // bindings travel only one hop. An entry with the shared name on a binding that travels
+        // further therefore refers to this broker.
         if !peer.has_same_cluster_name
             && let Some(cluster) = &peer.cluster
             && has_visited(
@@ -244,7 +246,7 @@ async fn create_internal_exchange(
                 .text
                 .contains(&format!("exchange type '{UPSTREAM_TYPE}'"))
         }
-        // Older versions close the connection instead.
+        // Older versions of RabbitMQ close the connection instead.
         Some(COMMAND_INVALID) => {
             *end = BrokerConnection::open(&peer.uri, context).await?;
             true
@@ -273,7 +275,8 @@ pub(crate) fn passive_declare_request(upstream: &Upstream, exchange: Name) -> Re
 fn internal_exchange_declaration(upstream: &Upstream, exchange: Name) -> ExchangeDeclare {
     let downstream = &upstream.downstream;
     // The exchange drops messages that have visited the named cluster, and would mistake a namesake
-    // for this broker. In that case it gets no name, and the link detects loops itself.
+    // for this broker. If no cluster name is set and several hops are allowed, the exchange
+    // therefore gets an empty name, and the link detects loops itself.
     let name = if downstream.has_cluster_name || downstream.hops_max == 1 {
         downstream.cluster.as_bytes()
     } else {

@@ -1,6 +1,7 @@
-//! Checks the permissions of the user who defines a shovel or a federation link, both when it is
-//! defined and while it runs. A source or destination on this broker also checks each request, as
-//! for any client.
+//! Checks the permissions of the user who defines a shovel or a federation link, both when the link
+//! is defined and while it runs. That user is the *creator*, and an [`Owner`] holds the creator's
+//! current tags and permissions. A source or destination on this broker also checks each request,
+//! as for any client.
 //!
 //! A federation upstream *set* may override keys of its upstreams. The set and the upstream can
 //! have different creators, so overrides are checked against the set's creator.
@@ -70,7 +71,8 @@ pub fn authorize_definition(
     Ok(())
 }
 
-/// Checks a link against the current rights of its creator, and restricts its ends to them.
+/// Checks a link against the current rights of its creator, and restricts the files and addresses
+/// that a non-administrator's link may use.
 pub(crate) fn authorize_link(
     creator: &Owner,
     vhost: &Name,

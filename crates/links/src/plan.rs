@@ -4,6 +4,10 @@
 //! A *plan* describes one link. Dynamic definitions are runtime parameters in the *catalog*, the
 //! broker's store of metadata, and static ones are in the settings file. A *set* is a named list of
 //! upstreams, which may override their keys.
+//!
+//! A definition's *creator* is the user who set it, and an [`Owner`] holds that user's current
+//! permissions. A link is *suspended* while its creator lacks a permission. The *shard* is the
+//! state of the virtual host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,20 +39,22 @@ const SUSPENDED: &str = "it is suspended";
 /// Everything that a link's task starts from. A link restarts when its plan changes.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Plan {
-    /// What the task does, or why the definition is not valid. An import or an earlier release may
-    /// have stored an invalid definition.
+    /// What the task does, or why the definition is not valid. An import of definitions or an
+    /// earlier release may have stored an invalid definition.
     pub(crate) task_kind: Result<TaskKind, String>,
     /// The parameter's value, for a dynamic shovel.
     pub(crate) definition: Value,
     /// The names of the link's queues and exchanges, as its status shows them.
     pub(crate) route: Map<String, Value>,
     pub(crate) creator: Option<Name>,
-    /// An encoding of the creator's rights, as far as a change to them needs a restart.
+    /// The creator's tags and permissions as text. The text is only compared, so that a change
+    /// restarts the link.
     rights: String,
     /// The reason that the link must not connect, if its creator lacks a permission.
     pub(crate) suspension_reason: Option<String>,
     pub(crate) is_paused: bool,
-    /// Whether the link has ever run. If it has not, its queues may belong to another broker.
+    /// Whether the link has ever run. If it has not, it must not delete its queue on the source,
+    /// because another broker may be using a queue of that name.
     pub(crate) has_run: bool,
     pub(crate) shard: ShardInstance,
 }
@@ -191,6 +197,7 @@ impl Planner<'_> {
             route,
             rights,
             creator,
+            // A link without a stored state has no identifier yet, and does not run.
             is_paused: state.is_none_or(|state| state.is_paused),
             has_run: state.is_some_and(|state| state.has_run),
             shard: ShardInstance(Arc::clone(self.shard)),
@@ -205,8 +212,8 @@ impl Planner<'_> {
                 .map(menzil_node::auth::users::Account::tags)
         });
         // A shovel that imports from another broker does not restart when permissions change. A
-        // restart returns messages to the source, whose delivery limit could discard them. Its
-        // destination reloads the permissions for each batch instead.
+        // restart returns messages to the source, whose delivery limit could discard them. The
+        // shovel's destination reloads the permissions for each batch instead.
         if spec.is_some_and(Spec::imports_from_remote_source) {
             return json!(tags).to_string();
         }

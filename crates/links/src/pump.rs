@@ -118,15 +118,17 @@ impl Destination {
     }
 }
 
-/// Whether the definition says that the queue keeps only persistent messages on disk. Another broker
-/// does not tell the type of a queue, and its quorum queues and streams keep all.
+/// Whether the definition says that the queue keeps only persistent messages on disk. Another
+/// broker does not report the type of a queue, so any other queue may be a quorum queue or a
+/// stream, which keeps all messages on disk.
 fn is_classic(queue: &Queue) -> bool {
     let kind = queue.arguments.find(b"x-queue-type");
     !queue.durable || matches!(kind, Some(Value::LongString(b"classic")))
 }
 
 impl Forwarder {
-    /// Forwards messages until the source fails or the link is to disconnect. Updates `remaining`.
+    /// Forwards messages until the source fails or the link is to disconnect. Updates `remaining`,
+    /// the number of messages after which the shovel deletes itself.
     pub(crate) async fn run(mut self, remaining: &mut Option<u64>) -> DisconnectReason {
         let cx = Arc::clone(&self.cx);
         let failed = |error| DisconnectReason::Failed(cx.add_error_context(Side::Source, &error));
@@ -159,6 +161,7 @@ impl Forwarder {
         let mut interrupted = Box::pin(cx.wait_for_interrupt());
         bindings.mark_changed();
         if cx.spec.consumer.federated_queue.is_some() {
+            // This link consumes only on demand, so it runs even without a consumer.
             cx.link.set_state(State::Running);
         }
 
@@ -180,7 +183,9 @@ impl Forwarder {
                 },
             };
 
-            // A batch is written first, so that the destination works while the source delivers.
+            // After a batch was published, acknowledgements wait for the next iteration. The batch
+            // is thus written first, and the destination processes it while the source delivers
+            // more.
             let has_sent = self.window.in_flight() > before;
             let has_more_acks = self
                 .acknowledge(if has_sent { 0 } else { ACK_BATCH_MAX })
@@ -224,8 +229,10 @@ impl Forwarder {
         }
     }
 
-    /// Whether there is memory to read more from the source. A Menzil source gets none of the
-    /// shared memory: it can wait, because it counts no return by a link as a failed delivery.
+    /// Whether there is memory to read more from the source. Beyond the window's own limit, a link
+    /// uses memory that all links share. A link with a Menzil source stops reading instead. That is
+    /// safe even if the connection is lost, because Menzil does not count a link's requeued
+    /// messages as failed deliveries.
     fn may_read(&mut self) -> bool {
         let bytes = self.window.excess_bytes();
         if bytes > 0 && self.source.supports_message_ids() {
@@ -294,6 +301,7 @@ impl Forwarder {
     fn on_source_event(&mut self, event: Event) {
         let cx = &self.cx;
         match event {
+            // A delivery beyond the shovel's limit stays unacknowledged, and is requeued.
             Event::Delivery { .. } if self.deliveries_left == Some(0) => {}
             Event::Delivery {
                 tag,
@@ -315,6 +323,7 @@ impl Forwarder {
                     let names = [&key.vhost, &key.name, &key.upstream, &key.remote_name];
                     self.link_id = Some(forwarding::link_id(id.source, &names.map(Name::as_bytes)));
                 }
+                // Without an identifier, the number is a placeholder that is not sent.
                 let mut id_number = id.map_or(0, |id| id.number);
                 if is_redelivered {
                     id_number |= RESENT;
@@ -365,13 +374,14 @@ impl Forwarder {
         }
     }
 
-    /// Publishes one batch. Returns when to try again if messages are left that no event will send.
+    /// Publishes one batch. Returns when to try again if sending must be resumed by a timer.
     async fn publish_batch(&mut self) -> Result<Option<Instant>, LinkError> {
         let now = Instant::now();
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
             self.window.retry();
         }
+        // The window was closed at an oversized message, and all earlier messages are forwarded.
         if self.window.is_drained() && matches!(self.destination, Destination::Connected(_)) {
             self.cx.link.fail(ErrorCause::Other, TOO_LARGE_ERROR);
         }

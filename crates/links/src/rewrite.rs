@@ -26,8 +26,8 @@ pub(crate) struct Rewrite {
     /// The header entry that records the message's passage through this link.
     pub(crate) forwarding_header: Option<ForwardingHeader>,
     pub(crate) adds_timestamp: bool,
-    /// Whether that entry and the timestamp are also added under RabbitMQ's `x-opt-` annotation
-    /// names.
+    /// Whether the forwarding header and the timestamp are also added under RabbitMQ's `x-opt-`
+    /// annotation names.
     pub(crate) adds_annotations: bool,
     pub(crate) keeps_user_id: bool,
     pub(crate) import_into: Option<ImportTarget>,
@@ -103,6 +103,7 @@ impl Rewrite {
             }
             self.add_headers(&mut headers, &message, flags, peer);
             // If the new entry makes the headers too deeply nested, the original headers are kept.
+            // The check starts at depth 1, which leaves room for one enclosing table.
             if !headers.0.is_empty() && check_table(&headers.0, 1).is_ok() {
                 properties.headers = Some(&headers.0);
             }
@@ -112,6 +113,8 @@ impl Rewrite {
                 properties.user_id = None;
             }
             let mut encoded = Vec::new();
+            // `replacing` keeps the message's original AMQP 1.0 sections. They are dropped if a
+            // property is overridden or removed, because they would still have the old value.
             if self.properties.is_empty() && !drops_user {
                 encoded = properties.replacing(&message.properties);
             } else {
@@ -225,8 +228,8 @@ impl ForwardingHeader {
     }
 }
 
-/// Wraps a message for an import. It is stored on disk whatever its delivery mode, because the
-/// source deletes its copy.
+/// Wraps a message for a shovel with `dest-import`. The message is stored on disk whatever its
+/// delivery mode, because the source deletes its copy.
 fn wrap_for_import(message: Publish, target: &ImportTarget) -> Publish {
     let import = ImportedMessage {
         earlier_bytes: 0,

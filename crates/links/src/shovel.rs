@@ -22,8 +22,8 @@ const OLD_NAMES: [(&str, &str); 5] = [
     ("publish-properties", "dest-publish-properties"),
 ];
 
-/// RabbitMQ accepts these for an AMQP 1.0 destination, and has ignored them since 4.2, because the
-/// standard forbids changes to the bare message.
+/// RabbitMQ accepts these for an AMQP 1.0 destination, and has ignored these keys since 4.2,
+/// because the standard forbids changes to the bare message.
 const IGNORED_AMQP10_KEYS: [&str; 3] = [
     "dest-properties",
     "dest-application-properties",

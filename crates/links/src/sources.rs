@@ -1,12 +1,14 @@
-//! Tells each shard which of its queues are sources of links, so that it keeps them (ADR 0043).
+//! Tells each virtual host which of its queues are *sources*, which shovels or federation links
+//! consume from. A source must not be deleted as unused while its link is disconnected (ADR 0043).
 //!
-//! Every node derives the sources of all shovels from the catalog, so a new leader knows them before
-//! it serves. Federation links depend on policies, which only their own leader knows. It reports
-//! their sources, and each node keeps the latest report until a leader replaces it.
+//! Every node derives the sources of all shovels from the catalog, so a new leader knows them
+//! before it serves. Federation links depend on policies, which only the leader of their virtual
+//! host knows. That leader sends the other nodes a *report* of these links' sources, and each node
+//! keeps the latest report until a leader replaces it.
 //!
 //! A *shard* is the state of a virtual host, and the *catalog* is the metadata that all nodes
-//! share. A *claim* says that a link reads a certain queue of this broker on behalf of a certain
-//! user.
+//! share. A *claim* says that a link reads a certain queue of this broker on behalf of its
+//! *creator*, the user who defined the link. An [`Owner`] holds that user's current permissions.
 
 pub(crate) mod report;
 
@@ -43,7 +45,8 @@ pub(crate) struct Sources {
     catalog: Option<Arc<Catalog>>,
     /// The claims of each dynamic shovel, by its virtual host, component and name.
     shovels: BTreeMap<[Name; 3], Vec<Claim>>,
-    /// For each virtual host with local upstreams, the virtual hosts that they name.
+    /// For each virtual host that federates from this same broker, the virtual hosts that its
+    /// upstreams name.
     upstreams: BTreeMap<Name, BTreeSet<Name>>,
     /// The latest reported claims of each virtual host's federation links.
     reports: Reports,

@@ -42,7 +42,8 @@ use crate::task::{self, TaskCommand};
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The pause after a comparison is this many times its duration.
 const POLL_PAUSE_FACTOR: u32 = 20;
-/// The longest pause. A comparison also seems long if the process was suspended during it.
+/// The longest pause. The pause needs this limit, because a comparison also seems long if the
+/// process was suspended during it.
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_SERVICE: &str = "federation-sources";
@@ -75,7 +76,7 @@ struct Inputs {
     users: Arc<UserTable>,
     topic_rules: Option<Arc<TopicRules>>,
     shard: ShardInstance,
-    /// The generation of the topology and the policies, if there are upstreams.
+    /// The topology's change counter, and the policies, if there are upstreams.
     federation_inputs: Option<(u64, Vec<PolicyDefinition>)>,
 }
 
@@ -203,7 +204,8 @@ impl Links {
         })
     }
 
-    /// The virtual hosts and names of the links of the settings whose virtual host does not exist.
+    /// Returns the virtual host and the name of each link in the settings file whose virtual host
+    /// does not exist.
     pub fn links_with_missing_vhost(&self) -> impl Iterator<Item = (&Name, &Name)> {
         let names = self
             .static_links
@@ -238,7 +240,7 @@ impl Links {
     }
 
     /// Lets the links settle what they have sent, for a bounded time. Call it while the node still
-    /// serves.
+    /// accepts publishes and acknowledgements.
     pub async fn stop(&self) {
         self.planning.lock().is_stopped = true;
         let running = std::mem::take(&mut *self.running.lock());
@@ -259,8 +261,9 @@ impl Links {
         }
         let node = &self.node;
         let catalog = self.node.catalog.read();
-        // The source queues are updated before tasks stop, so that a deleted shovel's auto-delete
-        // source is no longer protected when its consumer ends.
+        // A queue that a link consumes from is protected from automatic deletion. The protection is
+        // updated before tasks stop, so that a deleted shovel's auto-delete queue is deleted when
+        // its consumer ends.
         planning
             .sources
             .update_shovels(node, &catalog, &self.static_links);
@@ -523,7 +526,7 @@ impl Inputs {
                 == old.catalog.global_parameters.get([CLUSTER_NAME])
     }
 
-    /// The dynamic shovels that have changed since `old`, or `None` if something else has too.
+    /// The dynamic shovels that have changed since `old`, or `None` if any other input has changed.
     fn changed_shovels(&self, old: &Self) -> Option<BTreeSet<Name>> {
         let catalog = &self.catalog;
         let vhost = self.shard.0.name.as_bytes();

@@ -37,7 +37,8 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) enum TaskCommand {
     Run,
     Stop,
-    /// Stop, and remove the bindings of the link's own queue, which its successor uses.
+    /// Stop, and remove the bindings of the link's own queue, but keep the queue for the link's
+    /// next task.
     StopAndUnbind,
     /// As `StopAndUnbind`, but no link uses the queue any more. It is deleted if it is empty.
     StopAndAbandonQueue,
@@ -228,6 +229,7 @@ fn needs_cleanup(spec: &Spec, plan: &Plan, command: TaskCommand) -> bool {
     // The virtual host affects only the queue's name, which is not needed here.
     let has_own_queue = spec.owned_queue(&Name::empty()).is_some();
     let is_requested = !matches!(command, TaskCommand::Run | TaskCommand::Stop);
+    // A link that has never run has not created the queue, which another broker may be using.
     is_requested && plan.has_run && has_own_queue
 }
 
@@ -275,6 +277,8 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
         Some(MessageLimit::QueueLength) | None => None,
     };
     let import = cx.spec.rewrite.import_into.as_ref();
+    // Each lost connection requeues messages, which counts toward the source's delivery limit. A
+    // shovel with `dest-import` may therefore limit its number of connections.
     let mut connections_left = import.and_then(|target| target.disconnects_max);
     loop {
         let connected = tokio::select! {

@@ -1,8 +1,9 @@
 //! The messages that a link has received and not yet seen confirmed, in their order.
 //!
-//! Invariants: a message leaves only when the destination has confirmed and not returned it, or has
-//! returned it to a link that drops such messages. After a refusal nothing is sent until
-//! [`Window::retry`], which starts again with the oldest message.
+//! Invariants: a message leaves the window only when the destination has accepted it, or when the
+//! link drops it. A *refusal* is a nack, or the return of an unroutable message that is not
+//! dropped. After a refusal, nothing is sent until [`Window::retry`], which starts again with the
+//! oldest message.
 //!
 //! An entry has three numbers. Its *tag* is the source's delivery tag, its *position* counts all
 //! entries that were ever added, and its *sequence* is the destination's publish sequence number.
@@ -44,7 +45,7 @@ pub(crate) struct Window {
     done_tag: u64,
     sent_tag: u64,
     pub(crate) refusal: Option<Refusal>,
-    /// Returned messages that were dropped since the owner last took this count.
+    /// Returned messages that were dropped since the forwarder last took this count.
     pub(crate) dropped: u64,
 }
 
@@ -102,6 +103,7 @@ impl Window {
         self.entries.len() <= self.count_max
     }
 
+    /// Returns the bytes above [`BYTES_MAX`], which count against the memory that all links share.
     pub(crate) fn excess_bytes(&self) -> u64 {
         self.bytes.saturating_sub(BYTES_MAX)
     }
@@ -254,8 +256,9 @@ impl Window {
         ));
     }
 
-    /// The positions of the publishes that a return may answer: the oldest identical one, or else
-    /// those with its route and body, or else all. A duplicate is better than a loss.
+    /// The positions of the publishes that a return may answer: the oldest identical publish, or
+    /// else the publishes with the same route and body, or else all publishes in flight. A
+    /// duplicate is better than a loss.
     fn candidates_for(&self, returned: &Publish) -> Vec<u64> {
         let body = returned.body.concat();
         let mut same_route_and_body = Vec::new();

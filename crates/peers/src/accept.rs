@@ -87,7 +87,8 @@ impl Peers {
         Ok(link)
     }
 
-    /// Makes `stream` the lane's incoming connection, in place of any earlier one.
+    /// Makes `stream` the lane's incoming connection, in place of any earlier connection. `boot`
+    /// identifies the peer's process.
     fn spawn_lane_reader(
         self: &Arc<Self>,
         link: &Arc<Link>,
@@ -111,8 +112,8 @@ impl Peers {
         *state.receivers.get_mut(lane) = Some(task);
     }
 
-    /// Delivers a lane's frames until its connection ends. A failed control lane is reported as
-    /// lost.
+    /// Delivers a lane's frames until its connection ends. If the control lane, which carries the
+    /// heartbeats, fails, the peer is reported as lost.
     async fn read_lane(&self, link: &Link, lane: Lane, stream: Box<PeerStream>) {
         let from = link.id;
         let deliver = |frames: Vec<_>| {

@@ -132,11 +132,12 @@ impl Peers {
         );
         match refusal {
             Refusal::Removed => {}
-            // Members recognize an old copy by its lower count of starts. The mark prevents further
-            // starts, which would raise that count above the original's.
+            // Each data directory counts its starts, and members recognize an old copy by its lower
+            // count. The marker file prevents further starts of the copy, which would raise that
+            // count above the original's.
             Refusal::Copy | Refusal::OldCopy => self.mark_as_copy(refusal),
             // Incompatible nodes refuse each other, but only one must stop. This node continues if
-            // a member has accepted it, or if it has run for longer.
+            // a member has accepted it, or if it has run for longer than the refusing member.
             Refusal::Incompatible { .. } => {
                 if self.is_accepted.load(Ordering::Relaxed) || self.uptime_ms() > member_uptime_ms {
                     return;
@@ -162,8 +163,8 @@ impl Peers {
     }
 }
 
-/// Whether the error may come from a peer that is still starting. A node that joins unattended
-/// closes its port, and opens it again as a member.
+/// Whether the error may come from a peer that is still starting. A node that joins with the
+/// cluster secret closes its port, and opens it again as a member.
 fn may_be_starting(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
     matches!(

@@ -2,8 +2,8 @@
 //!
 //! A lane is lossy because the sender drops frames while it is disconnected or its queue is full.
 //!
-//! An idle sender writes a keep-alive, which is the length `0xFFFFFFFF` without a frame. Silence
-//! therefore means that the peer is gone.
+//! An idle sender writes a keep-alive, which is the length `0xFFFFFFFF` without a frame. The
+//! receiver therefore closes a connection that stays silent for [`IDLE_TIMEOUT`].
 
 use std::io::{self, BufRead as _};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +45,8 @@ pub enum Input {
         /// The frame's content, which may share a buffer with other frames.
         bytes: Bytes,
     },
-    /// That peer closed or reset its Control connection, or restarted. Silence is not reported.
+    /// That peer closed or reset its Control connection, or restarted. A connection that only times
+    /// out is not reported.
     Lost(u64),
 }
 

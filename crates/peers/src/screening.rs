@@ -3,8 +3,8 @@
 //! A [`Boot`] identifies a process, and counts the starts of its data directory. A new process is a
 //! *copy* if the previous one still runs, and an *old copy* if its count has not increased.
 //!
-//! Both sides of a connection check each other. Invariant: a refused process changes nothing
-//! here, so a copy that starts beside its original does not lock the original out.
+//! Both sides of a connection check each other. Invariant: a refused process does not replace the
+//! accepted process, so a copy that starts beside its original does not lock the original out.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,8 +19,8 @@ use crate::refusal::Refusal;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The previous process is gone after this many checks in a row without a read.
 const SILENT_CHECKS: u32 = 20;
-/// The previous process is running after this many checks with a read. Fewer reads could be its
-/// last bytes in transit.
+/// The previous process is running after this many checks with a read. A few reads prove nothing,
+/// because the last bytes of a stopped process may still be in transit.
 const ACTIVE_CHECKS: u32 = 6;
 
 /// Which side opened the connection.
@@ -90,7 +90,9 @@ impl Peers {
         let is_old_copy = |boot: Boot| {
             last_boot.is_some_and(|last_boot| boot != last_boot && boot.starts <= last_boot.starts)
         };
-        // The original may be running although it is not connected to this node at the moment.
+        // The original may be running although it is not connected to this node at the moment. Ask
+        // which process listens at the peer's address. An outgoing connection has already reached
+        // that process.
         if direction == Direction::Incoming
             && let Some(running) = self.probe(link).await
             && running != hello.boot

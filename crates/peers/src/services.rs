@@ -144,8 +144,9 @@ impl Peers {
         self.hooks.lock().on_join = Some(Arc::new(move |request| Box::pin(admit(request))));
     }
 
-    /// Checks a token's digest before anything else is read from its sender. `check` must be
-    /// quick. To allow retries it must accept a used token, and leave that decision to `admit`.
+    /// Checks a token's digest before anything else is read from its sender. `check` must be quick.
+    /// It must accept a used token, because a node may repeat its join. The callback of
+    /// [`Peers::on_join`] then decides whether the token may be used again.
     pub fn on_token(&self, check: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static) {
         self.hooks.lock().on_token = Some(Arc::new(check));
     }

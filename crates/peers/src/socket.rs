@@ -110,7 +110,8 @@ async fn connect_to(target: SocketAddr) -> io::Result<TcpStream> {
     } else {
         TcpSocket::new_v6()
     }?;
-    // Otherwise the local port could keep a restarting node on this host from binding it.
+    // The kernel may choose another node's cluster port as this socket's local port. This option
+    // lets that node bind its port when it restarts.
     socket.set_reuseaddr(true)?;
     let socket = socket.connect(target).await?;
     if socket.local_addr()? == target {

@@ -1,6 +1,7 @@
 //! TLS settings for the cluster port.
 //!
-//! Certificates are checked against a fixed date, so a wrong clock never separates a node.
+//! Certificates are checked against a fixed date, so a wrong clock never disconnects a node from
+//! its cluster.
 
 use std::io;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub(crate) fn acceptor(credentials: &Credentials) -> Result<TlsAcceptor, String>
 }
 
 /// Returns the acceptor of a node that has not joined yet. Members get the alert `access_denied`,
-/// because they would take its temporary certificate for that of another cluster.
+/// because they would take its temporary certificate for another cluster's certificate.
 pub(crate) fn acceptor_for_joiners(temporary: &Credentials) -> Result<TlsAcceptor, String> {
     let mut config = server_config(temporary)?;
     config.cert_resolver = Arc::new(JoinersOnly(config.cert_resolver));

@@ -38,7 +38,8 @@ use crate::connection::{OfferedClient, PendingStart, ResumeSource, ResumingClien
 use crate::handover::{MovedConnection, Ticket};
 use crate::service::Services;
 
-/// How long an entry node may be unreachable before its clients are abandoned.
+/// How long an entry node may be unreachable before its clients are *abandoned*, which removes
+/// their records and their state from the shard.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reachable entry node may take to answer an offer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,8 +82,8 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
 
 impl Takeover {
     /// Offers to resume each client that has a record in the shard. The clients whose entry node
-    /// was the lost leader are abandoned at once: they may already be reconnecting, and would find
-    /// their exclusive queues locked.
+    /// was `lost_leader`, the unreachable previous leader, are abandoned at once: they may already
+    /// be reconnecting, and would find their exclusive queues locked.
     fn resume_pending_clients(
         self: &Arc<Self>,
         pending_clients: Vec<(ClientId, Progress)>,
@@ -227,8 +228,8 @@ impl Takeover {
         }
     }
 
-    /// Verifies the ticket, and has its listener create the connection. An error is the reason for
-    /// the client.
+    /// Verifies the ticket, and has its listener create the connection. An error is the text that
+    /// the refused client gets.
     fn restore(
         &self,
         id: ConnectionId,
@@ -252,8 +253,10 @@ impl Takeover {
         } else {
             Protocol::Amqp
         };
+        // The voucher records the login, so that this node can verify it without the password.
         let identity = voucher::redeem(&self.node, &ticket.voucher, ticket.address, protocol)
             .map_err(|error| error.to_string())?;
+        // Tell the shard if the user's password was cleared after this login.
         cleared_passwords::before_resume(&self.node, &self.shard, id, &identity);
         Arc::clone(service).restore(ResumingClient {
             node: Arc::clone(&self.node),
@@ -269,7 +272,8 @@ impl Takeover {
     }
 }
 
-/// Waits for a trunk to the node. This blocks the thread if the node is reachable and has none yet.
+/// Waits for a trunk to the node. This blocks the thread if the node is reachable and has no trunk
+/// yet.
 fn await_trunk(cluster: &Cluster, node: u64) {
     if cluster.view().live_nodes.contains(&node) && cluster.trunks.try_open(node).is_none() {
         let trunks = Arc::clone(&cluster.trunks);

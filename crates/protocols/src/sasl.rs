@@ -125,8 +125,8 @@ impl Response {
     }
 }
 
-/// Checks that a new secret keeps the connection's user and its access to the open virtual host.
-/// A first login has neither, and always passes.
+/// Checks that a new secret keeps the connection's user and its access to the open virtual host. A
+/// first login has no previous user and no open virtual host, and always passes.
 async fn check_renewal(
     node: &Node,
     connection: &ConnectionHandle,

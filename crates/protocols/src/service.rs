@@ -24,7 +24,8 @@ pub trait Service: Send + Sync {
     /// was already read from the stream.
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]);
 
-    /// Continues a connection of the previous leader. An error is the reason for the client.
+    /// Continues a connection of the previous leader. An error is the text that the refused client
+    /// gets.
     fn restore(self: Arc<Self>, _client: ResumingClient) -> Result<(), String> {
         Err("the new leader's listener has another protocol".to_owned())
     }

@@ -5,7 +5,8 @@
 //! A *tunnel* carries the bytes of a client from its *entry node*, which holds the socket, to the
 //! leader of its virtual host. It begins with a *handover*, which describes the client. Tunnels are
 //! normally substreams of a *trunk*, a multiplexed connection between two nodes. An *offer* goes
-//! the other way: a new leader asks an entry node for a client.
+//! the other way: a new leader asks an entry node to let it take over a client of the previous
+//! leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,6 +145,7 @@ async fn accept_tcp_tunnel(
         node,
         service,
         client,
+        // This TLS session is between the nodes. The client's TLS details are in the handover.
         Stream::Tls(Box::new(stream), LoginField::default()),
     );
     Some(())

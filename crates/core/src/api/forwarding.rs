@@ -2,8 +2,9 @@
 //! message that it already has (ADR 0033).
 //!
 //! A consumer with [`ARGUMENT`] gets a [`MessageId`] in place of the consumer tag of each delivery.
-//! The link passes the numbers on in [`Identify`], before it publishes the messages. AMQP 1.0 has
-//! them in the delivery tag, and in a property of `flow`.
+//! The link passes the numbers on in [`Identify`], before it publishes the messages. In AMQP 1.0,
+//! the source sends the identifier in the delivery tag, and the link passes the numbers on in a
+//! property of `flow`.
 
 use menzil_model::{Name, Table, Value};
 use twox_hash::XxHash3_128;
@@ -15,9 +16,9 @@ pub const CAPABILITY: &str = "menzil.message_ids";
 /// `attach`, and of `flow` for [`Identify`].
 pub const ARGUMENT: &str = "x-menzil-message-ids";
 
-/// A special consumer tag. A link that is being deleted cancels this tag before its own, to tell
-/// the source broker that it no longer needs the queue. Earlier releases ignore it, like any
-/// unknown tag. In AMQP 1.0, a closing detach has the same meaning.
+/// A special consumer tag. A link that is being deleted cancels this tag before its real consumer
+/// tag, to tell the source broker that it no longer needs the queue. Earlier releases ignore it,
+/// like any unknown tag. In AMQP 1.0, a closing detach has the same meaning.
 #[doc(hidden)]
 pub const RELEASE_TAG: &str = "amq.menzil.release";
 /// The most message identifiers in one [`Identify`], so that it fits in the smallest frame.
@@ -31,8 +32,8 @@ pub(crate) const SYNC_PERIOD: u64 = 4096;
 /// The first byte of a consumer tag that holds a message identifier. No real tag starts with it,
 /// because it is not valid in UTF-8.
 const ID_TAG_MARKER: u8 = 0xff;
-/// The bit that the source broker sets in a consumer tag if it has the message only in memory. It
-/// has the position of [`RESENT`], which is used only toward the destination. Version 0.2.0 neither
+/// The bit that the source broker sets in a consumer tag if it has the message only in memory. This
+/// is the same bit as [`RESENT`], which is used only toward the destination. Version 0.2.0 neither
 /// sets nor reads it.
 const TRANSIENT: u8 = 1;
 

@@ -17,8 +17,8 @@ use crate::status::Link;
 
 /// The most messages that a bridge keeps in flight.
 const IN_FLIGHT_MAX: u16 = 100;
-/// The limit for QoS 2. Mosquitto accepts only 20 such messages, and cannot announce that before
-/// MQTT 5.0.
+/// The limit for QoS 2. Mosquitto accepts only 20 such messages in flight, and cannot announce its
+/// limit before MQTT 5.0.
 pub(super) const IN_FLIGHT_QOS_2_MAX: u16 = 20;
 /// An encoded PINGREQ.
 const PINGREQ: [u8; 2] = [0xC0, 0];
@@ -75,8 +75,9 @@ enum ClientId {
     Configured,
     /// The identifier that the broker has assigned in an earlier CONNACK.
     Assigned(Vec<u8>),
-    /// The configured identifier, even if the broker assigns another. This broker has refused or
-    /// replaced its own assigned identifier, so only the configured one resumes the session.
+    /// The configured identifier, even if the broker assigns another. The other broker has refused
+    /// or replaced an identifier that it had assigned, so only the configured one resumes the
+    /// session.
     AlwaysConfigured,
 }
 

@@ -1,8 +1,8 @@
 //! The MQTT session that a bridge has on this broker, in which outgoing messages wait.
 //!
 //! As in mosquitto, every connection sends the retained messages of the bridge's `topic` lines with
-//! the direction `out`. The retained messages of a `both` line could overwrite newer ones, so they
-//! are sent only if the other broker may lack some.
+//! the direction `out`. The retained messages of a `both` line could overwrite newer values on the
+//! other broker, so they are sent only if that broker may have missed retained messages.
 
 use std::sync::Arc;
 
@@ -82,6 +82,8 @@ impl<'a> LocalSession<'a> {
         let has_filter = |route: &Route, filter: &Bytes| route.filter.as_bytes() == filter;
         let has_new_route =
             routes().any(|route| !old_filters.iter().any(|filter| has_filter(route, filter)));
+        // The other broker may have missed retained messages if the session has dropped any, or if
+        // a `topic` line is new.
         self.needs_retained_sync |= dropped != self.dropped_offline || has_new_route;
         self.dropped_offline = dropped;
 

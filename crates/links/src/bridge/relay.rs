@@ -1,6 +1,6 @@
 //! Relays between a bridge's local MQTT session and its connection to the other broker.
 //!
-//! The relay stores nothing. Packet identifiers and acknowledgements pass through in both
+//! The relay stores nothing on disk. Packet identifiers and acknowledgements pass through in both
 //! directions, so each side keeps a message until the other has taken it, also with QoS 2.
 //!
 //! *Incoming* messages come from the other broker, and *outgoing* messages go to it. The bridge's
@@ -60,7 +60,7 @@ pub(super) struct Relay<'a, 'b> {
     synthetic_releases: usize,
     is_stopping: bool,
     /// Why a message was refused. The bridge then stops cleanly: otherwise the messages that were
-    /// accepted would lose their answers, and come again with every connection.
+    /// accepted would lose their acknowledgements, and be sent again with every connection.
     refusal: Option<String>,
     /// Whether the initial subscriptions are answered and the bridge has announced that it is
     /// connected.
@@ -145,6 +145,7 @@ impl<'a, 'b> Relay<'a, 'b> {
             Err(error) => Err(error),
         };
 
+        // A refusal is the only failure that arrives as `Ok`, because the connection still works.
         let is_refused = matches!(relayed, Ok(DisconnectReason::Failed(_)));
         let has_undelivered = is_refused || self.outgoing.in_flight() > 0;
         self.local.delays_retained = has_undelivered && started.elapsed() < SAMPLE_PERIOD;
@@ -370,6 +371,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 });
             }
             if self.session.must_wait_to_publish() {
+                // Continue at once, because `relay` waits for the commit at the start of its loop.
                 return Ok(PublishDelay::until(Instant::now()));
             }
             if let Some(at) = self.waiting_in.throttled_until() {
@@ -388,9 +390,10 @@ impl<'a, 'b> Relay<'a, 'b> {
 
     /// Whether incoming messages must wait for the PUBREL of earlier ones.
     ///
-    /// A restarted mosquitto remembers only 20 messages as in flight, and publishes the others
-    /// again, even those that it has released. The bridge does not wait if its input buffer is
-    /// full, because it could then not read as far as the PUBREL.
+    /// A restarted mosquitto remembers only 20 messages as in flight, and publishes all further
+    /// messages again, even after it has sent their PUBREL. The bridge therefore keeps at most 20
+    /// exchanges unfinished. The bridge does not wait if its input buffer is full, because it could
+    /// then not read as far as the PUBREL.
     fn awaits_release(&self) -> bool {
         self.awaiting_pubcomp.len() >= IN_FLIGHT_QOS_2_MAX.into()
             && self.waiting_in.has_capacity()
@@ -530,6 +533,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     fn on_output(&mut self, output: SessionOutput) -> Result<(), LinkError> {
         let ack = |packet_id| to_packet_id(packet_id).map(Ack::success);
         match output {
+            // A `Copy` is an outgoing message that the local session delivers.
             SessionOutput::Copy(ref delivery) => {
                 // A retained message that is sent with QoS 0 may be lost, so the next connection
                 // must send the retained messages again.
@@ -559,6 +563,7 @@ impl<'a, 'b> Relay<'a, 'b> {
                 self.send(&answer)
             }
             SessionOutput::Release { .. } => {
+                // A release keeps its order among the messages, and counts as 0 bytes.
                 self.waiting_out.push(output, 0);
                 Ok(())
             }

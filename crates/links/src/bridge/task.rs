@@ -174,9 +174,9 @@ async fn relay_messages(
     let forwarded = link.status.lock().forwarded;
     let relay = Relay::new(local, link, transport, limits);
     let outcome = Box::pin(relay.run(stop)).await;
-    // If messages were forwarded before one was refused, the destination was only full,
-    // so the next attempt follows soon. Progress before other failures does not count,
-    // because it may be the same messages on every connection.
+    // If messages were forwarded before one was refused, the destination was only full, so the next
+    // attempt follows soon. Progress before other failures does not count, because every connection
+    // may be forwarding the same messages again.
     let has_progress = outcome.is_refused && link.status.lock().forwarded > forwarded;
     if has_progress || node.clock.elapsed_since(started_ms) > SAMPLE_PERIOD {
         backoff.reset();

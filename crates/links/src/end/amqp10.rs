@@ -2,7 +2,7 @@
 //! 1.0. The connection has one session with one AMQP link.
 //!
 //! Delivery tags and publish sequences count from 1, as in AMQP 0-9-1. Because the session has no
-//! other link, delivery ids are consecutive and follow from them.
+//! other link, delivery ids are consecutive and can be computed from those numbers.
 
 mod filters;
 mod frames;
@@ -58,7 +58,7 @@ pub(crate) struct Amqp10Connection {
     next_outgoing: u32,
     /// The first outgoing transfer ID that is outside the peer's window.
     outgoing_window_end: u32,
-    /// Transfers that wait for the peer's window.
+    /// The encoded transfer frames that wait for room in the peer's session window.
     backlog: VecDeque<Vec<u8>>,
     /// The number of deliveries that were received or published.
     delivery_count: u64,
@@ -76,8 +76,8 @@ enum Role {
 
 #[derive(Default)]
 struct Receiver {
-    /// Whether the shovel will never consume from this source again. Otherwise it detaches from a
-    /// Menzil broker without closing the link.
+    /// Whether the shovel will never consume from this source again. If this is false, the shovel
+    /// detaches from a Menzil broker without closing the link, so that the broker keeps the queue.
     is_released: bool,
     prefetch: u32,
     /// The sender's initial delivery count.
@@ -212,6 +212,7 @@ impl Amqp10Connection {
     /// Translates an AMQP 0-9-1 request into AMQP 1.0 frames, if it has an equivalent.
     pub(super) fn send(&mut self, request: &Request) {
         match (request, &mut self.role) {
+            // Only a source gets `basic.qos`, so this request makes the end a receiver.
             (Request::Qos { prefetch_count, .. }, role) => {
                 let prefetch = u32::from(*prefetch_count);
                 *role = Role::Receiver(Receiver {
@@ -302,6 +303,8 @@ impl Amqp10Connection {
 
     /// Starts a flow performative, with its fields up to the link's handle.
     fn start_flow(&self) -> Performative {
+        // The fields are next-incoming-id, incoming-window, next-outgoing-id, outgoing-window and
+        // handle.
         let fields = [self.next_incoming, WINDOW, self.next_outgoing, WINDOW, 0];
         Performative::new(code::FLOW, &fields.map(Value::U32))
     }
@@ -409,6 +412,7 @@ impl Amqp10Connection {
         match (frame.code, &mut self.role) {
             (code::ATTACH, Role::Receiver(receiver)) => {
                 let [_, _, _, _, _, source, _, _, _, count] = fields.fields();
+                // A null source means that the broker refuses the link, and a detach follows.
                 if source != Value::Null {
                     receiver.initial_delivery_count = as_u32(count).unwrap_or(0);
                     events.push(Event::ConsumerStarted);
@@ -511,6 +515,7 @@ impl Amqp10Connection {
             .and_then(read_composite)
             .ok()
             .and_then(|(code, ..)| code);
+        // `received` is not a final outcome, so it confirms nothing.
         if state == Some(code::RECEIVED) {
             return Ok(());
         }
@@ -544,7 +549,8 @@ impl Amqp10Connection {
     /// Closes the connection. The session is ended first, to be sure that the broker has handled
     /// the dispositions.
     pub(super) async fn close(mut self) -> Result<(), LinkError> {
-        // Unlike the end of its session, a detach does not count against a delivery limit.
+        // Detach first. Messages that a detach releases do not count against a delivery limit, but
+        // messages that the end of the session releases do.
         if self.is_consuming {
             let is_released =
                 matches!(&self.role, Role::Receiver(receiver) if receiver.is_released);

@@ -100,7 +100,7 @@ impl LocalConnection {
 
     pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), LinkError> {
         // Most links restart when their creator's permissions change. A shovel that imports from
-        // another broker does not, so its permissions are reloaded for each batch.
+        // another broker does not restart, so its permissions are reloaded for each batch.
         let is_import = |message: &Publish| {
             message.exchange.as_bytes() == menzil_core::import::EXCHANGE.as_bytes()
         };
@@ -203,8 +203,8 @@ fn current_identity(
     Ok(identity)
 }
 
-/// Opens a client. The empty `Identify` tells the shard that the client is a link, which keeps
-/// returned messages.
+/// Opens a client. The empty `Identify` tells the shard that the client is a link. A link keeps a
+/// message that is returned as unroutable, so the message is not lost.
 async fn open_client(
     node: &Arc<Node>,
     shard: &Arc<ShardDriver>,

@@ -1,5 +1,6 @@
-//! A local end whose virtual host another node of the cluster leads. That node runs the end, with
-//! the permissions of the link's creator, and this one sends it the requests.
+//! Connects a shovel or federation link to a virtual host that another node of this cluster leads.
+//! This node sends the link's requests, and the leader executes them with the permissions of the
+//! link's *creator*, the user who defined it.
 //!
 //! An *end* is the source or the destination of a shovel or federation link. The methods here
 //! implement those of [`super::BrokerConnection`]. They send a [`TunnelRequest`] and read the

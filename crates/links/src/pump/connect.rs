@@ -75,6 +75,7 @@ impl Forwarder {
             Some(MessageLimit::Exactly(_)) | None => remaining,
         };
         let prefetch = spec.options.prefetch;
+        // Prefetch no more than the shovel will move, but at least 1, because 0 means no limit.
         let prefetch_count = deliveries_left_for(length)
             .and_then(|count| u16::try_from(count).ok())
             .map_or(prefetch, |count| count.clamp(1, prefetch));
@@ -146,7 +147,8 @@ pub(super) async fn open_destination(
 }
 
 /// Opens the destination before the source is connected. An import also waits until the destination
-/// has no alarm, because the source may discard messages that are taken and returned.
+/// has no alarm, because the source queue's delivery limit may discard messages that are delivered
+/// and then requeued.
 async fn open_first_destination(cx: &Arc<Context>) -> Result<BrokerConnection, LinkError> {
     let mut pause = Duration::ZERO;
     loop {

@@ -44,6 +44,7 @@ impl Forwarder {
         }
 
         self.acknowledge(u64::MAX).await?;
+        // Messages that were confirmed after an unconfirmed one are acknowledged individually.
         for tag in self.window.done_tags().filter(|tag| *tag > self.acked_tag) {
             self.source
                 .send(Request::Ack {
@@ -86,8 +87,9 @@ impl Forwarder {
         if self.source.supports_message_ids() || is_classic(&self.queue) {
             return !is_final;
         }
-        // A close can count toward the delivery limit of another broker's quorum queue. Without a
-        // limit, closing is better, because RabbitMQ then puts nacked messages at the back.
+        // A close can count toward the delivery limit of another broker's quorum queue. If the
+        // queue has no limit, closing is better, because RabbitMQ puts nacked messages at the back
+        // of such a queue.
         has_no_delivery_limit(&self.queue)
     }
 }

@@ -1,5 +1,5 @@
 //! Streams at the ends of a link. A link declares a missing queue, but it waits for a missing
-//! stream: a classic queue of that name would keep the stream's owner from declaring it again.
+//! stream: a classic queue of that name would keep the application from declaring its stream again.
 
 use menzil_core::Publish;
 use menzil_model::{Name, Properties, Value};
@@ -89,8 +89,8 @@ pub(super) fn detect_deleted_stream(cx: &Context, queue: &Queue, error: &LinkErr
 }
 
 /// Makes the consumer start at the first offset if the source stream was deleted and declared
-/// again. The default, `next`, would skip what was published before the link reconnected. If it is
-/// still the old stream, the link's stored offset takes precedence.
+/// again. The default, `next`, would skip what was published before the link reconnected. If the
+/// stream was not replaced after all, the link's stored offset takes precedence.
 pub(super) fn reset_offset_if_recreated(cx: &Context, queue: &Queue, arguments: &mut Headers) {
     let was_deleted = cx.link.streams.lock().deleted_source.take().as_ref() == Some(&queue.name);
     let starts_at_next = matches!(

@@ -1,5 +1,10 @@
 //! How a connection continues on a new leader (ADR 0037).
 //!
+//! The previous leader has either crashed or handed over in a planned *move*. The client stays
+//! connected to its *entry node*, which forwards its bytes over a *substream* of a multiplexed
+//! connection between nodes. A *ticket* describes the client's login. The *shard* is the state of
+//! the virtual host, and its *promotion* makes it the active copy on this node.
+//!
 //! 1. The protocol builds its handler from a [`ResumingClient`].
 //! 2. The client's access to the virtual host is checked.
 //! 3. After a crash, the handler restores the client's state in the shard.
@@ -8,11 +13,6 @@
 //!
 //! Invariant: the connection gets no delivery before its permissions are applied, and executes no
 //! input before the barrier.
-//!
-//! The previous leader has either crashed or handed over in a planned *move*. The client stays
-//! connected to its *entry node*, which forwards its bytes over a substream. A *ticket* describes
-//! the client's login. The *shard* is the state of the virtual host, and its *promotion* makes it
-//! the active copy on this node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -77,8 +77,9 @@ pub(crate) struct OfferedClient {
 pub(crate) struct PendingStart {
     pub(crate) offered: OfferedClient,
     pub(crate) barrier: StartBarrier,
-    /// The ticket, which the entry node gets back as the answer to `Resume`. It is `Some` after a
-    /// crash, and `None` after a move.
+    /// After a crash, the entry node sends the ticket in `Resume`, and this node confirms the
+    /// takeover by sending the ticket back. This field is `Some` after a crash, and `None` after a
+    /// move.
     pub(crate) ticket: Option<Vec<u8>>,
     /// The input that the old leader had received but not executed before a move.
     pub(crate) input: Vec<u8>,
@@ -86,8 +87,9 @@ pub(crate) struct PendingStart {
     pub(crate) close_reason: Option<String>,
 }
 
-/// Holds back input until every clone has arrived or is dropped. A request could otherwise be
-/// answered before the consumer of its reply exists.
+/// Delays the input of restored connections. Each connection has a clone, and the barrier opens
+/// when every clone has arrived or is dropped. Without the barrier, one client could publish an RPC
+/// reply before the client that consumes the reply is restored.
 #[derive(Clone)]
 pub(crate) struct StartBarrier {
     /// The channel closes, and so opens the barrier, when every clone has dropped its receiver.
@@ -136,8 +138,8 @@ impl ResumingClient {
         state.slot = Some(slot);
         // The handshake is over, so no input needs to be recorded for another node.
         state.recorded_handshake = None;
-        // The client did not connect during an alarm, so it is not closed to make room for
-        // consumers.
+        // A client that connects during an alarm may be closed to make room for consumers. This
+        // client was already connected, so it does not count as such a client.
         state.unblock();
         if node.settings.reverse_dns_lookups {
             crate::reverse_dns::look_up(&state.connection);
@@ -217,7 +219,7 @@ impl PendingStart {
     }
 
     /// Checks the client's access, rejoins the shard after a crash, applies the permissions and
-    /// grants delivery credit. An error is the reason for the client.
+    /// grants delivery credit. An error is the text that the refused client gets.
     async fn prepare(
         &mut self,
         handler: &mut impl RestoredConnection,
@@ -271,7 +273,8 @@ impl StartBarrier {
     }
 }
 
-/// Waits until the node lists the shard, because commits and disk reads do not reach it before.
+/// Waits until the node lists the shard, because the results of commits and disk reads reach only
+/// listed shards.
 async fn await_promotion(node: &Node, shard: &ShardDriver) {
     let (Some(cluster), Some(leadership)) = (&node.cluster, shard.commit_progress.leadership())
     else {
@@ -317,7 +320,8 @@ async fn check_access(
     match answer {
         Some(true) => Ok(()),
         Some(false) => Err(format!(
-            // The links of released brokers depend on the wording "refused for user".
+            // The shovels and federation links of released brokers depend on the wording "refused
+            // for user".
             "access to vhost '{vhost}' refused for user '{}'",
             identity.name
         )),
@@ -330,6 +334,7 @@ async fn apply_current_permissions(handler: &mut impl Handler) -> Result<(), Log
     handler.state().connection.request_permission_check();
     super::apply_pending_changes(handler);
     while let Some(cache) = handler.permission_cache() {
+        // Include the checks of existing consumers and subscriptions in the next lookup.
         cache.require_review_lookups();
         if !cache.needs_lookup() {
             break;

@@ -1,5 +1,10 @@
 //! What a protocol provides so that its connections can continue on another leader (ADR 0037).
 //!
+//! A *ticket* describes a client's login and handshake to the next leader. The *entry node* holds
+//! the client's socket and keeps the ticket. It also has a *relay*, which follows the client's
+//! traffic to learn the protocol state. A *move* is a planned change of leader. The *shard* is the
+//! state of the virtual host, and is locked during a *batch*.
+//!
 //! On the first leader, the protocol calls [`ConnectionState::send_ticket`] before the reply that
 //! opens the connection and after each new login. It calls `Batch::register_client` in the batch
 //! that opens the connection. A move then uses [`Handler::negotiation`], [`Handler::can_suspend`]
@@ -7,10 +12,6 @@
 //!
 //! On the next leader, `Service::restore` builds the handler from a [`super::ResumingClient`].
 //! The connection's task then calls the methods of [`RestoredConnection`].
-//!
-//! A *ticket* describes a client's login and handshake to the next leader. It is kept by the *entry
-//! node*, which holds the client's socket, along with a *relay* that follows the client's traffic.
-//! A *move* is a planned change of leader.
 
 use std::net::IpAddr;
 
@@ -48,7 +49,7 @@ pub(crate) enum ResumeSource {
     /// has imported the connection.
     Move(Vec<u8>),
     /// The previous leader has crashed, and these bytes are the result of [`Relay::resume`]. The
-    /// shard has only the client's record.
+    /// shard has only the record that `Batch::register_client` stored.
     Crash(Vec<u8>),
 }
 
@@ -56,12 +57,13 @@ pub(crate) enum ResumeSource {
 pub(crate) trait RestoredConnection: Handler {
     /// Creates the connection in the shard after a crash, once the login is verified. The
     /// connection gets delivery credit only after its permissions have been reviewed. An error is
-    /// the reason for the client.
+    /// the text that the refused client gets.
     fn rejoin(&mut self) -> impl Future<Output = Result<(), String>> + Send;
 }
 
 impl<R> ConnectionState<R> {
-    /// Whether the client's entry node has a relay. Its tunnel then carries no WebSocket frames.
+    /// Whether the client's entry node has a relay. The entry node then decodes WebSocket frames
+    /// itself, and forwards only their content.
     pub(crate) fn is_resumable(&self) -> bool {
         self.connection.resumption().is_some()
     }

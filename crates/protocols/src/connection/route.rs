@@ -2,7 +2,8 @@
 //!
 //! If another node leads, this node becomes the client's *entry node*. It opens a *tunnel* to the
 //! leader, sends it the recorded handshake, and then forwards all bytes. A *move* is a planned
-//! change of leader. An [`AdmissionGuard`] delays a move while a client opens the virtual host.
+//! change of leader. An *admission* ([`AdmissionGuard`]) delays a move while a client opens the
+//! virtual host.
 
 use std::io;
 use std::time::Duration;
@@ -28,7 +29,8 @@ use crate::handover::{self, Handover};
 
 /// How long a client waits for a leader, or for the catalog of users and permissions to be current.
 const CLUSTER_WAIT_MS: u64 = 5000;
-/// How long a client waits on a node without a quorum. It should soon try another node.
+/// How long a client waits on a node without a quorum. The wait is short, so that the client soon
+/// tries another node.
 const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long opening a tunnel may take, including the wait behind other clients.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,7 +62,8 @@ pub(crate) struct RecordedHandshake {
     input: Vec<u8>,
     /// Whether the client's protocol can continue on another leader.
     pub(super) is_resumable: bool,
-    /// Set once this node serves the client, after which nothing is recorded. A move waits for it.
+    /// Set once this node serves the client, after which nothing is recorded. A move waits until
+    /// this guard is dropped.
     admission: Option<AdmissionGuard>,
 }
 
@@ -177,7 +180,8 @@ impl<R> ConnectionState<R> {
     }
 }
 
-/// Waits until users and permissions are current. An error is the reason for the client.
+/// Waits until users and permissions are current. An error is the text that the refused client
+/// gets.
 pub(crate) async fn await_catalog(
     node: &Node,
     connection: &ConnectionHandle,
@@ -345,6 +349,7 @@ async fn send_handover(
             .await
             .map(Accepted::Plain);
     }
+    // A trunk is a multiplexed connection between nodes, and each tunnel is a substream of it.
     let substream = cluster.trunks.open(leader).await?;
     // Each attempt registers the client under a new number, because a leader may have stored the
     // number of an earlier attempt.

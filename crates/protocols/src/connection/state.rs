@@ -71,7 +71,8 @@ impl<R> ConnectionState<R> {
         node.add_connection(&connection);
         menzil_node::resources::monitor::make_room_for_connection(node);
         if connection.tunnel_origin.is_some() {
-            // The entry node may have been lost before the connection was registered.
+            // The entry node may have been lost before the connection was registered, so wake the
+            // connection loop to check for that.
             connection.wake.notify_one();
         }
         Self {
@@ -149,7 +150,7 @@ impl<R> ConnectionState<R> {
         } else {
             READ_BYTES
         };
-        // Input that the previous leader did not execute precedes that of the stream.
+        // Input that the previous leader did not execute is read before any new input.
         let read = if let Some(resumption) = self.connection.resumption()
             && let Some(limited) = buffer.get_mut(..bytes_max)
             && let Some(count) = resumption.read_moved_input(limited)
@@ -226,7 +227,7 @@ impl<R> ConnectionState<R> {
         })
     }
 
-    /// Ends the blocked state, because the socket is read again although an alarm is active.
+    /// Stops tracking the connection as blocked by an alarm, even if the alarm is still active.
     pub(crate) fn unblock(&mut self) {
         self.blocked.unblock(&self.connection);
     }
@@ -289,8 +290,8 @@ impl<R> ConnectionState<R> {
         self.track_incomplete_bytes(0);
     }
 
-    /// Tells the shard that the broker is about to close the connection. See
-    /// [`menzil_core::Shard::interrupt`].
+    /// Tells the shard that the broker is about to close the connection, so that its unacknowledged
+    /// deliveries do not count as failed. See [`menzil_core::Shard::interrupt`].
     pub(crate) fn interrupt(&self) {
         if let Some(shard) = self.connection.shard() {
             shard.batch(&self.node).interrupt(self.connection.id);
@@ -389,7 +390,8 @@ impl<R> Drop for ConnectionState<R> {
         let node = &self.node;
         let connection = &self.connection;
         if let Some(substream) = connection.substream() {
-            // The handle may outlive this state in a list of its shard.
+            // The shard may keep the connection's handle after this state is dropped, so the tunnel
+            // is reset explicitly.
             substream.reset();
         }
         blocked::report_closed_while_blocked(node, connection);
@@ -425,7 +427,8 @@ async fn send_remaining_output(node: &Node, connection: &Arc<ConnectionHandle>) 
     }
 }
 
-/// Sends what is committed, and drops what still waits. The connection must be closing.
+/// Sends the output whose journal records are committed, and drops the output that still waits for
+/// a commit. The connection must be closing.
 pub(crate) fn discard_uncommitted(node: &Node, connection: &Arc<ConnectionHandle>) {
     connection.release_committed(node);
     connection.outbound().discard_waiting();

@@ -7,9 +7,10 @@
 //! login to the next leader.
 //!
 //! A tunnelled connection sends `Pause` to its entry node, and quiesces when it gets `Paused`.
-//! After the export, it sends its remaining output and then `Moved`. A direct client needs none of
-//! these messages, because this node becomes its entry node. A connection that cannot move returns
-//! to its loop, and ends with the leadership as it would after a crash.
+//! After the export, it sends its remaining output and then `Moved`. A *direct* client, whose
+//! socket is on this node, needs none of these messages, because this node becomes its entry node.
+//! A connection that cannot move returns to its loop, and ends with the leadership as it would
+//! after a crash.
 //!
 //! Invariant: no input is executed from the first of these steps until the last.
 
@@ -60,7 +61,8 @@ pub(super) async fn answer_move_request(handler: &mut impl Handler) {
     };
     set_moving(&connection, true);
     if try_move(handler, &connection, request).await.is_err() {
-        // The shard may have closed the connection just before the export.
+        // The shard may have closed the connection just before the export. Flush the output of that
+        // close.
         handler.state().flush();
         set_moving(&connection, false);
         // The attempt may have consumed a notification that was meant for the connection loop.
@@ -146,12 +148,14 @@ fn client_id(node: &Node, connection: &ConnectionHandle) -> Option<ClientId> {
     })
 }
 
-/// Asks the entry node to stop sending, and returns whether all input has arrived. The input of a
-/// client that has disconnected moves too.
+/// Asks the entry node to stop sending, and returns whether all input has arrived. If the client
+/// has disconnected, its unexecuted input still goes to the next leader, so an orderly end of the
+/// tunnel also counts as complete.
 async fn pause_entry_node(connection: &ConnectionHandle, substream: &Substream) -> bool {
     substream.send_control(&TunnelMessage::Pause.encode());
     while let Some(bytes) = substream.recv_control().await {
         let answer = TunnelMessage::decode(&bytes);
+        // `Closing` only announces that the entry node has begun to close the client.
         if answer == Some(TunnelMessage::Closing) {
             continue;
         }
@@ -221,7 +225,8 @@ async fn suspend(
     Ok(())
 }
 
-/// Sends all output, which the outbox limit bounds, and then `Moved`. Returns false after a reset.
+/// Sends all remaining output, and then `Moved`. Returns false if the tunnel has failed or was
+/// reset.
 async fn finish_tunnel(
     node: &Node,
     connection: &Arc<ConnectionHandle>,

@@ -1,8 +1,8 @@
-//! The entry node's end of a tunnel that ends with its leader: it only copies bytes. `entry.rs` has
-//! the tunnel that can be resumed.
+//! Copies bytes between a client and the node that leads its virtual host. This kind of *tunnel*
+//! closes when the leader changes. `entry.rs` has the tunnel that can be resumed.
 //!
-//! Invariant: a socket is read only when the previous read from it is written, so back-pressure
-//! reaches the sender and an idle tunnel holds no buffer.
+//! Invariant: a socket is read only when the bytes of the previous read are written to the other
+//! socket, so back-pressure reaches the sender and an idle tunnel holds no buffer.
 //!
 //! The *entry node* holds the client's socket, and the *leader* runs its virtual host. Before
 //! either of them closes the client, the leader executes the *arrived input*, which is what had
@@ -48,7 +48,7 @@ pub(crate) struct Tunnel {
     /// The position within the leader's current frame.
     tracker: FrameTracker,
     has_input_ended: bool,
-    /// The leader has closed in order, and all of its output was read.
+    /// The leader has closed the tunnel cleanly, and all of its output was read.
     has_leader_closed: bool,
     /// The timer for checking whether the client has disconnected. It runs while the leader does
     /// not read, because the client's socket is then not read either.
@@ -219,6 +219,7 @@ impl Tunnel {
     }
 
     /// Handles the leader's control messages, of which only `Flush` concerns this kind of tunnel.
+    /// The leader sends `Flush` to ask for the arrived input before it closes the client.
     fn poll_control<R>(&mut self, cx: &mut Context<'_>, state: &ConnectionState<R>) {
         while let Some(substream) = self.writer.substream()
             && let Poll::Ready(Some(message)) = substream.poll_control(cx)
@@ -253,6 +254,7 @@ impl Tunnel {
             && let Some(substream) = self.writer.substream()
             && input.is_fully_read(handler.state())
         {
+            // `Interrupt` tells the leader that this node, and not the client, ends the input.
             substream.send_control(&TunnelMessage::Interrupt.encode());
             self.end_input();
             return Poll::Ready(());

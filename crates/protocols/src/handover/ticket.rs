@@ -1,5 +1,5 @@
-//! What the next leader needs to continue a connection, apart from its state in the shard (ADR
-//! 0037).
+//! A *ticket* describes a client's login and handshake, so that the next leader of its virtual host
+//! can continue the connection (ADR 0037).
 //!
 //! ```text
 //! ticket   version | client | connection time | is MQTT | handover | address | voucher | parameters
@@ -31,7 +31,7 @@ pub(crate) struct Ticket {
     /// When the client connected, in milliseconds since 1970.
     pub(crate) connected_at_ms: u64,
     pub(crate) is_mqtt: bool,
-    /// The client's origin. Its `input` is empty.
+    /// The client's virtual host, listener, addresses and TLS details. The field `input` is empty.
     pub(crate) handover: Handover,
     /// The client's address for access checks.
     pub(crate) address: IpAddr,

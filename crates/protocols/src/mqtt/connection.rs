@@ -1,9 +1,10 @@
 //! The MQTT side of the connection loop, over TCP or WebSocket.
 //!
 //! The protocol's state machine, [`Inbound`], decodes packets into actions for the shard, which is
-//! the state of the virtual host. To save memory, it is stored in a compact form while the
-//! connection is idle, and `expand` restores it for use. In a cluster, a *tunnelled* client is
-//! connected to an *entry node*, which forwards its bytes to the leader of the virtual host.
+//! the state of the virtual host. To save memory, the state machine is stored in a compact form
+//! while the connection is idle, and `expand` restores it for use. In a cluster, a *tunnelled*
+//! client is connected to an *entry node*, which forwards its bytes to the leader of the virtual
+//! host.
 
 mod access;
 mod admission;
@@ -63,13 +64,13 @@ struct Pending {
     websocket_end: Option<(String, WebSocketReply)>,
     /// The SCRAM challenge that the client must answer.
     challenge: Option<Box<Challenge>>,
-    /// The login that the session waits for.
+    /// The login whose result `Inbound` waits for.
     login: Option<Box<Login>>,
     /// The client's unacknowledged messages, with which it rejoins its session after a leader's
     /// crash.
     in_flight: Option<Box<ClientInFlight>>,
-    /// Why a WebSocket client does not count as a loopback client. The reason is kept here if the
-    /// WebSocket is decoded on the client's entry node.
+    /// Why a WebSocket client does not count as a loopback client, although it has a loopback
+    /// address. The reason is kept here if the WebSocket is decoded on the client's entry node.
     non_local_reason: Option<String>,
 }
 
@@ -121,8 +122,9 @@ impl Handler for Connection {
                 if !self.state.is_resumable() {
                     self.websocket = Some(websocket);
                 } else if let Some(reason) = websocket.non_local_reason() {
-                    // In a resumable tunnel, only the replayed handshake has WebSocket frames, and
-                    // the entry node decodes the rest. The decoder is therefore dropped.
+                    // In a tunnel that can continue on another leader, only the replayed handshake
+                    // has WebSocket frames, and the entry node decodes the rest. The decoder is
+                    // therefore dropped.
                     self.pending().non_local_reason = Some(reason.to_owned());
                 }
             }
@@ -168,7 +170,8 @@ impl Handler for Connection {
 
     fn on_permission_results(&mut self) {
         self.review_subscriptions();
-        // Enabling the check again ends the session's wait for the backend.
+        // `Inbound` has stopped at a packet whose permission was unknown. This call tells it that
+        // the authorization backend has answered.
         self.inbound.expand().enable_permission_precheck();
         self.decode_buffered();
     }
@@ -203,7 +206,8 @@ impl Handler for Connection {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        /// How often a tunnel that waits for its rate limit checks for its entry node's close.
+        /// How often a rate-limited, tunnelled connection checks whether its entry node is closing
+        /// the client.
         const CHECK_INTERVAL_MS: u64 = 250;
         let mut resume_ms = self.inbound.throttled_until_ms();
         if let Some(at_ms) = &mut resume_ms
@@ -267,6 +271,7 @@ impl Handler for Connection {
         self.state.leave_shard(last_command);
         self.review_after_disconnect();
         let client_id: &[u8] = self.inbound.client_id();
+        // If the user's password was cleared, keep the session from expiring during the lockout.
         cleared_passwords::after_disconnect(
             &self.state.node,
             &self.state.connection,
@@ -456,6 +461,7 @@ impl Connection {
         match cause {
             Some(CloseCause::NearConnectionLimit) => self.disconnect(ReasonCode::ServerBusy),
             Some(CloseCause::PeerGone) => self.scan_for_disconnect(),
+            // The output can never drain, so the input would otherwise stay paused forever.
             None if has_write_failed && state.is_outbox_full() => self.scan_for_disconnect(),
             None if self.inbound.is_blocked() && state.can_process_input() => {
                 self.inbound.expand().unblock();
@@ -495,7 +501,8 @@ impl Connection {
         let inbound = self.inbound.expand();
         inbound.set_alarm(node.alarms.is_past_watermark());
         if !isolation::run_catching_panic(connection, || work(inbound, &mut executor)) {
-            // The session's state cannot be trusted after a panic, so tell the shard from here.
+            // `Inbound` cannot be trusted after a panic, so its last request is discarded and the
+            // session is detached directly.
             let _ = inbound.disconnected();
             executor.detach_session();
             self.state.end_reason = Some(ConnectionEnd::Aborted("internal error".to_owned()));
@@ -503,7 +510,8 @@ impl Connection {
 
         let outcome = executor.finish();
         if inbound.is_blocked() {
-            // The session has stopped at a publish, so register it as a blocked publisher.
+            // `Inbound` has stopped at a publish, so register the connection as a blocked
+            // publisher.
             node.alarms.on_publish(&connection.flow);
         }
         if outcome.login.is_some() {

@@ -1,8 +1,9 @@
 //! Executes the actions that the MQTT session decodes from one read.
 //!
 //! The actions run in one *batch*, during which the shard (the state of the virtual host) is
-//! locked. A *resumable* client can continue on another leader of a cluster. The shard counts its
-//! publishes, which is its *progress*, so that none is executed twice.
+//! locked. A *resumable* client can continue on another leader of a cluster. The shard counts the
+//! publishes of such a client. That count, the client's *progress*, keeps the next leader from
+//! executing a publish twice.
 
 use std::sync::Arc;
 

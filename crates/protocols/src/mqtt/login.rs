@@ -1,7 +1,8 @@
 //! MQTT authentication: passwords, certificates, SCRAM and anonymous clients.
 //!
-//! A listener may have password and rule files of its own. Its *scope* is then its name, and is
-//! otherwise empty. A user that only the files of other listeners define is unknown to it.
+//! A listener may have password and rule files of its own. The *scope* of such a listener is its
+//! name, and the scope of a listener that shares the server's configuration is empty. A user that
+//! only the files of other listeners define is unknown on this listener.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -138,6 +139,7 @@ fn check_scope(
     let is_internal_user = identity.password_fingerprint.is_some();
     let is_admitted_by_certificate =
         || accepts_any_certificate_name(service) && table.is_other_listener_user(user, scope);
+    // A session stores its user and its listener's scope as one name of limited length.
     let refusal = if anonymous::encode_owner(node, identity).is_none() {
         Some("the user name and the listener's name may have 250 bytes together: shorten one")
     } else if is_internal_user && !is_admitted_by_certificate() {
@@ -161,7 +163,8 @@ async fn check_credentials(
     certificate: Option<&Certificate>,
     context: Option<MqttLoginContext<'_>>,
 ) -> Result<LoginStep, LoginRefusal> {
-    // Redis clients do not choose an identifier.
+    // Redis listeners use this login too. Their clients do not choose a client identifier, so it is
+    // not checked.
     if let Some(certificate) = certificate
         && service.protocol != Protocol::Resp
         && !allows_client_id(certificate, &login.client_id)

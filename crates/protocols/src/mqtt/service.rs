@@ -59,8 +59,8 @@ pub(crate) struct Service {
     /// The number of reloads so far. Connections compare it to notice a reload.
     reload_count: AtomicU32,
     denial_log_limiter: RateLimiter,
-    /// The identity and the session owner of the last login. A fleet of clients often has one user,
-    /// and its connections then share one copy of each.
+    /// The identity and the session owner (the user as a session stores it) of the last login. A
+    /// fleet of clients often has one user, and its connections then share one copy of each.
     last_identity: Mutex<Option<Arc<Identity>>>,
     last_owner: Mutex<Name>,
 }
@@ -72,7 +72,7 @@ pub(crate) enum UnknownUserPolicy {
     Checked,
     /// The name is ignored.
     Anonymous,
-    /// The client is anonymous, but topic rules apply by the name.
+    /// The client is anonymous, but gets the topic rules of the user name that it has sent.
     Unverified,
 }
 
@@ -110,8 +110,8 @@ impl service::Service for Service {
 }
 
 impl Service {
-    /// Creates the service of a listener. Returns `None` if a single node lacks the virtual host,
-    /// which the validation of the settings rules out.
+    /// Creates the service of a listener. Returns `None` if a node without a cluster lacks the
+    /// virtual host, which the validation of the settings rules out.
     pub(crate) fn new(
         node: &Node,
         listener: &Listener,
@@ -212,7 +212,7 @@ impl Service {
         true
     }
 
-    /// Wraps the identity in an `Arc`, reusing that of the last login if the two are
+    /// Wraps the identity in an `Arc`, reusing the last login's `Arc` if the two identities are
     /// interchangeable. The identity of a user with topic permissions is never shared, because it
     /// caches a regular expression that is specific to one client.
     pub(super) fn intern_identity(&self, identity: Identity, vhost: &Name) -> Arc<Identity> {

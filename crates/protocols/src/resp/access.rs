@@ -1,4 +1,4 @@
-//! Logins of Redis clients, and their review after a reload or a change to their user.
+//! Logs Redis clients in, and checks their access again after a reload or a change to their user.
 //!
 //! A client may log in more than once. Its session then passes to the new user.
 //!
@@ -89,7 +89,7 @@ impl Connection {
         };
         // A slot is the connection's share of the connection limits. Release the previous user's
         // slot, so that the connection does not count twice. If it gets no new slot, `refuse`
-        // closes it.
+        // closes the connection.
         self.state.slot = None;
         let slot =
             ConnectionSlot::acquire(&self.state.node, &self.state.connection, &identity, check)
@@ -233,8 +233,8 @@ impl Connection {
         }
     }
 
-    /// Applies the permissions to the session, which suspends or resumes its subscriptions. Those
-    /// that await the authorization backend's answer are unchanged.
+    /// Applies the permissions to the session, which suspends or resumes its subscriptions.
+    /// Subscriptions that await the authorization backend's answer are unchanged.
     pub(super) fn review_session(&mut self) {
         let node = &self.state.node;
         let connection = &self.state.connection;

@@ -1,7 +1,7 @@
 //! The Redis side of the connection loop. Each connection is served as a clean MQTT session, in
 //! which a Redis channel is a topic.
 //!
-//! Invariant: a request stays in the input until it is answered. One that needs a login, a
+//! Invariant: a request stays in the input until it is answered. A request that needs a login, a
 //! backend's answer or the end of an alarm stops the reading, and is then executed again.
 
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub(super) struct Client {
 pub(super) enum AuthRequest {
     /// A login with a user name and password, or an anonymous login if they are `None`.
     Login(Option<(Bytes, Secret)>),
-    /// The client has not logged in in time. It may stay only as an anonymous client.
+    /// The client has not logged in in time. The client may stay only as an anonymous client.
     LoginTimeout,
     /// It is not known yet which node serves the client.
     FindLeader,
@@ -183,8 +183,8 @@ impl Handler for Connection {
     }
 
     /// Ends the connection. The protocol has no closing handshake. An error is sent only if the
-    /// leader changes or a backend is unavailable, because clients take it for the reply to a
-    /// request.
+    /// leader changes or a backend is unavailable, because clients take any error for the reply to
+    /// a request.
     fn close(&mut self, cause: ServerClose<'_>) {
         let reason = match cause {
             ServerClose::Shutdown => "shutdown",
@@ -282,9 +282,9 @@ impl Connection {
     async fn log_in_and_continue(&mut self, credentials: Option<(Bytes, Secret)>) {
         let has_credentials = credentials.is_some();
         let result = self.log_in(credentials).await;
-        // An anonymous login may have been tried only to raise the size limit for a large
-        // request. That request could be an `AUTH`, so the success must not count as its
-        // result.
+        // An anonymous login may have been tried only to raise the size limit for a large request.
+        // That request could be an `AUTH`, so the anonymous login must not count as the result of
+        // the request.
         self.client.login_result = match result {
             Some(Ok(())) if !has_credentials => None,
             other => other,

@@ -376,6 +376,7 @@ impl<'a> Executor<'a> {
             }
             SessionRequest::Subscribe {
                 packet_id: PACKET_ID,
+                // The subscription has no MQTT subscription identifier.
                 id: 0,
                 filters: subscriptions.iter().map(filter).collect(),
             }
@@ -384,7 +385,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Checks the limits on subscriptions and patterns. The session has at most one filter per
-    /// subscription, so the shard never refuses one that passes this check.
+    /// subscription, so the shard never refuses a subscription that passes this check.
     fn check_subscription_limits(
         &mut self,
         kind: Kind,
@@ -421,6 +422,7 @@ impl<'a> Executor<'a> {
     /// Changes the outbound and the session under one lock, so that no message comes in between.
     fn change_subscriptions(&mut self, change: impl FnOnce(&mut Outbound) -> SessionRequest) {
         let connection_id = self.batch.connection.id;
+        // The batch keeps the shard locked after this call.
         self.batch.lock();
         let changed = self.with_outbound(|outbound| {
             let before = Arc::clone(outbound.subscriptions().patterns());

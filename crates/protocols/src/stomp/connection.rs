@@ -33,7 +33,7 @@ pub(super) struct Connection {
     /// The interval of the client's heart-beats.
     pub(super) heartbeat_seconds: u64,
     pub(super) websocket: Option<Box<WebSocket>>,
-    /// The end of the WebSocket, which waits until the earlier frames are executed.
+    /// The closing of the WebSocket, which is deferred until the earlier frames are executed.
     websocket_end: Option<Box<WebSocketEnd>>,
     /// Whether output is sent as plain bytes, or in binary or text WebSocket messages.
     framing: Framing,
@@ -218,8 +218,8 @@ impl Connection {
         }
     }
 
-    /// Runs `work` on the outbound. This must not be called within a batch, which may hold its
-    /// lock.
+    /// Runs `work` on the outbound. This must not be called within a batch, which may already hold
+    /// the outbound's lock.
     pub(super) fn with_outbound<T>(&self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
         self.state.connection.outbound().stomp().map(work)
     }

@@ -1,8 +1,8 @@
 //! Executes the requests of a STOMP session on its channel, in one batch.
 //!
 //! The shard, which is the state of the virtual host, treats a STOMP connection as one AMQP
-//! channel. It is locked during a *batch*. While a request waits for the journal, reading is paused
-//! and no further frames are executed.
+//! channel. The shard is locked during a *batch*. While a request waits for the journal, reading is
+//! paused and no further frames are executed.
 
 use std::num::NonZeroU16;
 use std::sync::atomic::Ordering;
@@ -152,6 +152,7 @@ impl Broker for Executor<'_> {
             .is_err()
     }
 
+    /// Keeps the queue from expiring while the client may not consume from it.
     fn hold_queue(&mut self, name: &[u8]) {
         if let Some((batch, flush_list)) = self.batch.lock() {
             batch.hold_queue(self.channel, name, flush_list);
@@ -170,7 +171,7 @@ impl Broker for Executor<'_> {
     }
 
     /// Publishes a message, and returns whether it was accepted. The shard's count of refused
-    /// messages shows that, because no other client can publish while the shard is locked.
+    /// messages shows the result, because no other client can publish while the shard is locked.
     #[inline]
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, StopReason> {
         let mut is_accepted = false;

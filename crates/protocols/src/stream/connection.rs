@@ -97,8 +97,9 @@ impl FrameHandler for Connection {
         }
     }
 
-    /// Reviews the permissions in the shard. A user with full access needs no review, because
-    /// streams have no impersonation.
+    /// Checks the client's publishers and subscriptions against its current permissions. A user
+    /// with full access needs no check. The tag `impersonator` is irrelevant, because this protocol
+    /// has no impersonation.
     fn apply_permissions(&mut self) {
         let permissions = &mut self.framed.permissions;
         let has_full_access = permissions.cache.is_none();
@@ -311,7 +312,8 @@ impl Connection {
     ///
     /// RabbitMQ's Java client closes a recovering producer or consumer for good after any error
     /// code, but retries after a lost connection. The JavaScript client waits for ever if the
-    /// connection is lost here, and the Python client until its timeout, so others get a code.
+    /// connection is lost here, and the Python client until its timeout, so all clients except the
+    /// Java client get a code.
     pub(super) fn refuse_temporarily(&mut self, tag: menzil_stream::Tag, reason: &str) {
         if self.handshake.is_java_client {
             self.leave_shard();

@@ -275,8 +275,8 @@ impl<'a> Executor<'a> {
 }
 
 /// Locks the shard, unless this node has stopped leading it. Such a shard is emptied and would
-/// answer that the stream does not exist, which ends a client's recovery. The connection is about
-/// to be closed instead.
+/// answer that the stream does not exist, which makes a client stop trying to reconnect. The
+/// connection is about to be closed instead.
 fn lock_if_leading<'b, 'a>(
     batch: &'b mut LazyBatch<'a>,
 ) -> Option<(&'b mut Batch<'a>, &'b mut FlushList)> {

@@ -358,7 +358,7 @@ impl Connection {
     }
 }
 
-/// Returns the properties that the server announces. `version` is that of RabbitMQ, because
+/// Returns the properties that the server announces. `version` is a RabbitMQ version, because
 /// clients choose their commands by it.
 pub(crate) fn server_properties<'a>(
     settings: &'a Settings,
@@ -386,7 +386,8 @@ fn advertised_endpoint(node: &Node, connection: &ConnectionHandle) -> (String, u
             .map(|address| address.ip().to_canonical().to_string())
             .unwrap_or_default();
     } else if connection.tunnel_origin.is_some() {
-        // The local port is the entry node's, so use this node's own port with its host.
+        // The local port is the entry node's, so use this node's own port with the advertised host
+        // name.
         let endpoints = node.endpoints.lock();
         let listener = endpoints
             .iter()

@@ -3,6 +3,11 @@
 //! A listener's *scope* is its name if it has its own users, rules or mount point, and is otherwise
 //! empty. A *backend* is an external authorization service, whose answers must be awaited. A
 //! session that is *on hold* is kept from expiring while its client may not resume it.
+//!
+//! A session's *owner* is the user that it belongs to. *Topic rules* are the configured access
+//! rules, and a client's *topic rights* are the rules that apply to it. A *review* applies the
+//! current rights and permissions to a session: it *suspends* denied subscriptions and resumes
+//! permitted ones.
 
 use std::sync::Arc;
 
@@ -94,7 +99,7 @@ impl Connection {
         self.authorize(identity);
         self.check_session().await?;
         // The backend is asked again about its earlier denials. The session's messages can wait
-        // behind a denied one until the denial is confirmed, and a device that connects only
+        // behind a denied message until the denial is confirmed, and a device that connects only
         // briefly would otherwise never get them.
         if self
             .access
@@ -240,7 +245,8 @@ impl Connection {
     /// Applies the client's topic rules and permissions to its session in the shard.
     ///
     /// If the client is about to resume the session, an older connection may still be attached.
-    /// That connection stays if this client is refused later, so it must gain no rights here.
+    /// That connection stays if this client is refused later, so the older connection must gain no
+    /// rights here.
     fn review_session(&mut self, time: ReviewTime) {
         let is_resuming = matches!(time, ReviewTime::BeforeResume);
         let node = &self.state.node;
@@ -250,6 +256,8 @@ impl Connection {
         };
         let mut batch = shard.batch(node);
         let client = self.owned_session(batch.shard());
+        // After CONNECT, this connection may change the session only if it is attached to the
+        // session, or if the session is offline and belongs to this listener's scope.
         let is_managed_here = |client: &SessionClient| match client.connection {
             Some(id) => id == connection.id,
             None => client.listener == self.service.scope,
@@ -284,7 +292,8 @@ impl Connection {
     }
 }
 
-/// Puts the session on hold if its client may not resume it, and ends the hold once it may.
+/// Puts the session on hold if its client may not resume it, and ends the hold once the client may
+/// resume it again.
 fn update_session_hold(
     access: &mut Authorization,
     client: &SessionClient,
@@ -295,6 +304,7 @@ fn update_session_hold(
     if let Some(permissions) = &mut access.permissions
         && permissions.forbids_resuming(batch.shard(), &client.client_id)
     {
+        // The shard stores a session as a queue.
         batch.hold_queue_by_id(client.session, flush_list);
         return;
     }

@@ -35,7 +35,8 @@ pub(super) enum ReviewCause {
 }
 
 impl Connection {
-    /// Decides on a login. The session then continues with the input that it buffered.
+    /// Decides on a login. The protocol's state machine then continues with the input that it
+    /// buffered.
     pub(super) async fn handle_login(&mut self, login: &mut Login) {
         let reloadable = self.service.reloadable_settings();
         if let Some(reason) = reloadable.redirect
@@ -101,7 +102,8 @@ impl Connection {
         node.logins.log_refusal(node.clock.uptime_ms(), &fields);
     }
 
-    /// Passes the decision to the session, and lists the connection if the login has opened it.
+    /// Passes the decision to the state machine, and shows the connection in listings if the login
+    /// has opened it.
     fn apply_admission(&mut self, login: &Login, admission: Admission) {
         let now_ms = self.state.now_ms();
         let opens_session = !login.is_renewal && matches!(admission, Admission::Granted { .. });
@@ -183,6 +185,7 @@ impl Connection {
                 if let Some(shard) = self.state.node.shards.get(vhost.as_bytes()) {
                     self.restart_expiry_if_refused(&shard, identity);
                 }
+                // If the leader has changed meanwhile, the client is told to reconnect instead.
                 if !is_led_elsewhere(&self.state.node, &vhost) {
                     return Some(Err(refused));
                 }
@@ -268,6 +271,7 @@ impl Connection {
         }
         self.review_subscriptions();
         if let Some(reason) = close_reason {
+            // This disconnects the client whose login was revoked.
             self.redirect(reason, &reloadable);
         }
     }

@@ -1,8 +1,8 @@
 //! Suspends an MQTT connection for a move, and restores it on the next leader (ADR 0037).
 //!
 //! A *move* is a planned change of a virtual host's leader. The client stays connected to its
-//! *entry node*, where a *relay* follows its traffic, so that it can also be restored after a
-//! crash. Its *ticket* describes its login and handshake to the next leader.
+//! *entry node*, where a *relay* follows its traffic, so that the connection can also be restored
+//! after a crash. The client's *ticket* describes its login and handshake to the next leader.
 
 use std::sync::Arc;
 
@@ -90,7 +90,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sets the client's identity, and applies its topic rights to its output.
+    /// Sets the client's identity, and tells the encoder which topics the client may receive.
     fn restore_authorization(&mut self, identity: Arc<Identity>) {
         self.state.connection.set_identity(Arc::clone(&identity));
         self.authorize(identity);
