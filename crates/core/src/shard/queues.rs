@@ -2,6 +2,9 @@
 //!
 //! `fetch` moves messages between disk and memory, `length_limit` trims queues after a requeue, and
 //! `age` records when entries arrive.
+//!
+//! An *entry* is a message's place in a queue. An exchange can *retain* messages in an internal
+//! queue, and a *replay* copies those messages to the queue of a new binding.
 
 pub(crate) mod age;
 pub(crate) mod fetch;
@@ -73,8 +76,8 @@ pub(crate) struct Queues {
     pub(crate) settle_batch: SettleBatch,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
     pub(crate) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
-    /// Streams, and exchanges' queues of retained or delayed messages, that grew since the last
-    /// `Shard::finish`, which enforces their limits.
+    /// The queues that have grown, and whose limits the next `Shard::finish` enforces. Each is a
+    /// stream, or an exchange's internal queue of retained or delayed messages.
     pub(crate) grown_queues: Vec<QueueId>,
     /// Messages that exchanges newly retained while a replay to a new binding was in progress.
     pub(crate) newly_retained: Vec<NewlyRetainedMessage>,

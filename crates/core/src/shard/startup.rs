@@ -47,8 +47,8 @@ impl Shard {
         // Drop the reports of discarded messages for the same reason.
         self.take_discards();
         self.queues.pending_releases.enable_reference_release();
-        // A follower may be promoted while it is copying queues for a checkpoint. Abandon that
-        // copy.
+        // A follower may be promoted while it is copying queues for a checkpoint. That unfinished
+        // copy, the draft, is abandoned.
         self.abandon_draft();
         // Seed the random numbers that routing uses.
         self.targets.seed(cx.now);
@@ -61,6 +61,7 @@ impl Shard {
         self.declare_builtin_exchanges(cx, name);
         self.restore_transient_state(cx, is_new);
         self.delete_unbound_exchanges(cx);
+        // Each start uses a new seed for the identifiers of forwarded messages.
         self.begin_message_id_epoch(cx);
         self.start_database_ingest(cx);
         self.policy_applier().apply_policies_after_recovery(cx.now);
@@ -117,6 +118,8 @@ impl Shard {
     /// The second half of [`Shard::start`]: enforces limits, expires messages, recovers MQTT
     /// sessions and starts the timers.
     pub(crate) fn start_serving(&mut self, cx: &mut Context<'_>) {
+        // Unclaimed queues are auto-delete queues whose consumers did not return after a change of
+        // leader.
         self.delete_unclaimed_queues(cx);
         self.resumption.record_possible_session_loss();
         // A crash would lose the deliveries in transit to `no-ack` consumers, so they count as

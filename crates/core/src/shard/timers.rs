@@ -126,8 +126,8 @@ impl Shard {
         }
     }
 
-    /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
-    /// be deliverable.
+    /// Expires ready entries whose TTL has passed. Returns true if any entry expired, because the
+    /// queue's new first entry may then be deliverable.
     pub(crate) fn expire_due_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         // A store is an exchange's internal queue. Its delayed messages are routed when they are
         // due, and its retained messages also have a maximum age.
@@ -195,6 +195,7 @@ impl Shard {
             self.queues.settle_batch.write_to_journal(log);
             log.append_lazy(&fact);
         }
+        // Nothing waits for this fact, so it is applied without a journal index.
         self.apply(0, fact);
     }
 }

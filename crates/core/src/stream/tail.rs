@@ -1,5 +1,6 @@
-//! Stream defragmentation. The tail of each stream is its newest small entries, kept in memory
-//! until they can be rewritten as one journal record, which is faster to read.
+//! Stream defragmentation. The *tail* of each stream, a [`DefragmentationBuffer`], is its newest
+//! small entries, kept in memory until they can be rewritten as one journal record, which is faster
+//! to read.
 //!
 //! For a stream entry, `sequence` is the offset after its last message, and `expires_at` holds the
 //! time at which it was appended.
@@ -70,6 +71,7 @@ impl DefragmentationBuffers {
     ) {
         let is_small =
             item.extent.total_bytes <= MESSAGE_BYTES_MAX && item.extent.chunks.count == 0;
+        // A stream has a buffer only after the first call of `take_entries_to_defragment`.
         let Some(tail) = self.by_stream.get(&id) else {
             return;
         };

@@ -68,8 +68,8 @@ impl IngestRouteIndex {
 
 impl Topology {
     /// Adds rules that copy messages to a database, as pairs of exchange name and binding key.
-    /// Cached routes are invalidated even if `bindings` is empty, because there may be a rule on
-    /// MQTT topics.
+    /// Cached routes are invalidated even if `bindings` is empty, because the ingest queue may also
+    /// have a rule on MQTT topics, which affects routes too.
     pub(crate) fn add_ingest_rules(&mut self, bindings: &[(Name, Name)], ingest_queue: QueueId) {
         for (exchange, binding_key) in bindings {
             self.ingest_rules

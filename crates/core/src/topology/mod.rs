@@ -2,13 +2,14 @@
 //!
 //! The topology holds no messages, consumers or permission rules. Exchanges and queues are nodes of
 //! a graph, and bindings are its edges. Nodes and bindings are identified by their slots in slabs.
-//! A binding is inactive until both ends are declared, because journal records may refer to objects
-//! that are not declared yet. Each exchange keeps its active bindings in an [`index`], which finds
-//! the matching ones without scanning the rest.
+//! A binding is inactive until its source and its destination are declared, because journal records
+//! may refer to objects that are not declared yet. Each exchange keeps its active bindings in an
+//! [`index`], which finds the matching ones without scanning the rest.
 //!
 //! The cost of a removal depends only on what is removed: each binding records its position in the
-//! three lists that contain it, and an item that moves into a gap has its position updated. The
-//! bindings of a deleted node stop routing at once and are freed incrementally ([`removal`]).
+//! three lists that contain it (the source's, the destination's and the index), and an item that
+//! moves into a gap has its position updated. The bindings of a deleted node stop routing at once
+//! and are freed incrementally ([`removal`]).
 
 mod binding_slots;
 mod canonical;

@@ -55,9 +55,9 @@ impl Queues {
     }
 
     /// Returns the entries that a `drop-head` queue drops because of `pending`, and whether any is
-    /// durable. They are dropped in delivery order, so a priority queue drops its highest
-    /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
-    /// `drops_max` plus the number of pending entries are dropped.
+    /// durable. The entries are dropped in delivery order, so a priority queue drops its highest
+    /// priorities first, as in RabbitMQ. A policy may lower a limit by a lot, so the work of one
+    /// call is bounded: at most `drops_max` plus the number of pending entries are dropped.
     ///
     /// Returns `None` if nothing is dropped.
     pub(crate) fn find_overflow_entries(
@@ -144,6 +144,8 @@ fn merge_in_delivery_order(
     queue: &Queue,
     added: &[PendingEntry],
 ) -> impl Iterator<Item = PendingEntry> {
+    // An entry that is exempt from expiry has already been delivered, and is exempt from length
+    // limits too.
     let mut old_entries = queue
         .index
         .ready_items()

@@ -5,6 +5,10 @@
 //! There are two caches. Each channel keeps the route of its last publish, and the shard's *route
 //! cache* maps an exchange and a routing key to a single queue. Both are valid for one *generation*
 //! of the topology, which advances when routing may have changed.
+//!
+//! A *store* is the internal queue in which an exchange retains messages for replay. A *viewer* is
+//! a client of the HTTP API that gets copies of messages. The *fast path* handles simple publishes,
+//! and the *general path* handles all others.
 
 use menzil_model::{ConnectionId, ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
@@ -258,7 +262,8 @@ impl Shard {
         dependency: RouteDependency,
         summary: TargetSummary,
     ) {
-        // `Chance` means that an identical publish may be routed differently.
+        // `Chance` means that an identical publish may be routed differently, so even the channel
+        // must not reuse the route.
         if dependency == RouteDependency::Chance {
             route.mark_uncacheable();
         } else if route.depends_on_key_only
@@ -331,7 +336,8 @@ impl Router<'_> {
         }
 
         self.add_delay_queues(request, route, targets);
-        // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
+        // The result depends on `mandatory`, which is not part of a route, so the route cannot be
+        // cached. `Chance` prevents caching, although nothing was chosen at random.
         RouteDependency::Chance
     }
 
@@ -446,7 +452,8 @@ impl Clients {
         EntryProperties::parse(&properties).ok()
     }
 
-    /// Checks that the `user_id` property names the connection's user, unless it may impersonate.
+    /// Checks that the `user_id` property names the connection's user, unless that user may
+    /// impersonate others.
     pub(crate) fn check_user_id_property(
         &self,
         key: ChannelKey,
@@ -465,6 +472,7 @@ impl Clients {
     }
 }
 
+/// Whether an exchange's arguments require that all target queues accept a message, or none.
 pub(crate) fn has_atomic_routing(arguments: &menzil_model::Table) -> bool {
     matches!(
         arguments.find(b"atomic-routing"),

@@ -1,14 +1,16 @@
-//! The arrival times of entries (ADR 0038).
+//! The times at which messages entered their queues, from which the age of a queue's oldest message
+//! is computed (ADR 0038).
 //!
-//! Journal records do not hold these times. The driver sets the current time before it executes
-//! commands or applies facts, and a checkpoint stores the recorded times:
+//! Journal records do not hold these times. The *driver*, which is the code that calls the shard
+//! and performs its I/O, sets the current time before it executes commands or applies facts, and a
+//! checkpoint stores the recorded times:
 //!
 //! ```text
 //! value := queue:varint block       of a `Catalogued` fact in the section "arrivals"
 //! ```
 //!
 //! `Catalogued` is the journal's generic key-value record, and a *block* is a part of the output of
-//! `ArrivalTimes::encode`. The *driver* is the code that calls the shard and performs its I/O.
+//! `ArrivalTimes::encode`.
 
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Fact, Name, QueueId};

@@ -2,6 +2,9 @@
 //!
 //! To *evict* a message is to drop its copy in memory, which is possible only if it is on disk. A
 //! transient message must be *paged out* instead, that is, written to temporary disk space.
+//!
+//! An *entry* is a message's place in a queue. A *store* is an exchange's internal queue of
+//! retained or delayed messages.
 
 use std::sync::Arc;
 
@@ -153,7 +156,8 @@ impl Queues {
             return;
         };
         let bytes = self.content_memory.disk_read_batch_bytes();
-        // The memory is divided among the queues that currently hold messages in it.
+        // The memory is divided among the queues that currently hold messages in it. The argument
+        // `true` selects the limit for a queue that may keep messages in memory.
         let queue_count = self.content_memory.eviction_list_len().max(1) as u64;
         let bytes_per_queue = bytes.max(self.content_memory.queue_memory_limit(true) / queue_count);
         let messages =
@@ -209,8 +213,8 @@ impl Queues {
         }
     }
 
-    /// Evicts the messages of other queues than `active_queue`, idle queues first. If that is not
-    /// enough, pages out the messages of `active_queue`.
+    /// Evicts the messages of all queues except `active_queue`, which is the queue being processed.
+    /// Idle queues go first. If that is not enough, pages out the messages of `active_queue`.
     #[cold]
     fn evict_messages(&mut self, active_queue: QueueId) {
         // Two passes are allowed, because the first skips the recently used queues.

@@ -36,7 +36,9 @@ impl Shard {
         }
     }
 
-    /// Applies one part of a fact, after updating the reference counts that it affects.
+    /// Applies one part of a fact, after updating the reference counts that the part affects.
+    /// `Published` adds entries for a new message. `Copied` and `Page` add entries for messages
+    /// that are already in the journal.
     fn apply_replicated_change(&mut self, origin: Origin, fact: Fact, log: &mut dyn Log) {
         if let Fact::Published(published) = &fact {
             if published.entries.iter().any(|entry| entry.durable) {
@@ -84,7 +86,8 @@ impl Shard {
     /// while it returns true.
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
         self.topology.run_cleanup();
-        // The time does not matter here: promotion to leader restarts each queue's `x-expires`.
+        // The time passed below is 0, because it does not matter here: promotion to leader restarts
+        // each queue's `x-expires`.
         let count = policy_refresh_batch_size(&self.policies);
         self.policy_applier().refresh_object_settings(0, count);
         // `start` processes every queue, so a follower need not track which ones changed.

@@ -109,8 +109,9 @@ impl Clients {
 
 impl Queues {
     /// Whether a new journal record must contain the entry's message instead of referring to its
-    /// existing record: the message is paged out, or the entry is transient, so that followers may
-    /// have freed its record.
+    /// existing record. This is necessary if the message is paged out, that is, stored only in
+    /// temporary disk space. In a cluster it is also necessary for a transient entry, because
+    /// followers may have freed its record.
     pub(crate) fn must_copy_message_to_journal(&self, item: &QueueItem) -> bool {
         item.is_paged_out() || (self.is_replicated && item.is_on_disk() && !item.durable)
     }

@@ -99,6 +99,9 @@ impl AdmissionChecker<'_> {
             shared: false,
         };
         let pending_totals = pending.totals_of(target.session);
+        // An entry's sequence contains its delivery flags. This provisional sequence shows whether
+        // the entry can be sent now, which decides the flag `was_sent_on_arrival` of the final
+        // sequence.
         let next = queue.sequence_for_new_message(flags.to_bits(), cx.now, pending_totals.count);
         let can_send_now = pending_totals.count == 0
             && self

@@ -3,6 +3,9 @@
 //! A *fact* is the content of a journal record. The same code applies it during normal operation
 //! and during recovery, so nothing here makes a decision. A session is identified by the id of its
 //! queue.
+//!
+//! A *suspended* subscription stays in its session but receives no messages. It is *forbidden* if
+//! its client has lost the permission to read it.
 
 use std::sync::Arc;
 
@@ -60,8 +63,8 @@ impl Shard {
             SessionChange::PacketReceived { packet_id } => {
                 if let Some(session) = self.queues.session_by_id(id) {
                     // The map holds the journal index of the received QoS 2 message, where 0 means
-                    // "not in the journal". One restored from a checkpoint has index 0 but is
-                    // committed, so store at least 1.
+                    // "not in the journal". A message that is restored from a checkpoint has index
+                    // 0 but is committed, so store at least 1.
                     session
                         .awaiting_pubrel
                         .insert(packet_id, origin.index.max(1));
@@ -79,6 +82,7 @@ impl Shard {
                 }
             }
             SessionChange::Lent { group, entries } => {
+                // The shared subscription `group` has assigned these entries to the session.
                 self.queues.apply_assignment_to_member(id, group, &entries);
             }
             SessionChange::GivenBack { entries } => {
@@ -99,6 +103,8 @@ impl Shard {
                     session.retained_cursors.insert(filter, cursor);
                 }
             }
+            // Packet identifiers are derived from sequences, and `shifts` are the offsets that are
+            // added to them.
             SessionChange::Renumbered { shifts } => {
                 if let Some(session) = self.queues.session_by_id(id) {
                     session
@@ -139,7 +145,7 @@ impl Shard {
         }
     }
 
-    /// Creates a session, or changes its owner if it exists.
+    /// Creates a session, or changes the user who owns it if it exists.
     fn apply_session_opened(&mut self, id: QueueId, client_id: Bytes, user: Name, durable: bool) {
         if let Some(queue) = self.queues.by_id.get_mut(&id) {
             if let Some(session) = queue.role.session_mut() {

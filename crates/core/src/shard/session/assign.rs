@@ -5,6 +5,9 @@
 //!
 //! An *entry* is a message's place in a queue, and its *sequence* is its position. The *head* is
 //! the first entry that is ready for delivery.
+//!
+//! A *QoS 0 group* is a group whose members receive messages only with QoS 0. A connection's
+//! *credit* is the number of bytes that may still be added to its send buffer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -142,7 +145,7 @@ impl Shard {
 
     /// Assigns the first entry of a shared subscription to a member, and returns its sequence in
     /// the member's queue. A durable assignment is added to `assignments` for the caller to record.
-    /// If that is `None`, the caller must send the entry at once, out of order.
+    /// If `assignments` is `None`, the caller must send the entry at once, out of order.
     pub(super) fn assign_next_message_to_member(
         &mut self,
         cx: &mut Context<'_>,
@@ -272,6 +275,8 @@ impl Shard {
         // The watermark is the sequence below which entries count as delivered after a crash.
         let watermark =
             queue.and_then(|queue| queue.watermarks.next_watermark_to_journal(group_sequence));
+        // In a cluster, the delivery waits for the same commit as a delivery of a transient entry
+        // from the group's queue.
         let source_index = match queue {
             Some(queue) if self.queues.is_replicated => {
                 queue.commit_wait.commit_index_for_transient()
@@ -567,6 +572,8 @@ impl AdmissionChecker<'_> {
                 .add(queue, sequence, publish.message.total_bytes());
         }
 
+        // The last argument of `is_session_entry_durable` is true because a group's queue is always
+        // durable.
         Some(Entry {
             queue: group_ref.id,
             sequence,

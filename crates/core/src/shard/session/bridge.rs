@@ -4,6 +4,9 @@
 //! Messages cannot loop. An MQTT publish reaches sessions only through the subscription tree, and
 //! queues only through the exchange. An AMQP publish to the exchange reaches sessions by its
 //! routing key, translated to a topic.
+//!
+//! A *group* is a shared subscription. An *ingest queue* holds messages that wait to be written to
+//! a database.
 
 use std::borrow::Cow;
 
@@ -101,7 +104,7 @@ impl Shard {
                 targets,
             )
         });
-        // The stores are the internal queues in which exchanges keep delayed or retained messages.
+        // The stores are the internal queues in which exchanges retain messages for replay.
         let queues = targets
             .queues()
             .iter()
@@ -120,6 +123,7 @@ impl Shard {
         properties: &Properties<'_>,
         route: &mut Route,
     ) {
+        // A message with a routing header may have to be retained even if it has no subscribers.
         if !self.sessions.has_topic_subscribers(&self.ingest) && route.has_no_routing_header {
             return;
         }
@@ -333,8 +337,9 @@ impl Sessions {
     }
 }
 
-/// Converts a PUBLISH's properties to AMQP. For routing, `publisher` is `None`, because one cached
-/// route serves all messages with the same topic and properties.
+/// Converts a PUBLISH's properties to AMQP. `publisher` is the session that the sender headers
+/// name. It is `None` if the result is used for routing, because one cached route serves all
+/// messages with the same topic and properties.
 pub(super) fn to_amqp_properties(
     queues: &Queues,
     settings: &SessionSettings,

@@ -4,6 +4,10 @@
 //! the QoS and the delivery flags. A connection's *credit* is the number of bytes that may still be
 //! added to its send buffer. Each output names a journal index, `after`, and is held until that
 //! index is committed.
+//!
+//! A QoS 2 entry is *released* once the client has sent PUBREC for it. A *delivery record* is a
+//! journal record which marks entries as possibly delivered, so that they are flagged as duplicates
+//! after a crash.
 
 use std::sync::Arc;
 
@@ -402,8 +406,9 @@ fn in_flight_stop_reason(
 
 /// Decides whether a message that the client may no longer read is discarded or stops delivery.
 fn unauthorized_stop_reason(session: &Session) -> SessionStopReason {
-    // A forbidden message is discarded only to let permitted ones pass. Without the
-    // permissions on its queue or exchange, a session has no permitted filter.
+    // A forbidden message is discarded only to let permitted ones pass. If the session has no
+    // permitted filter, its messages are kept. That happens, for example, when its user loses the
+    // permissions on the session's queue or exchange.
     if !session.defers_discards && session.subscriptions.has_permitted_filter() {
         SessionStopReason::Revoked
     } else {
@@ -498,8 +503,9 @@ pub(super) fn seconds_until_expiry(expires_at: u64, now: u64) -> u32 {
 /// Returns the sequence after the last entry that can be delivered now, so that one journal record
 /// marks exactly those entries as delivered.
 ///
-/// If a client holds the packet identifier of a marked entry, a new leader assumes that it holds
-/// that entry. So a replicated shard marks no entry whose identifier belongs to another message.
+/// If a client has a packet identifier in flight that matches a marked entry, a new leader assumes
+/// that the client has received that entry. So a replicated shard marks no entry whose identifier
+/// belongs to another message.
 fn end_of_deliverable_sequences(
     queue: &Queue,
     client: &SessionConnection,

@@ -16,7 +16,8 @@ use crate::shard::{DiscardReason, Shard};
 /// The expiry interval of a session that never expires.
 pub(super) const NEVER_EXPIRES: u32 = u32::MAX;
 
-/// Limits how often refused CONNECTs journal the state of one session.
+/// The minimum time between two renewals of a session. A refused CONNECT can renew the session, and
+/// each renewal can write a journal record.
 const RENEWAL_INTERVAL_MS: u64 = 250;
 
 /// The time that a client is given to log in to a new leader.
@@ -69,6 +70,8 @@ impl Shard {
         mut state: SessionState,
     ) {
         let id = session_ref.id;
+        // A lockout postpones the will too. Otherwise only this session is protected from expiry,
+        // and its will is published now.
         if self.lockout.pauses_sessions() {
             self.lockout.paused_sessions.insert(id);
         } else if let Some(will) = state.will.take() {
@@ -81,7 +84,8 @@ impl Shard {
 
     fn expire_session(&mut self, cx: &mut Context<'_>, id: QueueId, state: &SessionState) {
         self.queues.counters.sessions_expired += 1;
-        // The loss is reported only if the broker's maximum determined the expiry interval.
+        // The loss of the queued messages is reported only if the broker's maximum determined the
+        // expiry interval.
         if state.expiry >= self.settings.sessions.expiry_max {
             self.monitoring
                 .record_backlog_discard(&self.queues, id, DiscardReason::SessionExpiry);
@@ -89,7 +93,7 @@ impl Shard {
         self.end_session(cx, id, WillAction::Publish);
     }
 
-    /// Marks the sessions as offline after recovery, except those whose clients may continue.
+    /// Marks the sessions as offline after recovery, except those whose clients are pending.
     pub(crate) fn recover_sessions(&mut self, cx: &mut Context<'_>) {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
@@ -167,7 +171,8 @@ impl Shard {
         }
         let left_at = Some(left_at + elapsed_ms);
         if self.lockout.interrupted_sessions.contains(&id) {
-            // Its disconnect time must stay out of the journal.
+            // The disconnect time of an interrupted session stays out of the journal, so that its
+            // timers start again after a restart. The index 0 marks a fact that is not written.
             let change = SessionChange::State(SessionState { left_at, ..state });
             self.apply(
                 0,

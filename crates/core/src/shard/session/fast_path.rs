@@ -106,6 +106,7 @@ impl Shard {
             origin: Origin::default(),
             message: None,
         };
+        // A message that every session drops is left to the general path too.
         let mut is_accepted = actions.len() == route.sessions.len()
             && actions
                 .iter()
@@ -119,6 +120,7 @@ impl Shard {
         }
 
         queues.counters.routed += 1;
+        // The 0 says that the message is not a duplicate, so there is no original to wait for.
         let confirm_after = rules::confirm_commit_index(incoming.origin.index, 0);
         queues.send_puback_or_pubrec(cx, publisher, publish, Verdict::Accepted, confirm_after);
         if queues.is_replicated && !queues.has_transient_messages {
@@ -146,6 +148,7 @@ impl Shard {
             clients,
             ..
         } = self;
+        // The 0 says that no separate journal record has to mark the message as delivered.
         let direct = DirectPublish {
             publish,
             route,
@@ -274,6 +277,8 @@ impl Queues {
             queue.sequence_for_new_message(flags.to_bits(), now, pending_count)
         };
         let recipient = clients.connection_ready_for_delivery(queue, sequence_with(flags));
+        // The argument `true` says that the message is written to the journal if any entry needs
+        // that.
         let entry_with = |flags: DeliveryFlags| Entry {
             queue: target.session,
             sequence: sequence_with(flags),
@@ -339,7 +344,8 @@ impl Queues {
             return false;
         }
 
-        // The reply also guarantees that earlier acknowledgements are on disk, so they go first.
+        // The PUBACK also guarantees that the client's earlier acknowledgements are on disk, so
+        // those are written before the message.
         let is_confirmed = true;
         rules::flush_settlements(&mut self.settle_batch, cx.log, is_confirmed);
         let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
@@ -460,6 +466,7 @@ impl Clients {
         let session = queue.role.session()?;
         let head = queue.index.head()?.sequence;
         session.connection.filter(|client| {
+            // The barrier is the last queued entry that a QoS 0 message must not overtake.
             head > session.qos0_barrier
                 && session.is_in_flight_limit_reached(client)
                 && self.session_has_credit(client)

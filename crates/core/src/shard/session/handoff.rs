@@ -21,7 +21,8 @@ impl MovedSession {
         let Session {
             rights,
             revoked_below,
-            // The next leader reviews the permissions before it delivers.
+            // This flag is not needed, because the next leader checks the permissions again before
+            // it delivers.
             defers_discards: _,
             had_will,
             connection,
@@ -36,7 +37,7 @@ impl MovedSession {
             qos0_barrier,
             dropped_offline,
             connect_count: _,
-            // The journal has these.
+            // The journal has the following five fields.
             client_id: _,
             user: _,
             state: _,
@@ -78,11 +79,11 @@ impl MovedSession {
         }
     }
 
-    /// Returns the entries in flight, without those that only reserve a packet identifier. `None`
-    /// if two have the same identifier.
+    /// Returns the entries in flight, without those that only reserve a packet identifier. Returns
+    /// `None` if two entries have the same identifier.
     pub(crate) fn sent_entries(&self) -> Option<Vec<Sequence>> {
-        // A temporary window computes the identifiers. Its journal index and release flags do not
-        // affect them.
+        // A temporary window computes the identifiers. The arguments 0 and `false` are placeholders
+        // for a journal index and a PUBREL flag, which do not affect the identifiers.
         let mut window = InFlightWindow::default();
         let mut used = Set::default();
         window.set_packet_id_offsets(self.packet_id_offsets.clone(), 0);
@@ -191,6 +192,8 @@ impl Shard {
                 // still holds.
                 session.in_flight.restore_reservation(sequence, is_released);
             } else if index.find_ready_entry(sequence).is_some() {
+                // The connection did not move, but its client may still resume with this entry in
+                // flight.
                 session.in_flight_at_handoff.push(sequence);
                 if is_released {
                     session.awaiting_pubcomp.insert(sequence);

@@ -208,6 +208,8 @@ impl Shard {
         self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, write_to_journal);
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
             queue.watermarks.record_delivery(sequence);
+            // Every entry before `below` counts as delivered. The zeros select no further entries
+            // by their flags.
             queue.index.set_delivered_before_crash(vec![below.0], 0, 0);
         }
     }
@@ -289,7 +291,7 @@ impl Shard {
         RoutedPublish::from_mqtt_publish(message, publish, sessions, &TopicRoute::default())
     }
 
-    /// Writes the changes as one record.
+    /// Writes the changes as one journal record, and applies them.
     fn record_changes(
         &mut self,
         cx: &mut Context<'_>,
@@ -304,7 +306,8 @@ impl Shard {
     }
 }
 
-/// The owner of incomplete sessions. No certificate logs in with the empty name.
+/// Returns the user who owns incomplete sessions. It is a certificate user with an empty name,
+/// which no client can log in as.
 fn placeholder_owner() -> Name {
     SessionOwner::Certificate(Name::empty()).encode()
 }

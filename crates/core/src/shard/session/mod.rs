@@ -156,6 +156,7 @@ pub(crate) struct Sessions {
     /// The journal index of the last record that ended a session. Every CONNACK waits for its
     /// commit, because a CONNACK may report that the session is not present.
     ended_index: u64,
+    /// The shared subscriptions, each of which is a group of sessions.
     groups: SharedSubscriptions,
     /// State for routing MQTT publishes through the AMQP exchange.
     bridge: bridge::ExchangeRoutingBuffers,
@@ -191,13 +192,15 @@ impl Shard {
         match request {
             // This request was handled above.
             SessionRequest::Open(_) => {}
+            // The client's topic permissions have changed.
             SessionRequest::Restrict(rights) => {
                 let may_resume_shared = false;
                 self.set_session_topic_rules(cx, session_ref, Some(rights), may_resume_shared);
             }
             SessionRequest::Leave { with_will, expiry } => {
-                // Compacting the previously changed session limits the memory in use when many
-                // clients arrive or leave at once.
+                // An idle session can be stored in a compact form. Compacting the previously
+                // changed session limits the memory in use when many clients arrive or leave at
+                // once.
                 self.compact_previous_session(session_ref.slot);
                 let will_action = if with_will {
                     WillAction::Publish

@@ -56,7 +56,8 @@ impl Shard {
             return;
         };
 
-        // The client has returned, so its session no longer needs protection from expiry.
+        // The client has returned, so its session no longer needs a hold, which protects a session
+        // from expiry.
         self.end_hold(connection, session_ref.id, cx.log);
         self.compact_previous_session(session_ref.slot);
         let may_resume_shared = true;
@@ -220,6 +221,8 @@ impl Shard {
             ..state.clone()
         };
         let index = self.journal_and_apply(cx, fact(stored), is_written);
+        // The real disconnect time is set only in memory. The index 0 marks a fact that is not
+        // written.
         self.apply(0, fact(state));
         index
     }
@@ -270,6 +273,7 @@ impl Shard {
         self.handle_shared_member_disconnect(cx, session_ref.id);
         if let Some(will) = will {
             // Publish the will before journaling its removal, or a crash in between would lose it.
+            // The will of an interrupted session is persistent whatever its QoS.
             self.publish_will(cx, session_ref.id, &will, is_interrupted);
         }
 
@@ -287,6 +291,7 @@ impl Shard {
 
     /// Makes the unacknowledged messages of a disconnected client ready again.
     fn requeue_in_flight(&mut self, session_ref: QueueRef, in_flight: &VecDeque<InFlightMessage>) {
+        // A reservation is a packet identifier without a message, so it has nothing to requeue.
         let sent = in_flight
             .iter()
             .filter(|message| !message.is_reservation())
@@ -302,7 +307,7 @@ impl Shard {
 
     fn mark_session_interrupted(&mut self, id: QueueId, state: &mut SessionState) {
         if self.lockout.pauses_sessions() {
-            // As after a crash, its timers start when the client can return.
+            // As after a crash, the session's timers start when the client can return.
             state.left_at = None;
             self.lockout.paused_sessions.insert(id);
         } else {
@@ -356,9 +361,9 @@ impl Shard {
 }
 
 impl Queues {
-    /// Makes a resumed session with a suspended subscription check each queued message before its
-    /// delivery. Checkpoints do not record which messages predate the loss of permission
-    /// (`revoked_below`), so any of them may.
+    /// Makes a resumed session check each queued message before its delivery, if the client has
+    /// lost the permission for a subscription. Checkpoints do not record which messages predate the
+    /// loss of permission (`revoked_below`), so any queued message may be forbidden.
     pub(super) fn recheck_queued_messages(&mut self, session_ref: QueueRef) {
         let Some(queue) = self.by_id.get_by_ref_mut(session_ref) else {
             return;

@@ -62,9 +62,9 @@ impl Shard {
 }
 
 impl Queues {
-    /// Like [`Self::apply_glob_filters`], but within the shard's CPU budget. If that is too small
-    /// for the globs of all sessions, those that need more than an equal share of it miss the
-    /// message.
+    /// Like [`Self::apply_glob_filters`], but within the shard's CPU budget. If the budget is too
+    /// small for the patterns of all sessions, each session that needs more than an equal share of
+    /// the budget misses the message.
     #[inline(never)]
     pub(super) fn apply_glob_filters_in_budget(
         &mut self,

@@ -56,8 +56,9 @@ impl Shard {
             .take_resent(connection, |remaining| &mut remaining.publishes);
         if !must_record_progress {
             self.queues.has_transient_messages = true;
-            // A resent message may already have been delivered, unless it is stored, in which case
-            // its deliveries waited for a commit that did not happen.
+            // A resent QoS 0 message is dropped, because it may already have been delivered. The
+            // exception is a message that is stored: its deliveries waited for a commit that did
+            // not happen, so it is published again.
             if !is_resent || self.with_route(session_ref, publish, Queues::stores_every_message) {
                 self.publish_topic(now, connection, publish, log, effects);
             }
@@ -118,7 +119,8 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        // A payload in parts keeps the message off the fast path, which marks no entries.
+        // A payload in parts keeps the message off the fast path, which cannot mark entries as
+        // duplicates.
         let parts = match publish.payload {
             Body::Whole(body) => body
                 .chunks(self.settings.chunk_bytes.max(1))
@@ -176,6 +178,7 @@ impl Queues {
     fn stores_every_message(&mut self, route: &TopicRoute) -> bool {
         route.queues.iter().any(|id| {
             let queue = self.by_id.get(id);
+            // A backlog is a queue that feeds a database, and it stores every message.
             id.is_backlog() || queue.is_some_and(|queue| queue.settings.persists_all_messages())
         })
     }

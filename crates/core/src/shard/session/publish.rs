@@ -123,7 +123,7 @@ impl Shard {
             self.queues
                 .send_puback_or_pubrec(cx, connection, publish, verdict, after);
         }
-        // A client may repeat a refused QoS 2 message, which must still be seen only once.
+        // A client may repeat a refused QoS 2 message, and viewers must see that message only once.
         if !self.viewers.is_empty() && (publish.qos < 2 || verdict != Verdict::Full) {
             self.copy_mqtt_publish_to_viewers(cx.now, publish);
         }
@@ -342,8 +342,8 @@ impl Shard {
                 return (Verdict::Full, NO_WAIT);
             }
             if publish.qos > 0 && !publisher.is_will() {
-                // The publisher may send the refused message again, which would store it twice in
-                // the database.
+                // The publisher may send the refused message again, which would store it twice in a
+                // database. So the ingest queues, which feed databases, do not get it now.
                 admission.remove_ingest_queue_entries();
             }
         }
@@ -434,6 +434,7 @@ impl Shard {
         recipients: &[(SessionTarget, SessionConnection)],
         after: u64,
     ) {
+        // The 0 says that no separate journal record has to mark the message as delivered.
         let direct = DirectPublish {
             publish,
             route,

@@ -5,6 +5,9 @@
 //! messages. A *stalled* backlog, from which nothing is being delivered, loses messages before an
 //! *active* one. A small, new backlog is *exempt* and loses none. Time is measured in *batches*,
 //! each of which is the commands executed under one hold of the shard's lock.
+//!
+//! A *QoS 0 group* is a shared subscription whose members receive messages only with QoS 0. Its
+//! transient messages count as QoS 0 messages.
 
 use std::collections::BTreeMap;
 
@@ -271,6 +274,8 @@ impl Shard {
                     active.push((backlog.bytes, *id));
                 }
             }
+            // An empty backlog is kept while it is stalled, so that it does not count as new when
+            // it grows again.
             is_stalled || backlog.bytes > 0
         });
         let sum = |sizes: &[(u64, QueueId)]| sizes.iter().map(|(bytes, _)| bytes).sum::<u64>();

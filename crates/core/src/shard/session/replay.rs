@@ -24,7 +24,7 @@ const PACKET_BYTES_MAX: u32 = (1 << 28) - 1;
 const PUBLISH_OVERHEAD_BYTES_MAX: usize = 26;
 const SUBSCRIPTION_ID_BYTES_MAX: usize = 5;
 
-/// The limits outside of which a connection drops a delivery.
+/// The limits of a client's connection. The connection drops a delivery that violates one of them.
 #[derive(Clone, Debug)]
 pub struct ReceiveLimits {
     /// The client's Maximum Packet Size.
@@ -34,7 +34,8 @@ pub struct ReceiveLimits {
 }
 
 impl Shard {
-    /// Records the limits of a session's client. They stay in memory until it connects again.
+    /// Records the limits of a session's client. The limits stay in memory after a disconnect,
+    /// until the client connects again.
     #[doc(hidden)]
     pub fn set_receive_limits(&mut self, connection: ConnectionId, limits: ReceiveLimits) {
         let Some(QueueRef { id, .. }) = self.clients.session_of(connection) else {
@@ -48,7 +49,8 @@ impl Shard {
     }
 
     /// Decides whether a session or shared subscription would keep the message. `limit_check` is
-    /// the result of checking its limits.
+    /// the result of checking the queue's length limits. `AcceptedAsExtraCopy` means that the
+    /// subscriber gets the message, but the replay cannot rely on that copy.
     pub(crate) fn predict_subscriber_outcome(
         &self,
         queue: &Queue,
@@ -142,7 +144,7 @@ impl Shard {
 }
 
 /// Whether `check` holds for each session that may get a message from the queue. For a shared
-/// subscription, those are the members that are not suspended.
+/// subscription, those are the members that have not lost their read permission.
 fn holds_for_all_recipients(
     queue: &Queue,
     group: Option<&SharedSubscriptionGroup>,

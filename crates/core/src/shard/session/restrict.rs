@@ -8,8 +8,8 @@
 //!
 //! *Permissions* apply to topic filters. They may come from an authorization back-end that cannot
 //! be queried while the client is offline, so their outcome is stored with the subscription. *Topic
-//! rules* ([`TopicRights`]) apply to each topic name. They are kept only in memory, and the node
-//! sets them again at every start.
+//! rules* ([`TopicRights`], called `rights` in the code) apply to each topic name. They are kept
+//! only in memory, and the node sets them again at every start.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub struct SessionClient {
     pub session: QueueId,
     /// The client identifier.
     pub client_id: Bytes,
-    /// The session's owner.
+    /// The user who owns the session.
     pub owner: SessionOwner,
     /// The listener whose own access rules apply to the session; empty for the common rules.
     #[doc(hidden)]
@@ -208,7 +208,7 @@ impl Shard {
             .is_some_and(|session| session.subscriptions.has_permitted_filter())
     }
 
-    /// Sets a session's per-topic permissions; with `None` it may read and write every topic.
+    /// Sets a session's topic rules. With `None`, the session may read and write every topic.
     pub fn review_rules(
         &mut self,
         now: u64,
@@ -315,9 +315,9 @@ impl Shard {
         self.process_pending_work(&mut cx);
     }
 
-    /// Sets a session's per-topic permissions. Shared subscriptions that it was denied resume only
-    /// if `may_resume_shared`, because a connection that still has the old rules would withhold
-    /// their messages.
+    /// Sets a session's topic rules. A shared subscription that the old rules denied resumes only
+    /// if `may_resume_shared` is true, because a connection that still has the old rules would
+    /// withhold its messages.
     pub(super) fn set_session_topic_rules(
         &mut self,
         cx: &mut Context<'_>,
@@ -431,7 +431,8 @@ impl Shard {
 
     /// Returns the options with which the filter of an ended subscription is kept, or `None` if the
     /// filter is removed. `ENDED_AND_FORBIDDEN` marks a forbidden filter, and `ENDED` a permitted
-    /// one. A cluster can use `ENDED` only from feature level 3 on.
+    /// one. A cluster can use `ENDED` only from feature level 3 on, because nodes with older
+    /// releases do not know that value.
     fn ended_filter_options(&self, session_ref: QueueRef, is_permitted: bool) -> Option<Options> {
         if !self.has_session_backlog(session_ref) {
             None

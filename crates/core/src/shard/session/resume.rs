@@ -36,7 +36,7 @@ pub struct ResumedSessionClient<'a> {
     pub user: Name,
     /// The client's topic rules. `None` allows every topic.
     pub rights: Option<Arc<TopicRights>>,
-    /// What the client's entry node knows.
+    /// The client's packet counts and in-flight messages, as its entry node reports them.
     pub in_flight: &'a ClientInFlight,
 }
 
@@ -166,6 +166,8 @@ impl Queues {
                     delivery.qos == DeliveryFlags::from_sequence(sequence).qos
                         && (is_released || !delivery.is_released)
                 });
+            // An entry is released once the client has sent PUBREC. If its PUBREL was sent and the
+            // client no longer has it in flight, the client has completed the exchange.
             let is_complete = is_released && client.has_resent_all_pubrels;
             if !is_in_flight && !is_complete {
                 continue;
@@ -196,9 +198,9 @@ impl Queues {
 
 /// Returns the ready entries that the client may have received.
 ///
-/// A planned change of leader lists them. After a crash, only durable entries are left. They are
-/// delivered in order, after the journal has marked them as delivered, and that mark makes them
-/// exempt from expiry.
+/// After a planned change of leader, these entries are listed in `in_flight_at_handoff`. After a
+/// crash, only durable entries are left. They are delivered in order, after the journal has marked
+/// them as delivered, and that mark makes them exempt from expiry.
 fn possibly_sent_entries(session: &Session, index: &QueueIndex) -> Vec<QueueItem> {
     let listed = session.in_flight_at_handoff.iter();
     let marked = index

@@ -5,6 +5,9 @@
 //!
 //! A [`RetainedRecord`] holds the journal location, size, QoS and expiry time of a retained
 //! message.
+//!
+//! The journal stores the position of each subscription's search: `RetainedBehind` names the topic
+//! after which the search continues, and `RetainedCame` records that the search is complete.
 
 use std::collections::BTreeSet;
 

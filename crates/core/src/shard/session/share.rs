@@ -33,7 +33,8 @@ impl Shard {
     }
 
     /// How many messages of shared subscriptions would be discarded with a client's session,
-    /// because it is their last member. Those that are assigned to the session are not included.
+    /// because the session is the last member of those subscriptions. Messages that are assigned to
+    /// the session are not included.
     #[doc(hidden)]
     pub fn shared_backlog_of(&self, client_id: &[u8]) -> u64 {
         let Some(id) = self.session_id(client_id) else {
@@ -95,7 +96,8 @@ impl Shard {
 
     /// Removes a QoS 0 or 2 message from its shared subscription's queue before it is sent, if its
     /// assignment to the member is not in the journal. Otherwise another member could get it after
-    /// a crash (MQTT-4.8.2-5). Returns the journal index that the delivery waits for.
+    /// a crash (MQTT-4.8.2-5). Returns the journal index that the delivery waits for, or 0 if
+    /// nothing was written.
     pub(super) fn remove_from_shared_queue(
         &mut self,
         cx: &mut Context<'_>,
@@ -139,8 +141,8 @@ impl Shard {
         self.journal_and_apply(cx, fact, write_to_journal)
     }
 
-    /// Returns assigned entries from a session to their shared subscriptions. `should_return` gets
-    /// an entry's QoS and flags, whether it was sent, and the shared subscription's queue.
+    /// Moves assigned entries from a session back to their shared subscriptions. `should_return`
+    /// gets an entry's QoS and flags, whether it was sent, and the shared subscription's queue.
     pub(super) fn return_to_shared_queues(
         &mut self,
         cx: &mut Context<'_>,

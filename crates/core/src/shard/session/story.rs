@@ -124,7 +124,7 @@ impl Shard {
         let Some(session) = self.queues.find_session(id) else {
             return;
         };
-        // For a released entry, only the PUBREL is sent.
+        // The client has already sent PUBREC for this entry, so only the PUBREL is sent.
         if session.awaiting_pubcomp.contains(&sequence) {
             return;
         }

@@ -189,7 +189,8 @@ impl SubscribePlanner<'_> {
         options: Options,
         is_new: bool,
     ) -> Option<Fact> {
-        // A durable session still has the retained messages of the first execution.
+        // If the previous leader has executed this SUBSCRIBE, a durable session still has the
+        // retained messages that were queued then.
         let has_retained = self.is_repeated && self.is_durable && !is_new;
         if has_retained {
             return None;
@@ -216,7 +217,8 @@ impl Shard {
             return;
         };
         let is_durable = self.queues.is_session_durable(session_ref);
-        // Delivery may have stopped at a forbidden message, and a new filter can restart it.
+        // If a permission was revoked, delivery may have stopped at a message that the client may
+        // no longer read. A new filter can restart delivery.
         let may_be_stopped = session.revoked_below.0 > 0;
 
         let subscriptions_max = self.settings.sessions.subscriptions_max;

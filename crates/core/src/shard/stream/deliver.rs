@@ -51,7 +51,7 @@ struct StreamSnapshot {
     end_offset: u64,
     /// A journal index that every delivery waits for, in addition to that of its own entry.
     commit_index_min: u64,
-    /// The first offset of the newest entry, and the stream's last journal index.
+    /// The first offset of the newest entry, and the journal index of the stream's last change.
     last_entry: (u64, u64),
 }
 

@@ -1,8 +1,10 @@
 //! Streams in a shard: applying journal facts, seeking, retention and truncation.
 //!
 //! A stream is a queue whose *entries* each hold one message or a batch. An entry's sequence is the
-//! offset after its last message. A *fact* is the content of a journal record. The fact `Regrouped`
-//! removes the entries from an offset on, so that defragmentation can write them again.
+//! offset after its last message. A *fact* is the content of a journal record. *Defragmentation*
+//! rewrites a stream's newest small entries, its *tail*, as one journal record that is faster to
+//! read. That record begins with the fact `Regrouped`, which removes the old entries from an offset
+//! on.
 
 mod commit;
 mod consume;
@@ -200,7 +202,8 @@ impl Queues {
         };
         if let StreamChange::Regrouped { from } = change {
             if from >= queue.stream_end_offset() {
-                // `from` is beyond the stream's end if the records of the last messages were
+                // There is nothing to remove, and the fact only records where the stream ends.
+                // `from` is beyond the current end if the records of the last messages were
                 // damaged.
                 queue.advance_sequence_past(Sequence(from));
             } else {

@@ -1,6 +1,6 @@
 //! The stored stream offsets of named consumers and of links (shovels and federation links).
-//! Function names call such a link a *forwarder*. The offset of a link has an *owner*, which is
-//! stored as a hash of the user's name.
+//! Function names call such a link a *forwarder*. The offset of a link has an *owner*, which is the
+//! user that the link consumes as. The owner is stored as a hash of the user's name.
 //!
 //! Invariant: the end of a stream is recorded with each stored offset, so after a crash the stream
 //! never ends before an offset that a reader has processed. The offset of a link is never evicted
@@ -52,8 +52,9 @@ impl Shard {
             return false;
         }
 
-        // An empty `Regrouped` (defragmentation) record at the end of the stream only notes where
-        // the stream ends, in a form that version 0.2.0 ignores.
+        // `Regrouped` removes the entries from an offset on. With the stream's end as that offset,
+        // it removes nothing and only records where the stream ends, in a form that version 0.2.0
+        // ignores.
         let from = queue.stream_end_offset();
         let mut changes = vec![StreamChange::Regrouped { from }];
         if offset.is_none() && stream.offset_owners.contains_key(&name) {
@@ -73,7 +74,7 @@ impl Shard {
     }
 
     /// Makes the consumer's user the owner of the stored offset of a shovel or federation link.
-    /// Returns `None` if the name is not that of a link, or if the consumer or stream no longer
+    /// Returns `None` if the name does not belong to a link, or if the consumer or stream no longer
     /// exists.
     pub(super) fn set_forwarder_offset_owner(
         &mut self,

@@ -152,7 +152,8 @@ impl Shard {
             match error {
                 // A batch has one result, so a refused entry is left for the next batch.
                 Some(_) if count > 0 => break,
-                // Storing the later entries would make this one a duplicate when it is sent again.
+                // The later entries are refused too. Storing them would raise the last publishing
+                // ID, so this entry would count as a duplicate when it is sent again.
                 Some(error @ StreamError::Invalid(_)) if is_named && !is_duplicate => {
                     record_refused_ids(publisher, publishes, last_id);
                     return BatchOutcome::refused(publishes.len(), error);
@@ -177,7 +178,8 @@ impl Shard {
             Some(last_id) if first_id.is_some() => {
                 self.write_batch_to_journal(cx, publisher, &batch, last_id)
             }
-            // All were duplicates, whose originals may not be committed yet.
+            // All publishes were duplicates, so nothing is written (index 0). The confirm waits for
+            // the originals, which may not be committed yet.
             Some(_) | None => Ok(rules::confirm_commit_index(0, stream.last_change_index)),
         };
         if result.is_ok() {
@@ -221,6 +223,7 @@ impl Shard {
             expires_at: Some(cx.now),
             durable: true,
         };
+        // The message has no stored body chunks to reuse, and one entry refers to it.
         let published = Fact::Published(Published {
             extent: write_or_reuse_body_chunks(cx, &message, Chunks::default(), 1),
             message: Some(message),
@@ -394,8 +397,8 @@ fn ids_to_confirm(
     last_id: Option<u64>,
 ) -> Vec<u64> {
     let mut ids: Vec<_> = publishes.iter().map(|publish| publish.id).collect();
-    // The Rust stream client stops reading a confirm at a publishing ID that was already
-    // confirmed. So each ID is listed once, and those of duplicates last, as in RabbitMQ.
+    // The Rust stream client stops reading a confirm at a publishing ID that was already confirmed.
+    // So each ID is listed once, and the IDs of duplicates come last, as in RabbitMQ.
     if publisher.is_some_and(|publisher| !publisher.name.is_empty()) {
         let is_duplicate = |id| last_id.is_some_and(|last| id <= last);
         ids.sort_unstable_by_key(|id| (is_duplicate(*id), *id));

@@ -144,7 +144,8 @@ impl Streams {
         }
 
         self.shared_entries.release_through(id, slowest_position);
-        // The distance is estimated from the size of this entry.
+        // Estimate how many entries the nearest reader is behind, assuming that each entry has as
+        // many messages as this one.
         let entries_behind =
             nearest_position.map(|position| (end - position).div_ceil(end - start));
         let cache_bytes_max = queues.content_memory.shared_stream_bytes_max();

@@ -43,7 +43,8 @@ impl Topology {
         };
         let is_routed = targets.queues().iter().any(|id| {
             let node = self.find_node(menzil_model::fact::Destination::Queue(*id));
-            // The ingest queue of a database collection has no name, but counts as a destination.
+            // A backlog is an internal queue that feeds a database. It has no name, but counts as a
+            // destination.
             id.is_backlog() || node.and_then(TopologyNode::name).is_some_and(is_included)
         });
 

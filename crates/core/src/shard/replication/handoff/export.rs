@@ -107,8 +107,8 @@ impl Shard {
     }
 
     /// Writes the shard's last facts, and returns the state that its log lacks. A connection in
-    /// `connections` moves if it is registered and has no [`Shard::move_blocker`]. The shard must
-    /// execute nothing afterwards.
+    /// `connections` moves if [`Shard::register_client`] has made it resumable and it has no
+    /// [`Shard::move_blocker`]. The shard must execute nothing afterwards.
     #[doc(hidden)]
     pub fn export_handoff(
         &mut self,
@@ -140,7 +140,8 @@ fn channel_move_blocker(channel: &Channel) -> Option<&'static str> {
     if channel.amqp1_link.is_some() {
         Some(OTHER_PROTOCOL)
     } else if channel.link_source.is_some() || channel.publish_ids.is_some() {
-        // Their duplicate detection depends on identifiers that change with the leader.
+        // The duplicate detection of shovels and federation links depends on identifiers that
+        // change with the leader.
         Some("it belongs to a shovel or a federation link")
     } else if channel.blocked_requests.is_some() {
         Some(REQUEST_IN_PROGRESS)
@@ -149,7 +150,7 @@ fn channel_move_blocker(channel: &Channel) -> Option<&'static str> {
     }
 }
 
-/// Whether a handoff includes the queue. Streams and the backlogs of collections are left out,
+/// Whether a handoff includes the queue. Streams and the queues that feed a database are left out,
 /// because the journal has all their state.
 pub(super) fn is_exported(queue: &Queue) -> bool {
     !queue.role.is_stream() && !queue.role.is_database_ingest_queue()
@@ -330,7 +331,8 @@ impl Exporter<'_> {
         moved.collect()
     }
 
-    /// Lists the readers of all AMQP consumers. The import drops those whose connections stay.
+    /// Lists the stream position (the reader) of each AMQP consumer of a stream. The import drops
+    /// the readers whose connections do not move.
     fn export_readers(&self) -> Vec<MovedReader> {
         let mut moved = Vec::new();
         for (stream, readers) in &self.shard.streams.readers {
@@ -397,7 +399,8 @@ impl Exporter<'_> {
                 if item.durable {
                     continue;
                 }
-                // The successor routes a refused delayed message again, as after a restart.
+                // If a full queue has refused a delayed message, the next leader routes that
+                // message again, as after a restart.
                 placement = Placement::Ready;
             }
             entries.push(HandoffEntry {

@@ -3,6 +3,9 @@
 //! A *handoff* is the state that is not in the replicated log, which the old leader sends in a
 //! planned change of leader. Each `Moved` type is the exported form of one object. An object is
 //! skipped if the queue or channel that it belongs to no longer exists.
+//!
+//! An *entry* is a message's place in a queue. A *reader* is a consumer's position in a stream. A
+//! client's *resumption record* is the state of its connection in the replicated log.
 
 use std::sync::Arc;
 
@@ -83,7 +86,8 @@ impl<'a> Importer<'a> {
             self.import_queue(cx.now, moved);
         }
 
-        // A session refers to entries of its own queue and of its shared subscriptions.
+        // A session refers to entries of its own queue and of its shared subscriptions, so the
+        // sessions are imported after all queues.
         for moved in &mut state.queues {
             if let Some(session) = moved.session.take() {
                 self.shard
@@ -196,7 +200,9 @@ impl<'a> Importer<'a> {
         let is_first = queue.consumers.has_no_consumers();
         queue.consumers.add(recipient, moved.priority);
         if is_first {
-            // The single active consumer is listed first.
+            // The handoff lists a queue's single active consumer first, so an election at this
+            // point makes that consumer active again. The closure says that no consumer has
+            // unacknowledged deliveries yet.
             queue.consumers.elect_active_consumer(|_| false);
         }
     }
@@ -387,6 +393,7 @@ impl<'a> Importer<'a> {
         queue
             .index
             .restore_entries(&moved.entries, self.messages, memory_limit);
+        // The watermarks identify the entries that may have been delivered before an earlier crash.
         let watermarks = &moved.recovered;
         queue.index.set_delivered_before_crash(
             watermarks.below.clone(),

@@ -31,7 +31,7 @@ pub(super) struct HandoffState {
     /// The consumers of each queue are in dispatch order.
     pub(super) consumers: Vec<MovedConsumer>,
     pub(super) readers: Vec<MovedReader>,
-    /// Every queue except streams and the backlogs of collections, in the order of their ids.
+    /// Every queue except streams and the queues that feed a database, in the order of their ids.
     pub(super) queues: Vec<MovedQueue>,
     /// The filter of each shared subscription, and its connected members in round-robin order.
     pub(super) shared_rotations: Vec<(Bytes, Vec<QueueId>)>,
@@ -44,11 +44,13 @@ pub(super) struct MovedConnection {
     pub(super) client: ClientId,
     /// The number of times that the client has opened a channel.
     pub(super) channel_open_count: u64,
-    /// The counts of the open channels, which may be ahead of those in the client's record.
+    /// The numbers of executed publishes and requests of each open channel. They may be higher than
+    /// the numbers in the replicated log.
     pub(super) progress: Progress,
     pub(super) user: Name,
     pub(super) is_impersonator: bool,
     pub(super) cancel_notify: bool,
+    /// The round-robin counter, which advances each time one of the consumers is served.
     pub(super) dispatch_count: u64,
     pub(super) channels: BTreeMap<ChannelId, MovedChannel>,
 }
@@ -114,12 +116,14 @@ pub(super) struct MovedConsumer {
     pub(super) exclusive: bool,
     pub(super) priority: i64,
     pub(super) prefetch: u64,
+    /// The connection's `dispatch_count` when this consumer was last served.
     pub(super) last_served: u64,
     pub(super) ack_timeout: Option<Box<AckTimeout>>,
     pub(super) arguments: Table,
 }
 
-/// The position of an AMQP consumer in a stream. A named consumer may already be cancelled.
+/// The position of an AMQP consumer in a stream. A consumer whose offset the broker stores keeps
+/// its position after a cancellation, until its deliveries are settled.
 #[derive(Debug)]
 pub(super) struct MovedReader {
     pub(super) stream: QueueId,
@@ -160,6 +164,7 @@ pub(super) struct MovedQueue {
 #[derive(Debug)]
 pub(crate) struct MovedSession {
     pub(crate) client: Option<MovedSessionClient>,
+    /// Entries before this sequence may belong to a subscription whose permission was revoked.
     pub(crate) revoked_below: Sequence,
     pub(crate) had_will: bool,
     pub(crate) shared_assignments: BTreeMap<Sequence, SharedMessageAssignment>,
@@ -173,6 +178,7 @@ pub(crate) struct MovedSession {
     /// The identifiers that await PUBREL, each with whether its message is in the journal.
     pub(crate) awaiting_pubrel: BTreeMap<u16, bool>,
     pub(crate) awaiting_pubcomp: BTreeSet<Sequence>,
+    /// The last entry that a QoS 0 message may not overtake.
     pub(crate) qos0_barrier: Sequence,
     pub(crate) dropped_offline: u64,
 }
@@ -181,6 +187,7 @@ pub(crate) struct MovedSession {
 #[derive(Debug)]
 pub(crate) struct MovedSessionClient {
     pub(crate) receive_max: u16,
+    /// Whether the client resends a refused publish, as clients before MQTT 5.0 do.
     pub(crate) repeats_refused: bool,
     pub(crate) rights: Option<TopicRights>,
 }

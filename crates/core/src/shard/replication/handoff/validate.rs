@@ -99,9 +99,9 @@ impl Validator<'_> {
     fn is_expected(&self, queue: &Queue) -> bool {
         let id = queue.definition.id;
         let is_listed_correctly = self.state.queue(id).is_some() == is_exported(queue);
-        // A clean MQTT session with a will is in the journal. If a leader that did not have the
-        // session never ended it, the session remains on a follower until that follower is
-        // promoted.
+        // An MQTT session that ends with its connection is still written to the journal if it has a
+        // will. A leader that lacks such a session never records its end, so a follower can still
+        // have the session when it is promoted.
         let is_leftover = queue.role.session().is_some()
             && !queue.is_durable()
             && self.shard.resumption.pending_owner_of(id).is_none();
@@ -248,8 +248,9 @@ impl Validator<'_> {
 
     fn check_queue(&mut self, moved: &MovedQueue) -> CheckResult {
         let Some(queue) = self.shard.queues.by_id.get(&moved.id) else {
-            // A queue may be missing if it was deleted with an owner that does not move. A store
-            // may be missing because its auto-delete exchange was deleted as a result.
+            // A queue may be missing if it was exclusive to a connection that does not move, and
+            // was deleted with that connection. A store may be missing because its auto-delete
+            // exchange was deleted as a result.
             let ended_with_owner = moved.ends_with_owner && moved.owner.is_none();
             return ensure(
                 ended_with_owner || moved.id.is_store(),

@@ -167,8 +167,8 @@ impl ResumeChange {
     }
 }
 
-/// Whether the fact shows that its shard records the progress of clients. From then on, a batch of
-/// commands must be in one Raft entry, or be marked with [`batch_split_fact`].
+/// Whether the fact is a change of the resumption table. Once a shard writes such facts, the facts
+/// of each batch of commands must be in one Raft entry, or be marked with [`batch_split_fact`].
 pub fn is_resume_fact(fact: &Fact) -> bool {
     matches!(fact, Fact::Catalogued { section, .. } if section.as_bytes() == SECTION.as_bytes())
 }

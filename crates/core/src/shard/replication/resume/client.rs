@@ -23,8 +23,8 @@ use crate::shard::clients::Connection;
 impl Shard {
     /// Makes an open connection resumable, with its current channels, queues and session. Returns
     /// the journal index that must be committed for the record to be replicated. Returns `None` if
-    /// resumption is off, the connection is not open, or the connection or client is already
-    /// registered otherwise.
+    /// resumption is off, the connection is not open, the connection is registered for another
+    /// client, or the client already has a record.
     #[doc(hidden)]
     pub fn register_client(
         &mut self,

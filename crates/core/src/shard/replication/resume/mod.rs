@@ -78,7 +78,8 @@ pub(crate) struct ResumeState {
     /// The restored auto-delete queues that had a consumer under an earlier leader. Once no client
     /// is pending, those that still have no consumer are deleted.
     unclaimed_queues: BTreeSet<QueueId>,
-    /// The index of the last change that all reports of progress wait for.
+    /// The journal index that must be committed before any client's progress is reported to its
+    /// entry node.
     report_after_index: u64,
     /// The journal index at which the last removal of a client's record takes effect.
     closed_index: u64,
@@ -93,7 +94,8 @@ impl ResumeState {
         self.table.is_active()
     }
 
-    /// Returns the index after whose commit no later leader resumes a client that was removed here.
+    /// Returns the journal index of the last removal of a client's record. Once that index is
+    /// committed, no later leader can resume the removed clients.
     pub(crate) fn closed_index(&self) -> u64 {
         self.closed_index
     }
@@ -192,8 +194,9 @@ impl ResumeState {
 }
 
 impl Shard {
-    /// Sets whether a replicated shard keeps what lets clients resume on its next leader. Call it
-    /// before [`Shard::start`]. A later call takes effect in the next [`Shard::finish`].
+    /// Sets whether a replicated shard records the state that lets clients resume on its next
+    /// leader. Call it before [`Shard::start`]. A later call takes effect in the next
+    /// [`Shard::finish`].
     #[doc(hidden)]
     pub fn set_resumable(&mut self, is_resumable: bool) {
         self.resumption.is_enabled = is_resumable;
@@ -249,7 +252,7 @@ impl Shard {
     }
 }
 
-/// Whether the section of a [`Fact::Catalogued`] is that of the table's changes.
+/// Whether a [`Fact::Catalogued`] in this section holds a change of the resumption table.
 pub(crate) fn is_resume_section(section: &menzil_model::Name) -> bool {
     section.as_bytes() == change::SECTION.as_bytes()
 }

@@ -169,8 +169,8 @@ impl ProgressTracker {
         match self.resent_publishes.get_mut(&key) {
             None => false,
             Some(0) => {
-                // The entry outlives the last resent publish, so that `take_resent_commit` still
-                // finds it.
+                // The channel stays in the map after its last resent publish, so that
+                // `take_resent_commit` still finds it.
                 self.resent_publishes.remove(&key);
                 false
             }
@@ -244,7 +244,7 @@ impl Clients {
         }
     }
 
-    /// Whether the previous leader may have executed the channel's next commit.
+    /// Whether the previous leader may have executed the channel's next `tx.commit`.
     pub(crate) fn take_resent_commit(&mut self, key: ChannelKey) -> bool {
         let Some(tracker) = &mut self.progress_tracker else {
             return false;
@@ -356,6 +356,8 @@ impl Shard {
         if let Some(counts) = self.clients.refresh_counts(key) {
             counts.progress.requests += 1;
             counts.needs_fact = true;
+            // A channel that has used the extension `confirm.identify` cannot be resumed, so the
+            // next leader must know about that use.
             if method == IDENTIFY {
                 self.record_channel_extras(log, key, None);
             }

@@ -72,7 +72,8 @@ impl ResumeState {
         self.may_have_lost_messages = match self.table.state {
             TableState::Active => self.table.has_transient_messages || self.table.is_batch_split,
             TableState::Stopped => true,
-            // The first start of a cluster finds no table, and follows no leader.
+            // A previous leader without a table may have had transient messages. At the first start
+            // of a cluster or a shard, there was no previous leader.
             TableState::NotStarted => self.may_use_previous_table && !is_new_shard,
         };
     }
@@ -90,8 +91,9 @@ impl ResumeState {
 
 impl Shard {
     /// Makes [`Shard::start`] keep the records and transient objects of the previous leader. Call
-    /// it if this replica or a voter has had a leader since its start. Otherwise the whole cluster
-    /// may have been restarted or restored, which transient objects must not survive.
+    /// it if this replica, or a replica that voted for it, has known a leader since that replica's
+    /// process started. Otherwise the whole cluster may have been restarted or restored, which
+    /// transient objects must not survive.
     #[doc(hidden)]
     pub fn keep_transient_state(&mut self) {
         self.resumption.may_use_previous_table = true;
@@ -144,7 +146,8 @@ impl Shard {
                 .any(|queue| topology.queue(queue.definition.name.as_bytes()).is_some())
     }
 
-    /// Locks the exclusive queues of a pending client, and creates its clean session.
+    /// Locks the exclusive queues of a pending client, and creates its MQTT session if that session
+    /// is not durable.
     fn restore_client_objects(&mut self, record: &ClientRecord) {
         for id in &record.exclusive_queues {
             if let Some(queue) = self.queues.by_id.get_mut(id) {

@@ -194,6 +194,7 @@ impl Shard {
         let address = extras.and_then(|extras| extras.reply_address.as_ref());
         let is_global_qos_disabled = self.settings.rules.is_feature_disabled("global_qos");
         for mut consumer in state.consumers.iter().cloned() {
+            // As in `restore_channel`, the reported limit of the channel applies to each consumer.
             if is_global_qos_disabled && consumer.prefetch == 0 {
                 consumer.prefetch = state.prefetch_channel;
             }
@@ -244,8 +245,8 @@ impl Shard {
         ))
     }
 
-    /// Adds a consumer to a restored channel, without a reply. A consumer of direct replies needs
-    /// its address.
+    /// Adds a consumer to a restored channel, without a reply. For a direct reply-to consumer,
+    /// `reply_address` must be the address that it had before.
     pub(crate) fn restore_consumer(
         &mut self,
         cx: &mut Context<'_>,
@@ -261,6 +262,7 @@ impl Shard {
                 return Err(Refusal::NoReplyConsumer);
             }
             let name = reply_address.ok_or(Refusal::NoReplyConsumer)?;
+            // Direct replies are never stored, so a change of leader can lose them.
             self.queues.has_transient_messages = true;
             self.clients.reply_consumers.insert(name.clone(), key);
             channel.reply_consumer = Some(Box::new(DirectReplyConsumer {

@@ -13,10 +13,11 @@ use crate::api::Log;
 use crate::queue::{Queue, QueueRole};
 use crate::shard::Shard;
 
-/// The batches between two attempts to start a table that did not fit on the disk.
+/// The number of batches between two attempts to start a table that did not fit on the disk.
 const RETRY_BATCHES: u32 = 256;
 
-/// The attempts after which the size of such a table is measured again, because it may have shrunk.
+/// The number of attempts after which the size of such a table is measured again, because it may
+/// have shrunk.
 const ATTEMPTS_PER_MEASUREMENT: u32 = 256;
 
 /// When to try again to start a table that did not fit on the disk.
@@ -63,6 +64,8 @@ impl ResumeState {
         debug_assert!(self.can_start_table());
 
         let facts: Vec<(Fact, u64)> = changes.iter().map(ResumeChange::to_fact).collect();
+        // `to_fact` reports only the size of a fact's value. Doubling that size leaves a margin for
+        // the rest of the record.
         let bytes: u64 = facts.iter().map(|(_, bytes)| 2 * bytes).sum();
         // `begin_attempt` has already reserved this much space.
         let reserved = self.retry.required_bytes;

@@ -56,7 +56,8 @@ impl DeliveryPosition {
     /// Whether the message is among the first after the consumer resumed. Only those can have been
     /// forwarded before a crash.
     fn may_repeat_after_crash(&self, consumer: &Consumer) -> bool {
-        // The credit of an AMQP 1.0 link is not known in advance, so assume the largest prefetch.
+        // A prefetch of 0 belongs to an AMQP 1.0 link, whose credit is not known in advance, so
+        // assume the largest prefetch.
         let prefetch = match u16::try_from(consumer.prefetch) {
             Ok(0) | Err(_) => u16::MAX,
             Ok(prefetch) => prefetch,
@@ -231,6 +232,8 @@ impl StreamDispatcher<'_> {
         if no_ack {
             self.queues.count_auto_acked_deliveries(id, 1);
             let channel = self.clients.channels.get_by_slot_mut(channel_slot, to)?;
+            // An AMQP 1.0 link with a size limit may have been ended because this message was too
+            // large. It must then get no further deliveries.
             if channel.has_size_limit() {
                 channel.revoke_credit_if_ended(to, cx.effects);
             }
