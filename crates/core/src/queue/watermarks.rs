@@ -1,9 +1,10 @@
 //! Which entries of a queue may have been delivered, as far as the journal knows.
 //!
 //! A `Delivering` journal fact marks all sequences below a watermark as possibly delivered, so that
-//! they are flagged as redelivered after a crash. It runs ahead of the actual deliveries, so that
-//! one fact serves many. In a priority queue it covers only one priority. Otherwise one delivery
-//! could mark the whole backlog of other priorities as redelivered after a crash.
+//! they are flagged as redelivered after a crash. The watermark runs ahead of the actual
+//! deliveries, so that one fact covers many deliveries. In a priority queue, a watermark covers
+//! only one priority. Otherwise one delivery could mark the whole backlog of other priorities as
+//! redelivered after a crash.
 //!
 //! The *lookahead* is the number of entries by which a watermark runs ahead. A priority is
 //! identified by its *start*, the lowest sequence that an entry of that priority can have.
@@ -51,6 +52,7 @@ impl DeliveryWatermark {
         first_sequence_of_priority(Sequence(self.below))
     }
 
+    /// Whether no entry of this priority is delivered or marked as possibly delivered.
     fn is_unused(&self) -> bool {
         self.below.max(self.delivered_below) == self.start()
     }
@@ -97,6 +99,7 @@ impl DeliveryWatermark {
         }
     }
 
+    /// Returns the end of the actual deliveries, if the journaled watermark is ahead of it.
     fn actual_watermark_if_lower(&self) -> Option<Sequence> {
         (self.delivered_below < self.below).then_some(Sequence(self.delivered_below))
     }
@@ -116,12 +119,13 @@ impl DeliveryWatermark {
 /// priority that had deliveries.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryWatermarks {
-    /// The only watermark, or that of the priority which was journaled last. So a queue whose
-    /// messages all have one priority needs no lookup and no allocation.
+    /// The only watermark, or in a priority queue the watermark that was journaled last. A queue
+    /// whose messages all have one priority therefore needs no lookup and no allocation.
     current: DeliveryWatermark,
     other_priorities: Option<Box<WatermarksByPriority>>,
     has_priorities: bool,
     /// The journal records only actual deliveries, and marks no entries as delivered in advance.
+    /// This applies to the queues of MQTT sessions.
     is_exact: bool,
 }
 
@@ -169,7 +173,7 @@ impl DeliveryWatermarks {
     }
 
     /// Passes each field of the current watermark to `visit`, so that [`super::DormantSession`] can
-    /// save or restore it. A session has no priorities, and so no other watermarks.
+    /// save or restore it. An MQTT session has no priorities, so it has no other watermarks.
     pub(super) fn visit_saved_fields(&mut self, visit: &mut impl FnMut(&mut u64)) {
         let DeliveryWatermark {
             below,
@@ -245,9 +249,9 @@ impl DeliveryWatermarks {
         self.watermark_for_sequence_mut(sequence).lookahead = LOOKAHEAD_MAX;
     }
 
-    /// Marks an entry as possibly delivered by the journal record at `index`, which also enqueued
-    /// or assigned it. The result does not depend on `DeliveryWatermark::lookahead`, which recovery
-    /// does not restore.
+    /// Marks an entry as possibly delivered by the journal record at `index`, which assigned the
+    /// entry to an MQTT session. The result does not depend on `DeliveryWatermark::lookahead`,
+    /// which recovery does not restore.
     pub(crate) fn mark_possibly_delivered(&mut self, sequence: Sequence, index: u64) {
         let watermark = self.watermark_for_sequence_mut(sequence);
         let is_near_watermark = sequence.0 + LOOKAHEAD_MAX / 2 >= watermark.below;

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a route is valid while the topology's generation is unchanged, for publishes whose
 //! exchange, routing key and property list are identical byte for byte. If its targets depend only
-//! on the exchange and the routing key, they are also valid for other plain messages.
+//! on the exchange and the routing key, the targets are also valid for any other plain message (see
+//! below) with that exchange and key.
 //!
 //! The *generation* is the version number of the topology. A *plain* message has no header that
 //! affects routing, such as `CC`. The *fast path* is a shorter publishing procedure for routes that
@@ -24,7 +25,9 @@ pub(crate) struct Route {
     /// The publish's properties (or [`UNKNOWN_PROPERTIES`]), exchange and routing key,
     /// concatenated.
     envelope: Vec<u8>,
+    /// The length of the properties in `envelope`.
     properties_bytes: usize,
+    /// The length of the exchange name in `envelope`.
     exchange_bytes: usize,
     generation: u64,
     /// How often the properties have changed since they were last copied to `envelope`.
@@ -42,7 +45,7 @@ pub(crate) struct Route {
     pub(crate) shared_queues: Vec<(QueueId, SlotIndex)>,
     /// The message's encoded MQTT metadata; empty if the routing key maps to no topic.
     pub(crate) mqtt_metadata: Vec<u8>,
-    /// The message becomes the retained message of its topic.
+    /// Whether the message becomes the MQTT retained message of its topic.
     pub(crate) retains: bool,
     /// Whether a viewer, which observes messages without being a recipient, gets a copy. The fast
     /// path makes no such copies.
@@ -150,6 +153,7 @@ impl Route {
         publish: &PublishRef<'_>,
     ) {
         self.set_entry_properties(properties);
+        // The summary is unchanged, but the flags derived from it also depend on the properties.
         self.set_target_summary(self.summary);
         self.has_no_routing_header = true;
         self.property_changes += 1;

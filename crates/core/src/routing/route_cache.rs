@@ -2,9 +2,10 @@
 //! publishers that alternate between many queues.
 //!
 //! A lookup reads one or two CPU cache lines, whereas routing through the topology and the queue
-//! table misses about eight. The table is set-associative: a key belongs to one group of slots, and
-//! evicts another key if the group is full. Frequent evictions grow the table, up to a limit. A
-//! separate small table of tags identifies the slot within its group.
+//! table causes about eight cache misses. The table is set-associative: a key belongs to one group
+//! of slots, and evicts another key if the group is full. Frequent evictions grow the table, up to
+//! a limit. A separate small table holds a *tag* for each slot, a part of its key's hash, which
+//! identifies the slot within its group.
 //!
 //! Invariant: a hit was stored for the same exchange and key, byte for byte, in the same
 //! generation of the topology.
@@ -27,7 +28,7 @@ pub(crate) struct CachedRoute {
     pub(crate) exchange: ExchangeSlot,
     /// The route's only target queue.
     pub(crate) queue: QueueId,
-    /// The queue's slot index.
+    /// The queue's position in the shard's queue table. It is unrelated to the slots of this cache.
     pub(crate) slot: SlotIndex,
     pub(crate) summary: TargetSummary,
     /// The exchange requires a message to enter all target queues or none.
@@ -39,13 +40,13 @@ pub(crate) struct CachedRoute {
 pub(crate) struct TargetSummary {
     /// All queues allow the fast path; see [`publish_rules::allows_fast_path`].
     pub(crate) allows_fast_path: bool,
-    /// A queue has a length limit.
+    /// At least one queue has a length limit.
     pub(crate) has_limit: bool,
-    /// A queue survives a restart.
+    /// At least one queue survives a restart.
     pub(crate) is_durable: bool,
-    /// A queue is a quorum queue, which persists transient messages too.
+    /// At least one queue is a quorum queue, which persists transient messages too.
     pub(crate) is_quorum: bool,
-    /// A queue has a message TTL, or does not deliver in arrival order.
+    /// At least one queue has a message TTL, or does not deliver in arrival order.
     pub(crate) has_ttl_or_order: bool,
 }
 

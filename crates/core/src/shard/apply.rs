@@ -27,8 +27,8 @@ use crate::statistics::Counters;
 
 impl Shard {
     /// Applies a fact. `index` is the index of its journal record, or 0 if it has no record. During
-    /// recovery the I/O driver calls this with the facts of a checkpoint and then of the later
-    /// records, in order.
+    /// recovery the driver (the code that performs the shard's I/O) calls this with the facts of a
+    /// checkpoint and then of the later records, in order.
     pub fn apply(&mut self, index: u64, fact: Fact) {
         let Fact::Group(facts) = fact else {
             self.apply_state_change(Origin { index, part: 0 }, fact);
@@ -166,6 +166,7 @@ impl Shard {
                 self.queues.apply_stream_change(origin.index, queue, change);
             }
             Fact::Group(_) => debug_assert!(false, "groups do not nest"),
+            // This fact records the next free IDs, so that no ID is reused.
             Fact::Numbering { exchange, queue } => {
                 self.next_exchange = self.next_exchange.max(exchange);
                 self.next_queue = self.next_queue.max(queue);
@@ -203,8 +204,8 @@ impl Shard {
         self.monitoring.forget_exchange(id);
     }
 
-    /// Passes a [`Fact::Catalogued`] to the parts of the shard that store their state in such
-    /// facts.
+    /// Passes a [`Fact::Catalogued`], which sets or removes one key in a named section of metadata,
+    /// to the parts of the shard that store their state in such facts.
     fn apply_metadata(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
         if resume::is_resume_section(section) {
             return self.apply_resume_fact(value.unwrap_or_default());
@@ -292,6 +293,8 @@ impl Shard {
         }
 
         if let Some(session) = queue.role.session_mut() {
+            // The entries that shared subscriptions assigned to this MQTT session are removed with
+            // it.
             for (_, shared_entry) in std::mem::take(&mut session.shared_assignments) {
                 self.queues
                     .settle_in_shared_queue(shared_entry, RemovalReason::Purged);
@@ -425,6 +428,7 @@ impl Queues {
         let shard_count = if is_excluded_from_totals { 0 } else { count };
         count_removals(queue, &mut self.counters, reason, count, shard_count);
         if is_session_limit {
+            // The 0 says that no accepted entry is still waiting to be enqueued.
             monitoring.record_session_limit_discard(
                 self,
                 sessions,
@@ -435,6 +439,8 @@ impl Queues {
             );
         }
 
+        // An entry that an MQTT shared subscription assigned to the session must also leave the
+        // subscription's queue.
         for (sequence, shared) in shared_entries.unwrap_or_default() {
             if let Some(recorder) = monitoring.recorder_mut() {
                 let range = single_range(shared.group_sequence);
@@ -460,8 +466,9 @@ fn advance_stream_start(queue: &mut Queue, ranges: &[Range]) -> Option<u64> {
     Some(count)
 }
 
-/// Whether the shard's totals count a removal. They exclude messages that leave a store, which are
-/// not lost, and those written to an external database, which are not delivered.
+/// Whether the shard's totals count a removal. The totals describe deliveries to clients and lost
+/// messages. They therefore exclude messages that leave a store, and messages that leave a backlog
+/// because the database has stored them.
 fn counts_in_shard_totals(queue: &Queue, reason: RemovalReason) -> bool {
     let is_ingested =
         queue.role.is_database_ingest_queue() && reason == RemovalReason::Acknowledged;

@@ -1,8 +1,9 @@
 //! Checkpoints: a shard's durable state, written as facts from which it can be rebuilt.
 //!
 //! A snapshot is taken under the shard's lock, by sharing large structures and copying the small
-//! ones that change often. It is written after the lock is released. With many queues, most are
-//! copied beforehand in batches ([`Draft`]); queues that change afterwards are copied again.
+//! ones that change often. The snapshot is written after the lock is released. If there are many
+//! queues, most queues are copied beforehand in batches ([`Draft`]); queues that change afterwards
+//! are copied again.
 //!
 //! A *fact* is the content of a journal record, and an *entry* is a message's place in a queue. A
 //! queue keeps its entries in blocks called *index pages*, which are *packed* (compactly encoded)
@@ -52,14 +53,20 @@ pub struct Frozen {
     /// The facts that record which queues are on hold, that is, protected from expiry and
     /// auto-deletion.
     hold_facts: Vec<Fact>,
+    /// The users who have declared or read each durable queue.
     queue_users: super::clients::lockout::users::QueueUsers,
+    /// The MQTT sessions that the broker disconnected. Their disconnect time is not written, so
+    /// their timers start again after a restart.
     interrupted_sessions: BTreeSet<QueueId>,
     policies: Vec<PolicyDefinition>,
     exchanges: ExchangesSnapshot,
     queues: Vec<Option<QueueSnapshot>>,
     bindings: BindingsSnapshot,
+    /// The MQTT retained messages.
     retained: Vec<SortedTopicBlock>,
+    /// The identifiers by which messages resent by shovels and federation links are recognized.
     forwarded: ForwardedIdsSnapshot,
+    /// The state that lets connections continue on the next leader of a cluster.
     resume: resume::TableSnapshot,
     /// The maximum number of entries in an index page.
     page_entries: usize,
@@ -193,7 +200,7 @@ impl QueueSnapshot {
     /// Copies a queue. Returns `None` if the queue does not survive a restart.
     fn from_queue(queue: &Queue) -> Option<Self> {
         let session = queue.role.session();
-        // The will of a transient session survives a restart, although its messages do not.
+        // The will of a transient MQTT session survives a restart, although its messages do not.
         let has_will = session.is_some_and(|session| session.state.will.is_some());
         if !queue.definition.durable && !has_will {
             return None;

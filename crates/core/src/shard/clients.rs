@@ -1,8 +1,8 @@
 //! The connections, channels and consumers of a shard.
 //!
 //! The submodules open and close them (`lifecycle`), check their requests (`permissions`), and
-//! implement transactions, direct reply-to and AMQP 1.0 links. `lockout` keeps the queues of
-//! clients that the broker refuses.
+//! implement transactions, direct reply-to and AMQP 1.0 links. `lockout` prevents queues from being
+//! deleted while the broker refuses their clients.
 
 pub(crate) mod amqp1_link;
 pub(crate) mod direct_reply;
@@ -37,7 +37,8 @@ pub(crate) struct Clients {
     pub(crate) reply_consumers: Map<Name, ChannelKey>,
     /// Channels that are blocked until a `basic.get` or a replay of retained messages completes.
     pub(crate) blocked_channels: Vec<ChannelKey>,
-    /// Connections' send buffer credit, reserved by queues while their messages are read from disk.
+    /// The part of a connection's `credit` that each queue has reserved while its next messages are
+    /// read from disk.
     pub(crate) credit_reservations: Map<QueueId, CreditReservation>,
     /// The deadlines of consumers that have an acknowledgement timeout.
     pub(crate) consumer_timers: BTreeSet<(u64, ConsumerId)>,
@@ -131,8 +132,8 @@ pub(crate) struct Connection {
     pub(crate) is_interrupted: bool,
     /// The cluster node that the client is connected to.
     pub(crate) node: u64,
-    /// Bytes that deliveries may still add to the connection's send buffer; they stop at zero or
-    /// below.
+    /// Bytes that deliveries may still add to the connection's send buffer. Deliveries stop while
+    /// this is zero or negative.
     pub(crate) credit: i64,
     /// Whether deliveries to the connection are paused, regardless of its credit.
     /// `Shard::pause_deliveries` sets this.
@@ -144,9 +145,9 @@ pub(crate) struct Connection {
     pub(crate) exclusive_queues: BTreeSet<QueueId>,
     /// The MQTT session that the connection is attached to.
     pub(crate) session: Option<QueueRef>,
-    /// The name and id of the queue that the connection's last audited import went to. The
-    /// connection remembers it because an import that waits for room opens a new channel for each
-    /// attempt.
+    /// The name and id of the queue into which this connection last imported messages. It ensures
+    /// that one import causes one audit record. It is kept on the connection because an import into
+    /// a full queue opens a new channel for each attempt.
     pub(crate) import_queue: Option<Box<(Name, QueueId)>>,
 }
 

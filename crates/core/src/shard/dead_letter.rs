@@ -60,9 +60,11 @@ enum DeadLetterResult {
     Refused(Vec<QueueId>),
 }
 
-/// What a dead letter waits for in its source queue, instead of being dropped.
+/// The conditions under which a dead letter waits in its source queue instead of being dropped.
 struct WaitRules {
+    /// Whether the dead letter waits if it has no route.
     waits_for_route: bool,
+    /// Whether the dead letter waits if a target queue is full.
     waits_for_capacity: bool,
 }
 
@@ -284,6 +286,7 @@ impl Shard {
             let may_be_full = queue
                 .is_some_and(|queue| queue.has_length_limit() && queue.index.ready_count() > 0);
             if may_be_full {
+                // A queue that is over its length limit delivers nothing until it is trimmed.
                 if self.queues.over_limit.is_suspended(*id) {
                     self.trim_to_length_limit(cx, *id, slot);
                     // Any resulting dead letters are moved when the queue is next processed.
@@ -371,8 +374,9 @@ impl Shard {
             .check_admission(cx, publish, atomic, pending)
     }
 
-    /// Counts a dead letter as discarded if a target queue refused it. Such a queue may dead-letter
-    /// it in turn; `nack_id` identifies the publisher's nack that waits for that, if any.
+    /// Counts a dead letter as discarded if a target queue refused it. The refusing queue may
+    /// dead-letter the message again. `nack_id` identifies the publisher's nack, if any, that is
+    /// deferred until those further dead letters are written.
     fn handle_target_refusals(
         &mut self,
         source: QueueId,

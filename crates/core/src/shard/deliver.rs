@@ -235,8 +235,8 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
-        // Mark as many entries as possible as delivered in advance, so that consumers that keep up
-        // do not wait for a disk sync before each of their first messages.
+        // Move the watermark ahead by the maximum distance, so that consumers that keep up do not
+        // wait for a disk sync before each of their first messages.
         let consumers_keep_up =
             !queue.consumers.has_no_consumers() && queue.index.ready_count() <= 1;
         if consumers_keep_up {
@@ -286,8 +286,8 @@ impl Dispatcher<'_> {
         }
 
         while !queue.consumers.eligible_consumers().is_empty() {
-            // An empty queue or an expired head is reported at once. A disk read or a journal write
-            // is only worth starting if a consumer has capacity.
+            // An empty queue, or a head that is expired or being read, is reported at once. A disk
+            // read or a journal write is only worth starting if a consumer has capacity.
             let stop_reason = queue.dispatch_stop_reason(cx.now);
             if let Some(
                 reason @ (DispatchStopReason::CannotDeliver | DispatchStopReason::Expired),
@@ -377,6 +377,8 @@ impl Dispatcher<'_> {
         };
 
         if let Some(groups) = &mut queue.message_groups {
+            // The holder is the consumer to which the message group is assigned. An automatically
+            // acknowledged delivery assigns the group to no consumer.
             let holder = (!target.consumer.no_ack).then_some(recipient.consumer);
             groups.record_delivery(sequence, group, holder);
         }

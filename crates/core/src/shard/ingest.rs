@@ -1,9 +1,11 @@
-//! Ingestion into database collections (ADR 0027). Each collection has a *backlog*, also called its
-//! ingest queue: an internal durable queue of the messages that are not yet in the database.
+//! Queues published messages for storage in a database (ADR 0027). A *collection* is a database
+//! table that stores messages as documents, and an *ingest rule* selects its messages by MQTT topic
+//! filter or by exchange and binding key. Each collection has a *backlog*, also called its ingest
+//! queue: an internal durable queue of the messages that are not yet in the database.
 //!
-//! Ingest rules are not stored in the journal: the driver sets them before each start, and only
-//! their outcome is recorded. A backlog entry holds everything that the database document needs
-//! besides the message, so every replica derives the same document:
+//! Ingest rules are not stored in the journal: the driver sets them before each start, and only the
+//! resulting backlog entries are recorded. A backlog entry holds everything that the database
+//! document needs besides the message, so every replica derives the same document:
 //!
 //! ```text
 //! sequence     microseconds since 1970, or the next free number
@@ -129,7 +131,7 @@ pub(crate) struct DatabaseIngestState {
     is_started: bool,
 }
 
-/// The link between a backlog queue and its collection.
+/// The collection and the rules that belong to a backlog queue.
 #[derive(Debug)]
 struct Backlog {
     collection: CollectionName,
@@ -210,14 +212,15 @@ impl Shard {
 
     /// Sets the collections that store each element of an array as a separate document. Each new
     /// entry records this setting, because the number of its documents determines the IDs of all
-    /// later ones.
+    /// later documents.
     #[doc(hidden)]
     pub fn set_splitting_collections(&mut self, collections: BTreeSet<CollectionName>) {
         self.ingest.splitting_collections = collections;
     }
 
     /// Adds one rule that copies messages to a database, without rebuilding the others. The shard
-    /// must be started. `backlog_max` is the rule's limit on waiting messages, if any.
+    /// must be started. If the collection already has rules, its limit changes only if
+    /// `backlog_max` is given; `rule.backlog_max` applies only to a collection's first rule.
     #[doc(hidden)]
     pub fn add_ingest_rule(
         &mut self,

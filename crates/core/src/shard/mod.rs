@@ -125,6 +125,7 @@ pub struct Shard {
     clients: Clients,
     next_exchange: u64,
     next_queue: u64,
+    /// A counter that gives each route of a publish a unique number, for use as a cache key.
     next_route: u64,
     route_cache: RouteCache,
     replays: exchange_store::replay::Replays,
@@ -152,9 +153,11 @@ pub struct Shard {
     forwarded_ids: publish::forwarded::ForwardedIds,
     /// The bytes that operators' moves, copies, replays and imports have stored in streams.
     action_stream_bytes: operator::destination::ActionStreamBytes,
-    /// The number of the last user deletion whose MQTT sessions this shard has ended.
+    /// Deletions of users are numbered. The shard has ended the MQTT sessions of all deleted users
+    /// up to this number.
     users_deleted_through: u64,
-    /// Durable auto-delete exchanges that have had a transient binding.
+    /// Durable auto-delete exchanges that have had a transient binding. The binding itself does not
+    /// survive a restart, so this is recorded separately.
     transiently_bound_exchanges: BTreeSet<ExchangeId>,
     /// The state that keeps queues from expiring while the broker refuses their clients.
     lockout: clients::lockout::Lockout,
@@ -413,7 +416,8 @@ impl Shard {
         if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse_request(cx, key, refusal, method);
         } else if self.clients.progress_tracker.is_some() {
-            // A client that continues on the next leader resumes from this count.
+            // After a change of leader, the count of executed requests determines where the client
+            // continues.
             self.count_request(cx.log, key, method);
         }
         self.monitoring.replace_acting_connection(previous_actor);
@@ -560,8 +564,9 @@ impl Shard {
             );
         }
 
-        // While a limit keeps a client from using its queues, they must not expire. The limit on
-        // the number of queues is an exception, because expiry is what frees capacity there.
+        // While a limit keeps a client from using its queues, the queues must not expire. The limit
+        // on the number of queues is an exception, because expiring a queue brings the count back
+        // under that limit.
         if refusal.is_menzil_specific_limit() || matches!(refusal, Refusal::ConsumerLimit(_)) {
             self.record_refusal(cx.now, key.connection);
         }

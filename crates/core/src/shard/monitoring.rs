@@ -2,8 +2,8 @@
 //! unroutable messages.
 //!
 //! There are two kinds of tracing. The *firehose* republishes every publish and delivery, as in
-//! RabbitMQ. A *message trace* selects some messages, and the *recorder* keeps the steps of each as
-//! its *story*.
+//! RabbitMQ. A *message trace* selects some messages, and the *recorder* keeps the steps of each
+//! selected message as its *story*.
 //!
 //! Nothing here is durable or affects what happens to a message. When monitoring is off, a publish
 //! and a delivery each cost one branch.
@@ -61,9 +61,10 @@ pub(crate) struct Monitoring {
     observes_publishes: bool,
     /// Whether the firehose is on, or there is a recorder.
     observes_deliveries: bool,
-    /// Whether memory or disk use is near its watermark.
+    /// Whether memory or disk use is near its watermark, the limit at which publishers are blocked.
     is_near_watermark: bool,
-    /// The smallest size of each queue at a publish, since memory or disk use neared its watermark.
+    /// The smallest size that a publish has found in each queue since `is_near_watermark` became
+    /// true. A queue's growth is measured from this size.
     queue_bytes_min: Map<QueueId, u64>,
     /// The smallest size of the retained messages in the same period.
     retained_bytes_min: u64,

@@ -60,6 +60,7 @@ impl Shard {
         self.dispatch_shared_subscription(cx, id, slot);
         self.dispatch_session(cx, id, slot);
         let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
+            // The queue was deleted. If it was a stream, its clients must be notified.
             return self
                 .streams
                 .notify_stream_deleted(self.topology_index, cx, id);

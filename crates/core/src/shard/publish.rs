@@ -174,7 +174,7 @@ impl Shard {
         let reaches_reply_consumer = if route.reply_addresses.is_empty() {
             false
         } else if transactional {
-            // The commit sends the replies.
+            // The replies are sent when the transaction commits.
             true
         } else {
             self.dispatcher()
@@ -199,10 +199,11 @@ impl Shard {
             }
         }
 
-        let waits_for_commit = transactional && (publish.mandatory || !unroutable);
+        let waits_for_tx_commit = transactional && (publish.mandatory || !unroutable);
+        // MQTT metadata means that sessions may get the message, or that it may be retained.
         let has_mqtt_metadata = !route.mqtt_metadata.is_empty();
         let has_nothing_to_store = route.targets.is_empty() && !has_mqtt_metadata;
-        if has_nothing_to_store && !waits_for_commit {
+        if has_nothing_to_store && !waits_for_tx_commit {
             if reaches_reply_consumer {
                 self.queues.counters.routed += 1;
             }
@@ -213,6 +214,7 @@ impl Shard {
             }
             self.queues
                 .send_publish_ack(cx, key, confirm_sequence, NO_COMMIT_WAIT);
+            // Viewers (subscriptions of the HTTP API) get a copy, but do not count as recipients.
             if route.has_viewers {
                 let message = build_queued_message(&self.settings, rewritten, route);
                 self.copy_unroutable_to_viewers(cx.now, key, message);
@@ -233,7 +235,7 @@ impl Shard {
             return Ok(());
         }
 
-        // A message that is kept only to be returned at the commit stays as it was published.
+        // A message that is kept only to be returned at `tx.commit` stays as it was published.
         let is_only_returned = unroutable && route.targets.is_empty() && !route.retains;
         let message = if is_only_returned {
             publish.message(self.settings.chunk_bytes)
@@ -241,6 +243,7 @@ impl Shard {
             build_queued_message(&self.settings, rewritten, route)
         };
         let routed = routed_publish(Arc::new(message), route, unroutable && publish.mandatory);
+        // A message that reaches only a queue for unroutable messages is reported as unroutable.
         self.record_if_captured(cx.now, Some(key.connection), &routed);
         if transactional {
             return self
@@ -305,6 +308,7 @@ impl Shard {
             &mut pending,
         );
         if confirm_sequence.is_some() && admission.is_refused() {
+            // The publisher will retry after the nack, so this attempt must not reach a database.
             admission.remove_ingest_queue_entries();
         }
         if admission.reaches_a_queue() {

@@ -46,6 +46,7 @@ impl Queues {
             keys,
         } = published;
         let is_journaled = rules::is_journaled(&entries);
+        // An origin is the message's location in the journal. The default means that it has none.
         let origin = if is_journaled {
             origin
         } else {
@@ -79,6 +80,7 @@ impl Queues {
         message: &mut Option<Arc<Message>>,
     ) {
         let Some(queue) = self.by_id.get_mut(&target.queue) else {
+            // The queue no longer exists, so release the entry's reference to the journal record.
             self.pending_releases.add_removed_entry(&item);
             return;
         };
@@ -143,9 +145,11 @@ impl Queues {
         }
 
         if let Some(session) = queue.role.session_mut() {
+            // A new QoS 0 message must not overtake the restored entries.
             session.qos0_barrier = session.qos0_barrier.max(summary.last);
         }
         if let Some(stream) = queue.role.stream_mut() {
+            // The sequence of a stream entry is the offset that follows its last message.
             stream.last_entry_offset = summary.last.0.saturating_sub(1);
             stream.last_change_index = index;
             stream.last_copy_index = index;
@@ -178,7 +182,8 @@ impl Queues {
 }
 
 /// Inserts a new entry into a queue that is not a stream. If the queue is a store that is being
-/// replayed, the message is also added to `newly_retained`.
+/// replayed to a new binding, the message is also added to `newly_retained`, so that the replay
+/// sees it.
 #[inline]
 fn insert_entry(
     queue: &mut Queue,

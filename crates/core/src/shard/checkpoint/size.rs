@@ -38,6 +38,7 @@ impl Shard {
             .by_id
             .values_in_slots(first_slot, QUEUES_PER_SCAN)?;
         let bytes = queues.map(queue_checkpoint_bytes);
+        // Idle MQTT sessions are kept in a compact (dormant) form, apart from the other queues.
         let dormant = self
             .queues
             .by_id

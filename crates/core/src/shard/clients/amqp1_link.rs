@@ -29,8 +29,8 @@ pub(crate) struct Amqp1Links {
     attached: Map<QueueId, BTreeSet<ChannelKey>>,
     /// The links that may need a notification when their queue changes.
     waiting: Map<QueueId, BTreeSet<ChannelKey>>,
-    /// Exclusive queues that links have declared as durable. They are not stored, but management
-    /// responses report them as declared.
+    /// Exclusive queues that links have declared as durable. An exclusive queue never survives a
+    /// restart, but management responses report these queues as durable.
     declared_durable: BTreeSet<QueueId>,
 }
 
@@ -66,8 +66,9 @@ impl Amqp1Links {
 }
 
 impl Shard {
-    /// Prepares an AMQP 1.0 link for an incoming transfer. With a delivery number, the publish is
-    /// confirmed with that number plus one as its sequence; without one it is not confirmed.
+    /// Prepares an AMQP 1.0 link for an incoming transfer. The transfer's outcome is reported as a
+    /// publisher confirm whose sequence number is `delivery` plus one. If `delivery` is `None`, no
+    /// confirm is sent.
     #[inline]
     pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
         if let Some(channel) = self.clients.channel_mut(key) {
@@ -127,14 +128,17 @@ impl Shard {
             LinkRequest::CheckTarget(_) => return Ok(()),
             LinkRequest::Release => {
                 if let Some(link) = self.clients.link_mut(key) {
+                    // The link's unsettled deliveries will be requeued without counting as failed.
                     link.is_detaching = true;
                 }
                 return Ok(());
             }
             LinkRequest::HoldQueue => {
+                // A hold keeps the queue from expiring or being auto-deleted after the link closes.
                 self.hold_queues_of_channel(key, cx.log);
                 return Ok(());
             }
+            // The response is sent once the earlier settlements are committed.
             LinkRequest::Sync => {
                 let index = self.store_initial_offsets(cx.log, key)?;
                 self.queues.settle_batch.write_to_journal(cx.log);
@@ -239,6 +243,7 @@ impl Shard {
                 Some(exchange) if exchange.internal => return Err(Refusal::InternalExchange(name)),
                 Some(_) => {}
             },
+            // A direct reply-to name is a valid target, but has no queue to attach to.
             Terminus::Queue(name) if self.clients.has_reply_consumer(&name) => {}
             Terminus::Queue(name) => {
                 is_stream = self
@@ -401,6 +406,7 @@ fn temporary_queue_declaration(name: &Name) -> QueueDeclare {
         auto_delete: false,
         nowait: true,
         arguments: Table::empty(),
+        // Randomness is needed only to generate a name, and this queue already has one.
         entropy: 0,
     }
 }

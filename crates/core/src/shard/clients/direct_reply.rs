@@ -48,6 +48,7 @@ impl Dispatcher<'_> {
         };
         let message;
         let content = match publish.body {
+            // `Passing` content is sent directly from the publisher's buffer.
             Body::Whole(_) => DeliveryContent::Passing {
                 publish: &publish,
                 envelope: route.envelope_id,

@@ -2,8 +2,8 @@
 //!
 //! A channel is *blocked* while one of its requests waits, for example for a disk read. Its later
 //! requests are queued meanwhile. A queue that is *on hold* is neither expired nor auto-deleted. A
-//! channel's `link` is its AMQP 1.0 state, whereas its `link_source` is the queue that a shovel or
-//! federation link reads through it.
+//! channel's `amqp1_link` is its AMQP 1.0 state, whereas its `link_source` is the queue that a
+//! shovel or federation link reads through it.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +14,15 @@ use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, ChannelMode, Settlement};
 use crate::shard::{Clients, Connection, NO_COMMIT_WAIT, Shard, ShardSettings};
 
-/// The consumer argument which asks that closing the channel not count as a failed delivery.
+/// The consumer argument that makes closing the channel act like a `basic.nack`: unacknowledged
+/// deliveries are requeued without counting as failed attempts.
 pub(crate) const NACK_ON_CLOSE: &str = "x-menzil-nack-on-close";
 
 impl Shard {
-    /// Marks a connection as about to be closed by the broker, not by its client. Closing it then
-    /// destroys nothing that a crash would keep: no delivery counts as failed, no durable
-    /// auto-delete queue is deleted, and its MQTT will is stored in durable queues.
+    /// Marks a connection as about to be closed by the broker, not by its client. Closing the
+    /// connection then preserves everything that would survive a crash: no delivery counts as
+    /// failed, no durable auto-delete queue is deleted, and its MQTT will is stored in durable
+    /// queues.
     #[doc(hidden)]
     pub fn interrupt(&mut self, connection: ConnectionId) {
         if let Some(connection) = self.clients.connections.get_mut(&connection) {
@@ -28,8 +30,8 @@ impl Shard {
         }
     }
 
-    /// Calls [`Shard::interrupt`] for all connections before a planned shutdown, and records which
-    /// entries were not delivered.
+    /// Calls [`Shard::interrupt`] for all connections before a planned shutdown, and then calls
+    /// [`Shard::record_undelivered`].
     #[doc(hidden)]
     pub fn interrupt_all(&mut self, log: &mut dyn Log) {
         for connection in self.clients.connections.keys().copied().collect::<Vec<_>>() {
@@ -279,6 +281,7 @@ impl Clients {
             is_impersonator: false,
             cancel_notify,
             is_interrupted: false,
+            // In a cluster, the client's node is set after the connection has opened.
             node: 0,
             credit,
             is_paused: false,

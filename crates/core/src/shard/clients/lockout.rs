@@ -7,6 +7,9 @@
 //!
 //! Invariant: nothing expires during a lockout, and a queue on hold or the source of a link is
 //! neither expired nor auto-deleted.
+//!
+//! Holds are written to the journal only from *feature level* 3. The feature level is the version
+//! of the stored formats that every node of the cluster understands.
 
 mod link_holds;
 mod logins;
@@ -39,18 +42,20 @@ pub(crate) struct Lockout {
     is_redirecting: bool,
     /// When the node last began to accept clients again.
     ended_at: u64,
-    /// When the node was last seen to accept MQTT clients.
+    /// The last time at which the node neither refused nor redirected MQTT clients.
     accepted_sessions_at: u64,
     /// The offline sessions whose timers start when the lockout ends.
     pub(crate) paused_sessions: BTreeSet<QueueId>,
     /// The sessions that the broker disconnected while it served other clients. Their disconnect
-    /// time is not stored, so the next start or leader begins their timers again, as after a crash.
+    /// time is not stored, so their timers start again at the next restart or change of leader, as
+    /// after a crash.
     pub(crate) interrupted_sessions: BTreeSet<QueueId>,
     pub(crate) users: users::QueueUsers,
     /// The names of the queues that the defined links read.
     link_sources: Arc<BTreeSet<Name>>,
     link_holds: link_holds::LinkHolds,
-    /// The connections that logged in with a password that is now cleared.
+    /// The connections that logged in with a password that is now cleared. Such a client could not
+    /// reconnect, so its consumers do not end a hold.
     pub(crate) outdated_logins: BTreeSet<ConnectionId>,
     /// The user who created a link, by the name of the link's source queue.
     link_creators: Arc<BTreeMap<Name, Name>>,
@@ -107,8 +112,8 @@ impl Shard {
         self.lockout.journals_holds = true;
     }
 
-    /// Enables durable holds on a shard that already serves, and journals what it has only in
-    /// memory.
+    /// Enables durable holds on a shard that is already serving clients, and journals the holds
+    /// that are only in memory.
     #[doc(hidden)]
     pub fn upgrade_to_durable_holds(&mut self, log: &mut dyn Log) {
         if self.lockout.journals_holds {
@@ -122,7 +127,7 @@ impl Shard {
                 self.journal_without_fsync(log, fact, true);
             }
         }
-        // The refresh journals the users of each queue, in batches.
+        // A policy refresh visits all queues in batches, and also journals the users of each queue.
         self.policy_refresh
             .list_objects_to_refresh(&self.topology, &self.queues);
     }
@@ -187,6 +192,7 @@ impl Shard {
             return false;
         }
         self.queues.settle_batch.write_to_journal(log);
+        // No queue entry refers to this record, so its reference count is 0.
         self.topology_index = log.append(&fact, 0);
         self.apply(self.topology_index, fact);
         true
@@ -255,6 +261,7 @@ impl Shard {
             return;
         };
         match self.lockout.unused_since(queue) {
+            // No client was refused since the queue's last use, so the queue has really expired.
             Some(since) if since == queue.unused_since => {
                 self.delete_queue(cx, id);
                 return;
@@ -265,6 +272,7 @@ impl Shard {
                 queue.unused_since = since;
                 self.lockout.users.record_expiry_renewal(id, since);
             }
+            // The queue is still protected, so it is checked again later.
             None => queue.unused_since = cx.now + RECHECK_DELAY_MS,
         }
         self.queues.reset_queue_timer(id);

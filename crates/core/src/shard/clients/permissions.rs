@@ -118,7 +118,7 @@ impl Shard {
         }
 
         // Refusing one link ends all links of its AMQP 1.0 session, so a second pass stops
-        // deliveries to those.
+        // deliveries to the other links.
         for key in keys {
             if let Some(channel) = self.clients.channel_mut(key) {
                 channel.revoke_credit_if_ended(key, cx.effects);
@@ -447,6 +447,8 @@ impl PermissionChecker<'_> {
             .is_some_and(|channel| channel.blocked_requests.is_some())
     }
 
+    /// Whether the exchange is a topic exchange, or could become one before a request that waits on
+    /// a blocked channel runs.
     fn needs_topic_permission_check(&self, exchange: &[u8]) -> bool {
         let definition = self.shard.topology.exchange(exchange);
         definition.is_some_and(|definition| definition.kind == ExchangeKind::Topic)

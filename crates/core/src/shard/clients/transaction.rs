@@ -1,4 +1,4 @@
-//! AMQP transactions: publishes and acknowledgements that take effect together. Unlike RabbitMQ's,
+//! AMQP transactions: publishes and acknowledgements that take effect together. Unlike in RabbitMQ,
 //! a transaction is atomic: it is one journal record, and if any queue refuses a message, none of
 //! it takes effect.
 //!
@@ -22,11 +22,12 @@ use crate::shard::{Clients, NO_COMMIT_WAIT, Queues, Shard, ShardSettings};
 const ENTRY_BYTES: u64 = 64;
 
 /// The CPU time to commit one message, in steps of [`crate::budget`]. A large commit ends its batch
-/// of commands, so that other clients do not wait for several in a row.
+/// of commands, so that other clients do not wait for several large commits in a row.
 const COMMIT_STEPS: u64 = 512;
 
-/// An upper bound for the size of a transaction's journal record; `None` if it stores no message,
-/// because acknowledgements are never refused.
+/// An upper bound for the size of a transaction's journal record. Returns `None` if the transaction
+/// stores no message. It then needs no check of disk space, because acknowledgements are accepted
+/// even when the disk is full.
 fn max_transaction_record_bytes(
     transaction: &Transaction,
     admissions: &[AdmissionResult],
@@ -398,8 +399,9 @@ impl Clients {
 
     /// Buffers a routed publish until the commit.
     ///
-    /// The publish is refused if the transaction would exceed its limit in bytes or in messages. It
-    /// then does not count as executed input of the channel.
+    /// The publish is refused if the transaction would exceed its limit in bytes or in messages. A
+    /// refused publish is subtracted from the count of executed publishes, from which a client
+    /// resumes after a change of leader.
     pub(crate) fn buffer_publish_until_commit(
         &mut self,
         settings: &ShardSettings,

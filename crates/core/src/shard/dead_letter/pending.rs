@@ -1,8 +1,10 @@
 //! Queue entries that wait to be dead-lettered: marking, journaling, postponing and dropping them.
 //!
-//! An *entry* is a message's place in a queue. A marked entry counts as unacknowledged, so no
-//! consumer gets it. The mark is normally only in memory. It is journaled if the move has to wait
-//! or the broker stops, so that the entry is not delivered again after a restart.
+//! An *entry* is a message's place in a queue. An entry is *marked* by adding it to its queue's
+//! pending dead letters, where it stays until its message moves to the target queues. A marked
+//! entry counts as unacknowledged, so no consumer gets it. The mark is normally only in memory. It
+//! is journaled if the move has to wait or the broker stops, so that the entry is not delivered
+//! again after a restart.
 
 use menzil_model::fact::{Range, RemovalReason};
 use menzil_model::{QueueId, Sequence};

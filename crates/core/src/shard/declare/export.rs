@@ -1,5 +1,6 @@
-//! A virtual host's topology for export. Exchanges and bindings come from snapshots, queues are
-//! copied in batches, and sorting happens after the shard's lock is released.
+//! Copies a virtual host's topology into an [`Outline`] for export, without locking the shard for
+//! long. Exchanges and bindings come from snapshots, queues are copied in batches, and sorting
+//! happens after the shard's lock is released.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition};
 use menzil_model::{Map, Name};

@@ -23,13 +23,13 @@ use crate::topology::Topology;
 /// The maximum number of queues and exchanges whose settings are recomputed in one call.
 const OBJECTS_PER_CALL: usize = 500;
 
-/// The relative cost of a policy pattern that needs regex backtracking. It can be much slower to
-/// match, so each one reduces how many queues and exchanges get new policies per call.
+/// The relative cost of a policy pattern that needs regex backtracking. Such a pattern can be much
+/// slower to match, so each one reduces how many queues and exchanges get new policies per call.
 const BACKTRACKING_COST: usize = 8;
 const OBJECTS_PER_CALL_MIN: usize = 10;
 
-/// The maximum number of entries that a length limit drops in one call, or for one publish in
-/// addition to the entries that it displaces.
+/// The maximum number of entries that a length limit drops in one call. A publish may drop this
+/// many in addition to the entries that make room for its own message.
 pub(crate) const DROPS_PER_CALL_MAX: usize = 10_000;
 
 /// The queues and exchanges whose settings have not been recomputed since policies changed.
@@ -178,8 +178,8 @@ impl Shard {
         is_limit_lowered.then(|| queue.definition.name.clone())
     }
 
-    /// Whether a policy change is still being applied. If so, [`Shard::expire`] is due and
-    /// continues the work.
+    /// Whether a policy change is still being applied. If so, [`Shard::expire`] must be called to
+    /// continue the work.
     pub fn is_applying_policies(&self) -> bool {
         !self.policy_refresh.is_done()
     }
@@ -210,8 +210,9 @@ impl Shard {
                         cx.now,
                         id,
                     );
-                    // The policy may have given the queue an expiry. Its users must then be stored,
-                    // and it must be protected if one of its readers can no longer log in.
+                    // The policy may have given the queue an expiry. The queue's users must then be
+                    // journaled, and the queue must be kept from expiring if one of its readers can
+                    // no longer log in.
                     self.journal_queue_users(id, cx.log);
                     self.hold_for_outdated_logins(id, cx.log);
                     self.drop_overflow(cx, id, DROPS_PER_CALL_MAX);

@@ -87,6 +87,7 @@ impl Shard {
             self.declare_queue_non_passive(cx, key, declare)?
         };
         self.queues.counters.queues_declared += 1;
+        // The queue remembers its users, so that it is not deleted merely because they lose access.
         let is_reader = false;
         self.record_queue_user(key, id, is_reader, cx.log);
         // A shovel that reads a stream is told how many messages it has yet to read.
@@ -153,6 +154,7 @@ impl Shard {
         // before the queue limit.
         check_new_queue(declare)?;
         self.settings.rules.check_queue(declare)?;
+        // The 0 says that this request creates no other queue first.
         self.check_room_for_queue(0, &declare.queue)?;
         let id = self.create_queue_unchecked(cx, declare)?;
         if declare.exclusive

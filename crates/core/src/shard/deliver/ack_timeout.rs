@@ -210,8 +210,8 @@ impl Clients {
         }
     }
 
-    /// Starts the acknowledgement timeout for a `basic.get`: that of the queue, or else
-    /// `default_timeout`.
+    /// Starts the acknowledgement timeout for a `basic.get`. It uses the queue's timeout, or
+    /// `default_timeout` if the queue has none.
     pub(crate) fn start_basic_get_ack_timer(
         &mut self,
         queues: &Queues,

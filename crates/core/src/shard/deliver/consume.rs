@@ -168,6 +168,7 @@ impl Shard {
             channel.reads_streams |= stream_options.is_some();
         }
 
+        // The next leader must know whether an auto-delete queue has had a consumer.
         self.record_queue_consumer(cx.log, queue_id);
         self.update_hold_for_consumer(key, queue_id, cx.log);
         self.record_channel_user_as_reader(cx, key, queue_id);
@@ -199,7 +200,8 @@ impl Shard {
     }
 
     /// Returns the client's consumer tag, or a generated one, and the journal index that the reply
-    /// must wait for. Only a tag that reports a starting position in a stream needs such a wait.
+    /// must wait for. A generated tag can encode the position at which a stream consumer starts,
+    /// and only such a tag needs a wait.
     fn choose_consumer_tag(
         &mut self,
         cx: &mut Context<'_>,
@@ -220,8 +222,9 @@ impl Shard {
         .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), NO_COMMIT_WAIT))
     }
 
-    /// Returns the acknowledgement timeout that the consumer requested, or else that of the queue,
-    /// or else that of the server. A value of 0 disables the timeout.
+    /// Returns the acknowledgement timeout that the consumer requested, or else the queue's
+    /// timeout, or else the server's default, which does not apply to streams. A value of 0
+    /// disables the timeout.
     fn resolve_ack_timeout_ms(&self, queue: &Queue, requested: Option<u64>) -> Option<u64> {
         let server_default = if queue.role.is_stream() {
             None
@@ -421,8 +424,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Raises the prefetch limits of a channel's running consumers. Celery relies on this to
-    /// receive more tasks while it holds some for later.
+    /// Raises the prefetch limits of a channel's running consumers. The Celery task queue relies on
+    /// this to receive more tasks while it keeps scheduled tasks unacknowledged.
     fn raise_prefetch(&mut self, queues: &mut Queues, key: ChannelKey, prefetch: u64) {
         let channel = self.channels.get(&key).into_iter();
         for id in channel.flat_map(|channel| channel.consumers.values()) {

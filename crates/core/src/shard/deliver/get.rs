@@ -324,8 +324,8 @@ impl Shard {
             if let ChannelBlockReason::Get { queue, no_ack } = blocked.reason {
                 self.answer_basic_get(cx, key, queue, no_ack);
             }
-            // The request that blocked the channel counts as executed only now. A client that
-            // continues on another leader resumes from this count.
+            // The request that blocked the channel counts as executed only now. After a change of
+            // leader, the count of executed requests determines where the client continues.
             self.count_request(cx.log, key, NO_METHOD);
             for request in blocked.queued {
                 self.execute_or_defer_request(cx, key, request);
@@ -376,6 +376,7 @@ impl Clients {
         id: QueueId,
         count: fn(&mut DeliveryCounters),
     ) {
+        // `manners` holds the shard's counts of deliveries by kind.
         count(&mut queues.counters.manners);
         if let Some(queue) = queues.by_id.get_mut(&id) {
             count(&mut queue.delivery_counters);

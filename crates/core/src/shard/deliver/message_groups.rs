@@ -168,6 +168,7 @@ impl Shard {
 }
 
 impl Queues {
+    /// Returns how many bytes of messages a queue that has consumers may keep in memory.
     fn consumed_queue_memory_limit(&self) -> u64 {
         let has_consumers = true;
         self.content_memory.queue_memory_limit(has_consumers)

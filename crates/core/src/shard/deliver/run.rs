@@ -146,6 +146,7 @@ impl DeliveryTarget<'_> {
         if self.consumer.no_ack {
             queue.delivery_counters.no_ack += count;
             self.channel.delivery_counters.no_ack += count;
+            // `manners` holds the shard's counts of deliveries by kind.
             shard.counters.manners.no_ack += count;
             let is_automatic = true;
             shard.counters.acknowledged += queue.acknowledge_run(

@@ -169,6 +169,7 @@ impl<'a> DeliveryTarget<'a> {
     ) {
         queue.delivery_counters.no_ack += 1;
         self.channel.delivery_counters.no_ack += 1;
+        // `manners` holds the shard's counts of deliveries by kind.
         shard.counters.manners.no_ack += 1;
         if queue.auto_acknowledge(sequence, &mut shard.settle_context) {
             shard.counters.acknowledged += 1;
@@ -181,8 +182,8 @@ impl DeliveryContext<'_> {
     /// ordinary consumer would wait for `after`.
     #[inline]
     fn commit_index_for_link(&self, mut after: u64, item: &QueueItem, tag: DeliveryTag) -> u64 {
-        // Wait for the journal commit, so that after a crash no other message gets the
-        // identifier by which the shovel detects duplicates.
+        // Wait for the journal commit, because the link detects duplicates by the message's
+        // identifier. If a crash lost the record, another message could get the same identifier.
         if item.is_journaled() {
             after = after.max(item.origin.index);
         }

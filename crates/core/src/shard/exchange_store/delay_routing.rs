@@ -13,7 +13,8 @@
 //! exchange with `atomic-routing` sends a message to all queues or none.
 //!
 //! A store reuses two mechanisms of ordinary queues. Refused messages are held and loaded like
-//! pending dead letters. `unused_since` is the time until which a full disk pauses routing.
+//! pending dead letters. A store never expires, so its `unused_since` field instead holds the time
+//! until which routing is paused because the disk is full.
 
 mod route;
 
@@ -262,6 +263,7 @@ impl Shard {
         };
         if route.publish.has_no_recipients() && !route.publish.retain {
             self.drop_unroutable_delayed(cx, store_id, item, message);
+            // Viewers (subscriptions of the HTTP API) get a copy, but do not count as recipients.
             if route.publish.has_viewers {
                 self.copy_message_to_viewers(cx.now, &route.publish.message);
             }
@@ -306,7 +308,8 @@ impl Shard {
         let notes = DeadLetterMetadata::from_message(&publish.message)
             .encode_with_pending_queues(&remaining_queues);
 
-        // Routing to only some queues writes the message twice: for them, and for the retry.
+        // Routing to only some queues writes the message twice: once for the queues that accept it,
+        // and once in the store for the retry.
         let cannot_route_partly = route.atomic
             || remaining_queues.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
@@ -318,6 +321,7 @@ impl Shard {
             self.queues.counters.routed += 1;
         }
 
+        // A message that reaches only a queue for unroutable messages is reported as unroutable.
         self.record_if_captured(cx.now, None, publish);
         pending.chunks = self.queues.reusable_body_chunks(&item);
         self.dead_letter_state.schedule_refused_republish(

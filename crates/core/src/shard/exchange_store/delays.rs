@@ -201,7 +201,8 @@ impl Shard {
         count: usize,
     ) -> Option<Vec<Delay>> {
         let (_, queue) = self.queues.find_delay_queue(&self.topology, exchange)?;
-        // A paged-out message is on disk but not in the journal, so it has no origin to report.
+        // A paged-out message was moved to disk to free memory. It is not in the journal, so it has
+        // no origin to report.
         let to_delay = |item: &QueueItem| Delay {
             id: item.sequence,
             due_at: time_of_sequence(item.sequence),

@@ -109,8 +109,8 @@ impl Shard {
         let store = retention_queue_of(source);
         // There is no matcher if the binding matches every message.
         let matcher = BindingMatcher::new(&self.topology, source, &binding, name_of);
-        // The names of both ends are kept for the error that is reported if one is deleted
-        // meanwhile.
+        // The names of the source and the destination are kept for the error that is reported if
+        // one is deleted meanwhile.
         let source_and_destination = [
             Object::Exchange(source.name.clone()),
             self.queues

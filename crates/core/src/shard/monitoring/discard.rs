@@ -51,7 +51,7 @@ pub enum DiscardReason {
     Qos0Memory,
     /// A session reached the server's maximum expiry interval.
     SessionExpiry,
-    /// A client of another owner connected with the session's client identifier.
+    /// Another user connected with the session's client identifier.
     SessionReplaced,
     /// The last member left a shared subscription.
     GroupEnded,
@@ -59,7 +59,7 @@ pub enum DiscardReason {
     Revoked,
     /// The message exceeds the client's Maximum Packet Size.
     PacketSize,
-    /// The maximum number of topics have a retained message.
+    /// The number of topics with a retained message has reached its limit.
     RetainedTopics,
     /// Retained messages have reached their maximum size.
     RetainedBytes,
@@ -224,8 +224,8 @@ impl Monitoring {
     }
 
     /// Records that a session or shared subscription discarded `count` messages, and determines
-    /// which limit caused that. `pending_count` is the number of entries that it has accepted but
-    /// not yet enqueued.
+    /// which limit caused that. `pending_count` is the number of entries that the queue has
+    /// accepted but not yet enqueued.
     pub(crate) fn record_session_limit_discard(
         &mut self,
         queues: &mut Queues,

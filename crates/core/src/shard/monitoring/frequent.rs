@@ -90,8 +90,8 @@ impl FrequentUnroutableKeys {
         self.sort_by_count();
     }
 
-    /// Returns the table position for a new routing key: a free one or, if the table is full, that
-    /// of the lowest-ranked key that may be replaced.
+    /// Returns the table position for a new routing key: a free position or, if the table is full,
+    /// the position of the lowest-ranked key that may be replaced.
     fn index_for_new_key(&mut self) -> usize {
         if self.entries.len() < UNROUTABLE_KEYS_MAX {
             self.sort_by_count();

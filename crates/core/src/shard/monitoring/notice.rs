@@ -61,8 +61,9 @@ impl Notice {
 
     /// Adds a header.
     ///
-    /// The values in events come from clients of any virtual host, and must not break a consumer.
-    /// A value that it might fail to decode is left out, and `NAME_omitted` gives the reason.
+    /// The values in events come from clients of any virtual host, and must not break a consumer. A
+    /// value that a consumer might fail to decode is left out, and a header with the suffix
+    /// `_omitted` gives the reason.
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
         let reason_to_omit = match self.kind {
@@ -182,7 +183,7 @@ impl Shard {
     /// Enqueues a routed event or trace. Returns false if a target queue refused it.
     fn enqueue_notice(&mut self, cx: &mut Context<'_>, publish: RoutedPublish) -> bool {
         let mut pending = PendingEntries::default();
-        // A queue that refuses the message does not keep it from the others.
+        // A queue that refuses the message does not prevent the other queues from getting it.
         let atomic = false;
         let admission =
             self.admission_checker()

@@ -67,7 +67,8 @@ struct CachedBindings {
 }
 
 impl TraceRecorder {
-    /// Returns the description of a connection. A new one counts against the size of `story`.
+    /// Returns the description of a connection. A new description counts against the size of
+    /// `story`.
     fn describe_client(
         &mut self,
         story: u64,
@@ -130,7 +131,8 @@ impl Shard {
         self.monitoring.has_recorder()
     }
 
-    /// Takes what the driver must complete for the steps of this batch of commands.
+    /// Takes the fields that the driver must fill in for the steps of this batch of commands: the
+    /// peers of connections, and the commit that confirms wait for.
     pub fn take_unfinished_steps(&mut self) -> PendingStepFields {
         match self.monitoring.recorder_mut() {
             Some(recorder) => std::mem::take(&mut recorder.pending_step_fields),

@@ -1,8 +1,9 @@
 //! Stores a message that an operator moves, copies, replays or imports (ADR 0044). One run of such
 //! an operation is called an *action*.
 //!
-//! `verdict` predicts what each target would do with the message, and `checks` decides from those
-//! predictions. This module then stores the message.
+//! A *target* is a queue, stream or MQTT session that gets the message. The `verdict` module
+//! predicts what each target would do with the message, and `checks` decides from those predictions
+//! whether the message may be stored. This module then stores the message.
 //!
 //! Invariant: the message is stored unchanged, even if it is a duplicate. Unless the operator
 //! allows otherwise, it is stored only if some target is known to keep it, and no target
@@ -47,7 +48,8 @@ pub struct TransferTarget {
     /// Whether a message is stored even though the target may discard it or another message.
     pub allows_discard: bool,
     /// Whether the action has already waited for the target's busy consumers without success.
-    /// `allows_discard` overrides busy consumers only after that wait.
+    /// Consumers are busy if they cannot take the message now. Even with `allows_discard`, the
+    /// action waits for them before it risks a discard.
     pub has_waited_for_consumers: bool,
     /// The action that sends the message. It is `None` for a shovel or federation link, whose
     /// messages a stream's retention may discard like any others.

@@ -42,7 +42,7 @@ pub struct ImportedLine {
     pub may_have_discarded: bool,
 }
 
-/// Who sends an imported message.
+/// The kind of client that sends an imported message.
 #[derive(Clone, Copy)]
 enum Sender {
     /// An HTTP request, which stops when the queue is full.
@@ -159,8 +159,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Counts the publish. Returns the number of its confirm, and the identifier that a link gave
-    /// it.
+    /// Counts the publish. Returns the sequence number of its confirm and, if the publisher is a
+    /// link, the identifier that the link announced for the message.
     fn count_import(
         &mut self,
         key: ChannelKey,
@@ -309,6 +309,8 @@ impl Shard {
     ) -> Option<ForwardedMessageId> {
         let user = &self.clients.connections.get(&key.connection)?.user;
         Some(ForwardedMessageId {
+            // Imports reuse the duplicate detection of links, in which each import counts as one
+            // link.
             link: link_id(id.import, &[user.as_bytes(), &queue.0.to_be_bytes()]),
             window_size: RETRY_WINDOW_LINES,
             // The lowest bit of an identifier is reserved for a flag.

@@ -1,8 +1,8 @@
 //! Read-only inspection of a queue's messages.
 //!
 //! An *entry* is a message's place in a queue, and is ready, unacknowledged or waiting for a retry.
-//! While it is locked, the shard only copies entries. The caller decodes them and reads their
-//! messages after it has unlocked the shard, so a message may be gone by then.
+//! To keep the shard's lock short, the shard only copies encoded entries. The caller decodes them
+//! and reads their messages after it has unlocked the shard, so a message may be gone by then.
 
 use std::sync::Arc;
 
@@ -285,8 +285,8 @@ impl Shard {
         Some(heads.collect())
     }
 
-    /// The queues that a dead-letter exchange and routing key lead to. Where that depends on the
-    /// message, these are the queues that are bound to the exchange.
+    /// The queues that a dead-letter exchange and routing key lead to. If the route depends on the
+    /// message, the result lists the queues that are bound to the exchange.
     pub fn dead_letter_targets(
         &self,
         exchange: &Name,

@@ -1,8 +1,9 @@
 //! Moves a queued message back to its exchange, or a dead letter back to its queue.
 //!
-//! A message that an alternate exchange captured still names the exchange that it was published
-//! to, and a dead letter has its origin in `x-death`. Each move is one record (ADR 0011), so after
-//! a crash the message is either where it was or where it went.
+//! A *captured* message is an unroutable message that an alternate exchange has put into a queue.
+//! It still names the exchange that it was published to, and a dead letter has its origin in
+//! `x-death`. Each move is one record (ADR 0011), so after a crash the message is either in its
+//! source queue or in its target queues.
 //!
 //! Such a move is called a *replay*. An *entry* is a message's place in a queue, and an *action* is
 //! one replay of many messages that an operator has requested.
@@ -99,7 +100,7 @@ pub struct ReplayedMessage<'a> {
 pub struct ReplayOptions {
     /// Whether full targets are left out, and a stream may discard earlier messages of the replay.
     pub allows_full: bool,
-    /// Whether a message that is on disk may be replayed although no target keeps it there. This
+    /// Whether a message that is on disk may be replayed although no target keeps it on disk. This
     /// also allows a replay to MQTT clients whose limits are unknown.
     pub allows_transient: bool,
     /// Whether a message is stored although a target may discard it or another message.
@@ -203,7 +204,7 @@ impl Shard {
     /// Like [`Shard::replay_dead_letter`], with options. Returns the targets that were left out or
     /// may discard a message.
     ///
-    /// As there, the result is `None` if the entry is not ready or has expired.
+    /// The result is `None` if the entry is not ready or has expired.
     #[doc(hidden)]
     pub fn replay_ready_entry(
         &mut self,
@@ -238,8 +239,9 @@ impl Shard {
         Some(result)
     }
 
-    /// Marks the message's origin as unverified if only a client has named its internal exchange.
-    /// Without the mark, the next dead-lettering would record that claim as the true origin.
+    /// Marks the message's origin as unverified if it names an internal exchange that the broker
+    /// itself did not record. Otherwise the next dead-lettering would record the exchange that a
+    /// client wrote as the true origin.
     fn mark_if_unverified(&self, message: &Arc<Message>) -> Arc<Message> {
         if self.permit_replay_to_exchange(message).is_ok() {
             return Arc::clone(message);

@@ -87,7 +87,8 @@ impl Shard {
         );
         let received_at = self.settings.to_wall_clock(now);
         for (topic, viewer_ids) in self.viewers_of_message(message) {
-            // The copy of a persistent message has QoS 1, and that of a transient one has QoS 0.
+            // The copy of a persistent message has QoS 1, and the copy of a transient message has
+            // QoS 0.
             let notes = TopicNotes {
                 qos: u8::from(properties.is_persistent()),
                 topic: &topic,
@@ -108,7 +109,8 @@ impl Shard {
     /// Gives viewers copies of a message that was published on a channel and has no recipient.
     ///
     /// In a transaction, the message is kept until the commit. Such messages have their own size
-    /// limit, so that a viewer cannot make a transaction fail. Beyond it, copies count as dropped.
+    /// limit, so that a viewer cannot make a transaction fail. Beyond that limit, copies count as
+    /// dropped.
     #[cold]
     pub(crate) fn copy_unroutable_to_viewers(
         &mut self,

@@ -138,7 +138,8 @@ impl AdmissionResult {
         rules::is_journaled(&self.entries)
     }
 
-    /// Whether the publish changes anything: it creates a queue entry or changes MQTT state.
+    /// Whether the publish changes anything: it creates a queue entry or changes MQTT state. If
+    /// only some queues accept the message, both this and [`Self::is_refused`] are true.
     pub(crate) fn is_accepted(&self) -> bool {
         !self.entries.is_empty() || !self.accompanying_facts.is_empty()
     }
@@ -153,8 +154,9 @@ impl AdmissionResult {
         chunks: Chunks,
         part: usize,
     ) -> (Fact, Vec<Fact>) {
-        // If the message is written, each entry holds one reference to its chunks. So does the MQTT
-        // retained message, which must also be told where the message is stored.
+        // If the message is written, each entry holds one reference to its chunks. An MQTT retained
+        // message holds one more reference, and its fact must also record where the message is
+        // stored.
         let mut references = if self.has_durable_entry() {
             self.entries.len()
         } else {
@@ -282,8 +284,8 @@ impl AdmissionChecker<'_> {
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
-                // The queue was deleted before the transaction's commit. Refuse, so that the loss
-                // is not silent.
+                // The queue was deleted after the message was routed, which can happen in a
+                // transaction. Refuse, so that the loss is not silent.
                 if !id.is_store() {
                     admission.refused_by.push(*id);
                 }

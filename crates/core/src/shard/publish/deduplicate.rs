@@ -111,7 +111,7 @@ impl Queues {
                 .deduplication_windows
                 .as_ref()?
                 .window_for_durability(is_durable);
-            // The pending keys will push as many old keys out of the window.
+            // Each pending key will push one old key out of the window.
             window
                 .find(key, pending_count, now, rule)
                 .map(|original| original.index)

@@ -130,6 +130,7 @@ impl Shard {
             if is_published {
                 // The internal queues in which exchanges retain messages are not recipients.
                 let recipient_count = route.targets.len() - route.retention_store_count;
+                // The flag matters only for an unroutable message, which never takes this path.
                 let mandatory = false;
                 channel.publishes.count_publish(recipient_count, mandatory);
                 self.topology
@@ -330,6 +331,7 @@ impl Dispatcher<'_> {
             self.queues.counters.acknowledged += 1;
             queue.delivery_counters.no_ack += 1;
             channel.delivery_counters.no_ack += 1;
+            // `manners` holds the shard's counts of deliveries by kind.
             self.queues.counters.manners.no_ack += 1;
             // The message is acknowledged and was never written, so nothing remains to be recorded.
             if !incoming.is_journaled() {
@@ -344,6 +346,7 @@ impl Dispatcher<'_> {
             durable,
         };
         if consumer.no_ack {
+            // Release the entry's reference to the journal record.
             self.queues
                 .pending_releases
                 .add_removed_entry(&incoming.queue_item(&entry));

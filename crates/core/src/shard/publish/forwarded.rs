@@ -2,6 +2,7 @@
 //! link has stored here, and this virtual host's identity as a message source. See
 //! [`crate::forwarding`].
 //!
+//! A link resends messages whose confirms it has not received, so each message has an identifier.
 //! As a destination, the shard remembers the latest identifiers of each link in a *window*. As a
 //! source, it derives identifiers from its random *identity* and from a seed that changes at each
 //! start. The period from one start to the next is an *epoch*.
@@ -32,8 +33,8 @@ const TRANSIENT_BIT: u64 = RESENT;
 /// identifiers, so that a cluster member of version 0.2.0, which does not know epochs, stores them
 /// like those of any link.
 const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
-/// The number of epochs (starts of the shard) that are remembered. A message older than all of them
-/// gets a different identifier, and may then be forwarded twice.
+/// The number of epochs (starts of the shard) that are remembered. A message from an earlier epoch
+/// gets a different identifier when it is delivered again, and may then be forwarded twice.
 const EPOCHS_MAX: u32 = 1024;
 /// The estimated checkpoint size of one message identifier.
 const ID_BYTES: usize = 9;
@@ -101,7 +102,8 @@ impl ForwardedMessageId {
 impl RestartEpoch {
     fn to_fact(self) -> Fact {
         // Checkpoints leave out identifiers with `TRANSIENT_BIT`, which is the lowest bit. The
-        // shift clears it in the index, and a seed never has it.
+        // index is shifted left so that this bit is clear, and seeds are generated with the bit
+        // clear.
         Fact::Forwarded {
             link: EPOCHS_LINK,
             keep: 2 * EPOCHS_MAX,

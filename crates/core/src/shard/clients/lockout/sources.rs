@@ -1,11 +1,12 @@
 //! Keeps the durable queues that shovels and federation links read.
 //!
 //! Both are called *links* here, and the queue that a link reads is its *source*. The node passes
-//! the shard the names of the sources that it knows from link definitions. On any other source, the
-//! link takes a *hold* when it consumes, which prevents expiry and auto-deletion.
+//! the shard the names of the sources that it knows from link definitions. The node does not know
+//! the definitions of links that run on other brokers. Such a link takes a *hold* when it consumes,
+//! which prevents expiry and auto-deletion.
 //!
-//! Invariant: the end of a link's consumer deletes no durable source, unless every link that holds
-//! it has released it by reporting that the link was deleted.
+//! Invariant: removing a link's consumer deletes a durable source only if every link that holds the
+//! source has *released* it. A link releases its source by reporting that the link was deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -61,7 +62,8 @@ impl Shard {
 
     /// Updates the holds on a queue that has a new consumer. A link's consumer starts its hold now,
     /// so that the journal has it before a crash. Any other consumer ends the holds of disconnected
-    /// links, which may have been deleted without notice.
+    /// links, which may have been deleted without notice. A consumer whose password has been
+    /// cleared (an outdated login) ends no hold, because it could not reconnect.
     pub(crate) fn update_hold_for_consumer(
         &mut self,
         key: ChannelKey,
@@ -96,9 +98,10 @@ impl Shard {
         }
     }
 
-    /// Puts the source queue of the channel's link on hold, if it needs that. Call this also before
-    /// a consumer or channel ends, because the link's definition may no longer protect the source.
-    /// A source without an expiry is held too, since a policy can add one.
+    /// Puts the source queue of the channel's link on hold, or ends the link's hold if the queue
+    /// does not need one. Call this also before a consumer or channel ends, because the link's
+    /// definition may no longer protect the source. A source without an expiry is held too, since a
+    /// policy can add one.
     pub(crate) fn hold_link_source(&mut self, key: ChannelKey, log: &mut dyn Log) {
         let Some(source) = self.link_source(key) else {
             return;
@@ -168,7 +171,7 @@ impl Shard {
     }
 
     /// Ends the hold of a deleted link that has closed its channel. If no other link holds the
-    /// source and it has messages, it stays on hold until it has another consumer.
+    /// source and the source has messages, the source stays on hold until it has another consumer.
     pub(crate) fn end_link_hold(&mut self, cx: &mut Context<'_>, source: LinkSource) {
         let id = source.queue;
         let Some(queue) = self.queues.by_id.get(&id) else {

@@ -1,4 +1,5 @@
-//! Remembers who has used each durable queue, so that a lost permission can put it on hold.
+//! Remembers who has used each durable queue, so that a lost permission can put the queue on hold.
+//! A *reader* is a user who has consumed from the queue or sent `basic.get`.
 //!
 //! ```text
 //! key := queue user...     of a `Catalogued` fact in the section "queue-users"
@@ -88,8 +89,8 @@ impl Shard {
         if let Some(connection) = self.clients.connections.get(&key.connection) {
             // The queue is in use again, so its expiry no longer depends on refused requests.
             self.lockout.users.refusals.remove_queue(id);
-            // The user has moved on to this queue, so the queues that only this user's refused
-            // requests kept alive may now expire.
+            // Refusing a user postpones the expiry of the queues that the user has read. A user who
+            // now reads a new queue is assumed not to need those queues, so they may expire.
             if is_reader && has_expiry {
                 self.lockout
                     .users
@@ -97,7 +98,8 @@ impl Shard {
             }
             self.lockout.users.add(id, &connection.user, is_reader);
 
-            // Outdated logins are forgotten in a crash, so the queue is put on hold now.
+            // This client could not log in again after a crash, and the list of outdated logins
+            // would be lost, so the queue is put on hold now.
             let is_outdated_reader =
                 is_reader && self.lockout.outdated_logins.contains(&key.connection);
             if is_outdated_reader
@@ -110,9 +112,10 @@ impl Shard {
         self.record_link_creator(id, log);
     }
 
-    /// Sets, for each source queue, a user who created a link from it and may read it. That user
-    /// counts as a reader, so a lost permission is noticed after a restart or a change of leader
-    /// even if the link has never consumed.
+    /// Sets, for each source queue, its *link creator*: a user who defined a link that reads the
+    /// queue, and who has permission to read the queue. That user counts as a reader, so a lost
+    /// permission is noticed after a restart or a change of leader even if the link has never
+    /// consumed.
     #[doc(hidden)]
     pub fn set_link_creators(&mut self, creators: &Arc<BTreeMap<Name, Name>>, log: &mut dyn Log) {
         self.lockout.link_creators = Arc::clone(creators);
@@ -168,8 +171,8 @@ impl Shard {
         found
     }
 
-    /// Puts a queue on hold if this user, who is locked out, has used it. The queue forgets the
-    /// user, so that one revocation causes one hold.
+    /// Puts a queue on hold if this user, who has lost access, has used the queue. The queue
+    /// forgets the user, so that one revocation causes one hold.
     #[doc(hidden)]
     pub fn hold_queue_for_user(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
         if let Some(id) = self.queue_id(queue.as_bytes())
@@ -190,7 +193,8 @@ impl Shard {
         }
     }
 
-    /// Whether the user has no consumer on the queue, and a user who came later has one.
+    /// Whether the user has no consumer on the queue, while a user who is later in the queue's list
+    /// has a consumer.
     #[doc(hidden)]
     pub fn is_user_replaced(&self, queue: &Name, user: &Name) -> bool {
         let id = self.queue_id(queue.as_bytes());

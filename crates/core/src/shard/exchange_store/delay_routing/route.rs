@@ -1,8 +1,9 @@
 //! Finds the recipients of a delayed message that is due.
 //!
 //! The first attempt uses the exchange's bindings. If only some queues accept the message, it is
-//! *partly routed*, and a retry goes to the remaining queues. They are listed in the message's
-//! *notes*, the internal metadata that the broker stores with it, in the format of a dead letter's.
+//! *partly routed*, and a retry goes to the remaining queues. Those queues are listed in the
+//! message's *notes*, the internal metadata that the broker stores with it. Delayed messages and
+//! dead letters use the same format for notes, `DeadLetterMetadata`.
 
 use std::sync::Arc;
 

@@ -72,6 +72,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Writes the durable facts as one journal record, and then applies the transient facts.
     fn apply_replay_facts(
         &mut self,
         cx: &mut Context<'_>,

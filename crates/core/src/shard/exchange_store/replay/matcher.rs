@@ -132,7 +132,8 @@ impl ReplayMatcher<'_> {
         entry: &ScannedEntry,
     ) -> bool {
         let expires_at = match entry.item.expires_at {
-            // A recent-history exchange restarts the TTL.
+            // A recent-history exchange restarts the TTL. The entry's sequence encodes its arrival
+            // time, which gives the original TTL.
             Some(at) if self.queues.is_recent_history(replay.store) => {
                 let ttl = at.saturating_sub(time_of_sequence(entry.item.sequence));
                 Some(cx.now.saturating_add(ttl))
@@ -153,6 +154,7 @@ impl ReplayMatcher<'_> {
 
         let targets = match &entry.content {
             Some(message) => self.target_queues_of(replay, message),
+            // The message could not be read, so it cannot be copied.
             None if must_copy => Vec::new(),
             None => match (&replay.matcher, replay.binding.destination) {
                 // Without a matcher, the binding matches every message, whatever its content.
@@ -272,8 +274,8 @@ enum InsertPosition {
     Live,
 }
 
-/// Returns the earlier of the message's expiry time and that set by the queue's TTL. A stream
-/// ignores the message's.
+/// Returns the earlier of the message's expiry time and the expiry time from the queue's TTL. A
+/// stream ignores the message's own expiry time.
 fn expiry_in_queue(queue: &Queue, item: &QueueItem, now: u64) -> Option<u64> {
     let message_expiry = if queue.role.is_stream() {
         None

@@ -20,9 +20,11 @@ use crate::shard::Shard;
 use crate::shard::publish::AdmissionResult;
 use crate::shard::queues::Queues;
 
-/// The most recipients of one enqueue that a story tracks, apart from traced queues.
+/// The maximum number of queues that a story tracks for one enqueue. A queue that a trace names is
+/// tracked even beyond this limit.
 const RECIPIENTS_MAX: usize = 64;
-/// The most refused messages whose dead letters continue their stories.
+/// The maximum number of refused messages that are remembered, so that their stories can continue
+/// when they are dead-lettered.
 const REFUSED_MAX: usize = 1024;
 /// The estimated memory of a [`Place`], without its name.
 const PLACE_BYTES: usize = size_of::<Place>() + ALLOCATION_OVERHEAD_BYTES;
@@ -76,7 +78,8 @@ impl Shard {
             .iter()
             .any(|fact| matches!(fact, Fact::Published(_)));
         if leaves_copy {
-            // A copy stays behind for the queues that refused it, and is not tracked.
+            // A delayed message that some queues refused stays in its exchange for a retry. That
+            // copy is not tracked.
             recorder.store.count_omitted_steps(story, 1);
         }
     }

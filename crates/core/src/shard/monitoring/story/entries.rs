@@ -216,7 +216,8 @@ impl TraceRecorder {
             .by_id
             .get_by_slot(delivery.queue_slot, delivery.queue);
         let is_stream = queue.is_some_and(|queue| queue.role.is_stream());
-        // A stream's delivery has the message's offset, and its entry has the offset after that.
+        // A stream's delivery has the message's offset, whereas the entry's sequence is that offset
+        // plus one.
         let sequence = if is_stream {
             Sequence(delivery.sequence.0 + 1)
         } else {
@@ -228,7 +229,8 @@ impl TraceRecorder {
         };
 
         if is_stream {
-            // Several consumers may hold the message, so the last recipient need not be this one.
+            // Several consumers may hold the message, so the last recipient may not be the consumer
+            // that is settling it.
             let channel = consumer_channel(clients, delivery);
             tracked_entry
                 .recipient

@@ -10,7 +10,8 @@ use crate::api::story::Envelope;
 
 /// The most bytes of encoded headers that a story keeps.
 const HEADERS_BYTES_MAX: usize = 1024;
-/// A larger header is left out, so that it cannot displace the others.
+/// The maximum size of one header. A larger header is left out, so that it cannot displace the
+/// others.
 const HEADER_BYTES_MAX: usize = 320;
 const TRACEPARENT: &[u8] = b"traceparent";
 

@@ -17,7 +17,7 @@ use crate::api::story::{
     Story, Trace, TracingSummary,
 };
 
-/// A longer story keeps its first and its last steps, half of this number each.
+/// The maximum number of steps in a story. Beyond it, steps are removed from the middle.
 const STEPS_MAX: usize = 256;
 /// The most steps that may wait to be exported.
 const EXPORTED_MAX: usize = 8192;
@@ -25,7 +25,7 @@ const EXPORTED_MAX: usize = 8192;
 const EVICTED_PER_CALL: usize = 128;
 /// The estimated memory that the allocator and reference counts add to a story.
 const STORY_OVERHEAD_BYTES: usize = 128;
-/// The estimated memory of a tracked entry, with its share of the tree.
+/// The estimated memory of a tracked entry, with its share of the `entries` map.
 const ENTRY_BYTES: usize = 128;
 
 pub(super) type EntryKey = (QueueId, Sequence);
@@ -214,7 +214,7 @@ impl TraceStore {
         Some(tracked_entry)
     }
 
-    /// Whether a story is complete so far and has no step in this queue.
+    /// Whether a story has omitted no steps and has no step in this queue.
     pub(super) fn has_no_step_in_queue(&self, id: u64, queue: QueueId) -> bool {
         self.find_story(id).is_some_and(|story| {
             let mut places = story.steps.iter().filter_map(|step| step.place.as_deref());

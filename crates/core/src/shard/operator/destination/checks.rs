@@ -31,7 +31,8 @@ pub(crate) struct TargetRequirements {
     pub(crate) step: Option<ActionStep>,
     /// Whether the action has already waited for busy consumers without success.
     pub(crate) has_waited_for_consumers: bool,
-    /// Whether the message is replayed because it had no route.
+    /// Whether the message was captured, that is, put into a queue for unroutable messages, and is
+    /// being replayed from there.
     pub(crate) is_captured: bool,
     /// The queue that is being replayed. The message must not be routed to it, but may return to it
     /// as a dead letter.
@@ -134,7 +135,8 @@ impl Shard {
         })
     }
 
-    /// Checks that, apart from the `skipped` targets, one keeps the message and none refuses it.
+    /// Checks that, apart from the `skipped` targets, at least one target keeps the message and no
+    /// target refuses it.
     fn check_predictions(
         &self,
         predictions: &[Prediction],

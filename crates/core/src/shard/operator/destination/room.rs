@@ -79,8 +79,8 @@ pub(super) fn check_capacity(
     let settings = &queue.settings;
     let size = queue.message_size_for_limit(message);
     // A `drop-head` queue may drop a message when it is requeued, so even a delivered message must
-    // fit. That is ignored for a queue that cannot hold one message of one byte, because such a
-    // queue is meant to keep nothing.
+    // fit. This rule does not apply to a queue that cannot hold one message of one byte, because
+    // such a queue is meant to keep nothing.
     let drops_on_requeue = queue.drops_head_on_overflow() && !settings.exceeds_length_limit(1, 1);
     let must_fit = drops_on_requeue || !is_delivered;
     if must_fit && settings.bytes_max.is_some_and(|limit| size > limit) {

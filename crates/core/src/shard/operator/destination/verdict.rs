@@ -5,9 +5,9 @@
 //! to. If the message would expire there at once, the prediction follows its dead letter to the
 //! *final targets*.
 //!
-//! Invariant: an outcome is an error unless the target is known to discard no other message at
-//! once. The patterns here list every queue role and setting, so that adding one fails to compile
-//! until its effect is decided.
+//! Invariant: an outcome is `Ok` only if it is certain that the target will not immediately discard
+//! another message. The patterns here list every queue role and setting, so that a new role or
+//! setting fails to compile until its effect is decided.
 
 use std::collections::BTreeSet;
 
@@ -127,8 +127,9 @@ impl Shard {
 impl Predictor<'_, '_> {
     /// Predicts the outcomes of a message that enters the target `id`.
     ///
-    /// `qos_max` is the highest QoS that an MQTT target accepts. If the message must stay on disk,
-    /// nothing that it reaches through a transient queue counts as keeping it.
+    /// `qos_max` is the highest QoS that an MQTT target accepts. If the message must stay on disk
+    /// and this target is transient, neither the target nor the queues to which it dead-letters
+    /// count as keeping the message.
     fn predict_for_target(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcomes {
         let mut outcomes = self
             .predict_by_role(id, qos_max, arrival)
@@ -270,7 +271,8 @@ impl Predictor<'_, '_> {
         }
 
         // A message that a consumer takes at once neither expires nor counts against a limit. If
-        // the consumers are only busy, waiting for them may achieve that.
+        // the consumers are merely busy, the caller can wait until one of them can take the message
+        // at once.
         let has_consumers = arrival.path == Path::Direct && !queue.consumers.has_no_consumers();
         let has_idle_consumer =
             has_consumers && shard.queues.immediate_consumer_capacity(&shard.clients, id) > 0;
@@ -326,6 +328,8 @@ impl Predictor<'_, '_> {
             .all(|recipient| self.consumer_accepts(*recipient))
     }
 
+    /// Whether an idle consumer is certain to take the message. An AMQP 1.0 link is never certain,
+    /// because it may limit the message size.
     fn consumer_accepts(&self, recipient: ConsumerRef) -> bool {
         let clients = &self.shard.clients;
         let consumer = clients
@@ -424,8 +428,8 @@ impl Predictor<'_, '_> {
             path: Path::Expired,
             earlier: EarlierMessages::from_pending_dead_letters(queue, growth_bytes, self.cx.now),
         };
-        // The errors are restated for the queue that the operator chose, which is not the one that
-        // is full.
+        // The errors of the dead letter's targets are translated, because they are reported for the
+        // queue that the operator chose, and that queue is not full.
         targets_with_qos(&dead_letter)
             .flat_map(|(id, qos_max)| self.predict_for_target(id, qos_max, arrival))
             .map(|(id, outcome)| match outcome {

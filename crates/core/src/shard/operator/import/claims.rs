@@ -1,12 +1,12 @@
 //! The user, exchanges and routing keys that an imported message claims to have been published
 //! with.
 //!
-//! Consumers trust them, and replays and dead letters are routed by them, so the importer needs the
-//! permission to publish with each.
+//! Consumers trust these values, and replays and dead letters are routed by them. The importing
+//! user therefore needs permission to publish with each value.
 //!
-//! A *claim* is one such pair of an exchange and a routing key. A message's *notes* are the
-//! internal metadata that the broker stores with it, and its *copy keys* are the additional routing
-//! keys in `CC` and `BCC`.
+//! A *claim* is a pair of an exchange and a routing key that the message names as its origin. A
+//! message's *notes* are the internal metadata that the broker stores with it, and its *copy keys*
+//! are the additional routing keys in `CC` and `BCC`.
 
 use bytes::Bytes;
 use menzil_model::{Message, Name, Properties};
@@ -53,7 +53,7 @@ impl Shard {
         }
 
         // A dead letter can be replayed to the origins in its `x-death` history. Entries that are
-        // marked as written by a client are not trusted for that, so they need no check.
+        // marked as written by a client are not trusted in a replay, so they need no check.
         for death in LastDeath::all_entries(&message).filter(|death| !death.is_from_client) {
             let mut keys = death.cc_keys;
             keys.push(death.routing_key);

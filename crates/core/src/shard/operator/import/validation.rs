@@ -85,8 +85,8 @@ fn sanitize_notes(import: &ImportedMessage<'_>, is_unverified: bool) -> Result<V
     if is_unverified {
         metadata = metadata.with_unverified_origin();
     }
-    // The notes of an MQTT message wrap these other notes, together with its topic name and
-    // properties.
+    // `others` holds the notes that are not specific to MQTT. The notes of an MQTT message contain
+    // them together with its topic name and properties.
     let others = metadata.encode_for_import(&Properties::of_stored(import.properties));
     let Some(topic_notes) = TopicNotes::read(import.notes) else {
         return Ok(others);
