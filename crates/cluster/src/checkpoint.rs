@@ -1,4 +1,5 @@
-//! The checkpoint of a replica.
+//! The checkpoint of a replica: a copy of its state at one position of the Raft log, which lets the
+//! journal free the earlier entries. A *frozen* state is such a copy in memory.
 //!
 //! ```text
 //! payload := (length:u32be item)*      the first item is a replication record, the rest are facts
@@ -22,7 +23,7 @@ pub struct CheckpointPosition {
     /// The journal's state at this position, which is needed to install the checkpoint.
     pub(crate) freeze: Freeze,
     pub(crate) start: ReplicaStart,
-    /// The last entry whose records the checkpoint does not keep.
+    /// The Raft index up to which the log is no longer kept once the checkpoint is installed.
     pub(crate) last_discarded: u64,
 }
 
@@ -50,7 +51,8 @@ impl Checkpoint {
         }
     }
 
-    /// Writes the checkpoint. If that succeeds, pass it to [`crate::Engine::record_checkpoint`].
+    /// Writes the checkpoint. After a successful write, pass the checkpoint to
+    /// [`crate::Engine::record_checkpoint`].
     pub fn install<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), CheckpointError> {
         let mut payload = start_payload(&Record::Start(self.position.start.clone()));
         let mut write = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);

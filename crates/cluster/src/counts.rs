@@ -37,8 +37,9 @@ impl ReferenceChanges {
         push_run(&mut self.removed, first, records, references);
     }
 
-    /// Applies the changes to the journal, additions first. Only facts above `new_facts_after` may
-    /// get their first reference. Returns how many of those records are missing.
+    /// Applies the changes to the journal, additions first. Facts with an index above
+    /// `new_facts_after` may have no references yet, so their records are first looked up in the
+    /// journal. Returns the number of records that this lookup did not find.
     pub(crate) fn flush<D: Disk>(
         &mut self,
         journal: &Journal<D>,
@@ -84,7 +85,8 @@ fn push_run(runs: &mut Vec<Run>, first: u64, records: u64, references: u32) {
     }
 }
 
-/// A follower appends no facts, so its log only counts references.
+/// This is the [`Log`] of a follower's shard. A follower only applies the leader's facts and
+/// appends none of its own, so only the changes of reference counts are recorded.
 impl Log for ReferenceChanges {
     fn append(&mut self, fact: &Fact, _: u32) -> u64 {
         self.append_lazy(fact)

@@ -4,6 +4,9 @@
 //! A *group* is the Raft group of one virtual host or of the catalog. The *host* is the server or
 //! simulator that drives the engine. A *turn* is one call of [`Engine::process_pending`], which
 //! does the pending work. A *claim* is a node's announcement that it leads a group.
+//!
+//! The *catalog* stores the cluster's nodes, users and virtual hosts. It gives each group a
+//! *placement*, which is the group's intended membership.
 
 mod forced;
 mod groups;
@@ -48,9 +51,10 @@ pub struct Options {
     /// Entries are kept for an absent member while they are within this many bytes of the journal's
     /// end.
     pub log_retention_bytes: u64,
-    /// The size at which an entry is ended.
+    /// The size at which a Raft entry takes no more facts, and the next entry begins.
     pub entry_bytes: usize,
-    /// The silence after which a node counts as lost, and a leader is replaced.
+    /// How long a node may send no message before it counts as lost and its groups elect new
+    /// leaders.
     pub node_timeout_ms: u64,
     pub shard: ShardSettings,
 }
@@ -75,8 +79,8 @@ pub enum Event {
         leadership: Arc<Leadership>,
         shard: Option<Box<Shard>>,
     },
-    /// Release what waited for [`Leadership::committed`] or
-    /// [`Leadership::take_checkpoint_position`].
+    /// Entries were committed. Release the output or the checkpoint that waited for
+    /// [`Leadership::committed`] or [`Leadership::take_checkpoint_position`].
     Committed(Arc<Leadership>),
     /// The host must prepare to transfer a virtual host's leadership; see
     /// [`Engine::set_prepares_transfers`]. A transfer is optional if it was requested with
@@ -88,7 +92,8 @@ pub enum Event {
     },
     /// Close the clients of the shard, and drop it.
     Demoted(Arc<Leadership>),
-    /// Run [`Engine::begin_reload`].
+    /// This node no longer leads the group, and must read its state from disk again. Call
+    /// [`Engine::begin_reload`].
     Reload(GroupId),
     /// Run the read on another thread, and pass the result to [`Engine::finish_read`].
     Read(LogRead),
@@ -97,7 +102,8 @@ pub enum Event {
         group: GroupId,
         to: NodeId,
     },
-    /// That follower stays behind because its disk is full. Consider [`Engine::rebuild_follower`].
+    /// The follower `node` stays behind because its disk is full. Consider
+    /// [`Engine::rebuild_follower`].
     FollowerDiskFull {
         group: GroupId,
         node: NodeId,
@@ -360,8 +366,8 @@ impl<D: Disk> Engine<D> {
         if self.context.nodes.is_draining != is_draining {
             self.context.nodes.is_draining = is_draining;
             self.wake_leaders();
-            // The ping is sent at once, because another node may be drained right after this one is
-            // revived.
+            // The ping is sent at once, because another node may begin to drain right after this
+            // node's drain ends, and must know that this node can take its leaderships.
             self.ping_all();
             (self.context.notifier.wake)();
         }

@@ -4,8 +4,9 @@
 //! metadata := first_fact count time_ms flags [members]    the entry's context; numbers are varints
 //! facts    := (length:u32be fact)*                        the entry's data
 //! ```
-//! An entry takes one fact index more than it has facts, for its trailer in the journal. The
-//! *trailer* is the journal record that follows the facts and stores the metadata.
+//! A *fact* is one change of the replicated state. The journal stores each fact as a record,
+//! followed by a *trailer* record with the metadata. *Fact indexes* number facts and trailers
+//! consecutively, so an entry with n facts uses n + 1 indexes.
 
 use menzil_model::wire::{Reader, Truncated, Writer};
 
@@ -22,7 +23,7 @@ pub(crate) struct EntryMetadata {
     pub(crate) first_fact: u64,
     /// The number of facts in the entry.
     pub(crate) fact_count: u64,
-    /// The group's time when the entry was proposed.
+    /// When the entry was proposed, by the clock that the group's leader maintains.
     pub(crate) time_ms: u64,
     /// Whether the entry ends a batch of commands. If so, no later fact refers to a chunk of a
     /// message body that was stored up to here.

@@ -1,5 +1,8 @@
 //! Reads the replicated logs of a directory that no engine runs on, for `menzil journal` and
 //! restores.
+//!
+//! A replica's journal also contains votes and superseded entries. A record's *journal index* can
+//! therefore differ from its *fact index*, which is the same on all replicas.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +34,8 @@ impl Logs {
         let mut last_indexes = BTreeMap::new();
         dump_unlocked(disk, &mut |dumped| {
             if let Some((Position { shard, index }, payload)) = first_item(dumped) {
-                // Records that a checkpoint covers, and copies in cold files, come out of order.
+                // Records that a checkpoint covers, and records that the journal has copied to
+                // other files, come out of order.
                 let is_in_order = last_indexes.get(&shard).is_none_or(|end| index > *end);
                 if is_in_order {
                     last_indexes.insert(shard, index);
@@ -44,7 +48,7 @@ impl Logs {
         Ok(logs)
     }
 
-    /// Whether the directory is that of a cluster member, or a backup of one.
+    /// Whether the directory belongs to a cluster member, or is a backup of a member.
     pub fn is_replicated(&self) -> bool {
         !self.0.is_empty()
     }

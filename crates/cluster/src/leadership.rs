@@ -24,8 +24,9 @@ pub struct Leadership {
     /// The shard of this node's journal that stores the group.
     pub shard: ShardId,
     pub offsets: Offsets,
-    /// The group's time minus this node's clock. The group's time is set at each promotion from the
-    /// clocks of a majority, and is never earlier than the last entry.
+    /// The group's time minus this node's clock. The group's time is the clock that its shard uses.
+    /// It is set at the start of each leadership from the clocks of a majority, and is never
+    /// earlier than the time of the last entry.
     pub clock_offset_ms: i64,
     /// By how much the group's time is ahead of the clocks of a majority.
     pub clock_ahead_ms: u64,
@@ -47,8 +48,9 @@ pub struct Leadership {
 
 /// The end of one leader's log. Entries without facts do not change it.
 ///
-/// Every leader commits an entry of its own term before it is promoted. So if a leadership follows
-/// the position of a [`ClosedLog`], it has exactly those facts, and no node has led in between.
+/// Every leader commits an entry of its own term before it serves clients. If
+/// [`Leadership::previous_log_end`] equals the position of a [`ClosedLog`], the new leader
+/// therefore has exactly the facts of that log, and no node has led in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogPosition {
     /// The leader's term.
@@ -97,7 +99,8 @@ impl UncommittedGauge {
         self.0.uncommitted_bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether some of the bytes are in proposed entries. It may be wrong while they change.
+    /// Whether some of the bytes are in proposed entries. The answer may be wrong during an update,
+    /// because two counters are read separately.
     pub fn has_proposed(&self) -> bool {
         self.bytes() > self.0.buffered_bytes.load(Ordering::Relaxed)
     }
@@ -146,7 +149,8 @@ impl Leadership {
         self.has_disk_space.load(Ordering::Relaxed)
     }
 
-    /// Bytes of all groups that the journal will get and does not know of yet.
+    /// Returns the size of the facts, in all groups, that are buffered and not yet appended to the
+    /// journal.
     pub fn buffered_bytes(&self) -> u64 {
         self.notifier.buffered_bytes.load(Ordering::Relaxed)
     }

@@ -1,4 +1,5 @@
-//! A replica's Raft log, which is stored in the journal: one record for each fact, then a trailer.
+//! A replica's Raft log, which is stored in the journal: one record for each fact, then a *trailer*
+//! record with the entry's metadata.
 //!
 //! Memory holds the metadata of every entry that is kept, and the data of the newest ones. Three
 //! kinds of index appear here. The *Raft index* numbers entries, the *fact index* numbers facts and
@@ -132,7 +133,7 @@ impl LogEntries {
         })
     }
 
-    /// Adds an entry, in place of those from its index on.
+    /// Adds an entry at `index`, and removes any existing entries at or after that index.
     pub(crate) fn push(&mut self, index: u64, entry: LogEntry) -> Result<(), LogGap> {
         let previous = self.id_at(index.saturating_sub(1));
         if previous.is_none_or(|previous| previous.fact + 1 != entry.metadata.first_fact) {
@@ -345,7 +346,8 @@ pub(crate) fn read_entries<D: Disk>(
     Ok(entry_data)
 }
 
-/// An entry for Raft. Its protobuf fields stay empty, so that Raft parses nothing from the network.
+/// Builds an entry for the Raft library. A change of membership is stored in the metadata and has
+/// empty data, so that the library parses no protobuf from the network.
 pub(crate) fn raft_entry(metadata: &EntryMetadata, data: Bytes) -> Entry {
     let mut context = Vec::new();
     metadata.encode(&mut context);
@@ -427,7 +429,8 @@ impl<D: Disk> raft::Storage for Log<D> {
         Ok(self.log_entries.last_index())
     }
 
-    /// Snapshots bypass Raft, which learns of one from the follower's next response.
+    /// Records that a follower needs a snapshot. Snapshots are sent outside the Raft library, which
+    /// learns of the follower's progress from its next response.
     fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
         self.snapshot_requests.borrow_mut().push(to);
         Err(StorageError::SnapshotTemporarilyUnavailable.into())

@@ -16,7 +16,7 @@ pub struct Message(pub(crate) Body);
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Body {
     Raft(Box<Envelope>),
-    /// The sender is alive. This stands for the heartbeats of all idle groups.
+    /// The sender is alive. Idle groups send no Raft heartbeats, and rely on this message instead.
     Ping(Ping),
     /// All groups that the sender leads, each with the Raft index that it has applied.
     Claims(Vec<(Claim, u64)>),
@@ -32,7 +32,7 @@ pub(crate) struct Envelope {
     pub(crate) min_replicated_index: u64,
     /// Whether this is the leader's last heartbeat before the idle group stops its timers.
     pub(crate) is_quiescing: bool,
-    /// See [`Message::is_bulk`]. It is not sent.
+    /// See [`Message::is_bulk`]. This flag is not encoded.
     pub(crate) is_bulk: bool,
     pub(crate) raft: eraftpb::Message,
 }

@@ -136,7 +136,7 @@ impl Nodes {
         silent
     }
 
-    /// A node's clock minus this one's.
+    /// Returns how far the clock of `node` is ahead of the local clock.
     pub(crate) fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
         if node == self.local_id {
             return Some(0);
@@ -145,7 +145,8 @@ impl Nodes {
         ping.time_ms.checked_signed_diff(received_ms)
     }
 
-    /// The latest time that the clocks of a majority have reached, if enough of them are known.
+    /// The latest time that the clocks of a majority have reached, or `None` if the clocks of too
+    /// few voters are known.
     pub(crate) fn majority_time_ms(&self, members: &Members, now_ms: u64) -> Option<u64> {
         let mut offsets: Vec<i64> = members
             .voters

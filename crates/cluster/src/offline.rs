@@ -64,9 +64,10 @@ impl OfflineReplicas {
         })
     }
 
-    /// Writes another node's replica of a group into `journal`, in place of this node's. Returns
-    /// the name of its virtual host. Finish the journal afterwards, and open it again to use the
-    /// replica. The name is `None` for the catalog, or if the other node has no such replica.
+    /// Writes another node's replica of a group into `journal`, and retires this node's replica of
+    /// that group. Returns the name of the group's virtual host. Finish the journal afterwards, and
+    /// open it again to use the replica. The name is `None` for the catalog, or if the other node
+    /// has no such replica.
     pub fn import<D: Disk>(
         &mut self,
         journal: &Journal<D>,
@@ -145,7 +146,7 @@ impl OfflineReplicas {
     }
 
     /// Makes `node` the only voter of every group, commits `change` to the catalog, and closes the
-    /// journal. After a crash it must be repeated before an engine starts.
+    /// journal. If a crash interrupts this call, it must be repeated before an engine starts.
     pub fn force_single_voter<D: Disk>(
         self,
         journal: &Journal<D>,

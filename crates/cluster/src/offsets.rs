@@ -1,7 +1,7 @@
 //! Maps fact indexes, which all replicas share, to the indexes of this node's journal.
 //!
 //! The two differ because the journal also has votes and superseded entries. The difference changes
-//! only between entries, so consecutive facts that have references are consecutive records.
+//! only between entries, so the facts of one entry are always consecutive records.
 
 use menzil_model::wire::{Reader, Truncated, Writer};
 use menzil_model::{FactIndex, RecordIndex};

@@ -9,7 +9,8 @@
 //! entries only between two batches of commands.
 //!
 //! A shard that records the progress of its clients needs each batch in one entry, so that a new
-//! leader has all of it or nothing. Only a huge batch is split then, and the entries say so.
+//! leader has either the whole batch or none of it. Such a shard splits only a very large batch,
+//! and appends marker facts that record the split.
 
 #[cfg(test)]
 mod tests;
@@ -143,8 +144,9 @@ impl<'a> Proposal<'a> {
         self.bytes
     }
 
-    /// Ends a full entry now. A [`crate::Barrier`] that is taken afterwards lies in the entry of
-    /// this batch, so that no reply overtakes the batch's progress.
+    /// Seals the open entry before the batch, if the entry is full. A [`crate::Barrier`] that is
+    /// taken afterwards then waits for the entry that contains this batch, so no reply is sent
+    /// before the clients' progress is committed.
     pub fn begin_batch(&mut self) {
         if self.buffer.open.data.len() >= self.leadership.notifier.entry_bytes {
             self.seal(EntryEnd::BetweenBatches);
@@ -244,7 +246,7 @@ impl<'a> Proposal<'a> {
     }
 }
 
-/// A proposal always reports room, because the host checks its journal and
+/// A proposal always reports room, because the server itself checks the journal's free space and
 /// [`Leadership::has_disk_space`].
 impl Log for Proposal<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {

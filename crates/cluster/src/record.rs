@@ -8,8 +8,8 @@
 //! Staged  := group                        a snapshot that is being received; only in a checkpoint
 //! Retired := 0 | 1 group vote             the shard is unused, and perhaps remembers its last vote
 //! ```
-//! A replica's checkpoint begins with one of the last three. A trailer whose index is not above the
-//! previous one supersedes the entries from that index on; nothing is erased.
+//! A replica's checkpoint begins with `Start`, `Staged` or `Retired`. A trailer whose index is not
+//! above the previous trailer's index supersedes the entries from that index on; nothing is erased.
 
 use menzil_model::wire::{Reader, Truncated, Writer};
 
@@ -33,7 +33,8 @@ pub(crate) enum Record {
     Retired(Option<Tombstone>),
 }
 
-/// The current term, and the node that has this replica's vote in it, or 0.
+/// The current term, and the node that this replica has voted for in that term. `node` is 0 if the
+/// replica has not voted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Vote {
     pub(crate) term: u64,

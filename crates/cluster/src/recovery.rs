@@ -4,7 +4,7 @@
 //! entry's index and term and the commit index at that time.
 //!
 //! Entries are applied as far as a trailer says that they were committed; Raft decides on the rest.
-//! Invariant: no record of a log is skipped. A replica that lacks one refuses the start.
+//! Invariant: no record of a log is skipped. If a record is missing, the node does not start.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,7 +33,8 @@ pub struct Recovery {
 
 /// The role of a shard, according to the records that were replayed so far.
 enum ShardRole {
-    /// A shard that was written outside a cluster. It becomes a replica when this node founds one.
+    /// A shard that was written outside a cluster. It becomes a replica when this node founds a
+    /// cluster.
     Unreplicated(State),
     /// A snapshot that has not become a replica yet.
     Staged(State),
@@ -56,7 +57,8 @@ pub struct RecoveredShards {
     pub(crate) replicas: Vec<RecoveredReplica>,
     pub(crate) unreplicated: Vec<(ShardId, State)>,
     pub(crate) vacant: BTreeMap<ShardId, Option<Tombstone>>,
-    /// Damaged records that no log needs. Bodies among them are read from other replicas.
+    /// Damaged records that no log needs. If such a record contains a message body, the body is
+    /// read from another replica.
     pub quarantined: Vec<(Position, Damage)>,
 }
 
@@ -254,6 +256,7 @@ impl ReplayingReplica {
             metadata,
             trailer_record: record,
             bytes: data.len() as u64,
+            // The entry was written before this start, so it counts as older than all new entries.
             journal_bytes_before: 0,
             data: Some(Bytes::from(data)),
         })

@@ -102,12 +102,12 @@ pub(crate) struct Replica<D: Disk> {
     /// The applied state. It is `None` while the replica leads a virtual host or reloads.
     pub(crate) state: Option<State>,
     pub(crate) applied: AppliedPosition,
-    /// The state has work left from facts that it has applied.
+    /// Whether applied facts have left work in the shard that later turns must finish.
     has_housekeeping: bool,
     pub(crate) leader_state: Option<lead::LeaderState>,
     /// Whether this replica, or one that has voted for it, has had a leader since its process
     /// started. If so, the group was not restarted as a whole, and a new leader keeps the transient
-    /// state.
+    /// state, such as non-durable queues.
     has_had_leader: bool,
     /// The last term in which this node was promoted, or 0.
     promoted_term: u64,
@@ -216,8 +216,8 @@ impl AppliedPosition {
         }
     }
 
-    /// Whether the last applied entry ends a batch. A checkpoint within a batch would free chunks
-    /// whose message has not been applied yet.
+    /// Whether the last applied entry ends a batch. A checkpoint within a batch could free the
+    /// first parts of a large message body before the fact that refers to them is applied.
     pub(crate) fn ends_batch(&self) -> bool {
         self.batch_end == self.point.fact
     }

@@ -6,8 +6,8 @@
 //! Begin   := group term point length      State   := bytes of the checkpoint's facts
 //! Records := (fact_index record)*         End     := the number of records that no replica has
 //! ```
-//! Invariant: the receiver writes into an unused shard, which replaces its replica only when it is
-//! complete and on disk.
+//! Invariant: the receiver writes into an unused shard, which replaces the existing replica only
+//! when the snapshot is complete and on disk.
 
 use std::collections::VecDeque;
 
@@ -49,8 +49,8 @@ pub enum RecordCopy {
 }
 
 impl RecordCopy {
-    /// Combines the answers of all other replicas. The result is `Damaged` only if every answer is,
-    /// and only then may the message be dropped.
+    /// Combines the answers of all other replicas. The result is `Damaged` only if every replica
+    /// answers `Damaged`, and only then may the message be dropped.
     pub fn combine(answers: impl IntoIterator<Item = Self>) -> Self {
         let mut outcome = Self::Damaged;
         for answer in answers {

@@ -20,7 +20,8 @@ pub(crate) enum State {
     Catalog(CatalogTable),
 }
 
-/// The catalog's values by section and key. Only the host knows what they mean.
+/// The catalog's values by section and key. The catalog stores the cluster's members, users and
+/// permissions, but this crate does not interpret the values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CatalogTable(BTreeMap<(Name, Vec<Name>), Bytes>);
 

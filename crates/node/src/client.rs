@@ -2,8 +2,8 @@
 //! from an AMQP client, so the same permissions, limits and ordering apply.
 //!
 //! Invariants: [`Client::next_output`] returns no output before the journal has committed what it
-//! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
-//! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
+//! reveals. The connection's credit limits unread deliveries, and [`UNCONFIRMED_MAX`] limits unread
+//! confirms. Dropping a client requeues its unacknowledged messages.
 //!
 //! A *batch* is one period for which the shard is locked. Its `flush_list` collects the
 //! connections whose output must be flushed afterwards. *Credit* is the number of bytes that the
@@ -46,7 +46,7 @@ pub use replay::{MissedTargets, ReplayKind, ReplayReport, ReplayTask};
 pub use session::Session;
 pub use transfer::{Action, Destination, Transfer, TransferReport, TransferStop};
 
-/// Publishes whose confirm may be unread at one time.
+/// The maximum number of publishes whose confirms the caller has not read yet.
 pub const UNCONFIRMED_MAX: u64 = 1024;
 
 /// A connection to one virtual host.

@@ -1,11 +1,13 @@
 //! Forces a group that has lost its majority for good to continue from one replica.
 //!
-//! The replica takes entries that remove the other voters, as if a leader of a new term had
-//! committed them. That commits its whole log too, because a follower learns of a commit only
-//! later. The entries are ordinary ones, so a restart needs nothing more.
+//! The replica appends entries that remove the other voters, as if a leader of a new term had
+//! committed them. This also commits the rest of the replica's log. That is necessary, because the
+//! lost leader may have committed those entries without telling this replica. The entries are
+//! ordinary ones, so a restart needs nothing more.
 //!
-//! Invariant: the host does this only to the most recent replica, and only once the lost nodes are
-//! refused. Otherwise the group could have two leaders with different logs.
+//! Invariant: the caller forces only the most recent replica, and only after the cluster has begun
+//! to refuse connections from the lost nodes. Otherwise the group could have two leaders with
+//! different logs.
 
 use bytes::Bytes;
 use menzil_journal::Disk;
@@ -39,7 +41,7 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Makes this node the only voter of the group. Returns false, and changes nothing, if the
-    /// group has a leader or the log no longer has that end.
+    /// group has a leader or the log no longer ends at `expected`.
     pub fn force_single_voter(&mut self, group: GroupId, expected: LogEnd) -> bool {
         if self.log_end(group) != Some(expected) || self.claims().contains_key(&group) {
             return false;

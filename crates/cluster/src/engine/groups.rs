@@ -6,6 +6,9 @@
 //! announcement of its group's members.
 //!
 //! Invariant: a node's vote in a group outlives its replica, and a node founds a group only once.
+//!
+//! The *catalog* lists all groups, each with its intended membership, which is called its
+//! *placement*. The *host* is the server or simulator that drives the engine.
 
 use std::collections::BTreeMap;
 
@@ -70,7 +73,8 @@ impl<D: Disk> Engine<D> {
     }
 
     /// Makes the voters of a virtual host change only after [`crate::Leadership::approve_voters`],
-    /// for a host that keeps data of the group outside the log. Learners are added without it.
+    /// which lets the host first copy data that it keeps outside the log. Adding a learner needs no
+    /// approval.
     pub fn require_voter_approval(&mut self) {
         self.context.requires_voter_approval = true;
     }
@@ -171,8 +175,9 @@ impl<D: Disk> Engine<D> {
     /// Returns the catalog's interim membership, if this node leads the catalog and a member is
     /// leaving.
     ///
-    /// The leaving node stays a learner until all other groups have removed it. Without the
-    /// catalog, it could lead one of them by an outdated placement indefinitely.
+    /// The leaving node stays a learner until all other groups have removed it. If it stopped
+    /// receiving the catalog, it might never learn the new placements, and could remain the leader
+    /// of such a group indefinitely.
     pub(super) fn interim_catalog_members(&self) -> Option<Members> {
         let catalog = self.replicas.get(&GroupId::CATALOG)?;
         let intended = &self.placements.get(&GroupId::CATALOG)?.members;
@@ -203,8 +208,9 @@ impl<D: Disk> Engine<D> {
         Some(members)
     }
 
-    /// Retires the replicas of groups that have removed this node. If it is meant to be a member,
-    /// the leader is rebuilding its replica, and waits to hear that the old one is gone.
+    /// Retires the replicas of groups that have removed this node. If the placement still includes
+    /// this node, the leader has removed it only to rebuild its replica. The leader is then told
+    /// that the old replica is gone.
     pub(super) fn retire_removed(&mut self, claims: &[(Claim, u64)]) {
         let local_id = self.context.nodes.local_id;
         for (claim, leader_applied_index) in claims {
@@ -220,7 +226,8 @@ impl<D: Disk> Engine<D> {
                 continue;
             }
 
-            // A replica with a longer log may have acknowledged entries as a member again.
+            // If the local log is longer than the claim's index, the claim may be outdated: this
+            // node may have been added again and have acknowledged entries. Such a replica is kept.
             let replica = self
                 .replicas
                 .get(&group)
@@ -287,7 +294,8 @@ impl<D: Disk> Engine<D> {
                 .map_err(|error| error.in_group(group))?;
         }
 
-        // The leader learns how far the log reaches from its commit index, so that must advance.
+        // If the log already has the snapshot's last entry, commit that entry. The leader learns of
+        // this node's progress from the commit index.
         let log_covers_snapshot = self.replicas.get_mut(&group).is_some_and(|replica| {
             let log = &mut replica.raw_node.raft.raft_log;
             log.committed >= point.index || log.maybe_commit(point.index, point.term)

@@ -37,8 +37,8 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Applies a change of the alarms between ticks. The other nodes learn of it before any later
-    /// message of this node, so that they do not choose it as a leader.
+    /// Applies a change of the alarms between ticks. The other nodes learn of an alarm before any
+    /// later message from this node, so that they do not choose this node as a leader.
     pub fn set_alarms(&mut self, has_disk_space: bool, has_memory_alarm: bool) {
         let resources = &mut self.context.nodes.resources;
         if resources.has_disk_space != has_disk_space
@@ -75,7 +75,8 @@ impl<D: Disk> Engine<D> {
         previous.is_none()
     }
 
-    /// For each node, the most bytes that it lacks for a group that this node leads.
+    /// Returns the disk space that each follower lacks. If a follower lacks space in several groups
+    /// that this node leads, the largest amount is returned.
     pub fn space_needed(&self) -> BTreeMap<NodeId, u64> {
         let mut needed = BTreeMap::new();
         let leading = self

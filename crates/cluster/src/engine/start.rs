@@ -1,4 +1,7 @@
 //! Starts an engine on a journal that was just opened, before anything else writes to it.
+//!
+//! The journal stores each replica in a *shard*. A *vacant* shard has no replica, but may have a
+//! *tombstone*, which records the last vote of its former replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,8 +28,8 @@ impl<D: Disk> Engine<D> {
     /// Starts an engine with the recovered replicas. The engine calls `wake`, from any thread, to
     /// ask for a call of [`Engine::process_pending`].
     ///
-    /// The shards of a single node become groups with this node as their only voter. Each group has
-    /// the number of its shard.
+    /// Shards that were written outside a cluster become groups with this node as their only voter.
+    /// Each group has the number of its shard.
     pub fn new(
         journal: Arc<Journal<D>>,
         recovered: RecoveredShards,
@@ -157,7 +160,8 @@ impl<D: Disk> Engine<D> {
     /// Writes the checkpoints from which these replicas can be reloaded.
     fn write_checkpoints(&mut self, groups: Vec<GroupId>) -> Result<(), ReplicaError> {
         let journal = Arc::clone(&self.context.journal);
-        // A replica can be frozen only when its records are on disk, so write them first.
+        // A replica can be copied for a checkpoint only when its records are on disk, so write them
+        // first.
         journal.step().map_err(ReplicaError::Storage)?;
         for group in groups {
             if let Some(mut checkpoint) = self.freeze(group) {

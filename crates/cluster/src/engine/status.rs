@@ -14,7 +14,8 @@ use super::Engine;
 use crate::group::{Claim, GroupId, Members, NodeId};
 use crate::state::State;
 
-/// Ticks that a node which has just got the catalog waits to hear of the other groups' leaders.
+/// How long a starting node waits for the claims of its groups, once it has the catalog. After
+/// that, a group without a leader no longer counts as behind.
 const CLAIMS_TIMEOUT_TICKS: u64 = 100;
 
 /// How far this node has caught up with the cluster since it started.
@@ -35,7 +36,8 @@ pub struct Counters {
     pub promotions: u64,
     pub snapshots_sent: u64,
     pub snapshots_installed: u64,
-    /// Records that queues needed at the start and the journal lacked.
+    /// The number of records that queues referred to at startup, but that were missing from the
+    /// journal.
     pub records_missing: u64,
 }
 
@@ -130,7 +132,7 @@ impl<D: Disk> Engine<D> {
         nodes.is_draining(node) || (node == nodes.local_id && nodes.is_draining)
     }
 
-    /// That node's clock minus this one's, as of its last ping.
+    /// Returns how far the clock of `node` was ahead of the local clock at its last ping.
     pub fn clock_offset_ms(&self, node: NodeId) -> Option<i64> {
         self.context.nodes.clock_offset_ms(node)
     }

@@ -1,8 +1,11 @@
 //! The engine's part of checkpoints, reloads, reads of the log and outgoing snapshots.
 //!
-//! The host does the disk I/O outside the engine, so a replica may have been replaced when a result
-//! comes back. The methods detect that by comparing journal shards. To *freeze* a state is to copy
-//! it for a checkpoint.
+//! The *host*, which is the server or simulator that drives the engine, does the disk I/O outside
+//! the engine, so a replica may have been replaced when a result comes back. The methods detect
+//! that by comparing journal shards. To *freeze* a state is to copy it for a checkpoint.
+//!
+//! A *reload* reads a former leader's state from disk again. A *vacant* shard of the journal has no
+//! replica.
 
 use menzil_core::{Frozen, Shard};
 use menzil_journal::{CheckpointError, Disk, Journal};
@@ -171,7 +174,7 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Answers [`crate::Event::Read`]. An error stops the node.
+    /// Accepts the result of a [`crate::Event::Read`]. An error stops the node.
     pub fn finish_read(&mut self, data: LogData) -> Result<(), ReplicaError> {
         let group = data.group;
         let replica = self.replicas.get_mut(&data.group);
@@ -197,8 +200,8 @@ impl<D: Disk> Engine<D> {
         })
     }
 
-    /// Checks that the snapshot's replica has not been removed or replaced, which frees its
-    /// records. Call it before each piece.
+    /// Fails if the snapshot's replica was removed or replaced, because its records may then have
+    /// been freed. Call it before reading each piece of the snapshot.
     pub fn check_snapshot_source(
         &self,
         group: GroupId,

@@ -1,10 +1,11 @@
-//! Planned changes of leader, which the host may prepare (ADR 0037).
+//! Planned changes of leader (ADR 0037). The *host* is the server or simulator that drives the
+//! engine. It can *prepare* a transfer by sending its clients' state to the next leader first.
 //!
 //! ```text
 //! Event::TransferPlanned ─► confirm_transfer ─► close_log ─► complete_transfer | cancel_transfer
 //! ```
-//! The host may skip steps, but must end every plan with one of the last two. The calls do nothing
-//! once the leadership has ended.
+//! The host may skip steps, but must end every plan with `complete_transfer` or `cancel_transfer`.
+//! The calls do nothing once the leadership has ended.
 //!
 //! Invariant: while transfers are prepared, a virtual host has at most one leadership in each term.
 
@@ -17,8 +18,8 @@ use crate::replica::{Replica, ReplicaContext, TransferKind};
 
 impl<D: Disk> Engine<D> {
     /// Sets whether a virtual host's planned transfers begin with
-    /// [`crate::Event::TransferPlanned`]. A leader whose disk has stalled gives way at once
-    /// regardless.
+    /// [`crate::Event::TransferPlanned`]. A leader whose disk has stalled always transfers at once,
+    /// without that event.
     pub fn set_prepares_transfers(&mut self, prepares: bool) {
         self.context.prepares_transfers = prepares;
     }
@@ -49,9 +50,9 @@ impl<D: Disk> Engine<D> {
             .is_some_and(|to| !self.context.nodes.is_draining(to))
     }
 
-    /// Proposes all that was appended, and discards whatever is appended later. The leadership is
-    /// then over for its users, although its commit index still advances. Call it with the shard
-    /// locked, and without a [`crate::Proposal`].
+    /// Proposes all that was appended, and discards whatever is appended later. The leader then
+    /// serves no more requests, but its commit index still advances. Call it with the shard locked,
+    /// and without a [`crate::Proposal`].
     pub fn close_log(&mut self, leadership: &Leadership) -> Option<ClosedLog> {
         self.with_planned_transfer(leadership, Replica::close_log)?
     }

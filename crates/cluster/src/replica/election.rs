@@ -71,7 +71,7 @@ impl<D: Disk> Replica<D> {
     fn tick_leader(&mut self, intended: Option<&Members>, context: &mut ReplicaContext<D>) {
         if !self.raw_node.raft.promotable() {
             // This node has committed its own removal, which an earlier leader proposed. Raft would
-            // keep it as the leader, although it cannot propose.
+            // keep this node as the leader, although a removed node cannot propose entries.
             self.raw_node.ping();
             return self.step_down();
         }
@@ -121,8 +121,8 @@ impl<D: Disk> Replica<D> {
         raft.promotable() && raft.raft_log.persisted == self.last_index() && !self.is_syncing()
     }
 
-    /// Chooses an election timeout. A node with an alarm gets one of the two longest, so that
-    /// another node wins if it can.
+    /// Chooses an election timeout. A node with an alarm gets one of the two longest timeouts, so
+    /// that another node wins if it can.
     fn choose_election_timeout(&self, context: &ReplicaContext<D>) -> usize {
         let random = seeded_hash(
             context.options.seed,
@@ -187,8 +187,9 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// This node's place among the live voters, of which those with an alarm come last. It differs
-    /// by group, which spreads the leaders.
+    /// Returns this node's position in the order in which the live voters stand for election.
+    /// Voters with an alarm come last. The order differs by group, which spreads the leaders over
+    /// the nodes.
     fn election_rank(&self, context: &ReplicaContext<D>) -> u32 {
         let mut voters = self.members.voters.clone();
         voters.retain(|id| context.nodes.is_alive(*id));

@@ -1,7 +1,7 @@
 //! Detects a history that was rolled back, as when a member starts from an older copy of its disk.
 //!
-//! Raft assumes that no node forgets, so a follower acknowledges its commit index without comparing
-//! any entry. Menzil adds two comparisons:
+//! Raft assumes that no node loses synced data, so a follower acknowledges its commit index without
+//! comparing any entry. Menzil adds two comparisons:
 //!
 //! - An acknowledgement carries the term of the acknowledged entry.
 //! - After a rollback, a term can have a second leader, so terms are not enough. An acknowledgement

@@ -6,7 +6,7 @@
 //! proposed to Raft.
 //!
 //! Invariant: facts are proposed only in the term in which they were decided, and without gaps. If
-//! Raft would not take one, the leadership ends.
+//! Raft does not accept a proposal, the leadership ends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -99,6 +99,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn promote(&mut self, context: &mut ReplicaContext<D>) {
         let raft = &self.raw_node.raft;
         let point = &self.applied.point;
+        // Followers also call this method, so it records that another node has led the group.
         self.has_had_leader |= raft.leader_id != raft::INVALID_ID && raft.leader_id != raft.id;
         let is_due = !self.is_promoted()
             && self.state.is_some()
@@ -112,7 +113,8 @@ impl<D: Disk> Replica<D> {
             "a virtual host has two leaderships in one term"
         );
 
-        // The group's time comes from a majority, so that one fast clock cannot expire a backlog.
+        // The group's time comes from a majority, so that one fast clock cannot make queued
+        // messages expire early.
         let Some(majority_ms) = context
             .nodes
             .majority_time_ms(&self.members, context.now_ms)

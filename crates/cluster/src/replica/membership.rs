@@ -14,7 +14,7 @@ use crate::error::ReplicaError;
 use crate::group::{GroupId, Members, NodeId};
 
 impl<D: Disk> Replica<D> {
-    /// Takes the next step towards the intended membership. Returns whether one is under way.
+    /// Takes the next step towards the intended membership. Returns whether a change is under way.
     pub(super) fn change_membership(
         &mut self,
         intended: &Members,
@@ -62,8 +62,8 @@ impl<D: Disk> Replica<D> {
     /// Returns the membership to announce in a claim.
     ///
     /// A node drops its replica when a claim omits it. A removed node therefore stays listed until
-    /// a majority without it has the whole log, and this node would not need its vote after a
-    /// restart.
+    /// two conditions hold: a majority of the other members has the whole log, and the removal is
+    /// on this node's disk. Before that, an election could still need the removed node's vote.
     pub(super) fn claimed_members(&self) -> &Members {
         let applied = &self.applied.point.members;
         if let Some(before) = &self.members_before_removal {

@@ -1,4 +1,5 @@
-//! Starts the reads of old entries, and continues what waited for them.
+//! Requests the Raft entries that are no longer in memory, and sends them to the followers that
+//! need them. The *host*, which is the server that drives the engine, does the disk I/O.
 
 use menzil_journal::Disk;
 

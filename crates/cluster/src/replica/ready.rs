@@ -17,7 +17,7 @@ use crate::group::{Claim, Members, NodeId};
 use crate::message::{Body, Envelope, Message};
 use crate::record::Record;
 
-/// Bytes that wait for this node's disk, above which a follower drops entries.
+/// A follower drops incoming entries while this many bytes wait to be written to its disk.
 const PENDING_BYTES_MAX: u64 = 256 << 20;
 /// The maximum number of bytes that the journal adds to each fact.
 const FACT_OVERHEAD_BYTES: u64 = 40;
@@ -94,8 +94,8 @@ impl<D: Disk> Replica<D> {
 
     /// Answers a leader's announcement that it has applied `index`, if this node is a learner that
     /// is behind and knows no leader, as after a quick restart. The answer wakes a quiescent
-    /// leader, which a voter would do by standing for election. Returns whether an answer was
-    /// queued.
+    /// leader. A voter wakes the leader by standing for election, but a learner cannot do that.
+    /// Returns whether an answer was queued.
     pub(crate) fn answer_claim(&mut self, claim: &Claim, index: u64) -> bool {
         let raft = &self.raw_node.raft;
         let should_answer = raft.leader_id == raft::INVALID_ID
@@ -119,8 +119,8 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Whether the journal can take the message's entries. A follower drops entries rather than
-    /// block its writer. It may use the journal's reserved disk space, because the leader refuses
-    /// publishes unless a majority has free space.
+    /// block the journal's writer, and the leader sends them again. It may use the journal's
+    /// reserved disk space, because the leader refuses publishes unless a majority has free space.
     fn has_space_for(&self, message: &eraftpb::Message, context: &ReplicaContext<D>) -> bool {
         let journal = &context.journal;
         let sizes = message.entries.iter().map(|entry| {

@@ -1,4 +1,5 @@
-//! Rebuilds the replica of a follower whose disk is too full to catch up.
+//! Rebuilds the replica of a follower whose disk is too full to catch up. The follower deletes its
+//! replica to free space, and then receives a snapshot.
 //!
 //! ```text
 //! leader:    removes it ─► commits without it ─► claim ─┐              ┌─► adds it as a learner
@@ -18,7 +19,7 @@ use super::{Replica, ReplicaContext};
 use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 
-/// The interval at which the host is told that a follower stays behind for lack of space.
+/// The interval at which the engine reports that a follower stays behind for lack of space.
 const DISK_FULL_REPORT_TICKS: u64 = 100;
 /// Ticks that a removed follower has for dropping its replica, before it is added again anyway.
 const DROP_TIMEOUT_TICKS: u64 = 200;
@@ -27,7 +28,8 @@ const DROP_TIMEOUT_TICKS: u64 = 200;
 pub(crate) struct Rebuilds {
     /// For how many ticks a follower has been behind with a disk alarm.
     disk_full_ticks: BTreeMap<NodeId, u64>,
-    /// The follower that is being removed, and the tick until which it is waited for.
+    /// The follower that is being removed, and the tick by which it should have dropped its
+    /// replica.
     pub(super) pending_removal: Option<(NodeId, u64)>,
     /// See [`crate::Engine::set_space_needed`].
     pub(crate) space_needed: BTreeMap<NodeId, u64>,

@@ -126,7 +126,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Forgets the entries that are not needed, and tells the journal what the next checkpoint must
-    /// keep. Returns the last entry that it need not keep.
+    /// keep. Returns the Raft index up to which that checkpoint may discard the log.
     pub(crate) fn trim_log(&mut self, context: &ReplicaContext<D>) -> u64 {
         let is_sending = self.snapshots.values().any(SnapshotState::is_sending);
         if is_sending && context.journal.space() == Space::Ample {
@@ -213,8 +213,8 @@ impl<D: Disk> Replica<D> {
             if self.is_commit_blocked_by(to, context) {
                 self.demote(context);
             }
-            // A snapshot is also sent before the promotion, which may need that follower for its
-            // majority.
+            // An elected leader sends snapshots even before it serves clients, because it may need
+            // that follower to commit its first entry.
             if is_due && self.is_raft_leader() && context.nodes.is_alive(to) {
                 self.snapshots.insert(to, SnapshotState::Sending);
                 let group = self.group;
@@ -223,8 +223,9 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Whether proposals wait for a follower that needs a snapshot. The checkpoint of a leader
-    /// waits for those proposals, so only a replica that has given up its leadership can send one.
+    /// Whether proposals wait for a follower that needs a snapshot. This is a deadlock: the
+    /// snapshot needs a checkpoint, and a leader's checkpoint waits for the commit of those
+    /// proposals. The caller resolves it by demoting the replica.
     fn is_commit_blocked_by(&self, follower: NodeId, context: &ReplicaContext<D>) -> bool {
         let can_catch_up_from_log = |id: NodeId| {
             let progress = self.progress_of(id);

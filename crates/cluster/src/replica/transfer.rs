@@ -1,6 +1,8 @@
 //! Transfers the leadership of a group to another voter. A transfer either starts at once, or is
 //! *planned*: the host, which is the server that drives the engine, first moves its clients' state
 //! and then completes or cancels the transfer.
+//!
+//! An elected leader is *promoted* when the engine hands the group's state to the host.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +18,8 @@ use crate::leadership::{ClosedLog, LogPosition};
 /// Ticks that a write may take before the leader gives way to a follower with a faster disk.
 const STALL_TICKS: u64 = 60;
 
-/// Whether a transfer is planned again if the host cancels it. Only a required one is.
+/// Whether a transfer is planned again if the host cancels it. Only a required transfer is planned
+/// again.
 #[derive(Clone, Copy)]
 pub(crate) enum TransferKind {
     Optional,
@@ -71,8 +74,8 @@ impl<D: Disk> Replica<D> {
         best.is_some_and(|to| self.plan_transfer(to, TransferKind::Required, context))
     }
 
-    /// Chooses the voter that has the most of the log, among those that have caught up. Upgraded
-    /// nodes are preferred. A node with an alarm is chosen only if all others are far behind.
+    /// Chooses the voter that has the longest log, among those that have caught up. Upgraded nodes
+    /// are preferred. A node with an alarm is chosen only if all others are far behind.
     fn best_successor(
         &self,
         is_candidate: impl Fn(NodeId, &Progress) -> bool,

@@ -26,12 +26,14 @@ const SERVICE: &str = "audit-collect";
 /// The shortest time between two changes of the catalog, however many records arrive.
 const PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long a request waits for records, and the collector for a commit.
+/// How long [`collect`] waits for the records, and how long a round waits for the commit of an
+/// outbox.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an action waits for its record. An operator must be able to act on a node that cannot
 /// commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The approximate journal space for a record and the eviction that it causes.
+/// The approximate journal space for a record and for the removal of the older record that it
+/// displaces.
 const RECORD_BYTES: usize = 512;
 /// Space is reserved for this many records more than are stored.
 const SPARE_RECORDS: usize = 8;

@@ -85,7 +85,8 @@ impl Drop for DeferredRecords {
 
 impl DeferredCategory {
     /// Adds a record. A request can be recorded when it begins and again when it ends, and the
-    /// later record replaces the earlier one. If the request was withdrawn, both are removed.
+    /// later record replaces the earlier one. If the request was refused, its stage is `Withdrawn`,
+    /// and both records are removed.
     fn add(&mut self, record: Record) {
         let ends_request = record.revision.is_some() && record.stage() != Stage::Begun;
         if ends_request

@@ -151,8 +151,9 @@ impl Backends {
         })
     }
 
-    /// Tries the backends in order. If all refuse, a temporary refusal is returned, because that
-    /// backend might have accepted the login. Otherwise the first specific reason is returned.
+    /// Tries the backends in order. If all of them refuse and one refusal is temporary, that
+    /// refusal is returned, because the unavailable backend might have accepted the login.
+    /// Otherwise the first specific reason is returned.
     pub(crate) async fn authenticate(
         &self,
         clock: &Clock,

@@ -147,8 +147,8 @@ pub struct PendingLogin<'a> {
     protocol: Protocol,
     user: Name,
     from: IpAddr,
-    /// The key for counting guesses. `None` for tokens, which cannot be guessed and often expire
-    /// many at once.
+    /// The key for counting guesses. `None` for tokens, which cannot be guessed and which would
+    /// exhaust the limit when many of them expire together.
     guesser: Option<u64>,
     /// A hash of the password, by which a repeated guess is recognized.
     password: u64,

@@ -1,11 +1,14 @@
-//! Suspends the ingest rules and stops the captures and traces whose creators have lost the right
-//! to them. The supervisor of links makes the same checks for shovels and federation.
+//! Suspends the ingest rules and stops the captures and traces whose creators have lost the
+//! necessary permissions. The *creator* is the user who defined the object, and an [`Owner`] checks
+//! that user's current permissions. Shovels and federation links get the same checks from their own
+//! supervisor.
 //!
 //! Invariant: a rule is never deleted here, and a capture keeps its queue.
 //!
-//! An *ingest rule* stores messages in a collection. A *capture* keeps the unroutable messages of
-//! an exchange in a queue, by means of a policy. Their creators are recorded in the catalog's
-//! `links` section, keyed by virtual host, kind of definition and name.
+//! An *ingest rule* stores messages in a *collection*, which is a database table that can be
+//! queried. A *capture* keeps the unroutable messages of an exchange in a queue, by means of a
+//! policy. Their creators are recorded in the catalog's `links` section, keyed by virtual host,
+//! kind of definition and name.
 
 pub mod traces;
 
@@ -25,8 +28,8 @@ use crate::metadata::catalog::Catalog;
 use crate::metadata::catalog::link::{CAPTURE, INGEST_RULE};
 use crate::metadata::ingest_rules::{RuleChecker, group_by_collection};
 
-/// Serializes the updates of ingest rules. A reload runs beside changes of the catalog, and must
-/// not set rules that are out of date.
+/// Serializes the updates of ingest rules. A reload of the settings can run concurrently with a
+/// change of the catalog, and must not set rules that are out of date.
 static RULES_LOCK: Mutex<()> = Mutex::new(());
 
 /// The checks of ingest rules on a running node.
@@ -38,8 +41,8 @@ pub fn rule_checker(node: &Node) -> RuleChecker<'_> {
     }
 }
 
-/// The name of a capture's queue, exchange and policy. It has a digest of the exchange's name if
-/// that is too long.
+/// The name of a capture's queue, exchange and policy. If the exchange's name is too long to be
+/// included, its digest is used instead.
 pub fn capture_name(exchange: &Name) -> Name {
     Name::new(&[CAPTURE_PREFIX.as_bytes(), exchange.as_bytes()].concat()).unwrap_or_else(|| {
         let hash = Base64UrlUnpadded::encode_string(digest(&SHA256, exchange.as_bytes()).as_ref());

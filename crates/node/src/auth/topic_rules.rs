@@ -1,7 +1,8 @@
-//! Topic rules from the settings and the files that they name, and the access that they give one
-//! client.
+//! *Topic rules* restrict the topics that MQTT clients may read and write. They come from
+//! `mqtt_topics`, and from Mosquitto's ACL and dynamic security files. Applying the rules to one
+//! client yields that client's [`TopicRights`].
 //!
-//! A listener for which none is configured restricts nothing.
+//! A listener without topic rules restricts nothing.
 
 mod access;
 mod acl;
@@ -21,7 +22,8 @@ pub use access::TopicAccess;
 #[derive(Debug, Default)]
 pub struct TopicRules {
     common: Option<RuleSet>,
-    /// For the listeners with files of their own, by name.
+    /// The rules of the listeners that have their own files, by listener name. Other listeners use
+    /// `common`.
     by_listener: BTreeMap<Vec<u8>, Option<RuleSet>>,
 }
 

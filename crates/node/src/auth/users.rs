@@ -46,7 +46,8 @@ pub const GUEST: &str = "guest";
 /// The node's own users, and a cache of verified logins.
 pub struct Users {
     table: Arc<Mutex<Arc<UserTable>>>,
-    /// The catalog, which holds the users that are not in the settings once it is recovered.
+    /// The catalog, which holds the users that were created at run time. They are available only
+    /// after the catalog has been recovered from disk.
     pub catalog: Arc<CatalogStore>,
     /// The topic rules, which restrict the users' access to MQTT messages in addition to the
     /// catalog.

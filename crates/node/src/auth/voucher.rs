@@ -10,7 +10,8 @@
 //! ```
 //!
 //! Invariant: a voucher has no password or token, and grants nothing that the connection would have
-//! lost on its first node. It proves nothing by itself, so it is accepted only from a member.
+//! lost on its first node. It proves nothing by itself, so it is accepted only from a member of the
+//! cluster.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -92,7 +93,8 @@ struct Verifier<'a> {
 /// Distinguishes an internal user from others that have had, or will have, the same name.
 #[derive(Clone, Copy, Default)]
 struct Incarnation {
-    /// The number of the name's last deletion, or 0.
+    /// The catalog numbers all deletions of users. This is the number of the last deletion of a
+    /// user with this name, or 0 if there was none.
     deletion: u64,
     /// [`Account::password_digest`], or 0 if the password has changed since the login.
     password: u64,

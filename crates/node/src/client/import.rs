@@ -25,11 +25,11 @@ impl From<ClientError> for ImportError {
 
 impl Client {
     /// Imports one message, which is encoded as [`menzil_core::import`] describes. It retries while
-    /// the destination's consumers are busy. The caller must sync the log before it reports the
-    /// result.
+    /// the destination is full and its consumers may soon free space. The caller must sync the log
+    /// before it reports the result.
     ///
-    /// All messages of one request share the random `target.step` and the counter `wait_count`,
-    /// which limits their retries.
+    /// All messages of one request share `target.step`, which identifies the import, and the
+    /// counter `wait_count`, which limits their retries.
     pub async fn import(
         &mut self,
         publish: Publish,

@@ -76,9 +76,10 @@ pub struct ReplayReport {
     pub refusals: Vec<ReplayRefusal>,
     /// Messages that the user is not permitted to publish.
     pub denied: u64,
-    /// Messages that are not wanted, not dead letters, no longer ready or unreadable.
+    /// Messages that the filter rejected, or that are not dead letters, no longer ready or
+    /// unreadable.
     pub skipped: u64,
-    /// The part of `skipped` that is not wanted or not a dead letter.
+    /// The skipped messages that the filter rejected, or that are not dead letters.
     pub filtered_out: u64,
     pub full_targets: FullTargets,
     /// Whether the replay stopped because the user lost the login or the read permission.
@@ -307,7 +308,9 @@ impl Client {
             let replayed = ReplayedMessage {
                 message: &message,
                 options: task.options,
-                // After a restart, any message of a stream may be from this replay.
+                // `u64::MAX` is the upper bound on the bytes that this replay has sent. The amount
+                // is not tracked, so after a restart any message of a target stream may be from
+                // this replay.
                 step: Some(
                     task.selection
                         .start_version
@@ -341,7 +344,8 @@ impl Client {
             None => report.skipped += 1,
         }
         if self.node.is_journal_behind() {
-            // This only paces the work; its next reply reports a lost leadership.
+            // This sync only slows the replay down. A lost leadership is reported by the caller's
+            // final sync.
             let _ = self.node.log.sync(&self.shard.commit_progress).await;
         }
     }

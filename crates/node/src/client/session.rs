@@ -35,11 +35,12 @@ pub struct Session {
 }
 
 impl Session {
-    /// Opens or resumes the session of a bridge. Unless it is clean, it never expires.
+    /// Opens or resumes the session of a bridge. The session never expires unless `is_clean` is
+    /// set.
     ///
-    /// A stored session is resumed whatever its owner, because an import from mosquitto cannot
-    /// recognise every session of a bridge. A bridge forwards only its configured topics, so this
-    /// is safe.
+    /// A stored session is resumed whichever user it belongs to, because an import from mosquitto
+    /// cannot recognise every session of a bridge. A bridge forwards only its configured topics, so
+    /// this is safe.
     pub fn open(
         node: Arc<Node>,
         shard: Arc<ShardDriver>,

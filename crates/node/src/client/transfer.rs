@@ -27,7 +27,7 @@ const LOCK_TIME_MAX: Duration = Duration::from_micros(250);
 /// Bytes that are written before the next wait for a commit.
 const UNCOMMITTED_BYTES_MAX: u64 = 256 << 10;
 
-/// What a message's record takes beside the message, approximately.
+/// The approximate size of a journal record, excluding its message.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
 /// How often an action waits for [`RETRY_AFTER`] before a busy destination counts as full.
@@ -72,7 +72,7 @@ pub struct TransferReport {
     pub skipped: u64,
     /// The ID or offset of the first message that cannot be read.
     pub first_unreadable: Option<u64>,
-    /// See [`ScanBatch::has_unverified`].
+    /// Whether any run had [`ScanBatch::has_unverified`] set.
     pub has_unverified: bool,
     /// Whether a message was skipped because it can never fit into the destination.
     pub has_oversized: bool,
@@ -246,7 +246,7 @@ impl Client {
         None
     }
 
-    /// Waits until a publisher could publish. Returns false at the deadline.
+    /// Waits until the node accepts publishes. Returns false at the deadline.
     async fn wait_until_unblocked(
         &self,
         transfer: &Transfer,

@@ -1,4 +1,5 @@
-//! Planned changes of leader that close no AMQP 0-9-1 or MQTT connection (ADR 0037).
+//! A *move* is a planned change of a virtual host's leader that closes no AMQP 0-9-1 or MQTT
+//! connection (ADR 0037).
 //!
 //! ```text
 //! old leader:  offer ─► quiesce ─► export ─► commit ─► suspend ─► handoff ─► transfer
@@ -30,7 +31,7 @@
 //!   leader can then have delivered the same transient messages.
 //! - Durable state travels only in the log, so a lost handoff is no worse than a leader's crash.
 //! - A move can be cancelled only before the pause. After that the leadership ends, and the next
-//!   leader either imports the handoff or resumes the clients from their records.
+//!   leader either imports the handoff or resumes the clients from their progress in the log.
 
 mod connections;
 mod hand_over;

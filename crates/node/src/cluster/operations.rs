@@ -6,6 +6,8 @@
 //!
 //! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
 //! members, users and permissions.
+//!
+//! The *feature level* is the version of the cluster protocol that all members support.
 
 pub mod catch_up;
 mod feature_level;

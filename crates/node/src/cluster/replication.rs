@@ -3,8 +3,8 @@
 //! A *step* passes the queued input to the engine and carries out the resulting events. It runs on
 //! the thread that has the work, or on the replication thread (`state/inbox.rs`).
 //!
-//! Invariant: a step never waits for a shard's mutex, a socket or a commit. Outside the replication
-//! thread, it does not wait for disk space either. There, it waits for a running batch of shard
+//! Invariant: a step never waits for a shard's mutex, a socket or a commit. A step outside the
+//! replication thread also never waits for disk space, and it waits for a running batch of shard
 //! commands only when a leadership ends.
 
 mod availability;
@@ -44,7 +44,8 @@ pub(crate) fn start(
     };
     // The services must be registered before any connection is accepted.
     start_services(node, cluster);
-    // Collections are copied outside the log, so `menzil-ingest` approves new voters.
+    // The collections in which ingest rules store messages are copied outside the Raft log. A node
+    // therefore becomes a voter only after `menzil-ingest` has approved it.
     cluster.engine().require_voter_approval();
 
     let (commits, commit_receiver) = mpsc::channel();

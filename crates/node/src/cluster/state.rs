@@ -56,8 +56,8 @@ pub struct Cluster {
     pub peers: Arc<Peers>,
     /// The shared connections that carry clients' traffic between nodes.
     pub trunks: Arc<Trunks>,
-    /// The number of tunnels that both begin and end on this node, whose clients must not be
-    /// counted twice.
+    /// The number of tunnels that both begin and end on this node. A tunnel carries a client's
+    /// traffic to its leader, and the client of such a tunnel must not be counted twice.
     pub(crate) loopback_tunnels: AtomicUsize,
     pub(crate) drain: drain::Drain,
     /// This node's clients that can continue on another leader.
@@ -73,7 +73,7 @@ pub struct Cluster {
     pub view: watch::Sender<Arc<View>>,
     /// The groups that this node leads.
     pub(crate) leaderships: Mutex<BTreeMap<GroupId, Arc<Leadership>>>,
-    /// The groups that are out of service through this node.
+    /// The groups that this node's clients cannot use, each with the reason.
     pub outages: Mutex<BTreeMap<GroupId, Outage>>,
     /// Serializes checkpoints and reloads of replicas.
     pub(crate) storage_lock: Mutex<()>,

@@ -13,6 +13,9 @@
 //! crash          new leader: Offer with progress, on a new substream
 //!                entry: Resume          new leader: Refused | Ticket, Progress…
 //! ```
+//!
+//! The *feature level* is the version of the cluster protocol that all members support. Level 3
+//! corresponds to release 0.4.
 
 use menzil_core::resume::{ClientId, Progress, read_numbers};
 use menzil_model::wire::{Reader, Writer as _};

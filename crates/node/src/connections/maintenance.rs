@@ -1,6 +1,6 @@
 //! Maintenance mode (drain): the node runs and can be managed, but serves no clients.
 //!
-//! The mode is not stored, so the restart that it usually prepares for ends it.
+//! The mode is not stored, so a restart ends it.
 //!
 //! In a cluster, a drain can be *deferred*: the node keeps its connections open until other nodes
 //! have taken over the leadership of its virtual hosts.
@@ -28,7 +28,8 @@ impl Stage {
     }
 }
 
-/// A flag beside the stage: connections stay open until the leaderships have moved.
+/// A flag that is stored in the same byte as the stage. While it is set, connections stay open
+/// until the leaderships have moved.
 const DEFERRED: u8 = 0x80;
 
 /// The node's current maintenance stage.

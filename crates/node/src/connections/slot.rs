@@ -116,7 +116,8 @@ impl ConnectionSlot {
         }
     }
 
-    /// Counts the connection on this node. Also returns how many its user then has here.
+    /// Counts the connection on this node. Returns the slot, and the user's number of connections
+    /// on this node, including the new one.
     fn acquire_locally(
         node: &Arc<Node>,
         user: Name,
@@ -252,7 +253,8 @@ impl fmt::Display for ChannelLimit {
     }
 }
 
-/// Why a connection can no longer use its virtual host. The texts are RabbitMQ's, where it has one.
+/// Why a connection can no longer use its virtual host. The texts match RabbitMQ's wherever
+/// RabbitMQ has the same error.
 #[derive(Debug)]
 pub enum AccessLoss {
     /// This node has stopped leading the virtual host.

@@ -1,7 +1,8 @@
 //! The permissions on the queue of an MQTT shared subscription.
 //!
 //! Invariant: reading or deleting `mqtt.share/GROUP/FILTER` requires permission to read the filter.
-//! Connections, the HTTP API and owners all ask through [`BacklogAuthority`].
+//! Connections, the HTTP API and objects that act for a user, such as shovels, all check access
+//! through [`BacklogAuthority`].
 //!
 //! That queue is the subscription's *backlog*. Without the additional checks, a user could read
 //! forbidden topics by consuming from it.
@@ -41,8 +42,9 @@ impl BacklogAuthority {
     /// Converts the filter to the binding key against which topic permissions are checked. Returns
     /// `None` if the topic rules refuse the subscription.
     fn permitted_binding_key(&self, subject: Subject<'_>, filter: &[u8]) -> Option<Vec<u8>> {
-        // The filter of a truncated queue name is completed with `#`. If that is all of the filter,
-        // the real one may name a `$` topic, which the permission for `#` does not cover.
+        // A long filter is truncated in the queue's name, and `#` then stands for the missing part.
+        // If only that `#` is left, the real filter may name a `$` topic, which the permission for
+        // `#` does not cover.
         let name_ends_with_wildcard = matches!(subject, Subject::Queue([.., b'#'], _));
         let is_filter_unknown = plain_filter(filter) == b"#" && !name_ends_with_wildcard;
         if self
@@ -54,7 +56,8 @@ impl BacklogAuthority {
         Some(self.topics.permission_key(plain_filter(filter)))
     }
 
-    /// The check of the queue, followed by those of a binding with this key.
+    /// Returns the check of the queue itself, and the exchange and topic checks that a binding with
+    /// `key` would need.
     fn required_checks<'a>(
         &'a self,
         check: PermissionCheck<'a>,

@@ -1,14 +1,14 @@
-//! A connection's cache of permission checks. A user with full access needs none.
+//! A connection's cache of permission checks. A user with full access needs no cache.
 //!
 //! Invariants:
 //! - The cache is trimmed only between two reads from the client's socket, so no request loses an
 //!   answer that it waited for.
 //! - A failure of the backend is not cached, so the permission stays unknown.
 //!
-//! A *lookup* asks a remote backend for an unknown answer. A *review* checks a connection's
-//! existing consumers, subscriptions and will again, with lookups in the background. A *recheck*
-//! repeats the review of an MQTT session with denied filters, to confirm the denials before
-//! messages are discarded.
+//! A *lookup* asks a remote backend for an unknown answer. A *review* repeats the checks of a
+//! connection's existing consumers, subscriptions and will message, with lookups in the background.
+//! A *recheck* repeats the review of an MQTT session with denied filters, to confirm the denials
+//! before messages are discarded.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -197,7 +197,8 @@ impl PermissionCache {
         })
     }
 
-    /// Begins a review, in which the connection checks its consumers, subscriptions and will again.
+    /// Begins a review, in which the connection repeats the checks of its consumers, subscriptions
+    /// and will message.
     pub fn begin_review(&mut self) {
         self.review_start = Some(self.pending_checks.len());
     }
@@ -222,7 +223,8 @@ impl PermissionCache {
         review.is_overdue
     }
 
-    /// Makes [`Self::look_up`] fetch the review's answers, as it does those of a request.
+    /// Moves the review's unanswered checks out of the background, so that [`Self::look_up`] waits
+    /// for their answers.
     pub fn require_review_lookups(&mut self) {
         if let Some(review) = &mut self.review {
             self.pending_checks

@@ -1,7 +1,9 @@
-//! The user on whose behalf a link, an ingest rule, a capture, a trace or a query acts (ADR 0019).
+//! Permission checks for objects that handle messages without a client connection (ADR 0019):
+//! shovels, federation links, ingest rules, captures of unroutable messages, message traces and
+//! queries. Such an object has the permissions of one user, its *owner*.
 //!
 //! Invariant: the same checks decide whether a definition is accepted and whether it keeps running,
-//! and they ask the authority that the user's client would.
+//! and they use the same source of permissions as a connection of that user.
 //!
 //! A *definition* is the configuration of such an object. Its *creator* is the user name that is
 //! stored with it, from which its [`Owner`] is rebuilt after the login has ended.

@@ -18,7 +18,8 @@ const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Recheck {
-    /// The denied filters of the latest complete review, if it left a permitted subscription.
+    /// The denied filters of the latest complete review, or an empty list if that review permitted
+    /// no subscription.
     latest_denials: Vec<Bytes>,
     /// The value of `latest_denials` when the last recheck began, unless a review has differed
     /// since.

@@ -1,6 +1,6 @@
-//! The background lookups for a review of a connection's consumers, subscriptions and will.
+//! The background lookups for a review of a connection's consumers, subscriptions and will message.
 //!
-//! No request waits for them, so a failed lookup is repeated until the backend answers.
+//! No request waits for these lookups, so a failed lookup is repeated until the backend answers.
 //!
 //! A *review* repeats a connection's permission checks after permissions may have changed. A
 //! *lookup* asks the remote authorization backend for the answer to one check.
@@ -116,7 +116,7 @@ impl Review {
     }
 
     /// Chooses the next check to look up. The order is random, so that neither frequent reloads nor
-    /// a check that keeps failing can keep another from being made.
+    /// a check that keeps failing can prevent any other check from being looked up.
     fn next_check(&self) -> Option<&CheckKey> {
         let count = u128::try_from(self.pending_checks.len()).ok()?;
         let start = usize::try_from(entropy().checked_rem(count)?).ok()?;

@@ -1,4 +1,5 @@
-//! The LDAP backend (RFC 4511): a bind checks the password, and group membership grants scopes.
+//! The LDAP backend (RFC 4511): a bind checks the password, and group membership grants *scopes*,
+//! which are permissions and tags in RabbitMQ's OAuth 2.0 notation.
 //!
 //! Invariant: all queries happen at login, so no message waits for the directory.
 

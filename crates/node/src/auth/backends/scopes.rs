@@ -1,8 +1,9 @@
 //! Permissions and tags written as RabbitMQ scopes: `read:VHOST/NAME/KEY` and `tag:monitoring`.
 //!
 //! In each part, `*` matches anything, `%2F` is `/`, and `{word}` is the virtual host or an
-//! attribute of the user. Invariant: a substituted value is never treated as a pattern. In a key,
-//! which an exchange would treat as one, a value that contains a wildcard matches nothing.
+//! attribute of the user. Invariant: a substituted value is never treated as a pattern. A topic
+//! exchange does treat a binding key as a pattern. A value that contains a wildcard therefore
+//! matches nothing in the `KEY` part.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! The checks that a message trace must pass in order to start and to keep running.
+//!
+//! A *trace* records what happens to the messages of an exchange, a queue or a topic filter. It
+//! runs with the permissions of the user who created it, which an [`Owner`] checks.
 
 use menzil_core::story::{Trace, TraceKind};
 use menzil_core::{Right, Shard, Subject};
@@ -49,7 +52,8 @@ pub(crate) fn stop_invalid(
 /// Stops the traces of a shard that are no longer permitted. The catalog may be locked, so their
 /// new end times are stored later.
 pub(super) fn stop_recording(node: &Node, shard: &ShardDriver) {
-    // A story is the recorded history of one traced message.
+    // A story is the recorded history of one traced message. `has_stories` is true if the shard has
+    // any trace or story.
     if shard.has_stories() {
         let mut traces = stored_traces(node, shard);
         if !stop_invalid(node, shard, &mut traces).is_empty() {

@@ -1,11 +1,11 @@
-//! MQTT clients without a user name.
+//! The identity of MQTT clients without a user name, and the ownership of MQTT sessions.
 //!
-//! Invariant: their sessions are separate from those of users. They have a user's permissions and
-//! limits only if `mqtt_anonymous_user` names that user.
+//! Invariant: anonymous clients and users have separate sessions. Anonymous clients have a user's
+//! permissions and limits only if `mqtt_anonymous_user` names that user.
 //!
-//! Each session stores its owner's name. A *mark* on that name says which kind of client it is,
-//! such as an anonymous client or a user. A *scope* is the name of a listener with its own access
-//! rules.
+//! Each session stores the name of its *owner*, the user or anonymous client that may resume it. A
+//! *mark* on that name says which kind of client it is, such as an anonymous client or a user. A
+//! *scope* is the name of a listener with its own access rules.
 
 use menzil_base::config::ANONYMOUS;
 use menzil_core::{SessionClient, SessionOwner, Shard};
@@ -110,8 +110,9 @@ pub fn encode_owner(node: &Node, identity: &Identity) -> Option<Name> {
 }
 
 /// Upgrades the owners of stored anonymous sessions. Version 0.1.0 stored the sessions of anonymous
-/// clients under a plain user name. If no user has that name, they are marked as anonymous before
-/// one can be created. Otherwise a session goes to whichever of the two resumes it first.
+/// clients under a plain user name. If no user has that name, the sessions are marked as anonymous
+/// before such a user can be created. If the user exists, a session goes to the user or to an
+/// anonymous client, whichever resumes it first.
 pub(crate) fn upgrade_session_owners(node: &Node) {
     let is_unmarked = |encoded_owner: &Name| {
         is_anonymous_name(node, encoded_owner)

@@ -2,6 +2,10 @@
 //!
 //! Both the topic rules and the user's permissions must allow an operation. Only the server
 //! publishes to `$SYS`, except for the state topics of bridges.
+//!
+//! *Topic rules* come from `mqtt_topics` and from Mosquitto's ACL and dynamic security files. A
+//! client's *topic rights* are the result of applying those rules to that client. *Permissions* are
+//! RabbitMQ's configure, write, read and topic permissions.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -34,7 +38,7 @@ pub struct AccessContext<'a> {
     pub vhost: Option<&'a Name>,
 }
 
-/// An authenticated client's identity, topic rules and permissions.
+/// An authenticated client's identity, topic rights and permissions.
 pub struct Authorization {
     pub identity: Arc<Identity>,
     /// `None` if there are no topic rules.
@@ -138,8 +142,9 @@ impl Authorization {
         })
     }
 
-    /// Applies the known permissions to a session's subscriptions and will. Its forbidden messages
-    /// wait until a remote backend has answered for every filter and has confirmed its denials.
+    /// Applies the known permissions to a session's subscriptions and will message. Queued messages
+    /// that the client may no longer read are kept until a remote backend has answered for every
+    /// filter and has confirmed its denials.
     ///
     /// If `only_suspends` is true, denials take effect, but no suspended subscription is resumed.
     pub fn review_session(

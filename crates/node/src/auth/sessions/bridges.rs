@@ -9,7 +9,7 @@ use menzil_model::text_of;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 
-/// The bridges of the settings in one virtual host.
+/// The bridges that the settings define for one virtual host.
 pub struct Bridges<'a> {
     shard: &'a ShardDriver,
     bridges: Vec<Bridge>,
@@ -91,7 +91,8 @@ impl<'a> Bridges<'a> {
             .any(|bridge| bridge.client_id == client_id)
     }
 
-    /// Whether the bridge that would continue a session with this identifier already has one.
+    /// Whether the bridge that would continue a session with this identifier already has a stored
+    /// session.
     pub(super) fn has_session(&self, client_id: &str) -> bool {
         self.bridge_for(client_id.as_bytes()).is_some_and(|bridge| {
             self.find_session(&self.stored_sessions(), &bridge.client_id)

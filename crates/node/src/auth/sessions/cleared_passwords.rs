@@ -4,7 +4,7 @@
 //! is *outdated* if it was made before the user's password was cleared.
 //!
 //! The hold must begin when the password is cleared, because the lockout cannot be detected later:
-//! - A refused connection restarts the expiry only if the client has valid credentials.
+//! - A refused connection restarts a queue's expiry only if the client has valid credentials.
 //! - A missing password does not prove a lockout, because the user may log in with a certificate.
 
 use std::collections::BTreeSet;
@@ -98,8 +98,8 @@ pub fn before_resume(node: &Node, shard: &ShardDriver, id: ConnectionId, identit
 }
 
 /// Puts the queues or the session of an outdated login on hold. Call it when a connection has
-/// ended. Clearing a password disconnects nobody, so a policy may have given its queues an expiry
-/// since.
+/// ended. The connection stayed open after the password was cleared. A policy may have given its
+/// queues an expiry in that time, and those queues have no hold yet.
 pub fn after_disconnect(node: &Node, connection: &ConnectionHandle, client_id: Option<&[u8]>) {
     let (Some(shard), Some(identity)) = (connection.shard(), connection.identity()) else {
         return;

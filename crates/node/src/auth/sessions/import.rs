@@ -1,8 +1,11 @@
 //! Imports MQTT sessions and retained messages from another broker.
 //!
 //! Invariant: nothing is stored that the caller may not publish, that a session's owner may not
-//! read, or that exceeds a limit. All of that is reported, and the outcome is returned only after
-//! its commit.
+//! read, or that exceeds a limit. Every omitted item is reported, and the outcome is returned only
+//! after the imported items are committed.
+//!
+//! The *caller* is the user who runs the import, and an [`Owner`] checks that user's permissions. A
+//! session's *owner* is the user whose client will resume the session.
 
 mod owner;
 mod request;

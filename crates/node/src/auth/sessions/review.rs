@@ -7,6 +7,10 @@
 //! queue from expiring while its user is locked out. For that purpose, an expiring queue records
 //! the users who have declared or read it. *Internal* users and permissions are those that the node
 //! stores itself, as opposed to those of an external backend.
+//!
+//! A session's *owner* is the user or anonymous client that may resume it. The stored name of the
+//! owner can carry a *mark*, which tells the kind of user. *Topic rights* are the result of
+//! applying the topic rules to one client.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,9 +27,10 @@ use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList};
 use crate::metadata::catalog::Catalog;
 
-/// Prepares for a change of the catalog, while the previous permissions still apply. Queues forget
-/// the affected users who have only declared them and may not read them. Those users lose no
-/// access, so they must not cause a hold.
+/// Prepares for a change of the catalog, while the previous permissions still apply. If an affected
+/// user has only declared a queue and already lacks the permission to read it, the user is removed
+/// from the queue's list of users. The change takes no access from that user, so it must not cause
+/// a hold.
 pub(crate) fn before_change(node: &Node, new_catalog: &Catalog) {
     super::cleared_passwords::before_change(node, new_catalog);
     for (vhost, users) in affected_users(node, new_catalog) {
@@ -171,9 +176,9 @@ fn is_external_owner(node: &Node, encoded_owner: &Name) -> bool {
     SessionOwner::is_external(encoded_owner) && !all_backends_authorize_internally(node)
 }
 
-/// Reviews all offline sessions, ingest rules and captures, at startup and after a reload.
-/// It does not wait for the disk: the thread that reloads must
-/// notice SIGTERM, and the next start would repeat the review.
+/// Reviews all offline sessions, and the definitions that `auth::owners` checks, at startup and
+/// after a reload. It does not wait for the disk: the thread that reloads must notice SIGTERM, and
+/// the next start would repeat the review.
 pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
     for shard in node.shards.all() {
         review_offline(node, &shard, rules);
@@ -204,8 +209,9 @@ pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
 }
 
 /// Applies the changes made while this node did not lead the virtual host. Clients connect
-/// afterwards, so their replies follow these changes in the log. The sessions of moved connections
-/// are included, because one that is refused publishes its will without a review of its own.
+/// afterwards, so their replies follow these changes in the log. The sessions of connections that
+/// come from the previous leader are reviewed too. If this node refuses such a connection, its will
+/// message is published without a further check.
 pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
     end_sessions_of_deleted(node, shard, &node.catalog.read());
     let rules = node.topic_rules.lock().clone();
@@ -444,7 +450,7 @@ fn apply_permissions(
 }
 
 /// What the client of an offline session may do. If it is unknown whether that was a user or an
-/// anonymous client, the session keeps what either may have until its client returns.
+/// anonymous client, the session gets the combined rights of both until its client returns.
 fn session_topic_rights(
     rules: Option<&TopicRules>,
     node: &Node,

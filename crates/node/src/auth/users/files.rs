@@ -26,7 +26,8 @@ pub(super) struct FileLogin {
 /// A user name that the files of some listeners define.
 #[derive(Default)]
 pub struct FileUser {
-    /// The user's logins, each with the number of the set of files that defines it.
+    /// The user's logins, each with the index of the file set that defines it. A *file set* is a
+    /// listener's password file and dynamic security file.
     logins: Vec<(usize, FileLogin)>,
     /// Bytes that change whenever a login does.
     pub(super) fingerprint_input: Vec<u8>,

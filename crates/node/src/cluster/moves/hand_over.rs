@@ -14,7 +14,7 @@ use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 
-/// The longest wait for the node to lead fewer virtual hosts than before.
+/// The wait ends if the number of virtual hosts that this node leads does not fall for this long.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest wait while no move runs, because no successor has caught up or is elected.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,7 +31,8 @@ pub async fn transfer_leaderships(node: &Node) {
     }
 }
 
-/// Interrupts the in-process clients of all shards. Call it before the links are stopped. See
+/// Marks the in-process clients of all shards as being closed by the broker, so that their
+/// deliveries do not count as failed. Call it before shovels and federation links are stopped. See
 /// [`menzil_core::Shard::interrupt`].
 pub fn interrupt_in_process_clients(node: &Node) {
     node.shards

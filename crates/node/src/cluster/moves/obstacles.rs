@@ -92,8 +92,9 @@ fn find_local_obstacles(node: &Node, groups: &[u64]) -> Obstacles {
 /// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.
 pub(super) fn estimate_handoff_bytes(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
     if !shard.inspect(Shard::is_resumable) {
-        // An empty batch is run, because the end of any batch starts the replication of transient
-        // objects if the disk has space.
+        // A shard is resumable once its transient objects are replicated. An empty batch of
+        // commands is run, because the end of any batch starts the replication of transient objects
+        // if the disk has space.
         shard.with_batch(node, |_, _| ());
     }
     // A shard also counts as deleted once its move is under way, which is no obstacle.

@@ -29,8 +29,8 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
 /// How long the move waits for clients that are being admitted and for read-only HTTP requests.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long HTTP requests and the connections that cannot follow may take to execute their input.
-/// No other connection pauses yet.
+/// How long HTTP requests and the connections that cannot move to the successor may take to execute
+/// their input. No other connection pauses yet.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -309,6 +309,7 @@ impl Move {
         if bytes > transport::handoff_bytes_max(&self.node) {
             return Err(Refusal::Refused(obstacles::too_large_reason(&self.node)));
         }
+        // The argument 0 selects the base timeout, without extra time for connections.
         let time_limit =
             2 * step_timeout(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let send = async { Some(with_deadline(Instant::now() + time_limit, send).await) };
@@ -441,7 +442,7 @@ impl Drop for Move {
 const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient messages; \
                               unacknowledged messages will be delivered again";
 
-/// Reads the export's paged messages, and encodes it.
+/// Reads the exported messages that are not in memory from disk, and encodes the export.
 fn encode_export(
     node: &Node,
     shard: &ShardDriver,

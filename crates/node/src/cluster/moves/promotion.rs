@@ -1,4 +1,5 @@
-//! Starts the shard of a new leader, from a handoff or else from the clients' records.
+//! Starts the shard of a new leader, from a handoff or else from the progress that the log records
+//! for each client.
 //!
 //! A *handoff* holds the transient messages and connection state that the previous leader sent in a
 //! planned move. *Promotion* is the moment at which an elected node starts to serve.

@@ -152,8 +152,8 @@ async fn commit_in_led_groups(node: &Node, groups: &[u64]) -> Indexes {
     committed
 }
 
-/// Blocks until the entries that this node's replicas have are on its disk. A majority can commit
-/// an entry before that.
+/// Blocks until the entries that this node's replicas have are on its disk. The other members can
+/// commit an entry before this node has synced it.
 pub fn sync_replicas(node: &Node, cluster: &Cluster) {
     let groups = cluster.engine().groups();
     for group in groups {

@@ -1,9 +1,9 @@
 //! Spreads the replicas and leaders of virtual hosts evenly over the nodes that are in service.
 //!
-//! It works in steps, which the caller repeats: first the catalog gets the new voters, and once the
-//! groups have them, the leaders move. A leader stays if a move would lose transient messages. The
-//! reason for that is called an *obstacle*. A *claim* is a leader's announcement of its group's
-//! current members.
+//! The caller repeats a step until the cluster is balanced. The new voters of each virtual host's
+//! Raft group are first stored in the catalog. Once the groups have those voters, the leaders move.
+//! A leader stays if a move would lose transient messages. The reason for that is called an
+//! *obstacle*. A *claim* is a leader's announcement of its group's current members.
 
 mod plan;
 

@@ -123,7 +123,7 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
 }
 
 /// Removes the lost nodes, and makes the plan's replica the only voter. The virtual host then
-/// elects it, and copies it to the other nodes.
+/// elects that replica as its leader, and copies it to the other nodes.
 pub async fn execute(
     node: &Arc<Node>,
     cluster: &Cluster,

@@ -37,7 +37,8 @@ const INLINE_RESERVE_BYTES: u64 = 2 << 20;
 /// The interval at which the node records that its catalog is current.
 const CATALOG_CHECK_INTERVAL_MS: u64 = 1000;
 
-/// Channels to the worker threads. They end when this is dropped, so a failed send can be ignored.
+/// Channels to the worker threads. The threads run until these senders are dropped, so the result
+/// of a send can be ignored.
 pub(super) struct Workers {
     pub(super) commits: Sender<FlushList>,
     pub(super) changes: Sender<LeadershipEvent>,
@@ -130,7 +131,8 @@ fn run_step(
     if has_more {
         cluster.inbox.wake();
     }
-    // A client may answer its confirm at once, and should find the engine idle.
+    // The step ends before confirms are sent. A client may publish again at once, and its thread
+    // can run an inline step only if the engine is idle.
     drop(step);
     release::release_committed(node, &committed, &workers.commits);
 }
@@ -156,8 +158,8 @@ fn resources(node: &Node) -> Resources {
     }
 }
 
-/// Records that the catalog is current. This goes through the leadership thread, after the changes
-/// that it has yet to apply.
+/// Records that the catalog is current. The leadership thread stores the time, so that it first
+/// applies the changes of the catalog that are already in its queue.
 fn record_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
     let next_check_ms = &cluster.next_catalog_check_ms;
     let now_ms = node.clock.uptime_ms();

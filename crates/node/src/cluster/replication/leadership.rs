@@ -95,7 +95,8 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, events: Receiver<Leadersh
         }
         cluster.notify_view_changed();
     }
-    // The promotion hook may hold a reference to the node, which would keep the node alive.
+    // The promotion hook is the callback that creates the connections of a new leader's clients. It
+    // may hold a reference to the node, which would keep the node alive.
     drop(node.moves.hook.lock().take());
 }
 

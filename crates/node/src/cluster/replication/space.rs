@@ -1,5 +1,5 @@
-//! Decides whether a follower has the disk space to catch up, and has its replica rebuilt if that
-//! makes the space.
+//! Decides whether a follower has the disk space to catch up, and has its replica rebuilt if a
+//! rebuild frees enough space.
 //!
 //! In a *rebuild*, the follower deletes its replica and then receives a snapshot, so it never
 //! stores the old and the new replica together.
@@ -60,7 +60,8 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     });
 }
 
-/// Spawns a [`check_space_for_snapshot`] for a follower that the engine reports as behind with a full disk.
+/// Spawns a task that runs [`check_space_for_snapshot`] for a follower that the engine reports as
+/// behind with a full disk.
 pub(super) fn spawn_check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follower: NodeId) {
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {

@@ -1,4 +1,5 @@
-//! The progress of a drain's gradual disconnection of this node's clients (`tasks/drain.rs`).
+//! The state of a drain, which gradually disconnects this node's clients before maintenance
+//! (`tasks/drain.rs`). It includes the listeners of other nodes, to which clients are redirected.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicU64;
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Default)]
 pub(crate) struct Drain {
-    /// Clients are disconnected in the order of their connections, so far up to this one.
+    /// The highest connection ID that the drain has reached. Clients are disconnected in the order
+    /// of their IDs.
     pub(crate) last_connection: AtomicU64,
     /// The listeners of each other node that served clients when the disconnection began.
     pub(crate) other_nodes: Mutex<Vec<Vec<Listener>>>,

@@ -20,8 +20,8 @@ const BYTES_MAX: usize = 256 << 20;
 /// Frames up to this size, such as heartbeats, are queued even above [`BYTES_MAX`].
 const SMALL_FRAME_BYTES_MAX: usize = 1024;
 const INPUTS_MAX: usize = 1 << 20;
-/// The most bytes that a step outside the replication thread handles. Above that, a thread switch
-/// costs less than it gains by running the step in parallel.
+/// The most bytes that a step outside the replication thread handles. Above that, running the step
+/// in parallel on the replication thread saves more time than the thread switch costs.
 const INLINE_BYTES_MAX: u64 = 32 << 10;
 
 /// Steps the engine on the calling thread, given the bytes that the caller has for it.

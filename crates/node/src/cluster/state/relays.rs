@@ -3,8 +3,9 @@
 //! A *relay* forwards one client's bytes through a tunnel to the leader of its virtual host. After
 //! a change of leader, the new leader sends an *offer* to continue the connection.
 //!
-//! Invariant: a client is listed before a leader can learn its number, and until its task ends. So
-//! an offer for a number that is not listed is refused with certainty.
+//! Invariant: a client is registered, under a random number, before any leader learns that number,
+//! and stays registered until its task ends. An offer for an unknown number can therefore be
+//! refused, because the client is gone.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;

@@ -41,7 +41,8 @@ pub(crate) async fn watch(node: Arc<Node>) {
     }
 }
 
-/// Asks the other nodes now, and returns what the user has on them.
+/// Asks the other nodes now, and returns the user's numbers of connections and channels on those
+/// nodes.
 pub(super) async fn refresh(node: &Node, user: &Name) -> Usage {
     let usages = query_remote_usage(node, std::slice::from_ref(user)).await;
     let mut counts = node.connection_counts.lock();

@@ -46,7 +46,8 @@ impl Connection {
         })
     }
 
-    /// Whether the password is right. An empty one would bind anonymously (RFC 4513 §5.1.2).
+    /// Whether the password is right. An empty password is refused without a request, because it
+    /// would bind anonymously (RFC 4513 §5.1.2).
     pub(super) async fn bind(
         &mut self,
         name: &str,

@@ -2,8 +2,8 @@
 //!
 //! One task, started by the first token, fetches them periodically and when a token names an
 //! unknown key. Invariant: fetches are spaced out, so forged tokens cannot flood the issuer, and a
-//! token with a known key never waits for one. While the issuer is unreachable, the last keys stay
-//! in use.
+//! token with a known key never waits for a fetch. While the issuer is unreachable, the last keys
+//! stay in use.
 
 use std::sync::{Arc, Once};
 use std::time::Duration;

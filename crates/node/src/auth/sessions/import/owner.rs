@@ -2,6 +2,9 @@
 //!
 //! The client is not connected during the import, so this module predicts which listener it will
 //! use and which identity it will get there.
+//!
+//! The *owner* is the user or anonymous client that may resume the session. Its *topic rights*
+//! result from applying the listener's topic rules, such as an ACL file, to that client.
 
 use menzil_base::config::{ANONYMOUS, Anonymous, Listener, Protocol};
 use menzil_core::{SessionOwner, TopicRights};
@@ -21,7 +24,7 @@ pub(super) struct SessionAccess {
     pub(super) exchange: Option<Name>,
     topic_rights: Option<TopicRights>,
     /// The owner's permissions. It is `None` if the owner has full access, or if an external
-    /// backend provides them, which can be asked only at the client's next login.
+    /// backend provides them. Such a backend can be asked only at the client's next login.
     permissions: Option<Permissions>,
 }
 

@@ -32,9 +32,9 @@ pub(super) struct Client {
     pub(super) client_id: String,
     /// Empty for an anonymous client.
     pub(super) user: String,
-    /// The port of its listener, or 0.
+    /// The port of the listener that the client used, or 0 if it is unknown.
     pub(super) port: u16,
-    /// The port to assume if several listeners could be its own, or 0.
+    /// The port to assume if the client could have used several listeners, or 0 for none.
     pub(super) default_port: u16,
     /// Whether the client is the local end of a bridge.
     pub(super) bridge: bool,
