@@ -284,8 +284,11 @@ class Listening(Broker):
     can_kill = False
 
     def __init__(self, uri):
-        super().__init__()
         parts = urllib.parse.urlsplit(uri)
+        if parts.scheme != "amqp" or urllib.parse.unquote(parts.path) not in ("", "/", "//"):
+            raise BrokerFailed("--uri must be amqp://USER:PASSWORD@HOST:PORT. The tests always use the virtual host /, "
+                               "and remove messages from it.")
+        super().__init__()
         self.host, self.port = parts.hostname, parts.port or 5672
         self.user, self.password = parts.username or "guest", parts.password or "guest"
 

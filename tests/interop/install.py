@@ -86,7 +86,7 @@ def python(name="venv", requirements=HERE / "requirements.txt"):
             stamp.unlink(missing_ok=True)
             shutil.rmtree(venv, ignore_errors=True)
             _quiet([sys.executable, "-m", "venv", venv.resolve()], "a Python venv")
-            _quiet([venv / "bin" / "pip", "install", "-q", "--disable-pip-version-check", "--no-cache-dir",
+            _quiet([venv / "bin" / "pip", "install", "-q", "--no-user", "--disable-pip-version-check", "--no-cache-dir",
                     "--no-compile", "-r", requirements],
                    f"the Python packages of {requirements.name}")
             stamp.write_text(digest)

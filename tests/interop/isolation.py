@@ -6,7 +6,8 @@ shovels, and take real messages into a directory that is then deleted.
 
 import os
 
-SETTING_PREFIXES = ("MENZIL_", "RABBITMQ_")
+# Celery and the clients of buckets, collectors and PostgreSQL can prefer their variables to what a test names.
+SETTING_PREFIXES = ("MENZIL_", "RABBITMQ_", "CELERY_", "AWS_", "OTEL_", "PG")
 TEST_OPTION_PREFIXES = ("MENZIL_TEST_", "MENZIL_BINARY", "MENZIL_COMMIT")
 IS_CLEARED = "INTEROP_SETTINGS_CLEARED"
 

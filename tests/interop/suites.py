@@ -61,6 +61,7 @@ class Suite:
                            PYTHONPATH=str(HERE), PYTHONPYCACHEPREFIX=str(install.STORE / "pycache"), PYTHONUNBUFFERED="1")
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
         environment.pop("MENZIL_CONTROL", None)
+        environment.pop("AMQP_VHOST", None)
         if broker.can_kill:
             environment["MENZIL_CONTROL"] = str(server.path)
         if broker.name == "menzil":

@@ -88,8 +88,14 @@ def test_a_stage_names_its_failed_rust_tests_and_ignores_the_jobs_of_make(tmp_pa
 
 
 def test_the_users_settings_reach_no_broker():
-    settings = {"MENZIL_DEFINITIONS": "real.json", "RABBITMQ_CONFIG_FILE": "real.conf", "MENZIL_TEST_SETTINGS": "a=1"}
+    settings = {"MENZIL_DEFINITIONS": "real.json", "RABBITMQ_CONFIG_FILE": "real.conf",
+                "CELERY_BROKER_URL": "amqp://real", "MENZIL_TEST_SETTINGS": "a=1"}
     program = "import broker, subprocess; subprocess.run('/usr/bin/env')"
     environment = settings | {"PYTHONPATH": os.environ["PYTHONPATH"], "PYTHONDONTWRITEBYTECODE": "1"}
     inherited = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
     assert [name for name in settings if name in inherited] == ["MENZIL_TEST_SETTINGS"]
+
+
+def test_a_uri_with_another_virtual_host_is_refused():
+    refused = run("interop/run", "--uri", "amqp://127.0.0.1:1/scratch", "--only", "cases-a02")
+    assert refused.returncode == 1 and "always use the virtual host /" in refused.stderr
