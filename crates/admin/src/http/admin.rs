@@ -33,7 +33,7 @@ pub struct Admin {
     pub(super) forwarded_identities: Arc<crate::http::cluster::delegate::ForwardedIdentities>,
     /// Limits the processor time of the event streams of `/api/live`.
     pub(super) live_throttle: Arc<crate::http::diagnostics::live::Throttle>,
-    /// The copies of queue lists that those event streams share.
+    /// The copies of queue lists that the event streams of `/api/live` share.
     pub(super) snapshots: Arc<crate::http::objects::queue_snapshot::SharedSnapshots>,
     /// The lock that serializes scrapes of the metrics.
     pub(super) scrape_lock: Arc<tokio::sync::Mutex<()>>,
@@ -57,8 +57,8 @@ impl Admin {
         }
     }
 
-    /// Takes samples for rates, charts and findings until the server stops, and answers the other
-    /// nodes' questions about them.
+    /// Takes samples for rates, charts and findings until the server stops, and answers the status
+    /// requests of other nodes.
     pub async fn sample_history(self) {
         self.register_status_services();
         history::sample_loop(
@@ -73,7 +73,7 @@ impl Admin {
         .await;
     }
 
-    /// Answers other nodes' questions about this one.
+    /// Registers the services with which other nodes request this node's status.
     fn register_status_services(&self) {
         if let Some(cluster) = &self.node.cluster {
             PeerReports::register_service(&self.node, cluster, &self.backups.monitor);

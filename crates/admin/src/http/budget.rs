@@ -87,7 +87,8 @@ async fn run_and_charge<F: Future<Output = Response>>(
     let (parts, body) = request.into_parts();
     let request = Request::from_parts(parts.clone(), body);
     let body = read_body(node, request, JSON_BYTES_MAX).await?;
-    // Note the queue's state before the wait, so that a removal can be refused if it has changed.
+    // Note the queue's state before the wait, so that a request that removes messages can be
+    // refused if the queue changes during the wait.
     let removal = if matches!(effect, Effect::Destroys(_)) {
         PendingRemoval::from_request(node, &parts, &body)
     } else {
@@ -109,7 +110,8 @@ async fn run_and_charge<F: Future<Output = Response>>(
     let (head, body) = response.into_parts();
     let body = BudgetedBody::new(body, reader);
     if head.extensions.get::<NonEvictable>().is_none() {
-        // The budget may close this connection, through its slot, to free the memory.
+        // The slot is the server's handle for this connection. The budget uses it to close the
+        // connection if other requests need the memory.
         body.allow_eviction(slot.unwrap_or_default());
     }
     Ok(Response::from_parts(head, axum::body::Body::new(body)))

@@ -122,8 +122,8 @@ pub(crate) async fn hash_password(
     caller: Caller,
     Path(password): Path<String>,
 ) -> Reply {
-    // This runs as a change of the user catalog only to take its lock. A hash can need much memory,
-    // so only one is computed at a time.
+    // A hash can need much memory, so only one may be computed at a time. `change_catalog` is
+    // called only because its lock ensures this; no user is changed.
     let hash = change_catalog(node, caller, move |draft| {
         Ok(StoredPassword::from_password(
             &Secret::new(password),

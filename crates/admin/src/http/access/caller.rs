@@ -254,7 +254,8 @@ impl Caller {
         }
     }
 
-    /// Fails with 401 if the login is no longer valid, or if the user has lost a tag since.
+    /// Fails with 401 if the login is no longer valid, or if the user has lost a tag since the
+    /// request was authenticated.
     pub(crate) fn revalidate(&self, node: &Node) -> Result<(), ApiError> {
         let current = self
             .identity
@@ -363,8 +364,8 @@ fn login_address(peer: IpAddr, parts: &Parts) -> IpAddr {
     }
 }
 
-/// Waits until this node has the cluster's catalog. A catalog from before the node joined may still
-/// have `guest` or other deleted users.
+/// Waits until this node has the cluster's catalog. Until then the node has the catalog from before
+/// it joined, which could admit users that the cluster has deleted, such as `guest`.
 async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
     let Some(cluster) = &node.cluster else {
         return Ok(());

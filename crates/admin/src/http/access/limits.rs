@@ -1,6 +1,6 @@
 //! `/api/vhost-limits` and `/api/user-limits`: lists, sets and clears limits.
 //!
-//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! The function `change_catalog` applies a closure to a draft of the catalog, which stores users,
 //! permissions, virtual hosts and parameters, and then commits the draft.
 
 use std::collections::BTreeMap;

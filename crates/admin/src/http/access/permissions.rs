@@ -1,6 +1,6 @@
 //! `/api/permissions` and `/api/topic-permissions`: lists, sets and revokes permissions.
 //!
-//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! The function `change_catalog` applies a closure to a draft of the catalog, which stores users,
 //! permissions, virtual hosts and parameters, and then commits the draft. The function
 //! `require_removed` fails with 404 if there was nothing to remove.
 

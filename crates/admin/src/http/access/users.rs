@@ -1,6 +1,6 @@
 //! `/api/users`: lists, creates, updates and deletes users.
 //!
-//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! The function `change_catalog` applies a closure to a draft of the catalog, which stores users,
 //! permissions, virtual hosts and parameters, and then commits the draft. The user directory is a
 //! read-only view of all accounts.
 
@@ -221,7 +221,8 @@ pub(crate) async fn bulk_delete(
     no_content()
 }
 
-/// Refuses to change a user with the `protected` tag, except through the data directory's socket.
+/// Refuses to change a user with the `protected` tag, unless the request came through the control
+/// socket in the data directory.
 fn check_unprotected(
     draft: &CatalogDraft<'_>,
     user: &str,

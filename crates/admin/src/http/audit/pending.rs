@@ -61,8 +61,8 @@ impl PendingRecord {
         }
     }
 
-    /// Writes the record ahead of the action. This is skipped below feature level 3, where the
-    /// record could not be updated.
+    /// Writes the record ahead of the action. This is skipped until every node runs release 0.4 or
+    /// later, because earlier releases cannot update a record with its outcome.
     pub(crate) async fn begin(&mut self) {
         if self.lacks_vhost_access || !self.node.has_feature_level(feature_level::RELEASE_0_4) {
             return;
@@ -91,7 +91,8 @@ impl PendingRecord {
         }
     }
 
-    /// Keeps the record of a request that may have had an effect, and withdraws that of any other.
+    /// Records that the request failed. If the request cannot have had an effect, its record is
+    /// withdrawn instead.
     pub(crate) async fn fail(mut self, status: StatusCode, may_have_acted: bool) {
         if may_have_acted || status.is_server_error() {
             self.add_detail("outcome", "failed");

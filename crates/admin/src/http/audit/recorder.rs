@@ -1,4 +1,5 @@
-//! Records requests in the audit trail, as their rows in the route table say.
+//! Records requests in the audit trail, which is the log of who did what. The route table gives
+//! each audited route an [`Action`], which lists the fields to record.
 //!
 //! Invariant: a record is written before the first effect of its request. For an export, that
 //! effect is sending the response. The outcome is added even if the client has disconnected.

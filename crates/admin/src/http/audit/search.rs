@@ -97,7 +97,8 @@ impl ListItem for Item<'_> {
 pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let since = parse_time_parameter(&query, "since")?.unwrap_or(0);
     let time_range = since..parse_time_parameter(&query, "until")?.unwrap_or(u64::MAX);
-    // Recent records are still in their virtual hosts. Move them to the audit trail first.
+    // A record is first written to its virtual host, and is later moved to the audit trail in the
+    // catalog, which is the node's metadata store. Move the pending records before the search.
     menzil_node::audit::collector::collect(&node).await;
     run_blocking(move || {
         let catalog = node.catalog.read();

@@ -35,7 +35,8 @@ struct QueueState {
     unsettled: u64,
 }
 
-/// The fields of a body that make a late start harmless.
+/// The fields of a request body that show whether the request has already fixed its set of
+/// messages, or removes none. Such a request cannot remove messages that arrived while it waited.
 #[derive(Default, Deserialize)]
 struct SelectionFields {
     after: Option<IgnoredAny>,

@@ -97,8 +97,8 @@ pub(crate) async fn close_of_user(
     )?;
     request
         .respond_with(move |request, _| {
-            // This node relays some clients to the leader of their virtual host. Those that still
-            // wait for a leader are not among the listed connections, so they are closed
+            // This node relays some clients to the leader of their virtual host. Relayed clients
+            // that still wait for a leader are not among the listed connections, so they are closed
             // separately.
             if let Some(cluster) = &request.node.cluster
                 && request.caller.has_tag(Tag::Administrator)

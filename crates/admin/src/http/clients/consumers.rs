@@ -179,7 +179,7 @@ impl ListItem for Item<'_> {
                 "peer_port": connection.handle.peer.port(),
             })
         });
-        // `single_active` is `None` unless the queue has a single active consumer.
+        // `single_active` is `None` unless the queue is in single active consumer mode.
         let activity_status = match consumer.single_active {
             None if consumer.is_blocked => "blocked",
             None => "up",

@@ -3,10 +3,10 @@
 //! A delegate is the serialized form of the caller. The sending node keeps the caller's identity
 //! under a random key, so that the receiver can ask about its permissions.
 //!
-//! The permissions of the cluster's own users are in every node's catalog. Those of the users of an
-//! external backend, such as LDAP, are known only where the login happened, so other nodes ask that
-//! node. A session likewise stays on the node that opened it, which its token names. Passwords
-//! never leave a node.
+//! Every node has the permissions of the cluster's own users in its catalog, the replicated
+//! metadata store. The permissions of the users of an external backend, such as LDAP, are known
+//! only where the login happened, so other nodes ask that node. A session likewise stays on the
+//! node that opened it, and the session's token names that node. Passwords never leave a node.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -23,7 +23,8 @@ use crate::http::access::sessions::{issuing_node, random_token};
 use crate::http::prelude::*;
 
 const SERVICE: &str = "http-identity";
-/// Anybody can present a token, so few connections to other nodes are opened for tokens at once.
+/// Limits the concurrent calls about session tokens. An unauthenticated client can cause such a
+/// call by presenting a token, and must not be able to open many connections between nodes.
 static SESSION_CALLS: Semaphore = Semaphore::const_new(8);
 const RIGHTS: [Right; 3] = [Right::Configure, Right::Write, Right::Read];
 
@@ -93,7 +94,8 @@ impl Delegate {
 
     fn from_caller(node: &Node, caller: &Caller, key: &str) -> Self {
         let identity = &caller.identity;
-        // An authority answers permission checks. Only that of an internal user reports tags.
+        // An authority answers permission checks. It reports tags only for a user of the broker's
+        // own database, so an authority without tags belongs to an external backend.
         let is_external = !identity.is_data_dir_owner && identity.authority.tags().is_none();
         let select_vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
             if !is_external {

@@ -101,7 +101,7 @@ async fn dispatch(State(dispatcher): State<Dispatcher>, request: Request) -> Rep
 }
 
 /// Sends a request to the node with this name. The local handler answers if the name is unknown or
-/// is that of this node.
+/// is this node's own name.
 async fn send_to_node(
     dispatcher: &Dispatcher,
     name: &str,
@@ -117,7 +117,8 @@ async fn send_to_node(
     else {
         return Ok(dispatcher.call(parts, body).await);
     };
-    // Every release has this path, so a node can be drained during a rolling upgrade.
+    // Use `/api/maintenance`, which every release has, so that a node can be drained during a
+    // rolling upgrade.
     if matches("/api/nodes/{node}/maintenance", parts.uri.path()) {
         parts.uri = Uri::from_static("/api/maintenance");
     }

@@ -1,6 +1,9 @@
 //! `/api/explain`: how a message would be routed.
 //!
 //! A link is a shovel, a federation link or an MQTT bridge.
+//!
+//! A collection stores messages as JSON documents. The type `Owner` represents a user with the
+//! current permissions, which here is the caller.
 
 use menzil_core::{Right, Subject};
 use menzil_links::Link;

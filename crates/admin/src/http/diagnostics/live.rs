@@ -287,5 +287,6 @@ fn format_event(watch: usize, response: &WatchResponse) -> Vec<u8> {
 const UNMEASURED_COST: Duration = Duration::from_micros(100);
 const WATCHES_MAX: usize = 16;
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// Routes that do more than read, or whose cost is not measured.
+/// The path prefixes that cannot be watched, because their routes do more than read or have a cost
+/// that is not measured.
 const UNWATCHABLE: [&str; 5] = ["aliveness-test", "auth/", "backup", "login", "live"];

@@ -9,7 +9,8 @@
 //! - This module converts each of those groups to a node of the response, and merges parallel
 //!   edges.
 //!
-//! A link is a shovel, a federation link or an MQTT bridge.
+//! A link is a shovel, a federation link or an MQTT bridge. A collection stores messages as JSON
+//! documents. A shard is the state of one virtual host.
 
 mod fold;
 mod graph;

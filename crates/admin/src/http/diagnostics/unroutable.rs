@@ -3,6 +3,8 @@
 //! A capture keeps the unroutable messages of an exchange in a queue, through an alternate
 //! exchange. `ReadRequest` holds the caller, the query options and the shards (virtual hosts) that
 //! a request covers.
+//!
+//! The type `Owner` represents a user with the current permissions, which here is the caller.
 
 mod keys;
 mod samples;
@@ -121,8 +123,8 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         .await
 }
 
-/// Removes the keys that the caller's topic permissions exclude, unless it has the `monitoring`
-/// tag.
+/// Removes the keys that the caller's topic permissions exclude, unless the caller has the
+/// `monitoring` tag.
 fn withhold_keys(
     request: &ReadRequest,
     shard: &ShardDriver,

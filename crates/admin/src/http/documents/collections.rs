@@ -177,8 +177,8 @@ pub(crate) async fn delete_index(
     .await
 }
 
-/// Returns the readable collections of the sink and of the rules, ordered by name. Blocks the
-/// thread.
+/// Returns the collections that the caller may read, ordered by name. A collection is listed if the
+/// sink has it or an ingest rule names it. Blocks the thread.
 fn list_readable(collections: &CollectionAccess) -> Result<Vec<Value>, ApiError> {
     let stored = collections.sink().and_then(|sink| sink.collections());
     let failure = stored.as_ref().err().cloned();

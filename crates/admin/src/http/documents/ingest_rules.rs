@@ -2,6 +2,9 @@
 //!
 //! A collection holds messages as JSON documents. The rules are stored in the catalog, together
 //! with the users, permissions and virtual hosts.
+//!
+//! The creator of a rule is the user who set it. The rule is suspended while its creator lacks a
+//! permission that the rule needs.
 
 use menzil_base::config::IngestRule;
 use menzil_core::{Right, Subject};

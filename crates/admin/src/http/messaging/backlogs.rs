@@ -1,11 +1,14 @@
 //! Reads messages that wait outside of queues: delayed messages, and those of an MQTT session.
 //!
-//! Both kinds of backlog are stored in internal queues, which are read with a cursor.
+//! The waiting messages of one exchange or session are called its backlog. A backlog is stored in
+//! an internal queue, which is read with a cursor. An entry is a message's place in that queue.
 //!
 //! A caller sees only the messages that it could also receive. Search conditions apply after that
-//! check, so a search reveals nothing about the others.
+//! check, so a search reveals nothing about the messages that the caller may not read.
 //!
 //! A shard is the state of one virtual host.
+//!
+//! The type `Owner` represents a user with the current permissions, which here is the caller.
 
 use menzil_base::log::format_timestamp;
 use menzil_core::{EntryState, PeekedEntry, Right, Subject, TopicNotes};

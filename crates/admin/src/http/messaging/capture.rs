@@ -6,6 +6,9 @@
 //! message is sent to a capture that is incomplete.
 //!
 //! A shard is the state of one virtual host.
+//!
+//! The creator of a capture is the user who started it. The type `Owner` represents a user with the
+//! current permissions, which here is the caller.
 
 use menzil_core::{CAPTURE_PREFIX, ExchangeDeclare, QueueBind, QueueDeclare, Request, Shard};
 use menzil_model::{Name, Table, TableBuilder, Value as Field};
@@ -234,7 +237,8 @@ async fn execute_all(request: VhostRequest, commands: Vec<Request>) -> Result<()
 
 /// Returns the requests that declare a capture's queue and exchange, and bind them.
 fn declarations(name: &Name) -> [Request; 3] {
-    // A quorum queue's delivery limit would drop messages that several replays leave behind.
+    // The queue is classic, because a quorum queue's delivery limit would drop the messages that
+    // remain in it after several attempts to replay them.
     let limits = TableBuilder::new()
         .field("x-queue-type", Field::LongString(b"classic"))
         .field("x-overflow", Field::LongString(b"drop-head"))

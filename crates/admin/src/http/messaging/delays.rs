@@ -1,9 +1,10 @@
 //! `/api/delays`: lists and cancels delayed messages.
 //!
-//! A page is listed with the shard locked for one exchange at a time, and routing keys are read
-//! from the journal afterwards. A message that becomes due in between is listed without its key.
+//! A page is listed with the shard (the state of the virtual host) locked for one exchange at a
+//! time, and routing keys are read from the journal afterwards. A message that becomes due in
+//! between is listed without its key.
 //!
-//! A shard is the state of one virtual host.
+//! The type `Owner` represents a user with the current permissions, which here is the caller.
 
 use menzil_base::log::{self, format_timestamp};
 use menzil_core::{Delay, DelaySummary, EntryState, Right, Subject};
@@ -184,7 +185,8 @@ pub(crate) async fn cancel(
     let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
     check_count(&ids)?;
     run_blocking(move || {
-        // An ID that was not checked is not cancelled, because a new message could get it.
+        // An ID that names no message cannot be checked against topic permissions. It is reported
+        // as absent, because a new message could get that ID and be cancelled without a check.
         let cancellable = cancellable_ids(&request, &exchange, &ids)?;
         let (present, absent): (Vec<u64>, Vec<u64>) =
             ids.iter().partition(|id| cancellable.contains(*id));
@@ -525,6 +527,7 @@ pub(crate) fn cancel_all(
     let shard = &existing_shard(node, vhost)?;
     check_count(ids)?;
     let exchange = name.as_bytes();
+    // A listing of 0 messages only tests whether the delayed exchange exists.
     let exchange_exists = shard
         .list_delayed_messages(exchange, Sequence(0), 0)
         .is_some();

@@ -44,6 +44,7 @@ struct Export {
     name: Short,
     /// Accounts for the memory of the chunk in the node's budget for responses.
     reader: Arc<Reader>,
+    /// The cursor and the filter that yield the messages to export.
     selection: Selection,
     /// How many more messages may be read; 0 at the end of the selection.
     remaining: u64,
@@ -238,7 +239,8 @@ impl Export {
         let Some(removed) = &batch.removed_offsets else {
             return Ok(());
         };
-        // A busy stream discards its oldest messages all the time, so the export starts after them.
+        // A busy stream discards its oldest messages all the time, so a gap before the first
+        // exported message is not an error.
         let is_gap_at_start = !self.has_begun
             && batch
                 .selected

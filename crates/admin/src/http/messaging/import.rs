@@ -119,8 +119,8 @@ pub(crate) async fn import_messages(
     }
 }
 
-/// Returns the initial result of a request. It is already stopped if the messages of earlier
-/// requests may be gone.
+/// Returns the initial result of a request. The result already reports the import as stopped if the
+/// messages of earlier requests may be gone.
 fn initial_result(
     request: &VhostRequest,
     query: &Query,
@@ -185,8 +185,8 @@ async fn check_destination(request: &VhostRequest, name: &Short) -> Result<Queue
     find_destination(request, name)
 }
 
-/// Stores a batch of lines. Each batch opens its own client, so the caller's current permissions
-/// apply.
+/// Stores a batch of lines. Each batch opens its own in-process client, so the caller's current
+/// permissions apply.
 async fn store_batch(
     request: &VhostRequest,
     destination: Destination,

@@ -186,8 +186,9 @@ pub(crate) async fn get(
         Some(&vhost),
         name.as_bytes(),
     );
-    // The reader accounts for the memory of the response. A response with removed messages holds
-    // their only copy, so it must pass a further limit before anything is removed.
+    // `reader` is this request's account in the memory budget for responses. A response with
+    // removed messages holds their only copy, so it must pass a further limit before anything is
+    // removed.
     let reader = budget::current_reader()?;
     if removes_messages {
         budget::removal::admit_get(&reader)?;
@@ -202,6 +203,8 @@ pub(crate) async fn get(
     let work = move |mut client: Client| async move {
         let (messages, bytes) = fetch_messages(&mut client, &name, count_max).await?;
         if removes_messages && count_max > 0 {
+            // Record the caller as a user who consumes from this queue, which `Client::get` does
+            // not do.
             client.record_reader(&name.name());
         }
         // Charge the fetched messages to the memory budget for responses.

@@ -1,7 +1,8 @@
 //! The continuation token of an action on messages: a move, copy, replay or deletion.
 //!
-//! An action can take many requests. Each response has a [`Position`] as `next`, which the client
-//! sends back as `after`. Its text is a list of numbers, separated by hyphens:
+//! An action can take many requests. It works on a selection, which is the set of messages that its
+//! first request fixed. Each response has a [`Position`] as `next`, which the client sends back as
+//! `after`. Its text is a list of numbers, separated by hyphens:
 //!
 //! ```text
 //! source, destination, after, end
@@ -25,7 +26,7 @@ use menzil_node::inspection::selection::Selection;
 
 use crate::http::prelude::*;
 
-/// A position must fit in the body of a request, beside the IDs.
+/// A position must fit in the body of a request, together with a list of message IDs.
 const TEXT_BYTES_MAX: usize = 512 << 10;
 
 /// The progress of an action, and the entries (messages in the source queue) that it began with.
@@ -41,7 +42,7 @@ pub(super) struct Position {
     pub(super) initial_state: QueueVersion,
     /// How many messages the requests so far have examined.
     pub(super) examined: u64,
-    /// How many of the messages that were ready at the start no request has examined.
+    /// The number of messages that were ready at the start and have not been examined yet.
     pub(super) unexamined: u64,
     /// What the action has added to its destination so far, or would have added in a dry run.
     pub(super) added: DryRunTotals,
@@ -51,7 +52,8 @@ pub(super) struct Position {
     pub(super) destroyed: u64,
     /// The next offset of a destination stream when the last request ended.
     pub(super) destination_offset: u64,
-    /// The targets that were full earlier in a replay.
+    /// The queues, streams and sessions that were full earlier in a replay. They refuse all later
+    /// messages of that replay.
     pub(super) full_targets: FullTargets,
     /// The ranges of the entries that were ready at the start, in ascending order.
     pub(super) ready_ranges: Arc<[Range]>,
@@ -89,8 +91,8 @@ impl Position {
     }
 
     /// Returns an upper bound of the skipped messages that were destroyed rather than consumed.
-    /// After a restart or a change of leader, the counters are not comparable, so all skipped
-    /// messages count.
+    /// After a restart or a change of leader, the queue's counters cannot be compared with their
+    /// values at the start, so every skipped message counts as destroyed.
     pub(super) fn destroyed_max(&self, shard: &ShardDriver, source: Option<&QueueView>) -> u64 {
         match source {
             Some(queue) if self.initial_state.has_same_driver(shard) => destroyed_count(queue)

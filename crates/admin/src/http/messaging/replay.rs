@@ -5,6 +5,9 @@
 //! session that receives a replayed message.
 //!
 //! A shard is the state of one virtual host.
+//!
+//! A selection is the set of messages that a replay works on. A `Position` records the progress
+//! through the selection, so that a later request can continue.
 
 mod refusal;
 

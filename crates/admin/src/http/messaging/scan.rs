@@ -82,9 +82,9 @@ pub(crate) async fn run_with_cursor(
     run_with_read_permit(&node, &commit_progress, move || work(&mut cursor)).await
 }
 
-/// Runs `work` on a blocking thread, and then releases the request's permit to load
-/// messages into memory. The response is charged to the memory budget. Like a delivery, it is
-/// returned only once what it reveals is on disk.
+/// Runs `work` on a blocking thread, and then releases the request's permit to load messages into
+/// memory. The response is charged to the memory budget. Like a delivery, the response is returned
+/// only after the messages in it are committed.
 pub(crate) async fn run_with_read_permit(
     node: &Node,
     commit_progress: &ShardCommitProgress,
@@ -117,6 +117,7 @@ pub(crate) fn visit_messages(
             let message = peeked.message.as_deref();
             bytes += message.map_or(0, Message::total_bytes);
             let wants_more = message.is_none_or(|message| visit(&peeked.entry, message));
+            // `behind` is the number of messages that follow this one.
             is_last = peeked.entry.behind == 0;
             let is_at_limit = scanned >= SCANNED_MAX || bytes >= SCANNED_BYTES_MAX;
             let must_stop = !wants_more || is_at_limit;

@@ -4,6 +4,9 @@
 //! story is the record of the steps that one traced message took through the broker.
 //!
 //! A shard is the state of one virtual host.
+//!
+//! The creator of a trace is the user who started it. The type `Owner` represents a user with the
+//! current permissions, which here is the caller.
 
 mod reader;
 mod search;
@@ -157,7 +160,8 @@ pub(crate) async fn start(request: VhostRequest, Body(body): Body<TraceRequest>)
             creator: None,
             object: None,
         };
-        // These two fields are stored only once every node of the cluster can read them.
+        // The fields `creator` and `object` are stored only once every node of the cluster can read
+        // them.
         if request.node.has_feature_level(feature_level::RELEASE_0_4) {
             // A trace ends when its creator loses the permission. A user of an external backend is
             // not recorded as the creator, because that user's rights are unknown after the login.
@@ -227,7 +231,7 @@ fn authorize_trace<'n>(
         TraceTarget::Exchange => (TraceKind::Exchange, name),
         TraceTarget::Queue => (TraceKind::Queue, name),
         TraceTarget::Topic => {
-            // A filter of any depth is accepted, but not that of a shared subscription.
+            // A filter of any depth is accepted, unless it names a shared subscription.
             let filter = TopicFilter::parse(name.as_bytes(), TextPolicy::Any, u16::MAX);
             let is_valid = filter.is_ok_and(|filter| filter.group().is_none());
             if !is_valid {

@@ -149,6 +149,9 @@ async fn prepare(
     };
     let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
     let needs_messages = kind != Kind::Delete || !filter.is_empty();
+    // A deletion that follows a dry run must remove only the counted messages. IDs and conditions
+    // on delivery counts could select other messages by then, so the position lists the counted
+    // ones.
     let records_counted_entries = kind == Kind::Delete
         && body.is_dry_run()
         && (body.ids.is_some() || filter.reads_delivery_counts());

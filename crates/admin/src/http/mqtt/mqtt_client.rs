@@ -1,7 +1,11 @@
 //! Lets the caller of an HTTP request publish and subscribe with the rights of an MQTT client.
 //!
 //! Invariant: the caller is authorized by the same code as an MQTT connection to a listener that
-//! has no access rules of its own. That is why the listener scopes in this file are empty.
+//! has no access rules of its own. A listener scope identifies such rules, so the scopes in this
+//! file are empty.
+//!
+//! Topic rules are the node's access rules for MQTT topics. `TopicRights` holds the restrictions
+//! that they place on one client.
 
 use bytes::Bytes;
 use menzil_base::config::Settings;
@@ -136,6 +140,7 @@ impl<'a> MqttClient<'a> {
                 "the virtual host has reached mqtt_sessions_max: delete sessions or raise the limit",
             ));
         }
+        // The session records the user to whom it belongs.
         let owner = anonymous::encode_owner(node, &self.access.identity)
             .ok_or_else(|| ApiError::bad_request("the user name is too long for MQTT"))?;
         let rights = self.access.topic_rights;

@@ -162,7 +162,7 @@ pub(super) fn checked_truncate(truncate: Option<u64>) -> Result<Option<u64>, Api
     Ok(truncate)
 }
 
-/// Validates a topic filter, which must not be that of a shared subscription.
+/// Validates a topic filter, which must not name a shared subscription.
 fn checked_filter(filter: &str) -> Result<&[u8], ApiError> {
     match TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, LEVELS_MAX) {
         Ok(filter) if filter.group().is_none() => Ok(filter.as_bytes()),

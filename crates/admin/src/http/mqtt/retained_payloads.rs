@@ -46,6 +46,7 @@ impl RetainedContent {
 /// it asks an authorization backend.
 pub(crate) struct TopicReadAccess<'a> {
     vhost: &'a [u8],
+    /// The calling user, with the current tags and permissions.
     pub(crate) owner: Owner,
 }
 
@@ -69,7 +70,8 @@ pub(crate) fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
     }
 }
 
-/// Reads up to `prefix_bytes_max` bytes of each payload, in the order of `messages`. Blocks the thread.
+/// Reads up to `prefix_bytes_max` bytes of each payload, in the order of `messages`. Blocks the
+/// thread.
 ///
 /// An item is `None` if the message is forbidden or was deleted meanwhile. The list is empty if the
 /// caller has no access to the virtual host.

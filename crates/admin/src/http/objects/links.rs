@@ -1,9 +1,11 @@
 //! The status of shovels, federation links and MQTT bridges, and changes to their definitions.
 //!
-//! All three are families of links. A static link is defined in the settings, and any other by a
-//! parameter, whose key consists of a virtual host, a component and a name. The function `change`
-//! applies a closure to a draft of the catalog, which stores users, permissions, virtual hosts and
-//! parameters, and then commits the draft.
+//! All three are called links, and each kind is a [`Family`]. A static link is defined in the
+//! settings. Every other link is defined by a parameter, whose key consists of a virtual host, a
+//! component and a name. The function `change_catalog` applies a closure to a draft of the catalog,
+//! which stores users, permissions, virtual hosts and parameters, and then commits the draft.
+//!
+//! The creator of a link is the user who stored its definition.
 
 pub(crate) mod edit;
 pub(crate) mod overview;
@@ -458,7 +460,8 @@ async fn set_paused(
     if !is_link(&component) && component != BRIDGE {
         return Err(ApiError::bad_request("component: only links can be paused"));
     }
-    // Only the caller's name as a creator is needed, so the closure checks no permissions.
+    // This call only obtains the name under which the caller is recorded as a creator, so the
+    // closure checks no permissions.
     let created_by = authorize_creator(&admin.node, &caller, |_, _| Ok(())).await?;
     change_catalog(admin.node, caller, move |draft| {
         draft.pause_link([&vhost, &component, &name], created_by, is_paused)
@@ -495,7 +498,8 @@ pub(crate) async fn put(
     }
     let [vhost, component, _] = key.clone();
     let definition = value.clone();
-    // A link acts with the permissions of its creator, so the caller must have those it needs.
+    // A link acts with the permissions of its creator, so the caller must have every permission
+    // that the link needs.
     let creator = authorize_creator(&node, &caller, move |node, owner| {
         menzil_links::authorize_definition(node, owner, &vhost, &component, &definition)
     })

@@ -1,9 +1,9 @@
 //! The routes `/api/parameters`, `/api/global-parameters` and `/api/cluster-name`.
 //!
 //! A parameter is a JSON value that is identified by a virtual host, a component and a name. Most
-//! define links, which are shovels and federation. The function `change` applies a closure to a
-//! draft of the catalog, which stores users, permissions, virtual hosts and parameters, and then
-//! commits the draft.
+//! define links, which are shovels and federation. The function `change_catalog` applies a closure
+//! to a draft of the catalog, which stores users, permissions, virtual hosts and parameters, and
+//! then commits the draft.
 
 use menzil_node::metadata::catalog::CLUSTER_NAME;
 use menzil_node::metadata::catalog::link::is_link;
@@ -89,8 +89,8 @@ struct ParameterFilter<'a> {
     name: Option<&'a str>,
 }
 
-/// Returns the selected parameters. A link's passwords are masked, except for its creator and for
-/// administrators.
+/// Returns the selected parameters. A link's passwords are masked, unless the caller is an
+/// administrator or the user who created the link.
 fn find(
     node: &Node,
     caller: &Caller,

@@ -2,6 +2,8 @@
 //!
 //! The extractor `VhostRequest` holds the caller and the shard, which is the state of the path's
 //! virtual host.
+//!
+//! The type `Owner` represents a user with the current permissions, which here is the caller.
 
 use std::time::Instant;
 
@@ -307,6 +309,8 @@ fn check_redirection(
             policy.apply_to,
             ApplyTo::All | ApplyTo::Queues | ApplyTo::ClassicQueues
         ) {
+            // If the pattern can match the queue (backlog) of an MQTT shared subscription, the dead
+            // letters can be of any topic, so the caller must be allowed to read all topics.
             owner.check_reads_all_backlogs(vhost, &policy.pattern)?;
         }
     }

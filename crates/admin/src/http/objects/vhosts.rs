@@ -1,6 +1,6 @@
 //! `/api/vhosts`: lists, creates, updates and deletes virtual hosts.
 //!
-//! The function `change` applies a closure to a draft of the catalog, which stores users,
+//! The function `change_catalog` applies a closure to a draft of the catalog, which stores users,
 //! permissions, virtual hosts and parameters, and then commits the draft.
 
 use menzil_base::host;

@@ -14,8 +14,8 @@ use crate::http::transport::quota::Quota;
 
 /// The budget that all request bodies in the process share.
 static SHARED_BUDGET: Semaphore = Semaphore::const_new(TOTAL_BYTES_MAX);
-/// Definitions have a separate budget, because they can be large and other users must not block an
-/// import.
+/// Imports of definitions have a separate budget, because they can be large and other users must
+/// not block an import.
 static DEFINITIONS_BUDGET: Semaphore = Semaphore::const_new(TOTAL_BYTES_MAX);
 
 /// The memory reserved for one body. Dropping the reservation releases it.
@@ -156,9 +156,9 @@ const ARRAY_BYTES: usize = 2 * VALUE_BYTES;
 const COPIES_OF_TEXT: usize = 3;
 /// The maximum estimated size of one body's parsed values.
 const PARSED_BYTES_MAX: usize = 8 << 20;
-/// The further parsed size that each byte of a definitions file may have. The estimate for a
-/// compact export is about 15, and the real use is lower, because most of it is parsed into
-/// structs.
+/// The bytes of parsed values that a definitions file may have for each byte of its text, in
+/// addition to [`PARSED_BYTES_MAX`]. The estimated ratio for a compact export is about 15. The real
+/// ratio is lower, because most of the file is parsed into structs.
 const DEFINITIONS_EXPANSION_MAX: usize = 32;
 const TOTAL_BYTES_MAX: usize = 128 << 20;
 /// One user's share of the budget, which lets two users make the largest publish at once.

@@ -32,8 +32,8 @@ impl FromRequestParts<Admin> for VhostRequest {
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
         let caller = Caller::from_request_parts(parts, admin).await?;
         let vhost = or_not_found(path_vhost(parts).await?)?;
-        // A `PUT` or `POST` says that the virtual host is missing. A read or a deletion gets the
-        // generic 404 below.
+        // If the virtual host does not exist, a `PUT` or `POST` gets a 404 with that reason. A read
+        // or a deletion gets the generic 404 below.
         let is_read_or_deletion = parts.method.is_safe() || parts.method == "DELETE";
         if !is_read_or_deletion && admin.node.shards.get(vhost.as_bytes()).is_none() {
             return Err(not_found_with_reason("vhost_not_found"));

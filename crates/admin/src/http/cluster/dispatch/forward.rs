@@ -40,7 +40,7 @@ const ENVELOPE_BYTES_MAX: usize = 16 << 20;
 const BUFFER_BYTES_MAX: usize = 128 << 10;
 /// How long unread input is discarded before a connection is closed.
 const DISCARD_MAX: Duration = Duration::from_secs(1);
-/// Headers that concern one connection, and the credentials.
+/// The headers that are not forwarded, because they concern one connection or hold credentials.
 static NOT_FORWARDED: [HeaderName; 7] = [
     header::AUTHORIZATION,
     header::CONNECTION,
@@ -167,7 +167,8 @@ async fn serve_connection(
         .await
         .ok()?;
 
-    // A transfer of the leadership waits for the request while the admissions are held.
+    // An admission registers the request with a shard, which is the state of a virtual host. A
+    // transfer of the leadership waits for the request while the admissions are held.
     let (shards, admissions) = admitted?;
     let caller = envelope.caller.resolve_caller(node, cluster, from).ok();
     let admissions: Arc<[_]> = admissions.into();

@@ -2,8 +2,8 @@
 //!
 //! The response of one node is called a part.
 //!
-//! Invariant: each virtual host is asked of one node only, and an answer that lacks a virtual host
-//! or a node says so.
+//! Invariant: only one node's part covers each virtual host, and the headers of the merged response
+//! name any virtual hosts and nodes that are missing.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -72,7 +72,8 @@ pub(super) async fn collect_and_merge(
         }
     }
 
-    // Count the processor time that each part reports as this task's.
+    // Add the processor time that each part reports to this task's total, which `/api/live` uses to
+    // repeat costly requests less often.
     for (_, part) in &mut gathered.parts {
         here::add_remote_cpu_time(part.headers_mut());
     }

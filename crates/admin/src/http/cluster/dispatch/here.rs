@@ -6,7 +6,7 @@
 //!
 //! Invariant: the response leaves only after a commit has shown that this node was still the leader
 //! when the handler ended. A live stream repeats its requests every second, so it writes no commit
-//! and relies on the leader stepping down.
+//! and relies on a deposed leader stepping down by itself.
 
 use std::time::Duration;
 
@@ -33,8 +33,9 @@ pub(super) const LEADERSHIP_LOST_STATUS: StatusCode = StatusCode::MISDIRECTED_RE
 /// microseconds. The stream repeats costly requests less often.
 const CPU_TIME_HEADER: &str = "menzil-cost-us";
 
-/// Admits a request to the virtual hosts. Returns `None` unless this node leads them all and none
-/// is moving. Hold the admissions until the response is ready, so that a move waits for it.
+/// Admits a request to the virtual hosts. Returns `None` unless this node leads them all and no
+/// leadership is being transferred. Hold the admissions until the response is ready, so that a
+/// transfer waits for the request.
 pub(super) fn admit_to_shards(
     node: &Node,
     vhosts: &[Name],
@@ -65,8 +66,8 @@ pub(super) async fn run_request(
     response
 }
 
-/// Runs the handler and confirms the leadership. Responds with [`LEADERSHIP_LOST_STATUS`] if it has
-/// ended.
+/// Runs the handler and confirms the leadership. Responds with [`LEADERSHIP_LOST_STATUS`] if the
+/// leadership has ended.
 async fn run_handler(
     dispatcher: &Dispatcher,
     shards: Vec<Arc<ShardDriver>>,
@@ -94,9 +95,9 @@ async fn run_handler(
             .headers_mut()
             .insert(CPU_TIME_HEADER, cpu_time_us.into());
     } else {
-        // A timeout is ignored. A deposed leader steps down before it passes, which the check below
-        // detects. A leader that cannot commit, as on a full disk, must still show its state. A
-        // handler that changes something waits for its own commit.
+        // A timeout is ignored. A deposed leader steps down before the timeout passes, which the
+        // check below detects. A leader that cannot commit, as on a full disk, must still show its
+        // state. A handler that changes something waits for its own commit.
         let _ = timeout(
             TIMEOUT,
             dispatcher.admin.node.log.sync_all(&commit_progress),

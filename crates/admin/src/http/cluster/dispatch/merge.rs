@@ -34,7 +34,8 @@ pub(super) fn merge_responses(
         MergeStrategy::Concatenated(field, order) => ok(&concatenate(parse_parts()?, field, order)),
         MergeStrategy::Totals => ok(&parse_parts()?.into_iter().reduce(add_totals)),
         MergeStrategy::Findings => ok(&merge_findings(&nodes, parse_parts()?)),
-        // A node that had the connection would have been returned unmerged, so none has it.
+        // This strategy looks for the node that has one client connection. The response of such a
+        // node is returned without a merge, so at this point no node has the connection.
         MergeStrategy::Owner => Err(ApiError::not_found()),
         MergeStrategy::Each => no_content(),
     }

@@ -17,8 +17,9 @@ pub(crate) enum DispatchRule {
     Local,
     /// The leader of the path's `{vhost}`.
     Leader,
-    /// As `Leader`, for a handler that succeeds only after its own commit. Its response must not be
-    /// withheld afterwards, because it may hold the only copy of a message.
+    /// As `Leader`, for a handler that succeeds only after its own commit. The response is sent
+    /// even if the leadership ends afterwards, because the response may hold the only copy of a
+    /// message.
     Committing,
     /// The leader of the body's `vhost`.
     LeaderOfBody,
@@ -86,6 +87,7 @@ pub(super) fn classify(method: &Method, uri: &Uri) -> (DispatchRule, String) {
             Some(vhost) => return (DispatchRule::Leader, vhost.to_owned()),
             None => rule,
         },
+        // Only the node that has a connection knows the consumers of that connection.
         (DispatchRule::All(_), "/api/consumers") if query().text("connection").is_some() => {
             DispatchRule::All(MergeStrategy::Owner)
         }

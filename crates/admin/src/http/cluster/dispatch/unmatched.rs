@@ -1,8 +1,8 @@
 //! Cluster rules for requests that match no route: `OPTIONS`, a wrong method, an unknown path, or
 //! a path of an unsupported feature. A new route needs no entry here.
 //!
-//! Such a request is treated like the routes near its path: it needs a login and a leader if they
-//! do, before it gets its 404 or 405.
+//! Such a request is treated like the routes with a similar path. If those routes need a login and
+//! a leader, the request needs them too before it gets its 404 or 405.
 
 use axum::http::Method;
 

@@ -50,7 +50,8 @@ impl ThrottleEntry {
     /// Returns the time until the request is repeated.
     ///
     /// Requests of more than average cost share one interval. Cheaper ones repeat sooner, so that
-    /// an expensive request does not stall everybody; that can at most double the time used.
+    /// an expensive request does not delay all others. This can at most double the processor time
+    /// used.
     pub(super) fn interval(&self) -> Duration {
         // This is what the total would be if every watch cost as much as this one.
         let scaled_cost_us = self.cost_us * self.throttle.watch_count.load(Relaxed);

@@ -190,6 +190,7 @@ impl GroupedGraph {
     /// unroutable messages, and then the busiest.
     fn choose_shown(&self, graph: &Graph<'_>, candidates: Vec<(usize, usize)>) -> Vec<usize> {
         let mut exchanges = Vec::new();
+        // Collections and links are ranked together with the queues.
         let mut queues = Vec::new();
         for (index, distance) in candidates {
             let Some(group) = self.groups.get(index) else {

@@ -1,7 +1,8 @@
 //! A copy of a virtual host's exchanges and queues, and of the edges between them.
 //!
-//! The copy is taken a few objects at a time, so that the virtual host is never locked for long.
-//! A link is a shovel, a federation link or an MQTT bridge.
+//! The copy is taken a few objects at a time, so that the virtual host is never locked for long. A
+//! link is a shovel, a federation link or an MQTT bridge. A collection stores messages as JSON
+//! documents. A shard is the state of one virtual host.
 
 use menzil_core::{Bindings, Object, QueueFlow, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name};

@@ -1,7 +1,7 @@
 //! Adds collections and links to a graph, as far as the caller may see them.
 //!
 //! A link is a shovel, a federation link or an MQTT bridge. A collection stores the messages that
-//! its ingest rules select.
+//! its ingest rules select, and its backlog holds the messages that are not stored yet.
 
 use menzil_core::Shard;
 use menzil_model::Name;

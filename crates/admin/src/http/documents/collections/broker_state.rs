@@ -1,8 +1,9 @@
 //! The collections `_mqtt` and `_amqp`: the durable state of a virtual host as documents.
 //!
 //! Nothing is stored or changed. The documents are generated while a query runs, from copies that
-//! are made in batches, so two documents may reflect different moments. A message is among them
-//! only if the caller could also read it through the route for its queue or for retained messages.
+//! are made in batches, so two documents may reflect different moments. A message becomes a
+//! document only if the caller could also read it through the route for its queue or for retained
+//! messages.
 
 use std::ops::ControlFlow::{self, Continue};
 
@@ -203,6 +204,8 @@ impl Generator<'_> {
             let is_callers_connection = |id| {
                 connection(self.node, id).is_some_and(|view| self.caller.owns_connection(&view))
             };
+            // An exclusive queue has a connection as its owner, and only the user of that
+            // connection may read the queue.
             let is_readable = view.owner.is_none_or(is_callers_connection)
                 && self.may_read_queue(queue.name.as_bytes());
             let name = text(&queue.name);

@@ -124,7 +124,8 @@ impl CollectionReader {
         }
 
         let request = &self.collections.request;
-        // Exports have separate permits and no deadline.
+        // Permits limit the number of concurrent queries. Exports have separate permits and no
+        // deadline.
         let permit = match format {
             Format::Lines => QueryPermit::acquire_for_export(&request.caller).await?,
             Format::Array | Format::Object => QueryPermit::acquire(&request.caller).await?,

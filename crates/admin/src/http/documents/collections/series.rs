@@ -364,8 +364,8 @@ impl SeriesRequest {
         Ok(response)
     }
 
-    /// Waits until the series are complete, at most until `catch_up_deadline`, and selects those
-    /// that match the options `field` and `topic`.
+    /// Waits until the stored readings have been aggregated, at most until `catch_up_deadline`, and
+    /// selects the series that match the options `field` and `topic`.
     fn select_series<'a>(
         &'a self,
         series: Series<'a>,

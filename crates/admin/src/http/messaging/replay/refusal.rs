@@ -51,7 +51,7 @@ impl RefusedReplay {
             | TransferError::Unpredictable
             | TransferError::WouldExpire
             | TransferError::Undeliverable => Some("allow_discard"),
-            // A full queue may refuse every publisher.
+            // No option overrides these errors. For example, a full queue may refuse all publishes.
             TransferError::TargetFull
             | TransferError::TooLarge
             | TransferError::NotReady

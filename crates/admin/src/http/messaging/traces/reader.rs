@@ -1,4 +1,4 @@
-//! Removes from a story what its reader could not learn by consuming messages.
+//! Limits message traces to what the caller could also learn by consuming messages.
 //!
 //! A story is the record of the steps that one traced message took through the broker. A place is
 //! the queue, stream, session or other object in which a step happened.
@@ -20,6 +20,8 @@ pub(super) struct TraceAccess<'a> {
     node: &'a Node,
     caller: &'a Caller,
     shard: &'a ShardDriver,
+    /// Checks topic permissions. Its field `owner` is the calling user, and is unrelated to the
+    /// owner of an exclusive queue.
     topics: TopicReadAccess<'a>,
     vhost: &'a [u8],
 }

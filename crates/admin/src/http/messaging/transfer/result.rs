@@ -92,7 +92,7 @@ impl From<TransferError> for StopCause {
 pub(super) struct StartState {
     pub(super) count_max: u64,
     pub(super) position: Position,
-    /// The source, at the moment at which the selection was opened.
+    /// The state of the source queue when this request began to select messages.
     pub(super) source: QueueView,
     /// The number of requested IDs that name no message, or 0 if another request reports them.
     pub(super) unknown_id_count: u64,

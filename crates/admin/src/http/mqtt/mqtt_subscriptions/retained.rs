@@ -1,6 +1,8 @@
 //! Reads the retained messages of a new subscription, one batch for each poll.
 //!
 //! A batch consists of pages, each of which is looked up while the virtual host is locked once.
+//!
+//! An entry is a reference to a stored message, whose payload is then loaded from the journal.
 
 use menzil_base::clock::system_ms;
 use menzil_core::PeekedEntry;

@@ -74,7 +74,8 @@ impl Subscription {
             .ok_or_else(ended_error)
     }
 
-    /// Takes the messages that the caller's present topic rules allow. Blocks the thread.
+    /// Takes the messages that `rights`, the caller's current topic restrictions, allow. `None`
+    /// means that there are no restrictions. Blocks the thread.
     pub(super) fn poll(
         &self,
         node: &Node,

@@ -1,7 +1,8 @@
 //! Changes some keys of a link's definition.
 //!
 //! A link is a shovel or a federation link. Its definition is a JSON object, whose URIs are shown
-//! with the placeholder `***` instead of their passwords.
+//! with the placeholder `***` instead of their passwords. Only administrators and the link's
+//! creator, who is the user that stored the definition, may read the passwords.
 //!
 //! Invariant: a user who cannot read a stored password can neither obtain it nor change what it is
 //! used for.

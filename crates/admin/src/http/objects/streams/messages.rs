@@ -186,6 +186,7 @@ fn read_end_offset(
 
 /// Returns the ID that distinguishes the stream from others that had or will have its name.
 fn read_stream_id(vhost_request: &VhostRequest, name: &Short) -> Result<String, ApiError> {
+    // The first lookup assigns the ID, so it runs in a batch, which may change the shard.
     let mut to_flush = FlushList::new();
     let identity = vhost_request
         .shard

@@ -65,7 +65,8 @@ pub(crate) async fn create(
 
 /// Returns the binding key of each partition.
 fn binding_keys(node: &Node, body: &NewSuperStream) -> Result<Vec<String>, ApiError> {
-    // Allow one partition too many, so that the core reports the exceeded limit.
+    // The count is capped to bound memory. The cap is one above the limit, so that the broker still
+    // refuses an excessive count instead of creating fewer partitions.
     let count_max = u64::from(node.settings.stream_partitions_max) + 1;
     let keys: Vec<String> = match (body.partitions, &body.binding_keys) {
         (Some(count @ 1..), None) => (0..count.min(count_max))
@@ -118,8 +119,8 @@ async fn execute(vhost_request: &VhostRequest, action: &StreamAction<'_>) -> Rep
         None,
         now_ms,
     );
-    // A backend cannot be asked while the shard is locked. If a permission is not cached, the
-    // request is deferred, and is repeated after the lookup.
+    // An authorization backend cannot be queried while the virtual host is locked. If a permission
+    // is not cached, the request is deferred, and is repeated after the lookup.
     loop {
         let outcome = run_and_commit(vhost_request, |batch, to_flush| {
             let is_permitted = &mut |subject: Subject<'_>| {
