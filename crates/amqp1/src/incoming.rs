@@ -42,7 +42,8 @@ pub(crate) enum Target {
 #[derive(Debug)]
 pub(crate) struct IncomingLink {
     pub(crate) link: Link,
-    /// A number that no other link of this connection has had.
+    /// A number that no other link of this connection has had. It lets an [`Envelope`] recognise
+    /// the link of the previous message, and reuse that message's route and properties.
     serial: u64,
     pub(crate) target: Target,
     /// The link's `snd-settle-mode`, if the client gave one.
@@ -221,7 +222,8 @@ impl IncomingLink {
         Ok(())
     }
 
-    /// Takes the payload of the incomplete delivery, and releases it from the connection's limit.
+    /// Takes the payload of the incomplete delivery, and subtracts its size from the connection's
+    /// total of incomplete messages.
     #[inline]
     pub(crate) fn take_partial(&mut self, cx: &mut Context) -> Option<Vec<u8>> {
         let bytes = self.partial_payload.take()?;
@@ -353,7 +355,8 @@ impl IncomingLink {
         sequence: u64,
         accepted: bool,
     ) {
-        // The shard's sequence number is the delivery number plus one.
+        // The message was given to the shard with its `delivery-id` plus one as the sequence
+        // number.
         let id = u32::try_from(sequence - 1).unwrap_or_default();
         // A state of `None` stands for `accepted`.
         let state = if !accepted {

@@ -49,12 +49,14 @@ pub(crate) struct PendingRequest {
     operation: Operation,
 }
 
-/// The kind of request. Only requests about bindings affect how the response is built.
+/// The kind of request. Only requests about bindings affect how the response is built, so all other
+/// requests are `Other`.
 #[derive(Debug)]
 enum Operation {
     Other,
     Bind,
     Unbind,
+    /// A request to list the bindings that have this source, destination and binding key.
     Bindings {
         source: Name,
         destination: Object,

@@ -25,7 +25,8 @@ pub(crate) struct OutgoingLink {
     pub(crate) message_bytes_max: u64,
     /// The name and value of each filter, for the management API.
     pub(crate) filters: Vec<(String, String)>,
-    /// Whether the delivery tags carry message identifiers, which is a Menzil extension.
+    /// Whether the delivery tags carry message identifiers. This Menzil extension lets a client
+    /// forward messages to another broker, which detects duplicates by their identifiers.
     pub(crate) tags_have_message_ids: bool,
     /// The `drain` flag of the client's last `flow`.
     drains: bool,
@@ -110,8 +111,9 @@ impl WrappingCache {
                 )
             }
         };
-        // A queue that counts failed deliveries puts the count into the replaced properties of a
-        // redelivery. For any other queue, the count is 0.
+        // `delivery.properties` replaces the message's properties for this delivery only. A queue
+        // that counts failed deliveries puts the count there when it redelivers a message. For any
+        // other queue, the count is 0.
         let failures = match delivery.properties {
             Some(replaced) if delivery.redelivered => delivery_count(replaced).unwrap_or(0),
             _ => 0,
@@ -241,13 +243,13 @@ impl OutgoingLink {
         Ok(())
     }
 
-    /// Records that a queued message has been sent.
+    /// Records that a blocked delivery has been sent.
     pub(crate) fn on_queued_sent(&mut self, cx: &mut Context, window: &mut Window) {
         self.blocked_count -= 1;
         self.send_pending_flow(cx, window);
     }
 
-    /// Sends a `flow` with the state of the link, after the deliveries that are queued.
+    /// Sends a `flow` with the state of the link, after the link's blocked deliveries.
     pub(crate) fn send_flow(
         &mut self,
         cx: &mut Context,
@@ -298,6 +300,7 @@ impl OutgoingLink {
         );
     }
 
+    /// Frees the memory of the cached wrapping.
     pub(crate) fn shrink(&mut self) {
         self.cache = None;
     }

@@ -31,7 +31,8 @@ pub(crate) struct Session {
 pub(crate) enum LinkSlot {
     #[default]
     Free,
-    /// The broker has detached the link. Frames that the client sent before it knew are ignored.
+    /// The broker has detached the link. Frames that the client sent before it received the
+    /// `detach` are ignored.
     Detached,
     Incoming(Box<IncomingLink>),
     Outgoing(Box<OutgoingLink>),
@@ -50,10 +51,12 @@ pub(crate) struct Link {
     pub(crate) credit: u32,
 }
 
-/// Separate borrows of the buffers in a [`crate::Scratch`], in which a publish is prepared.
+/// The reusable buffers in which a received message is prepared for the shard. They are borrowed
+/// from a [`crate::Scratch`].
 pub(crate) struct PublishBuffers<'e, 'a> {
     /// The route and the properties of the message.
     pub(crate) envelope: &'e mut Envelope,
+    /// The whole message, if it arrived in several frames.
     pub(crate) assembled_message: &'a mut Vec<u8>,
     pub(crate) joined_body: &'a mut Vec<u8>,
 }

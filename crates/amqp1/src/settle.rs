@@ -163,7 +163,8 @@ impl UnsettledDeliveries {
     }
 }
 
-/// Queues an acknowledgement, which joins the last action if that acknowledges on the same link.
+/// Queues an acknowledgement, or adds `tag` to the last queued action if that action is an
+/// acknowledgement for the same link.
 #[inline]
 fn acknowledge(cx: &mut Context, link: ChannelId, tag: DeliveryTag) {
     match cx.action_queue.back_mut() {

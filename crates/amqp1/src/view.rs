@@ -27,7 +27,7 @@ pub struct SessionView {
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "named as in the standard")]
 pub struct LinkView {
-    /// The link's channel in the shard.
+    /// The channel that represents the link in the state machine of the virtual host.
     pub id: ChannelId,
     pub handle: u32,
     pub name: Name,

@@ -26,8 +26,8 @@ pub(crate) const TRANSFER_HEADER_BYTES: usize = 33;
 const TAGGED_TRANSFER_HEADER_BYTES: usize = 64;
 
 /// While a connection's blocked deliveries take at most this much memory, their credit is returned
-/// at once. Otherwise one session with a closed window could use all credit, and stop the
-/// deliveries of the other sessions.
+/// at once. Without this early return, one session with a closed window could use all credit, and
+/// stop the deliveries of the other sessions.
 pub(crate) const BLOCKED_BYTES_MAX: usize = 4 << 20;
 
 /// The windows of a session, with its unsettled and its blocked deliveries.
@@ -70,7 +70,7 @@ struct BlockedDelivery {
 }
 
 /// Returns what remains of a grant that the peer made when it had seen `seen` of the `sent`
-/// transfers. Returns `None` if it claims to have seen more than were sent.
+/// transfers. Returns `None` if the peer claims to have seen more than were sent.
 pub(crate) fn remaining_grant(granted: u32, seen: u32, sent: u32) -> Option<u32> {
     // The counters wrap around, so a difference that is negative as a signed number means that
     // `seen` is ahead of `sent`.
@@ -215,6 +215,7 @@ impl Window {
         message: Vec<u8>,
     ) {
         cx.blocked_bytes += message.len() + size_of::<BlockedDelivery>();
+        // The delivery has to wait, so its credit is returned early. See `BLOCKED_BYTES_MAX`.
         if !self.can_send_now() && cx.blocked_bytes <= BLOCKED_BYTES_MAX {
             cx.output.credit += std::mem::take(&mut head.credit);
         }

@@ -98,7 +98,7 @@ impl OutcomeRange {
 }
 
 impl OutputQueue {
-    /// Makes all further output wait for that index.
+    /// Makes all further output wait until journal index `index` is committed.
     pub(crate) fn hold_until_committed(&mut self, index: u64) {
         self.required_index = self.required_index.max(index);
     }
@@ -200,6 +200,7 @@ impl OutputQueue {
         }
     }
 
+    /// Returns the lowest journal index whose commit would release waiting output.
     pub(crate) fn waits_for(&self) -> Option<u64> {
         let frames = self.waiting_ranges.front().map(|range| range.after);
         let outcomes = self.outcomes.front().map(|outcome| outcome.after);

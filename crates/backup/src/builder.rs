@@ -7,7 +7,8 @@
 //! documents. They arrive as a stream of *frames*, which is stored as one file.
 //!
 //! Invariant: a base reuses only the blocks of the previous base, and blocks that an interrupted
-//! upload of the same base has left. The deletion of expired objects relies on that.
+//! upload of the same base has left. A block that one base has stopped using is therefore never
+//! needed by a later base, and can be deleted when the earlier bases expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +33,8 @@ pub(crate) struct BaseBuilder<'a> {
     backup_id: &'a str,
     /// The sequence number of the base.
     base_number: u64,
-    /// The progress callback. It receives the uploaded size of each block, which is 0 for a reused
-    /// block, and can cancel the upload by returning an error.
+    /// The progress callback. The callback receives the uploaded size of each block, which is 0 for
+    /// a reused block, and can cancel the upload by returning an error.
     report_progress: &'a dyn Fn(u64) -> Result<(), Error>,
     /// The names of the blocks in the store, by the hash of their contents.
     by_hash: BTreeMap<String, String>,
@@ -200,7 +201,7 @@ impl<'a> BaseBuilder<'a> {
         self.add(start, frame)
     }
 
-    /// Uploads the rest, and then the manifest.
+    /// Uploads the data that is still buffered, and then the manifest.
     pub(crate) fn finish(
         mut self,
         name: &BaseName,

@@ -2,7 +2,8 @@
 //! blocks and a manifest that lists them. *Log objects* hold what the journal has added since.
 //!
 //! Besides the journal, a backup has the *collections*, which are the database tables in which
-//! messages are stored as documents. A *shard* is the state of one virtual host.
+//! messages are stored as documents. A *shard* is the state of one virtual host. A *piece* is a
+//! byte range of a file that is backed up.
 //!
 //! ```text
 //! block     := the bytes of its pieces
@@ -16,7 +17,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use menzil_journal::backup::TailPosition;
 use serde::{Deserialize, Serialize};
 
-/// The most data in one object.
+/// The maximum size of the file data in one object.
 pub(crate) const DATA_BYTES_MAX: usize = 8 << 20;
 /// The format version. It is raised when the meaning of an object changes, but not for new fields.
 pub(crate) const VERSION: u32 = 1;
@@ -30,7 +31,7 @@ pub(crate) struct Manifest {
     /// The change records of the document collections. See
     /// [`menzil_ingest::backup::parts::FrameKind::Change`].
     pub(crate) changes: Vec<String>,
-    /// The server's files of collections that were missing or damaged.
+    /// Descriptions of the collections' files that were missing or damaged on the server.
     pub(crate) damage: Vec<String>,
     /// The names of the virtual hosts, by shard.
     pub(crate) vhosts: BTreeMap<u32, String>,
@@ -96,12 +97,12 @@ pub(crate) struct State {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterState {
     pub(crate) id: String,
-    /// This node's number.
+    /// This node's member ID.
     pub(crate) member: u64,
     /// The members of the cluster, according to this node's replica of the *catalog*, the Raft
     /// group that lists members and virtual hosts.
     pub(crate) members: BTreeSet<u64>,
-    /// The virtual hosts of that catalog, by group.
+    /// The names of the virtual hosts in the catalog, by Raft group ID.
     pub(crate) groups: BTreeMap<u64, String>,
     /// The term and index of the last entry of each of this node's replicas, by group.
     pub(crate) replicas: BTreeMap<u64, (u64, u64)>,

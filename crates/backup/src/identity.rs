@@ -28,7 +28,7 @@ pub(crate) struct Identity {
     pub(crate) id: String,
     /// Identifies the directory, encryption key and cluster member for which the ID is valid.
     owner: String,
-    /// The last processes that may have written objects, oldest first.
+    /// The runs of the last processes that may have written objects, oldest first.
     runs: Vec<u64>,
     /// Whether a base (a full copy of the data) has been uploaded. If it has, and the store lists
     /// no base, the store has lost the backup.

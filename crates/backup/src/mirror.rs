@@ -36,7 +36,7 @@ const THREADS: usize = 4;
 const THREADS_FOR_SMALL_OBJECTS: usize = 16;
 const SMALL_OBJECT_BYTES: u64 = 1 << 20;
 
-/// How far a download is, in bytes. The total grows as its objects become known.
+/// The progress of a transfer, in bytes. The total grows as its objects become known.
 #[derive(Debug, Default)]
 pub struct Progress {
     pub total_bytes: AtomicU64,
@@ -49,6 +49,7 @@ pub struct Progress {
 /// The local copy of one node's backup, as far as it has been downloaded.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Mirror {
+    /// The ID of the backup in the object store.
     pub(crate) id: String,
     pub(crate) base: BaseName,
     /// The number of the next log object to download.
@@ -73,7 +74,8 @@ pub(crate) struct Download<'a> {
 }
 
 impl Progress {
-    /// Runs `work`, which changes files. Fails instead if a promotion is using them.
+    /// Runs `work`, which changes files. Fails instead if the files are frozen for the promotion of
+    /// a standby.
     pub(crate) fn modify_files<T>(
         &self,
         work: impl FnOnce() -> Result<T, Error>,
@@ -94,7 +96,8 @@ impl Mirror {
         ))
     }
 
-    /// Makes the directory a backup that ends at the mirror's state.
+    /// Makes the directory a complete local backup that ends at the mirror's state, so that the
+    /// journal can restore it.
     pub(crate) fn seal(&self, root: &Path) -> Result<OsDisk, Error> {
         let directory = self.directory(root);
         let disk = OsDisk::new(&directory).map_err(Error::with_path(&directory))?;

@@ -1,7 +1,7 @@
 //! Chooses which member's backup provides each replica of a cluster.
 //!
 //! Each virtual host has a Raft group, and so does the *catalog*, which lists the members and
-//! virtual hosts. As in an election, the replica with the highest term and index has every
+//! virtual hosts. As in a Raft election, the replica with the highest term and index has every
 //! committed entry that the others have. A removed node's replica is used only if no member has the
 //! group.
 //!
@@ -61,8 +61,9 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let mut imports = BTreeMap::new();
     while !unassigned.is_empty() {
         // Choose the backup that provides the largest share of the remaining groups, measured by
-        // import cost. The first choice is restored whole, so the largest import is avoided.
-        // `max_by_key` returns the last maximum, so the reversal makes the lowest index win a tie.
+        // import cost. Unless a backup is forced, the first choice becomes the primary, whose
+        // groups need no import. `max_by_key` returns the last maximum, so the reversal makes the
+        // lowest index win a tie.
         let index = (0..states.len())
             .rev()
             .max_by_key(|index| import_cost(&candidates.best_groups(*index, &unassigned)))
@@ -115,7 +116,8 @@ impl Candidates<'_> {
             .max()
     }
 
-    /// Returns those of `groups` for which no backup has a better replica than the one at `index`.
+    /// Returns the groups in `groups` for which no backup has a better replica than the backup at
+    /// `index` has.
     fn best_groups(&self, index: usize, groups: &BTreeSet<u64>) -> Vec<u64> {
         groups
             .iter()

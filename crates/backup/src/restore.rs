@@ -174,8 +174,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Downloads one node's backup into a new subdirectory of `parent`, and returns that. It starts
-    /// from the newest base before the restore point.
+    /// Downloads one node's backup into a new subdirectory of `parent`, and returns the
+    /// subdirectory's path. The download starts from the newest base before the restore point.
     pub fn into_backup(&self, selection: &Selection, parent: &Path) -> Result<PathBuf, Error> {
         let writer = selection.named_or_newest()?;
         let mirror = self.download(writer, self.until, Some(parent))?;
@@ -269,7 +269,8 @@ impl Restore<'_> {
         Ok((primary, imports))
     }
 
-    /// Chooses the replicas that the other members add to a mirror that ends at a record.
+    /// Chooses the imports for a restore to a journal record. `mirror` is the backup that has the
+    /// record, and `until` is the restore point for the other members.
     fn imports_for<'s>(
         &self,
         selection: &'s Selection,
@@ -297,8 +298,8 @@ impl Restore<'_> {
         Ok(imports)
     }
 
-    /// Chooses the member that is restored whole, and the imports. Fails if no member has some
-    /// virtual host, unless the user accepts a partial restore.
+    /// Chooses the member that is restored whole, and the imports. Fails if a virtual host is
+    /// missing from the backups of all members, unless the user accepts a partial restore.
     fn choose_members<'s>(
         &self,
         members: &[(&'s Writer, ClusterState)],
@@ -491,5 +492,6 @@ fn has_reached_base(mirror: &Mirror, base: &BaseName) -> bool {
     mirror.base.generation == base.generation && mirror.next_log >= base.first_log
 }
 
-/// Other members, each with the groups that it provides.
+/// The writers from which replicas are imported, each with the IDs of the Raft groups that it
+/// provides.
 type Imports<'a> = Vec<(&'a Writer, Vec<u64>)>;

@@ -15,10 +15,11 @@ use crate::error::Error;
 use crate::format::Manifest;
 use crate::names::{BaseName, LogPosition, block_key};
 
-/// The most keys of log objects in memory.
+/// The maximum number of log object keys that are listed before the objects are deleted.
 const PAGE_KEYS_MAX: usize = 10_000;
 
-/// Returns how many of a writer's bases have expired. `bases` must be sorted oldest first.
+/// Returns how many of a writer's bases have expired. `bases` must be sorted oldest first. The
+/// newest base at or before `cutoff_ms` is still needed, so it is not counted.
 pub(crate) fn count_expired_bases(bases: &[BaseName], cutoff_ms: u64) -> usize {
     bases
         .iter()
@@ -72,7 +73,8 @@ pub(crate) fn delete_before(
     listed
         .difference(&needed)
         .try_for_each(|name| delete(block_key(id, name)))?;
-    // The last log object before the base stays, because it may be the end of the log.
+    // The last log object before the base stays, because it may be the end of the log, from which
+    // the upload resumes after a restart.
     let end = oldest_retained.log_start().saturating_previous();
     delete_log_before(archive, id, end, &delete)
 }

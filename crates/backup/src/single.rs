@@ -21,7 +21,8 @@ const BASE_NUMBER: u64 = 1;
 /// The result of [`upload_stream`].
 pub struct UploadedBackup {
     pub id: String,
-    /// The server's files of collections that are missing or damaged.
+    /// Descriptions of the files that are missing or damaged on the server. These files hold
+    /// *collections*, the database tables in which messages are stored as documents.
     pub damaged_files: Vec<String>,
 }
 

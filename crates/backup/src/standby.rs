@@ -47,7 +47,8 @@ pub struct Standby {
     target: TargetDirectory,
     /// The ID of the backup to follow, from the setting `standby_from`.
     from: Option<String>,
-    /// Whether the standby has the address that a cluster's first member needs.
+    /// Whether the standby has a cluster address. It needs one to be promoted from a cluster's
+    /// backup, because it then becomes the first member of a new cluster.
     has_cluster_address: bool,
     progress: Progress,
     shared: Mutex<Shared>,
@@ -117,12 +118,14 @@ struct StoredState {
     mirrors: BTreeMap<String, Mirror>,
     /// The writers of other servers that existed when the standby began.
     ignored: BTreeSet<String>,
-    /// Another server's writer that appeared later, and was ahead of the mirrors when last seen.
+    /// The ID of another server's writer that appeared after the standby began, and was ahead of
+    /// the mirrors when last seen.
     newer: Option<String>,
 }
 
 impl Standby {
-    /// Takes an empty data directory, or that of an earlier standby. Makes no request.
+    /// Opens a standby in `data_dir`, which must be empty or belong to an earlier standby. No
+    /// request is sent to the store.
     pub fn open(
         archive: Archive,
         data_dir: &Path,
@@ -174,7 +177,7 @@ impl Standby {
         }
     }
 
-    /// Follows the backup until it is promoted or stopped.
+    /// Follows the backup until the standby is promoted or stopped.
     pub fn follow(&self) {
         let mut surveyed_at = None::<Instant>;
         let mut shared = self.shared.lock();
@@ -378,8 +381,9 @@ impl Standby {
         else {
             return log_result.and_then(|()| self.check_generation(&mirror));
         };
-        // A newer base would shorten the server's start by less than its download takes. A
-        // promotion therefore skips it if the mirror already has the same data.
+        // A newer base leaves less log to replay when the server starts, but its download takes
+        // longer than that saves. A promotion therefore skips the base if the mirror already has
+        // the same data.
         let has_data_of_base =
             base.generation == mirror.base.generation && base.first_log <= mirror.next_log;
         let can_skip_base = has_data_of_base && log_result.is_ok();

@@ -41,7 +41,8 @@ impl Status {
     /// The age of the oldest record that is not in the store; 0 if there is none.
     pub fn lag_seconds(&self) -> f64 {
         let since = self.behind_since_ms;
-        // The lag is at least 1 ms while the backup is behind, because 0 means that it is not.
+        // The lag is at least 1 ms while the backup is behind, because 0 means that the backup is
+        // up to date.
         let lag_ms = since.map_or(0, |since| system_ms().saturating_sub(since).max(1));
         std::time::Duration::from_millis(lag_ms).as_secs_f64()
     }

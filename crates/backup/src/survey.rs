@@ -27,7 +27,8 @@ pub(crate) struct Writer {
     pub(crate) id: String,
     /// The writer's bases, oldest first.
     pub(crate) bases: Vec<BaseName>,
-    /// The end of what can be restored; 0 until the first base has been uploaded.
+    /// The latest time that can be restored, in milliseconds since 1970. It is 0 until the first
+    /// base has been uploaded.
     pub(crate) time_ms: u64,
     /// The time of the newest log object. It is later than `time_ms` while the base that this
     /// object needs is incomplete.
@@ -74,7 +75,8 @@ pub(crate) fn list_log_from(
     Ok(without_forks(logs))
 }
 
-/// Where two runs have continued one log, keeps the one that wrote last.
+/// Where two runs have continued one log, keeps the objects of the run that wrote last, and removes
+/// the other run's objects from the fork on.
 pub(crate) fn without_forks(mut logs: Logs) -> Logs {
     while let Some((first, second)) = first_fork(&logs) {
         let abandoned = if end_of_run(&logs, first.run) > end_of_run(&logs, second.run) {
@@ -149,8 +151,8 @@ impl Writer {
             (None, Some(last)) => match archive.get_log(id, &last, &mut Vec::new()) {
                 Ok(entry) if !entry.has_base => 0,
                 Err(error @ Error::Other(_)) => return Err(error),
-                // The writer's manifests are lost. It keeps a time so that a restore reports the
-                // loss instead of choosing an older backup.
+                // The writer's manifests are lost. The writer still gets a nonzero time, so that a
+                // restore reports the loss instead of choosing an older backup.
                 Ok(_) | Err(_) => written_ms,
             },
             (None, None) => 0,

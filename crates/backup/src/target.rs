@@ -144,7 +144,8 @@ fn check_empty_or_marked(path: &Path, marker: &str) -> Result<(), Error> {
     Err(Error::with_path(path)(BackupError::NotEmpty(name)))
 }
 
-/// Returns the name of a file that an empty data directory does not have.
+/// Returns the name of a file that makes the data directory count as not empty. The lock file,
+/// `lost+found`, hidden files and names that begin with `menzil` are ignored.
 fn find_data_file(path: &Path) -> io::Result<Option<String>> {
     let is_data = |name: &String| {
         name != "lost+found"

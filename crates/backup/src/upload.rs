@@ -2,7 +2,8 @@
 //!
 //! A backup consists of *bases*, which are full copies, and a *log* of the journal's batches. A
 //! *generation* is a log without a gap. This thread uploads the log, and runs one job at a time on
-//! a second thread: a base, or the deletion of expired objects.
+//! a second thread: the upload of a base, or *retention*, which deletes expired objects. A base is
+//! stored as data *blocks* and a *manifest* that lists them.
 //!
 //! # States
 //!

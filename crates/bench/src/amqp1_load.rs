@@ -199,8 +199,8 @@ fn read_accepted_count(client: &mut Client) -> Result<u32, BenchError> {
     }
 }
 
-/// Receives all messages and checks their order. It shares its progress with the publisher through
-/// `received`.
+/// Receives all messages and checks their order. The consumer shares its progress with the
+/// publisher through `received`.
 fn consume(
     options: &Options,
     client: &mut Client,

@@ -1,5 +1,5 @@
-//! An AMQP 0-9-1 client connection. Channel 0 carries the connection's own methods, and channel 1
-//! is always open. The socket is blocking during setup, and non-blocking under load.
+//! An AMQP 0-9-1 client connection. Channel 0 carries the methods of the `connection` class, and
+//! channel 1 is always open. The socket is blocking during setup, and non-blocking under load.
 //!
 //! The input buffer grows on demand, so that thousands of idle connections use little memory.
 
@@ -85,7 +85,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Wraps a socket that carries frames without a handshake, for the loopback test.
+    /// Wraps a socket without performing a handshake, for the loopback test, which has no broker.
     pub(crate) fn from_socket(stream: TcpStream) -> Result<Self, BenchError> {
         stream.set_nodelay(true)?;
         Ok(Self {

@@ -59,7 +59,7 @@ impl RunStats {
     }
 }
 
-/// The counters of a [`RunStats`] at one moment, or their growth between two.
+/// The counters of a [`RunStats`] at one moment, or their growth between two moments.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) published: u64,
@@ -78,8 +78,8 @@ impl Counts {
         }
     }
 
-    /// Treats `self` as a target, and returns the number of its operations that `counts` has
-    /// completed, followed by the number of all its operations.
+    /// Compares the current `counts` with the target `self`. Returns the number of completed
+    /// operations and the total number of operations in the target.
     pub(crate) fn progress(self, counts: Self) -> (u64, u64) {
         let settled = counts.confirmed + counts.nacked;
         let done = counts.published.min(self.published)
@@ -259,8 +259,8 @@ impl<T: PartialEq> Activity<T> {
     }
 }
 
-/// Shortens `wait` so that it ends when the next message is `due`. Both `due` and `now`, which is
-/// in nanoseconds, count from the engine's start.
+/// Shortens `wait` so that it ends at `due`, when the rate limit allows the next message. Both
+/// `due` and `now`, which is in nanoseconds, count from the engine's start.
 ///
 /// An overdue message is waiting for confirms or deliveries. Their arrival ends the wait anyway, so
 /// `wait` is then returned unchanged.

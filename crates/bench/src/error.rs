@@ -40,9 +40,9 @@ pub enum BenchError {
     Malformed(&'static str),
     /// The broker closed the connection or a channel.
     Closed {
-        /// AMQP reply code.
+        /// The reply code, or 0 if the protocol has none.
         code: u16,
-        /// AMQP reply text.
+        /// The reason that the broker gave.
         text: String,
     },
     /// The broker closed the connection without giving a reason.
@@ -51,7 +51,7 @@ pub enum BenchError {
     Denied {
         /// The packet that was refused.
         what: &'static str,
-        /// MQTT return or reason code.
+        /// The protocol's code for the refusal.
         code: u8,
     },
     /// The broker cancelled a consumer.

@@ -21,7 +21,7 @@ pub(crate) enum Role {
     Consumer(Consumer),
 }
 
-/// A non-blocking connection; channel `n` has the role at `n - 1`.
+/// A non-blocking connection. The client on channel `n` is at index `n - 1` of `roles`.
 #[derive(Debug)]
 pub(crate) struct Link {
     connection: Connection,

@@ -27,7 +27,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-/// A key with the same length as the queue names of a real run.
+/// A routing key with the same length as the queue names of a real run.
 const ROUTING_KEY: &str = "bench.0123456789abcdef.0";
 const FRAME_BYTES_MAX: usize = 131_072;
 const BODY_BYTES_MAX: u64 = 120 * 1024;

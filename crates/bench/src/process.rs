@@ -136,8 +136,8 @@ impl GeneratorUsage {
 
 impl CpuShare {
     /// Returns why the result is invalid, if the generator rather than the broker limited the rate.
-    /// The generator is "saturated" if it used nearly a whole core, and "starved" if it would have
-    /// done so with a free core.
+    /// The generator is "saturated" if it used nearly a whole core, and "starved" if it reaches
+    /// that share only when its time waiting for a core is added.
     pub(crate) fn invalid_reason(self) -> Option<&'static str> {
         if self.running_fraction >= BUSY_FRACTION {
             Some("saturated")

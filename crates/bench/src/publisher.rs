@@ -57,7 +57,7 @@ impl<Window> Limits<Window> {
 pub(crate) struct PerMessageFields {
     /// Whether the body begins with the send time.
     pub(crate) has_timestamp: bool,
-    /// Whether the numbers of the publisher and the message follow the time.
+    /// Whether the publisher's number and the message's number follow the timestamp in the body.
     pub(crate) has_sequence_number: bool,
     /// The minimum and maximum delay in milliseconds. With a delay, the body has the time at which
     /// the message is due.
@@ -76,7 +76,7 @@ pub(crate) struct Publisher {
     /// The parts of each message that are overwritten.
     offsets: Offsets,
     fields_to_write: PerMessageFields,
-    /// Which publisher this is.
+    /// The number that distinguishes this publisher from the others in the run.
     number: u32,
     limits: Limits,
     sent_count: u64,
@@ -142,8 +142,8 @@ impl Publisher {
         self.limits.window.is_some()
     }
 
-    /// Returns how many messages the next batch may have. `backlog_allowance` is what the backlog
-    /// limit allows.
+    /// Returns how many messages the next batch may have. `backlog_allowance` is the number of
+    /// further messages that the backlog limit allows.
     pub(crate) fn sendable_count(&self, now: u64, backlog_allowance: u64) -> u64 {
         let left_in_template =
             to_u64(self.template.len() / self.message_bytes) - self.next_template_index;

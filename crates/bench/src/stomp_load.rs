@@ -71,6 +71,7 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
 
     let awaits_receipts = options.scenario == "confirm";
     let acknowledges = options.scenario == "manual-ack";
+    // The `confirm` scenario consumes nothing, so its publisher must not wait for the consumer.
     let received = AtomicU32::new(if awaits_receipts { ALL_RECEIVED } else { 0 });
     let meter = Meter::start_for_broker(options.pid, None)?;
     std::thread::scope(|scope| {
@@ -121,7 +122,7 @@ fn subscribe(
     destination_header: &str,
 ) -> Result<(), BenchError> {
     // In the `confirm` scenario the consumer reads no messages. It subscribes only so that the
-    // auto-delete queue is deleted when it disconnects.
+    // auto-delete queue is deleted when the consumer disconnects.
     let ack_headers = match options.scenario.as_str() {
         "confirm" => "ack:client\nprefetch-count:1",
         "manual-ack" => "ack:client-individual\nprefetch-count:200",
@@ -202,8 +203,8 @@ fn publish(
     socket.flush()
 }
 
-/// Receives all messages and checks their order. It shares its progress with the publisher through
-/// `received`.
+/// Receives all messages and checks their order. The consumer shares its progress with the
+/// publisher through `received`.
 fn consume(
     options: &Options,
     socket: &mut Socket,

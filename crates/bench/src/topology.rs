@@ -16,6 +16,7 @@ use std::hash::{BuildHasher, RandomState};
 /// The routing key of messages to a topic exchange: patterns of all shapes match it.
 const TOPIC_KEY: &str = "orders.eu.created";
 
+// These are the length limit and the message TTL that `--real-queues` gives to each queue.
 const REAL_QUEUE_MESSAGES_MAX: i32 = 100_000_000;
 const REAL_QUEUE_TTL_MILLISECONDS: i32 = 86_400_000;
 
@@ -168,7 +169,7 @@ impl Topology {
             );
         })?;
         // On a direct exchange, each queue's name is a binding key. To route a message to several
-        // queues, the queues that follow are bound with the same key.
+        // queues, the queues with the next indexes are bound with the same key.
         for key in 0..self.queue_count {
             // The first queue of each key was bound above.
             let additional_queues = self.queue_count_for_key(key) - 1;

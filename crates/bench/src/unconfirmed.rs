@@ -93,6 +93,8 @@ impl UnconfirmedMessages {
             let end = batch.last_tag.min(last_tag);
             let mut messages = end.saturating_sub(self.settled_up_to);
             if !self.settled_out_of_order.is_empty() {
+                // After the split, the set holds only the tags up to `end`. Those tags were already
+                // reported, so they are not counted again.
                 let rest = self.settled_out_of_order.split_off(&(end + 1));
                 messages -= crate::numbers::to_u64(self.settled_out_of_order.len());
                 self.settled_out_of_order = rest;

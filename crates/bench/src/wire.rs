@@ -197,7 +197,7 @@ pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<
     }
 }
 
-/// Appends a frame of that type.
+/// Appends a frame of the type `kind`, whose payload `fill` writes.
 pub(crate) fn put_frame(
     out: &mut Vec<u8>,
     kind: u8,

@@ -86,8 +86,8 @@ impl Address {
 
     /// Applies one query parameter.
     fn apply_parameter(&mut self, name: &str, value: String) -> Result<(), String> {
-        // `number` and `tls` are results. Only a parameter that needs one of them returns its
-        // error.
+        // The errors in `number` and `tls` are deferred. An error is returned only if the parameter
+        // needs a number or TLS.
         let number = value.parse::<u32>().map(u64::from);
         let number = number.map_err(|_| format!("{name} must be a whole number"));
         let tls = self

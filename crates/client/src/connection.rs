@@ -2,8 +2,8 @@
 //! The caller queues frames with `send`, awaits `transfer` to perform the I/O, and then calls
 //! `receive` until it returns `None`.
 //!
-//! Invariant: each channel has the next channel number, and frames of other channels are discarded,
-//! so nothing from the previous channel reaches the caller.
+//! Invariant: each new channel gets the next channel number, and frames of earlier channels are
+//! discarded, so nothing from the previous channel reaches the caller.
 
 mod handshake;
 mod input;
@@ -39,7 +39,7 @@ pub(crate) struct Connection {
     channel: u16,
     /// A message that has not arrived in full.
     content: Option<Content>,
-    /// The broker's reason, while it blocks publishers.
+    /// The reason from `connection.blocked`, or `None` if the broker does not block publishers.
     pub(crate) blocked_reason: Option<String>,
     /// The tag of the last consumer that `open_channel` has started.
     pub(crate) consumer_tag: Vec<u8>,
@@ -80,7 +80,8 @@ impl Connection {
     /// Opens a channel and subscribes, detecting whether the queue is a stream.
     ///
     /// `probe` holds requests that only a stream accepts. If the broker refuses them, it closes the
-    /// channel, and another is opened with `requests`. Returns whether the probe was accepted.
+    /// channel, and a new channel is opened with `requests`. Returns whether the probe was
+    /// accepted.
     pub(crate) async fn open_channel_with_probe(
         &mut self,
         topology: &[Declaration],

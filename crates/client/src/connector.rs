@@ -105,8 +105,8 @@ impl Connector {
     }
 
     async fn wait_before_reconnect(&mut self, connected_at: Instant) {
-        // Reset the backoff only if the last connection lasted, so that a broker that keeps
-        // dropping connections is not retried rapidly.
+        // Reset the backoff only if the last connection lasted longer than the maximum delay, so
+        // that a broker that keeps dropping connections is not retried rapidly.
         if connected_at.elapsed() > self.options.reconnect_delay_max {
             self.backoff_delay = self.options.reconnect_delay_min;
         }

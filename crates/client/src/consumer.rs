@@ -18,8 +18,8 @@ use crate::{ConnectOptions, Error, ErrorKind, Events};
 /// Calls a handler for each message of a queue, and acknowledges the message after it succeeds.
 ///
 /// A message whose handler fails or panics is retried after a delay, and dead-lettered after
-/// [`attempts_max`](ConsumerOptions::attempts_max) failures. It waits in this process,
-/// unacknowledged, so a crash cannot lose it. Later messages overtake it meanwhile.
+/// [`attempts_max`](ConsumerOptions::attempts_max) failures. Between attempts, the message stays
+/// unacknowledged in this process, so a crash cannot lose it. Later messages overtake it meanwhile.
 ///
 /// Delivery is at least once: after a lost connection, a handler can get a message that was
 /// already handled, or is still being handled. To apply its effect only once, record the message's

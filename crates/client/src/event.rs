@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::{Error, ShortString};
 
-/// How many events wait for one reader.
+/// The maximum number of events that are queued for one reader.
 const EVENTS_MAX: usize = 65_536;
 
 /// Something that happened to a connection or a message.
@@ -96,8 +96,8 @@ pub enum Event {
         /// The handler's last error.
         reason: String,
     },
-    /// The dead-letter queue did not take a message. It stays unacknowledged, and the consumer
-    /// tries again.
+    /// The dead-letter queue did not take a message. The message stays unacknowledged, and the
+    /// consumer tries again.
     #[non_exhaustive]
     DeadLetterFailed {
         /// The message's ID.
@@ -165,9 +165,10 @@ impl Subscribers {
     /// Sends an event to every reader. `event` is called only if there is a reader.
     pub(crate) fn emit(&self, event: impl Fn() -> Event) {
         for (sender, missed) in &self.readers {
-            // A reader that has missed events gets no more until it has taken their count. The
-            // check and the increment are one atomic step: otherwise the count could rise again
-            // just after the reader took it, and nothing would wake the reader.
+            // A reader that has missed events gets no more until it has received `Event::Missed`,
+            // which resets the count. The check and the increment are one atomic step: otherwise
+            // the count could rise again just after the reader took it, and nothing would wake the
+            // reader.
             let is_behind = missed
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
                     (count > 0).then_some(count + 1)

@@ -31,7 +31,7 @@ fn bad_request(description: impl Into<String>) -> InvalidRequest {
 }
 
 /// Parses a management request. For a request about bindings, it also sets `operation`. The caller
-/// needs that to build the response.
+/// needs `operation` to build the response.
 pub(super) fn read(
     message: &Sections<'_>,
     operation: &mut Operation,

@@ -32,9 +32,10 @@ use crate::names::{BaseName, LogName, LogPosition};
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// A round begins early at this size, so that it usually fits into one object.
 const ROUND_BYTES: u64 = 5 << 20;
-/// The store is checked for lost objects and for other writers before an upload that follows a
-/// pause, and at least this often.
+/// Before an upload that follows a pause of this length, the store is checked for lost objects and
+/// for objects of other processes.
 const CHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
+/// The interval of the same check while the uploads continue without a pause.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 const OBSERVATIONS_MAX: usize = 16;
 
@@ -68,8 +69,8 @@ pub(super) struct LogUploader<'a> {
     /// The newest base, and when it was last seen in the store.
     base: Option<BaseName>,
     base_seen_at: Instant,
-    /// The replicas as the last rounds observed them, oldest first. On a slow disk, the journal
-    /// reaches an observed state only in a later round.
+    /// The state of this node's Raft replicas as the last rounds observed it, oldest first. On a
+    /// slow disk, the journal reaches an observed state only in a later round.
     observations: VecDeque<ReplicaObservation>,
 }
 
@@ -147,7 +148,8 @@ impl<'a> LogUploader<'a> {
         Ok(is_stopping && !self.is_behind)
     }
 
-    /// Uploads the new batches of one segment, with whatever else has changed. Returns their size.
+    /// Uploads the new batches of one segment, with any changes of the collections or the cluster
+    /// state. Returns the size of the batches.
     fn run_round(
         &mut self,
         tail: &mut Tail<'_>,
@@ -189,6 +191,7 @@ impl<'a> LogUploader<'a> {
         let extent = step.map(|step| step.extent);
         let bytes = self.upload_extent(extent.as_ref(), changes, next_state, tail, reporter)?;
 
+        // The store is complete up to this time. `advance` clears the lag if no batch remains.
         reporter.log_behind_since_ms = Some(self.state.time_ms);
         reporter.update_status();
         Ok(bytes)

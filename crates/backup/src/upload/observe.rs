@@ -1,9 +1,10 @@
 //! Reads the node's cluster state and virtual host names, which a backup stores with the journal.
 //!
 //! A cluster member has a *replica* of each Raft group to which it belongs, and stores the
-//! replica's entries in one shard of its journal. The backup records the last entry that it has of
-//! each replica. A replica in memory can be ahead of the journal on disk, so an observation is used
-//! only after the backup has reached it.
+//! replica's entries in one *shard* of its journal, which is a separately numbered sequence of
+//! records. For each replica, the backup records the last entry that it contains. A replica in
+//! memory can be ahead of the journal on disk, so an entry that was observed in memory is recorded
+//! only after the backup has reached that entry.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::thread;

@@ -1,10 +1,10 @@
-//! Keeps the status and the log messages of a continuous backup up to date.
+//! Keeps the status of a continuous backup up to date, and warns of its failures.
 //!
 //! The backup consists of *bases*, which are full copies, and a *log* of later changes. Its *lag*
 //! is the age of the oldest record that cannot be restored from the store.
 //!
-//! Invariant: the lag is never measured from the time at which this thread notices it, which may be
-//! much later than its start.
+//! Invariant: the lag is measured from the time at which the backup fell behind, although the
+//! uploader may notice the lag much later.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -112,8 +112,8 @@ fn read_or_replace_backup(
 }
 
 /// Moves `tail` to the end of the log, if that end is known. Returns whether the backup matches
-/// this data directory: its newest objects must come from known runs, and the journal must have its
-/// end.
+/// this data directory: the newest objects must come from known runs, and the journal must have the
+/// position at which the log ends.
 fn resume_tail(
     tail: &mut Tail<'_>,
     newest: &NewestObjects,

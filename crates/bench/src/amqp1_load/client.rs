@@ -149,6 +149,7 @@ impl Client {
         payload: &[u8],
     ) -> Result<(), BenchError> {
         let performative = encode_to_vec(|out| write_list(out, code, fields));
+        // The descriptors of SASL frames are higher than the descriptors of all performatives.
         let kind = if code >= code::SASL_MECHANISMS {
             SASL_FRAME
         } else {
@@ -337,8 +338,9 @@ impl Client {
         }
     }
 
-    /// Reads the next frame, and updates the window and the credit. An empty frame has the
-    /// descriptor 0.
+    /// Reads the next frame, and updates the window and the credit. An empty frame, which is a
+    /// heartbeat, is returned with the descriptor 0. `awaited` describes the expected frame in the
+    /// error after a timeout.
     #[inline]
     pub(super) fn read_frame(&mut self, awaited: &str) -> Result<Frame<'_>, BenchError> {
         let size = self.socket.read_size(awaited)?;
@@ -391,6 +393,7 @@ fn close_error(fields: Items<'_>) -> BenchError {
         if let Value::List(error) = field {
             let [condition, description] = error.fields().map(text);
             return BenchError::Closed {
+                // AMQP 1.0 has no numeric reply codes, and the code 0 is not printed.
                 code: 0,
                 text: format!("{condition}: {description}"),
             };

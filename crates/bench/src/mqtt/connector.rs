@@ -144,7 +144,8 @@ impl Connector<'_> {
         self.outcome.done + self.outcome.refused
     }
 
-    /// Returns how many clients the rate allows to have started after `elapsed`.
+    /// Returns how many clients the connection rate (`--ramp`) allows to have started after
+    /// `elapsed`.
     fn due_count(&self, elapsed: Duration) -> u64 {
         let total = self.plan.clients;
         self.options.ramp.map_or(total, |per_second| {
@@ -236,8 +237,8 @@ impl Connector<'_> {
         Ok(stream)
     }
 
-    /// Continues the handshake in `slot` after an event, and frees the slot if it has succeeded or
-    /// failed.
+    /// Continues the handshake in `slot` after an event, and frees the slot if the handshake has
+    /// succeeded or failed.
     fn advance(&mut self, slot: usize) {
         let Some(mut client) = self.slots.get_mut(slot).and_then(Option::take) else {
             return;

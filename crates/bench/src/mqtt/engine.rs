@@ -157,8 +157,8 @@ impl MqttEngine {
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
         self.is_publishing_stopped = true;
-        // Wait again for the deliveries that were presumed lost, so that the final count includes
-        // those that never arrive.
+        // Wait again for the deliveries that were presumed lost, so that `lost_count` includes
+        // every delivery that never arrives.
         self.presumed_lost = 0;
         self.wait_for_all(idle_timeout, progress)
     }
@@ -208,8 +208,9 @@ impl MqttEngine {
         Ok(())
     }
 
-    /// Returns the missing deliveries, or without subscribers the unacknowledged publishes. Returns
-    /// `None` for QoS 0 without subscribers, where a loss cannot be detected.
+    /// Returns the number of missing deliveries. Without subscribers, returns the number of
+    /// unacknowledged publishes instead. Returns `None` for QoS 0 without subscribers, where a loss
+    /// cannot be detected.
     pub(crate) fn lost_count(&self) -> Option<u64> {
         if self.deliveries_per_publish > 0 {
             Some(self.outstanding_deliveries())
@@ -361,7 +362,7 @@ impl MqttEngine {
     }
 
     /// Returns how many more messages may be published before deliveries must catch up. Publishers
-    /// pause at `backlog_max`, and resume when half of it is delivered.
+    /// pause at `backlog_max` outstanding deliveries, and resume at half of that number.
     fn publish_allowance(&mut self) -> u64 {
         if self.is_publishing_stopped {
             return 0;

@@ -189,7 +189,8 @@ pub(super) enum Payload {
     Clear,
 }
 
-/// Connects the publishers. For QoS 1 and 2, also returns the window that the broker allows.
+/// Connects the publishers. For QoS 1 and 2, also returns the limit on unacknowledged publishes,
+/// which is the lower of `--window` and the broker's Receive Maximum.
 pub(super) fn connect_publishers(
     options: &Options,
     names: &Names,

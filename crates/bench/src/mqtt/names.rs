@@ -40,7 +40,7 @@ impl Names {
         text
     }
 
-    /// The filter of all topics.
+    /// Returns the topic filter that matches all topics of the run.
     pub(crate) fn all_topics_filter(&self) -> String {
         format!("bench/{}/#", self.0)
     }
@@ -59,8 +59,8 @@ impl Names {
         format!("$share/{}{group}/{filter}", self.0)
     }
 
-    /// Returns a client identifier. With a
-    /// random run name, the identifier has at most 23 letters and digits (MQTT-3.1.3-5).
+    /// Returns a client identifier. With a randomly chosen run name, the identifier has at most 23
+    /// letters and digits (MQTT-3.1.3-5).
     pub(crate) fn client_id(&self, kind: ClientKind, number: u64) -> String {
         let letter = match kind {
             ClientKind::Publisher => 'p',

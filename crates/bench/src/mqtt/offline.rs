@@ -98,7 +98,8 @@ fn drain(options: &Options, names: &Names, accepted: u64) -> Result<Row, BenchEr
         links.push(link);
     }
 
-    // This engine publishes nothing. The one delivery per publish only makes it track deliveries.
+    // This engine publishes nothing. `deliveries_per_publish` is 1 because an engine with the value
+    // 0 does not report missing or duplicate deliveries.
     let mut engine = MqttEngine::new(links, 1, options.backlog_max)?;
     engine.drain(deliveries, IDLE_TIMEOUT, &mut progress)?;
     let measurement = meter.stop()?;

@@ -19,7 +19,8 @@ use std::time::Duration;
 /// The limits of a publisher. The window counts incomplete publishes with QoS 1 and 2.
 pub(crate) type Limits = crate::publisher::Limits<u16>;
 
-/// The topics through which a publisher cycles, and the number of its first one.
+/// The topics through which a publisher cycles, which are numbered from 0 to `topics - 1`. The
+/// publisher starts with the topic `first`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TopicCycle {
     pub(crate) first: u64,
@@ -81,8 +82,8 @@ impl Publisher {
         self.in_flight.outstanding()
     }
 
-    /// Returns how many messages the next batch may have. `backlog_allowance` is what the backlog
-    /// limit allows.
+    /// Returns how many messages the next batch may have. `backlog_allowance` is the number of
+    /// further messages that the backlog limit allows.
     pub(crate) fn sendable_count(&self, now: u64, backlog_allowance: u64) -> u64 {
         let copies = to_u64(self.template.len() / self.message_bytes);
         let window = if self.expects_acks() {

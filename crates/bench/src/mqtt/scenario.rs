@@ -20,7 +20,7 @@ pub(crate) enum Kind {
     Puback,
 }
 
-/// What happens to retained messages that were set.
+/// Whether the stored retained messages are only cleared, or are read back first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterStore {
     Clear,

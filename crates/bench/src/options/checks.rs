@@ -9,7 +9,8 @@ use crate::publisher::TIMESTAMP_BYTES;
 use crate::scenario::{AfterStore, ChurnResource, Kind};
 
 impl Options {
-    /// Validates the options. `explicit_options` names those on the user's command line.
+    /// Validates the options. `explicit_options` names the options that the user gave on the
+    /// command line.
     pub(super) fn check(&self, explicit_options: &[String]) -> Result<(), BenchError> {
         self.common.check()?;
         for name in explicit_options {

@@ -74,7 +74,8 @@ impl Client {
         let login = format!("\0{user}\0{password}");
         let plain = Frame::request(key::SASL_AUTHENTICATE).text("PLAIN");
 
-        // The SASL data has a four-byte length, of which `text` writes the lower half.
+        // The SASL data has a four-byte length. `text` writes a two-byte length, so two zero bytes
+        // precede it.
         client.call(plain.bytes(&[0, 0]).text(&login), "--user and --password")?;
         let (key::TUNE, &[a, b, c, d, ..]) = client.read_frame("Tune")? else {
             return Err(BenchError::Malformed("no Tune frame"));
@@ -86,7 +87,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Queues a frame. It is sent before the next wait at the latest.
+    /// Queues a frame. The frame is sent at the latest when a read has to wait for the broker.
     pub(super) fn send(&mut self, Frame(frame): Frame) -> Result<(), BenchError> {
         let size = u32::try_from(frame.len()).unwrap_or(u32::MAX);
         self.0.write(&size.to_be_bytes())?;

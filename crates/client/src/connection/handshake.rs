@@ -174,8 +174,8 @@ async fn connect_tcp(address: &Address, options: &ConnectOptions) -> io::Result<
 /// Connects to the first IP address of the host that is allowed and reachable. Each resolved
 /// address is checked, so a host name cannot evade the restrictions.
 ///
-/// The restrictions can also require a source address. If no attempt succeeds, a network error is
-/// reported in preference to a refusal by the restrictions.
+/// `restrictions` decides which IP addresses are allowed, and can also require a source address. If
+/// no attempt succeeds, a network error is reported in preference to a refusal by the restrictions.
 async fn connect_restricted(
     address: &Address,
     restrictions: &dyn Restrictions,

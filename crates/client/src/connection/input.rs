@@ -53,7 +53,7 @@ impl Incoming {
 
 impl Connection {
     /// Takes the next complete item of the input. After an error of the kind `ChannelClosed` a new
-    /// channel can be opened; after any other, the connection is lost.
+    /// channel can be opened; after any other error, the connection is lost.
     ///
     /// Returns `None` if more input is needed.
     pub(crate) fn receive(&mut self) -> Result<Option<Incoming>, Error> {

@@ -42,7 +42,8 @@ pub(super) enum Phase {
     Stopped(Result<(), Error>),
 }
 
-/// The consumer's main task. Dropping it reports the result, even if the runtime shuts down.
+/// The state of the consumer's main task. Dropping it publishes `result` as `Phase::Stopped`, even
+/// if the runtime shuts down.
 struct Worker {
     shared: Arc<Shared>,
     result: Result<(), Error>,

@@ -37,8 +37,8 @@ pub struct PostgresInbox {
 impl PostgresInbox {
     /// Creates the inbox of a consumer, which uses the table `menzil_inbox`.
     ///
-    /// Processes that share a queue use the same name. Consumers with different names can share
-    /// the table, and each handles a message once.
+    /// Processes that share a queue use the same `consumer` name. Consumers with different names
+    /// can share the table, and each handles a message once.
     pub fn new(consumer: impl Into<String>) -> Self {
         Self {
             consumer: consumer.into(),
@@ -114,8 +114,8 @@ impl PostgresInbox {
     /// Deletes this consumer's IDs that were last recorded more than `age` ago, and returns their
     /// number. It scans all of the consumer's rows.
     ///
-    /// A copy that arrives later is handled again, so `age` must exceed the longest time that a
-    /// message can spend in an outbox and a queue.
+    /// A duplicate that arrives after its ID was deleted is handled again, so `age` must exceed the
+    /// longest time that a message can spend in an outbox and a queue.
     pub async fn prune(&self, client: &impl GenericClient, age: Duration) -> Result<u64, Error> {
         let statement = format!(
             "DELETE FROM {} WHERE consumer = $1

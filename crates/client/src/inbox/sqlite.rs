@@ -46,8 +46,8 @@ pub struct SqliteInbox {
 impl SqliteInbox {
     /// Creates the inbox of a consumer, which uses the table `menzil_inbox`.
     ///
-    /// Processes that share a queue use the same name. Consumers with different names can share
-    /// the table, and each handles a message once.
+    /// Processes that share a queue use the same `consumer` name. Consumers with different names
+    /// can share the table, and each handles a message once.
     pub fn new(consumer: impl Into<String>) -> Self {
         Self {
             consumer: consumer.into(),
@@ -109,8 +109,8 @@ impl SqliteInbox {
     /// Deletes this consumer's IDs that were last recorded more than `age` ago, and returns their
     /// number. It scans all of the consumer's rows.
     ///
-    /// A copy that arrives later is handled again, so `age` must exceed the longest time that a
-    /// message can spend in an outbox and a queue.
+    /// A duplicate that arrives after its ID was deleted is handled again, so `age` must exceed the
+    /// longest time that a message can spend in an outbox and a queue.
     pub fn prune(&self, connection: &Connection, age: Duration) -> Result<u64, Error> {
         let statement = format!(
             "DELETE FROM {} WHERE consumer = ? AND unixepoch() - recorded_at > ?",

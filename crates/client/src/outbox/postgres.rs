@@ -27,10 +27,10 @@ const KEY_BYTES_MAX: usize = 1024;
 /// published if and only if its transaction commits.
 ///
 /// Any number of relays, in any processes, can serve one table. Messages with the same key are
-/// published in commit order: one is sent only after the one before it was confirmed or marked as
-/// failed. A copy of an earlier message can still arrive later, with the same `message_id`. Each
-/// message of a key must be reserved, confirmed and deleted before the next is sent, so high
-/// throughput needs many keys. Messages without a key have no order.
+/// published in commit order: a message is sent only after the previous message of its key was
+/// confirmed or marked as failed. A copy of an earlier message can still arrive later, with the
+/// same `message_id`. Each message of a key must be reserved, confirmed and deleted before the next
+/// is sent, so high throughput needs many keys. Messages without a key have no order.
 ///
 /// ```no_run
 /// use menzil_client::outbox::{PostgresOutbox, RelayOptions};
@@ -104,8 +104,8 @@ impl PostgresOutbox {
     /// that add several keys should add them in the same order, or PostgreSQL may abort one as a
     /// deadlock. A transaction with thousands of keys needs a higher `max_locks_per_transaction`.
     ///
-    /// An error of the kind [`ErrorKind::Invalid`] leaves the transaction usable. After one of the
-    /// kind [`ErrorKind::Database`], roll it back.
+    /// An error of the kind [`ErrorKind::Invalid`] leaves the transaction usable. After an error of
+    /// the kind [`ErrorKind::Database`], roll the transaction back.
     pub async fn add(
         &self,
         transaction: &impl GenericClient,

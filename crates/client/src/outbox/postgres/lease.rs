@@ -2,8 +2,8 @@
 //! publishes the outbox's rows. Rows with the same *key* must be published in order.
 //!
 //! The *head* of a key is its row with the lowest ID that has not failed. A relay *leases* heads,
-//! and rows without a key, by moving their `available_at` into the future. It stops sending them
-//! halfway through the lease, which leaves time to record their outcomes.
+//! and rows without a key, by moving their `available_at` into the future. The relay stops sending
+//! these rows halfway through the lease, which leaves time to record their outcomes.
 //!
 //! Invariant: a row is sent only while it is the head of its key and leased to the sender.
 //!
@@ -176,6 +176,7 @@ impl Store for Leases {
     // A row that gets a nack is postponed in the table, so that it does not delay other keys.
     const RETRIES_NACKS: bool = false;
 
+    /// Leases the next batch of rows, and reads their messages.
     async fn claim(&mut self) -> Result<Batch, Error> {
         let deadline = Instant::now() + self.options.lease / 2;
         let leased = self.lease_rows().await?;
