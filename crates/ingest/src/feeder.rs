@@ -44,8 +44,8 @@ pub(crate) struct Feeder {
     pub(crate) writers: Mutex<Map<QueueId, Writer>>,
     /// The outcome of each collection's last turn, and when it ended.
     outcomes: Mutex<Map<QueueId, (Outcome, Instant)>>,
-    /// For each collection, the number of refusals that have been logged, and when that last
-    /// happened.
+    /// For each collection, the number of refused publishes that have been logged, and when that
+    /// last happened.
     logged_refusals: Mutex<Map<QueueId, (u64, Instant)>>,
     /// The counts of problems found in each collection's payloads.
     pub(crate) flaws: Mutex<Map<QueueId, Flaws>>,
@@ -73,7 +73,8 @@ impl Feeder {
         feeder
     }
 
-    /// Whether this feeder belongs to the shard's leadership. This is always true on a single node.
+    /// Whether this feeder serves the same period of leadership as `shard`. This is always true on
+    /// a single node.
     pub(crate) fn belongs_to(&self, shard: &ShardDriver) -> bool {
         self.leader
             .as_ref()
@@ -103,8 +104,9 @@ impl Feeder {
         let mut is_deletion_failing = false;
         loop {
             let is_finishing = self.is_finishing.load(Ordering::Acquire);
-            // The shard is looked up before the check for a deletion. Otherwise it could belong to
-            // a new virtual host whose predecessor still has tables.
+            // The shard is looked up before the check for a deletion. In the opposite order, the
+            // virtual host could be deleted and created again between the two steps, and the new
+            // shard would write to the old tables.
             let shard = ingest.node.shards.get(vhost.as_bytes());
             if ingest.is_being_deleted(vhost) {
                 let result = self.delete_collections(ingest, vhost);
@@ -132,7 +134,8 @@ impl Feeder {
         }
     }
 
-    /// Feeds the collections for one leadership in a cluster. The next leader stores what is left.
+    /// Feeds the collections for one period of leadership in a cluster. The next leader stores what
+    /// is left.
     fn run_as_leader(&self, ingest: &Ingest, leader: &Arc<Leader>) {
         let shard = &leader.shard;
         let mut last_attempt = None;
@@ -179,7 +182,7 @@ impl Feeder {
         *is_woken = false;
     }
 
-    /// Gives each collection a turn. Returns whether one has more to do at once.
+    /// Gives each collection a turn. Returns whether any collection has more to do at once.
     fn run_round(&self, ingest: &Ingest, shard: &ShardDriver) -> bool {
         let leader = self.leader.as_deref();
         let sink = match leader {

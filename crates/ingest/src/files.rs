@@ -4,8 +4,9 @@
 //! cluster member fetches the documents from other nodes, and a single node does not start until a
 //! repair has accepted the loss.
 //!
-//! Each virtual host with collections has one file. The inventory lists the files that must exist.
-//! A backlog is the queue in the journal in which messages wait to be stored in a collection.
+//! Each virtual host with collections (tables of documents) has one file. The inventory lists the
+//! files that must exist. A backlog is the queue in the journal in which messages wait to be stored
+//! in a collection.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -175,8 +176,8 @@ impl CollectionFiles {
         Ok(files.collect())
     }
 
-    /// Whether a file must be kept. A cluster member keeps all, because its files can be ahead of
-    /// its journal.
+    /// Whether a file must be kept. A cluster member keeps all files, because they can contain
+    /// collections that its journal does not have yet.
     fn must_keep(&self, name: &str) -> bool {
         self.is_member || self.needed.contains_key(name)
     }
@@ -184,7 +185,8 @@ impl CollectionFiles {
     /// Finds the missing files of a directory without an inventory, where only the journal shows
     /// that they existed.
     fn missing_files(&self) -> Result<Vec<Problem>, Error> {
-        // The identity file shows that the collections are in PostgreSQL.
+        // The identity file is created for PostgreSQL, so its presence shows that the collections
+        // are in PostgreSQL.
         if self.is_member || self.store.has_inventory() || identity::path(&self.data_dir).exists() {
             return Ok(Vec::new());
         }

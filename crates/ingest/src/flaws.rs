@@ -1,5 +1,5 @@
-//! Counts flaws, which are problems in a collection's messages that do not prevent storing them.
-//! `menzil doctor` and the metrics report the counts.
+//! Counts flaws, which are problems in messages that do not prevent storing those messages in a
+//! collection (a table of documents). `menzil doctor` and the metrics report the counts.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,7 +18,8 @@ const RECENT_PERIOD: Duration = Duration::from_hours(1);
 const EXAMPLES_MAX: usize = 3;
 const EXAMPLE_CHARS_MAX: usize = 200;
 
-/// The flaws of one collection since the process or the leadership began.
+/// The flaws of one collection since the process started or, in a cluster, since this node became
+/// the leader.
 #[derive(Clone, Default)]
 pub struct Flaws {
     /// Payloads that are not JSON.

@@ -1,7 +1,8 @@
 //! The wait that lets a query see everything that was acknowledged before it.
 //!
-//! An acknowledged message first waits in its collection's backlog, until the feeder thread writes
-//! it to the sink (the database). Queries read only the sink.
+//! An acknowledged message first waits in an internal queue, the *backlog*. The *feeder* thread
+//! then writes it to a *collection*, which is a table in the database (the *sink*). Queries read
+//! only the sink.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::cluster::not_leader;
 pub struct Lag {
     /// Messages that are not in the sink yet.
     pub messages: u64,
-    /// Why its last write failed, if it did.
+    /// Why the last write to the sink failed, if it did.
     pub error: Option<String>,
 }
 

@@ -92,7 +92,8 @@ pub fn sqlite_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("collections")
 }
 
-/// The store that the settings name. It neither connects nor creates anything.
+/// Returns the store, SQLite or PostgreSQL, that the settings select. The call neither connects nor
+/// creates anything.
 pub fn store_of(settings: &Settings) -> Result<Store, String> {
     if settings.ingest_url.is_empty() {
         return Ok(Store::sqlite(&sqlite_directory(&settings.data_dir)));
@@ -125,7 +126,7 @@ impl Ingest {
         }
         loop {
             let ingest = Arc::clone(&self);
-            // A task that panics has stopped the node.
+            // The result is ignored, because a task that panics has already stopped the node.
             let _ = tokio::task::spawn_blocking(move || ingest.start_feeders()).await;
             let changed = self.node.ingest_changed.notified();
             if self.node.until_stopped(changed).await.is_none() {
@@ -314,8 +315,8 @@ impl Ingest {
             )));
         }
 
-        // Delete the table before the backlog, so that a crash leaves no table that the journal
-        // does not know. With SQLite in a cluster the order is reversed, because every new leader
+        // Delete the table before the backlog, so that a crash leaves no table without a backlog in
+        // the journal. With SQLite in a cluster the order is reversed, because every new leader
         // deletes the copies that have no backlog.
         let sink = self.sink(shard)?;
         let sqlite_leader = self.leader(shard)?.filter(|leader| leader.has_copies());

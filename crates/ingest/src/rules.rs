@@ -1,4 +1,4 @@
-//! Applies the ingest rules of one collection to its documents and series.
+//! Applies the ingest rules of one collection (a table of documents) to its documents and series.
 //!
 //! A rule selects messages by MQTT topic filter, or by exchange and binding key. It can also shape
 //! their documents, by naming a time field or topic levels, or by keeping headers. A series is the

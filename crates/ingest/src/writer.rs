@@ -27,17 +27,17 @@ use crate::flaws::Flaws;
 use crate::rules::Rules;
 use crate::series::SeriesWriter;
 
-/// The most batches that one call of `write_batches` stores.
+/// The maximum number of batches that one call of `write_batches` stores.
 const BATCHES_MAX: usize = 8;
 
 /// The time between two checks of the retention while nothing is written.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most deletion statements in one trim. They remove more than a batch adds, without delaying
-/// the next batch for long.
+/// The maximum number of deletion statements in one trim. That many statements remove more than a
+/// batch adds, without delaying the next batch for long.
 const DELETIONS_PER_TRIM_MAX: usize = 16;
 
-/// A collection, with where its messages come from and go to.
+/// A collection, with the backlog that supplies its messages and the sink that stores them.
 pub(crate) struct Target<'a> {
     pub(crate) ingest: &'a Ingest,
     pub(crate) shard: &'a ShardDriver,

@@ -54,7 +54,8 @@ impl<F: DiskFile> ColdFileWriter<F> {
         }
         let start = self.batch.len();
         let offset = self.contents.end_offset + start as u64;
-        // The copy starts with 0 references. They are moved to it once the file is complete.
+        // The copy starts with 0 references. The source record's references move to the copy once
+        // the file is complete.
         self.batch.extend_from_slice(&header.encode(0));
         self.batch.extend_from_slice(payload);
         self.batch.resize(start + to_usize(size), 0);

@@ -70,7 +70,8 @@ pub struct Journal<D: Disk> {
     /// Called when the journal may be able to accept publishes again, so that blocked publishers
     /// can be checked.
     pub(crate) space_available_hook: OnceLock<SpaceAvailableHook>,
-    /// The bytes of garbage that compaction must still reclaim, beyond the tolerated amount.
+    /// The unreferenced bytes that space reclamation (compaction) must still free, beyond the
+    /// tolerated amount.
     pub(crate) reclamation_backlog_bytes: AtomicU64,
     /// The record index of each shard's newest checkpoint.
     pub(crate) checkpoints: Mutex<Map<ShardId, u64>>,
@@ -95,7 +96,7 @@ pub struct Journal<D: Disk> {
     /// through `admit_checkpoint_bytes` and `grow_checkpoint_reserve`.
     pub(crate) checkpoint_added_bytes: AtomicU64,
     /// The size of the smallest file that reserves space for a checkpoint, as of the last time all
-    /// of them were allocated.
+    /// such files were allocated.
     pub(crate) checkpoint_reserved_bytes: AtomicU64,
     /// The observed checkpoint growth per record, in bytes.
     pub(crate) checkpoint_record_bytes: AtomicU64,
@@ -310,7 +311,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Durably updates the inventory (the list of required files). Any error must stop the journal,
-    /// so none is reported as a full disk.
+    /// so the error's kind is replaced. Otherwise a caller could treat it as a recoverable full
+    /// disk.
     pub(crate) fn update_file_inventory(
         &self,
         change: impl FnOnce(&mut BTreeSet<FileName>),

@@ -9,7 +9,8 @@ use crate::cli::Cli;
 use crate::lines::without_password;
 use crate::{Failure, hash_password};
 
-/// Parses the command line. An error ends the process, for `ctl` with rabbitmqctl's exit code.
+/// Parses the command line. An error ends the process. For `menzil ctl`, the exit code is then the
+/// one that rabbitmqctl uses.
 pub(crate) fn parse() -> Cli {
     let mut words: Vec<OsString> = std::env::args_os().collect();
     let is_ctl = words.get(1).is_some_and(|word| word == "ctl");

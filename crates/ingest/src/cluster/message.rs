@@ -7,8 +7,9 @@
 //!
 //! A frame about time series has a single field, which is a JSON text.
 //!
-//! Each member has its own copy of a collection. A page is a batch of its rows, and a generation
-//! distinguishes it from deleted collections of the same name.
+//! A *collection* is a table of documents, of which each cluster member has its own copy. A *page*
+//! is a batch of its rows. A *generation* distinguishes a collection from deleted collections of
+//! the same name.
 
 use menzil_documents::document::Row;
 use menzil_documents::sink::{CopyState, Cursor, Generation, Page};
@@ -43,7 +44,7 @@ pub(super) struct Address {
 pub(super) enum Request {
     /// Asks for the state of the member's copy of each collection.
     List,
-    /// Asks for the page of rows that follows an id.
+    /// Asks for the page of rows that follows the row with the given id.
     Read(CollectionName, u64),
     /// Stores a page of rows in the member's copy.
     Write(Page),
@@ -52,7 +53,8 @@ pub(super) enum Request {
     /// Asks whether the member has lost its file and is still fetching the rows again. The request
     /// needs feature level 2.
     IsFetching,
-    /// Tells the member that it has been sent the rows of all collections. Needs feature level 2.
+    /// Tells the member that it has been sent the rows of all collections. The request needs
+    /// feature level 2.
     FinishFetch,
     Series(Box<SeriesRequest>),
 }

@@ -1,8 +1,9 @@
-//! Keeps the time series of a collection equal on all members (ADR 0035).
+//! Keeps the time series of a collection (a table of documents) equal on all cluster members (ADR
+//! 0035).
 //!
-//! A member normally counts the documents that it receives, which means that it adds their readings
-//! to its rollups (summaries for each period). If retention has deleted documents before the member
-//! counted them, its series have a gap, and the rollups themselves are transferred in pages.
+//! A member normally counts the documents that it receives, which means that it adds their numeric
+//! fields to its rollups (summaries for each period). If retention has deleted documents before the
+//! member counted them, its series have a gap, and the rollups themselves are transferred in pages.
 //!
 //! A generation distinguishes a collection from deleted collections of the same name. It consists
 //! of the IDs of a Raft group and of a backlog, the queue that supplies the collection's messages.
@@ -120,9 +121,9 @@ impl Sender {
         Ok(())
     }
 
-    /// Whether rollups are being transferred. Meanwhile no documents may be sent to the member.
-    /// They come with the leader's deletions, which could cause a second gap that the transfer does
-    /// not cover.
+    /// Whether rollups are being transferred. Meanwhile no documents may be sent to the member. A
+    /// page of documents also carries the leader's deletions, which could cause a second gap that
+    /// the transfer does not cover.
     pub(super) fn is_transferring(&self, generation: Generation) -> bool {
         self.transfers.contains_key(&generation)
     }
@@ -212,7 +213,8 @@ impl Followers {
 
 impl Leader {
     /// The id up to which a majority has counted, if this node has counted up to `local_counted`.
-    /// New voters are approved only once they have counted as far.
+    /// The result is also recorded, because the leader approves a new set of Raft voters only once
+    /// those voters have counted as far.
     pub(crate) fn majority_counted_id(&self, backlog: &BacklogView, local_counted: u64) -> u64 {
         if !self.has_copies() || local_counted == 0 {
             return local_counted;

@@ -1,8 +1,9 @@
-//! Answers a leader's requests for this node's copies of the collections.
+//! Answers a leader's requests for this node's copies of the collections, which are tables of
+//! documents. With SQLite, each cluster member that replicates a virtual host has such copies.
 //!
 //! Invariant: a request from a former leader does no harm. It can only write rows of committed
-//! messages. A deletion names the collection's generation, which differs for a newer collection of
-//! the same name.
+//! messages. A deletion names the collection's *generation*, an identifier that differs for a newer
+//! collection of the same name.
 
 use std::sync::Arc;
 

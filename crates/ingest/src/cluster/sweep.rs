@@ -1,4 +1,5 @@
-//! Deletes the collections of deleted virtual hosts, and the files of replicas that have moved.
+//! Deletes the collections (tables of documents) of deleted virtual hosts, and the SQLite files of
+//! replicas that have moved to other nodes.
 //!
 //! The catalog is the cluster's replicated metadata. It assigns a Raft group to each virtual host,
 //! and its list `deleted_collections` names the deleted virtual hosts whose data may still exist.
@@ -72,8 +73,8 @@ impl Sweep {
         let Some(cluster) = &ingest.node.cluster else {
             return false;
         };
-        // Wait for a current catalog. After a restart, it may lack virtual hosts whose files must
-        // stay.
+        // Wait for a current catalog. After a restart, this node's catalog may lack virtual hosts
+        // whose files must stay.
         if cluster
             .check_catalog_current(ingest.node.clock.uptime_ms())
             .is_err()
@@ -166,7 +167,8 @@ fn remove_deleted_collections(ingest: &Ingest, cluster: &Cluster) -> Result<bool
         .keys()
         .any(|group| *group != GroupId::CATALOG && !exists(group.0));
     if deleted_vhost_has_leader {
-        // That leader could create the tables again.
+        // `claims` lists the groups that some node claims to lead. The leader of a deleted virtual
+        // host could create its tables again, so wait until that leader has stopped.
         return Ok(false);
     }
 

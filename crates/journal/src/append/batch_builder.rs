@@ -5,8 +5,8 @@
 //!
 //! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
 //! segment and in [`BATCH_BYTES_MAX`]. The checksums are computed while the batch is filled, which
-//! needs only read access to the record buffer. [`BatchBuilder::write_checksums`] then copies them into the
-//! records, so that readers of the buffer are blocked only briefly.
+//! needs only read access to the record buffer. [`BatchBuilder::write_checksums`] then copies the
+//! checksums into the records, so that readers of the buffer are blocked only briefly.
 
 use std::io::IoSlice;
 
@@ -244,5 +244,6 @@ impl BatchBuilder {
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
-/// The most per-shard record lists whose allocations are kept for reuse between batches.
+/// The maximum number of per-shard record lists whose allocations are kept for reuse between
+/// batches.
 const SPARE_SHARD_LISTS_MAX: usize = 64;

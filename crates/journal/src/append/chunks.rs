@@ -3,7 +3,7 @@
 //! The memory is a list of *chunks*, which are byte vectors that are reused between commits.
 //! Invariant: no record spans two chunks.
 //!
-//! Records are encoded without checksums. The writer thread completes them, because a header's
+//! Records are encoded without checksums. The writer thread adds the checksums, because a header's
 //! checksum depends on the record's offset in the file.
 
 use menzil_model::{Class, Position, ShardId};

@@ -30,7 +30,7 @@ impl ShardIndexes {
     }
 
     /// Blocks until the shard's records appended so far are known to the writer and can be read.
-    /// The caller must not hold a batch of the shard.
+    /// The caller must not hold a `ShardBatch` of the shard, or the call would deadlock.
     #[doc(hidden)]
     pub fn wait_for_hand_over(&self) {
         // A batch holds this lock until it has handed over its records, so acquiring it is the

@@ -85,8 +85,8 @@ impl PendingAppends {
         (position, bytes)
     }
 
-    /// Moves staged records and their reference count changes into this buffer. `first_index` is
-    /// the position of the first staged record.
+    /// Moves staged records and their reference count changes into this buffer. `first` is the
+    /// position of the first staged record.
     pub(crate) fn append_staged(
         &mut self,
         progress: &CommitProgress,
@@ -188,7 +188,7 @@ impl PendingAppends {
 pub(crate) struct RecordBuffer {
     chunks: Chunks,
     runs: Vec<Run>,
-    /// For each shard, the position of its record list in `runs`.
+    /// For each shard, the position of its run in `runs`.
     shards: Map<ShardId, usize>,
     /// The position in `runs` that was used last, which usually saves a lookup in `shards`.
     recent_slot: usize,

@@ -65,7 +65,8 @@ impl SegmentSpace {
     }
 
     /// Sets the bytes left in the active segment. The emergency segment, used on a full disk,
-    /// counts as having none, so that it gets no messages: a live message would prevent its reuse.
+    /// counts as having no bytes left, so that no messages are published to it. A message that is
+    /// still queued would prevent the reuse of that segment.
     pub(crate) fn set_active_segment_bytes_left(&self, bytes: u64, is_emergency: bool) {
         self.is_emergency.store(is_emergency, Ordering::Release);
         let bytes = if is_emergency { 0 } else { bytes };

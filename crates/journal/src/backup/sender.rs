@@ -134,8 +134,7 @@ impl<D: Disk> Sender<'_, D> {
         };
         let chunk = extent.read_next_chunk()?;
 
-        // Check after the read: if the backup still protects the segment, it was not reused
-        // meanwhile.
+        // Check after the read: if the pin is still valid, the segment was not reused meanwhile.
         self.unpin_segments_before(extent.first_pinned_batch)?;
         if !extent.range.is_empty() {
             self.extents.push_front(extent);

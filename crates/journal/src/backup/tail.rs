@@ -388,8 +388,8 @@ impl TailPosition {
         let mut last_indexes = self.last_indexes.clone();
 
         // An import is complete only once its shard has a record. Forget the last index of an
-        // imported shard, so that this record fails the check below and the backup starts a new
-        // base.
+        // imported shard, so that the shard's first record fails the check below and the backup
+        // starts a new base.
         for (shard, index) in &locations.pins.imports {
             if last_indexes.get(&shard.0) == Some(index) {
                 last_indexes.remove(&shard.0);

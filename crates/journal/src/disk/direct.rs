@@ -48,7 +48,7 @@ pub(crate) fn reopen_for_direct_io(_file: &File) -> Option<File> {
 }
 
 /// The regions of a file that were read with direct I/O. A second read of a region suggests several
-/// readers, so it goes through the page cache for the benefit of the next one.
+/// readers, so it goes through the page cache where later readers will find the data.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRegionTracker {
     /// For each region of `REGION_BYTES`, whether it has been read.

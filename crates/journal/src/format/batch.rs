@@ -16,8 +16,8 @@
 //! sec       the time of the write, in seconds since 1970; 0 if unknown
 //! ```
 //!
-//! A file's *salt* is a random number that distinguishes its data from that of an earlier use of
-//! the file.
+//! A file's *salt* is a random number that changes whenever the file is reused, so that old data in
+//! the file can be recognized.
 
 use menzil_model::Class;
 

@@ -55,7 +55,7 @@ impl RecordHeader {
     }
 
     /// Encodes the header with `references` in the field of the header checksum. The checksum
-    /// replaces it once the record's file offset is known.
+    /// replaces that reference count once the record's file offset is known.
     pub(crate) fn encode(&self, references: u32) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         write_field(&mut bytes, 0, &self.length.to_le_bytes());

@@ -1,8 +1,9 @@
 //! The format of a segment: a reusable file of fixed length into which batches are written.
 //!
-//! There is no end marker: the log ends where no batch with the current salt follows. Invariant:
-//! the header is synced before the file gets its name, and the salt changes whenever the file is
-//! reused.
+//! A file's *salt* is a random number that distinguishes its current data from data that an earlier
+//! use left behind. The end of the log is not stored: the log ends where no batch with the current
+//! salt follows. Invariant: the header is synced before the file gets its name, and a reused file
+//! gets a new salt.
 //!
 //! ```text
 //!  0        4    6      8        16      24        32                          60  64   512
@@ -13,8 +14,7 @@
 //!       bit 1: a cold file, whose batches are not part of the log's order
 //! ```
 //!
-//! A file's *salt* is a random number that distinguishes its data from that of an earlier use of
-//! the file. A *cold file* holds the records that compaction has copied out of other files.
+//! A *cold file* holds the records that compaction has copied out of other files.
 
 use std::sync::Arc;
 

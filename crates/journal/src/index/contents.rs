@@ -192,9 +192,9 @@ impl ShardRecords {
         self.references.push(references);
     }
 
-    /// Appends the records of the next batch. Each entry of the batch is merged into the
-    /// preceding entry if that can cover its records, so that small batches do not enlarge the
-    /// index.
+    /// Appends the records of the next batch. Each entry of the batch is merged into the preceding
+    /// entry if the preceding entry can also cover those records, so that small batches do not
+    /// enlarge the index.
     pub(crate) fn extend(&mut self, batch: &Self) {
         if self.is_empty() {
             self.first = batch.first;

@@ -24,7 +24,7 @@ struct ReferencedDuplicate {
 
 impl<F> LocationIndex<F> {
     /// Applies reference changes in order. Returns the number of references that could not be
-    /// applied, because the record is absent or has none.
+    /// applied, because the record is absent or has no references.
     pub(crate) fn apply_reference_changes(&mut self, changes: &[ReferenceChange]) -> u64 {
         let mut unapplied_count = 0;
         let mut unapplied = Vec::new();
@@ -105,8 +105,8 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Moves the references of all records in a cold file from their other copies to
-    /// that file, except from copies in newer cold files.
+    /// Moves the references of all records in a cold file from their other copies to that file,
+    /// except from copies in newer cold files.
     pub(crate) fn move_references_to_file(&mut self, file: u64) {
         for copy in self.referenced_duplicates(file) {
             if let Some(run) = self.shard_records_mut(copy.source_file, copy.shard) {

@@ -91,7 +91,7 @@ impl ReferenceChangeQueue {
         }
     }
 
-    /// Removes all changes, and keeps memory for those of a usual batch.
+    /// Removes all changes, and keeps enough memory for the changes of a typical batch.
     pub(crate) fn clear(&mut self) {
         self.changes.clear();
         self.changes.shrink_to(RETAINED_CAPACITY);

@@ -1,10 +1,10 @@
 //! Sidecar files (`directory-N`), which store the record index of a completed segment or a cold
 //! (compacted) file, so that recovery need not read that file.
 //!
-//! A missing or damaged sidecar is rebuilt by scanning. Invariant: a sidecar is accepted only if
-//! it has the segment's *salt*, a random number that changes whenever the file is reused. If a
-//! repair dropped records from the segment, the sidecar must also have version 3, because version 2
-//! locates the following records incorrectly.
+//! A missing or damaged sidecar is rebuilt by scanning. Invariant: a sidecar is accepted only if it
+//! has the segment's *salt*, a random number that changes whenever the file is reused. If a repair
+//! dropped records from the segment, the sidecar must also have version 3, because version 2
+//! locates the records after the dropped ones incorrectly.
 //!
 //! ```text
 //! magic 4 │ version 4 │ segment 8 │ salt 8 │ end 8 │ first, last batch number 8+8 │ previous 8 │

@@ -26,7 +26,7 @@ enum WakeReason {
 /// The target size and the deadline of the next group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct GroupCommit {
-    /// The number of records that callers must be waiting for to start the commit early.
+    /// The number of records that must be awaited for the commit to start before `until`.
     awaited: u64,
     until: Instant,
 }

@@ -7,9 +7,9 @@
 //! A *prepared* segment is allocated but empty. It is *active* while the log is written to it, and
 //! *dead* once checkpoints no longer need it. A *spare* is a dead segment that is kept for reuse.
 //!
-//! *Reserve files* hold the space that the journal needs to make
-//! progress on a full disk. One of them becomes the *emergency segment*, in which the log continues
-//! when no other segment is available.
+//! *Reserve files* hold the space that the journal needs to make progress on a full disk. One of
+//! them becomes the *emergency segment*, in which the log continues when no other segment is
+//! available.
 
 use std::collections::VecDeque;
 use std::io;
@@ -98,8 +98,8 @@ impl<D: Disk> Journal<D> {
         self.check_not_failed()?;
         self.write_sidecars();
         if lock_mutex(&self.preparer.state).should_check_reserve_files {
-            // Allocate the `log-reserve` file before the segments, because it is small. If that
-            // fails, `allocate_reserve_files` tries again.
+            // Allocate the `log-reserve` file before the segments, because that file is small. If
+            // that fails, `allocate_reserve_files` tries again.
             drop(reserve::ensure_log_reserve_file(self));
         }
 
@@ -190,8 +190,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Records the space left in the active segment, and wakes the preparer if it has just fallen
-    /// to half. `previous_bytes` is the previous value.
+    /// Records the space left in the active segment, and wakes the preparer if that space has just
+    /// fallen to half a segment. `previous_bytes` is the previous value.
     pub(crate) fn update_active_segment_space(
         &self,
         active: &ActiveSegment<D::File>,
@@ -236,8 +236,7 @@ impl<D: Disk> Journal<D> {
         };
         let allocation_guard = lock_mutex(&self.preparer.allocation_lock);
 
-        // Ignore a failure: if there is no space
-        // to create a smaller file, the existing one stays.
+        // Ignore a failure: if there is no space to create a smaller file, the existing one stays.
         drop(reserve::ensure_checkpoint_reserve_files(
             self,
             ExcessSpace::Release,

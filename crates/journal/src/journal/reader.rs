@@ -229,8 +229,9 @@ impl<D: Disk> Journal<D> {
         BUFFER.set(buffer);
     }
 
-    /// Copies the payload of a record that is still in memory. Records move from the append buffer
-    /// to the write buffer and then to disk, so the buffers are searched in that order.
+    /// Copies the payload of a record that is still in memory. Records move from the `pending`
+    /// buffer to the `in_flight` buffer and then to disk, so the buffers are searched in that
+    /// order.
     fn read_uncommitted_record(&self, position: Position) -> Option<Vec<u8>> {
         let pending = lock_mutex(&self.pending)
             .buffer
@@ -368,8 +369,8 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
                 continue;
             }
             // First search onward from the last record without verifying headers. Damage in an
-            // earlier record can make that fail, so then search from the start and verify each
-            // header.
+            // earlier record can make that search fail. In that case, search from the start and
+            // verify each header.
             let found = cursor
                 .find(*position, last_found_offset, HeaderCheck::Magic)
                 .or_else(|| cursor.find(*position, 0, HeaderCheck::Checksum));

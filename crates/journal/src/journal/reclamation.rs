@@ -4,10 +4,10 @@
 //! A later checkpoint frees the source files. Invariant: a file is reclaimed only if checkpoints
 //! cover all of its records. An unreadable record is not moved, and its file is kept.
 //!
-//! The *backlog* is the amount by which the dead (unreferenced) bytes in
-//! such files exceed the size of all live records plus [`TOLERATED_SEGMENTS`] segments. Each step
-//! reduces it. A file is *draining* if it has lost live records since the previous step. While
-//! there is no backlog, such files are skipped, because the rest will probably be dead soon.
+//! The *backlog* is the amount by which the dead (unreferenced) bytes in reclaimable files exceed
+//! the size of all live records plus [`TOLERATED_SEGMENTS`] segments. Each step reduces it. A file
+//! is *draining* if it has lost live records since the previous step. While there is no backlog,
+//! draining files are skipped, because their remaining records will probably be dead soon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -319,7 +319,8 @@ impl<D: Disk> Journal<D> {
         let mut locations = write_lock(&self.locations);
         let file = segment.id;
         locations.add_file(segment, contents, FileKind::Cold);
-        // The new file has no references yet, so protect it from being freed until they have moved.
+        // The new file has no references yet, so protect it from being freed until the references
+        // have been transferred.
         locations.set_compaction_target(file, true);
         drop(locations);
 

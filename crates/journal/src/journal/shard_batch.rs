@@ -2,8 +2,8 @@
 //!
 //! The records get their indexes at once, and are *staged*: encoded into a buffer of the calling
 //! thread. The journal's shared buffer of *pending* records is locked only once, to move them all
-//! there. Invariant: a shard has at most one such batch at a time, and gets no records in any other
-//! way meanwhile.
+//! there. Invariant: a shard has at most one [`ShardBatch`] at a time, and gets no records in any
+//! other way meanwhile.
 //!
 //! ```text
 //! lock order: the shard's `ShardIndexes` → pending

@@ -309,8 +309,8 @@ impl<F: DiskFile> RecordExtent<F> {
             .then_some(start..start + size)
     }
 
-    /// Reads a range of records into `buffer` up to the shard's last one, and returns their offsets
-    /// and sizes.
+    /// Reads the extent into `buffer`, up to the shard's last record in it. Returns the offsets and
+    /// sizes of the shard's records.
     fn scan_record_offsets(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<RecordSpan> {
         let mut records = Vec::with_capacity(self.records as usize);
         let start = self.bytes.start;
@@ -363,8 +363,8 @@ fn record_byte_range<F>(records: &[RecordSpan], extent: &RecordExtent<F>) -> Opt
 }
 
 impl RecordOffsetCache {
-    /// Returns a record's cached byte range. Evicts it and its neighbours after the expected number
-    /// of reads.
+    /// Returns a record's cached byte range. Evicts the offsets of the whole extent after the
+    /// expected number of reads.
     fn take_cached_byte_range<F: DiskFile>(&self, extent: &RecordExtent<F>) -> Option<Range<u64>> {
         let mut by_extent = lock_mutex(&self.by_extent);
         let cached = by_extent.get_mut(&extent.cache_key())?;

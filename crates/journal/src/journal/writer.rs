@@ -83,7 +83,8 @@ impl<F: DiskFile> ActiveSegment<F> {
     /// Returns the offset up to which zeros are written after a batch that ends at `end`.
     ///
     /// The first write to a block changes the file's metadata, which slows its sync. That matters
-    /// only for small batches, so only they write zeros ahead for the following batches.
+    /// only for small batches, so only a small batch writes zeros ahead, which initializes the
+    /// blocks for the following batches.
     fn write_end_with_padding(&self, end: u64, average_batch_bytes: u64) -> u64 {
         if end <= self.written_end {
             return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
@@ -174,8 +175,8 @@ impl<F> ActiveSegment<F> {
         self.segment.length.saturating_sub(self.offset)
     }
 
-    /// Whether the segment is smaller than configured: it is the last resort on a full disk, or was
-    /// created with a smaller segment size.
+    /// Whether the segment is smaller than configured: it is the emergency segment, in which the
+    /// log continues on a full disk, or was created with a smaller segment size.
     pub(crate) fn is_below_configured_size(&self, options: &Options) -> bool {
         self.segment.length < options.segment_bytes
     }

@@ -66,8 +66,7 @@ impl ContinuityChecker {
         }
     }
 
-    /// Skips the shard's records up to `last_indexes`, which are in a segment that need not be
-    /// read.
+    /// Skips the shard's records up to index `last`, which are in a segment that need not be read.
     pub(crate) fn skip_records(&mut self, shard: ShardId, last: u64) {
         let last_seen = self.last_indexes.entry(shard).or_default();
         *last_seen = last.max(*last_seen);
@@ -217,7 +216,8 @@ impl ContinuityChecker {
 
     /// Attributes `count` missing records to damage: first to damaged headers that identify them,
     /// then to the earliest damage that is not known to affect other records. If several damaged
-    /// places are involved, the records are assumed to be topology if any may be.
+    /// places are involved, the records are assumed to be topology if any of those places may have
+    /// held topology.
     fn attribute_gap_to_damage(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
         // If a batch header is damaged, its record count is unknown, so it can account for one gap
         // of any size.

@@ -6,7 +6,7 @@
 //!
 //! The *inventory* lists the files that the data directory must have. A *cold file* holds the
 //! records that compaction has copied out of other files. A file's *salt* is a random number that
-//! distinguishes its data from that of an earlier use of the file.
+//! changes whenever the file is reused, so that old data in the file can be recognized.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -402,7 +402,8 @@ fn merge_damage(first: Damage, damages: &[(usize, Damage)]) -> (Damage, Vec<(u64
     (Damage { length, ..first }, regions)
 }
 
-/// Returns the class (kind) of a missing record if known, and otherwise the most critical possible.
+/// Returns the class (kind) of a missing record if known, and otherwise the possible class whose
+/// loss is the most serious.
 pub(crate) fn assumed_record_class(missing: &MissingRecords) -> Class {
     match missing.hints.as_slice() {
         [hint] if hint.is_corrected && missing.count == Some(1) => hint.header.class,

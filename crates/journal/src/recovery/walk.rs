@@ -200,6 +200,7 @@ impl FullLogScan {
     }
 
     /// Replays and indexes one segment, except for the part that the `resume` file lets it skip.
+    /// That file stores an index of the start of the last segment.
     fn read_segment<F: DiskFile>(
         &mut self,
         segment_file: &SegmentFile<F>,

@@ -54,8 +54,8 @@ pub struct LostShard<'a> {
 /// shard's replacement checkpoint. That state must not refer to any record.
 pub type Salvage<'a> = dyn FnMut(&LostShard<'_>) -> io::Result<Vec<u8>> + 'a;
 
-/// Accepts the loss of the `missing_files` files and everything that depends on them. Without
-/// `salvage`, a directory with a lost shard is left unchanged.
+/// Accepts the loss of `missing_files` and everything that depends on them. Without `salvage`, a
+/// directory with a lost shard is left unchanged.
 pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     disk: &D,
     missing_files: &[FileName],

@@ -1,5 +1,6 @@
 //! Backs up to and restores from an *archive*: a bucket or directory that holds several backups,
-//! each with an ID, and may be encrypted. The server's continuous backup (`backup_url`) is one.
+//! each with an ID, and may be encrypted. The server's continuous backup (`backup_url`) is stored
+//! in an archive.
 
 use std::io::{Read, Write as _};
 use std::path::{Path, PathBuf};
@@ -33,7 +34,8 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Whether to open `location` as an archive. A missing path counts as one if a key is given.
+    /// Whether to open `location` as an archive. A missing path counts as an archive if a key is
+    /// given.
     pub(super) fn is_archive(&self, location: &Path) -> bool {
         menzil_backup::is_archive(location) || self.key_file.is_some() && !location.exists()
     }
@@ -105,7 +107,6 @@ pub(super) fn backup(
     let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
     let (uploaded, bytes) = with_progress_bar("{bytes} uploaded", |progress, _| {
         let uploaded = menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
-        // `transferred_bytes` counts the transferred bytes of an upload too.
         Ok((uploaded, progress.transferred_bytes.load(Ordering::Relaxed)))
     })
     .map_err(Failure::new)?;

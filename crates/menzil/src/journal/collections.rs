@@ -1,4 +1,4 @@
-//! Verifies and repairs the collections of a data directory or a backup.
+//! Verifies and repairs the collections (tables of documents) of a data directory or a backup.
 
 use std::fmt::Display;
 use std::path::Path;

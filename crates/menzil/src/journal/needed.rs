@@ -40,7 +40,7 @@ pub(crate) struct RecoveredState {
 
 impl RecoveredState {
     /// Calls `replay` to read a directory. The first pass assumes a single node. If it finds
-    /// replication records, a second pass reads the directory as that of a cluster member.
+    /// replication records, a second pass reads the directory as a cluster member's directory.
     pub(crate) fn read<T>(
         replay: impl Fn(&mut Self) -> Result<T, OpenError>,
     ) -> Result<(T, Self), OpenError> {

@@ -100,7 +100,7 @@ impl Probe {
 }
 
 impl Drop for Probe {
-    /// Closes the connection in order, so that the broker logs no warning.
+    /// Closes the connection with the AMQP handshake, so that the broker logs no warning.
     fn drop(&mut self) {
         if let Some(channel) = self.channel.take() {
             let _ = self.runtime.block_on(channel.close());

@@ -73,7 +73,7 @@ impl EnabledPlugins {
             .or_else(|| variable.map(PathBuf::from))
             .unwrap_or_else(|| "/etc/rabbitmq/enabled_plugins".into());
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
-        // `MENZIL_DEFAULTS` identifies the container image. The image has no such file, but
+        // `MENZIL_DEFAULTS` is set in Menzil's container image. The image has no plugins file, but
         // replaces a RabbitMQ image in which these plugins are enabled.
         let image_plugins = || {
             ["rabbitmq_management", "rabbitmq_prometheus"]
