@@ -14,7 +14,7 @@ use crate::Error;
 /// How often a waiting query checks whether it was stopped.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A query may always hold this much, so that small ones work during a memory alarm.
+/// A query may always reserve this much memory, so that small queries work during a memory alarm.
 const GUARANTEED_BYTES: u64 = 8 << 20;
 
 /// The memory that all queries of this process hold.

@@ -1,5 +1,8 @@
 //! Turns a message into a JSON document. Invariant: every payload gives a document that both SQLite
 //! and PostgreSQL accept and return unchanged.
+//!
+//! The broker can store messages in a *collection*, which is a database table of such documents. An
+//! *ingest rule* is the configuration that selects the messages for a collection.
 
 #[doc(hidden)]
 pub mod description;

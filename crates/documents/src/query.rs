@@ -1,4 +1,4 @@
-//! MongoDB's `find`, `count` and `aggregate` on a collection.
+//! MongoDB's `find`, `count` and `aggregate` on a collection, which is a table of JSON documents.
 //!
 //! Every query is a pipeline of stages, which one evaluator runs. For a stored collection, the
 //! database first discards the documents that cannot match (`translate`), with the indexes and in
@@ -123,7 +123,8 @@ impl Query {
         Ok(Self::new(stages))
     }
 
-    /// Builds a query that returns a document if `limit` cuts off the result of a `find`. Returns
+    /// Builds a query that tests whether the default `limit` truncates the result of the `find` in
+    /// `body`. That query returns one document if more documents match, and none otherwise. Returns
     /// `None` if the body has its own limit.
     #[doc(hidden)]
     pub fn first_beyond_limit(body: &str, limit: u64) -> Result<Option<Self>, Error> {

@@ -67,8 +67,8 @@ impl<'a> Series<'a> {
     /// `None` if the collection has never had series.
     ///
     /// The gap flag is cleared, because that node has every document that is still uncounted.
-    /// Unlike [`Series::state`], this also works while a lost file is being fetched from other
-    /// nodes.
+    /// Unlike [`Series::state`], this also works while a lost SQLite file is being fetched from
+    /// other nodes.
     pub fn open(self) -> Result<Option<State>, Error> {
         self.write_even_if_full(|tables, _| {
             let Some(before) = tables.state()? else {
@@ -85,8 +85,9 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Waits until the series have counted the documents that are stored now. If `is_enabled` is
-    /// false, nothing counts them, so the call fails instead of waiting.
+    /// Waits until the series have counted the documents that are stored now. `is_enabled` says
+    /// whether series are configured for the collection. If they are not, nothing counts the
+    /// documents, so the call fails instead of waiting.
     pub fn wait_until_aggregated(
         self,
         is_enabled: bool,
@@ -158,8 +159,8 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Counts a bounded number of the stored documents up to the id `until`. Returns the new state,
-    /// and the readings that a limit excluded.
+    /// Adds the readings of a bounded number of stored documents to the series, up to the id
+    /// `until`. Returns the new state, and the readings that a limit excluded.
     pub fn backfill(self, until: u64) -> Result<(State, SkippedReadings), Error> {
         self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;
@@ -193,8 +194,8 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Deletes a bounded number of the rollups that begin before the time given for their
-    /// resolution, and returns that number.
+    /// Deletes a bounded number of the rollups that begin before their cutoff time, and returns
+    /// that number. `starts` has the cutoffs for quarter hours, hours and days.
     pub fn trim_rollups(self, starts: [i64; 3]) -> Result<u64, Error> {
         self.write_even_if_full(|tables, rows_max| {
             let before = tables.existing_state()?;

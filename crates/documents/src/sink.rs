@@ -1,11 +1,12 @@
 //! The databases that store collections.
 //!
 //! A collection is a named set of JSON documents that are made from messages. It is stored in a
-//! table of the same name, with the columns `id`, `topic`, `received_at` and `doc`. Invariant: rows
-//! and their collection's cursor change in one durable transaction.
+//! table of the same name, with the columns `id`, `topic`, `received_at` and `doc`. Its cursor
+//! records the last message that it has stored. Invariant: rows and their collection's cursor
+//! change in one durable transaction.
 //!
-//! A sink is the storage of one virtual host: a SQLite file or a PostgreSQL schema. A cursor
-//! records the last message that a collection has stored.
+//! A sink is the storage of one virtual host: a SQLite file or a PostgreSQL schema. A schema
+//! records its owner, which is the only broker that may write to it.
 
 mod errors;
 pub(crate) mod names;
@@ -141,7 +142,7 @@ pub trait Sink: Send + Sync {
 
     /// Durably stores rows, which may be none, and moves the cursor. It fails and changes nothing
     /// unless the cursor is at `from`. After any error the outcome is unknown until
-    /// [`Sink::open_collection`].
+    /// [`Sink::open_collection`] has read the cursor again.
     fn append(
         &self,
         name: &CollectionName,

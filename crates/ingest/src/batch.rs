@@ -1,4 +1,4 @@
-//! Reads committed entries from a backlog and turns them into rows.
+//! Turns committed messages into the rows of a collection, which is a table of JSON documents.
 //!
 //! A backlog is the queue in which a collection's messages wait, each as one entry. The sink is the
 //! database that stores the rows, and its cursor names the last entry that it has stored.
@@ -22,8 +22,9 @@ const READ_ENTRIES_MAX: usize = 8192;
 /// The most bytes of messages in one read, unless it has only one message.
 const READ_BYTES_MAX: u64 = 3 << 20;
 
-/// A batch normally consists of one read. With time series it has up to this many, because each
-/// transaction rewrites every series that it touches, so fewer transactions cost less.
+/// A batch normally consists of one read. If the collection has time series, a batch has up to this
+/// many reads. Each transaction rewrites every series that it touches, so fewer transactions cost
+/// less.
 const SERIES_READS_MAX: usize = 4;
 
 /// A batch ends with the message whose rows reach this size. An array that is split into one row
@@ -48,7 +49,7 @@ pub(crate) struct Batch {
     pub(crate) damaged: Vec<Sequence>,
     /// The cursor once the rows are stored.
     pub(crate) cursor: Cursor,
-    /// The last entry.
+    /// The sequence number of the batch's last entry.
     pub(crate) last: Sequence,
     /// Whether the backlog has entries after `last`.
     pub(crate) has_more: bool,
@@ -125,6 +126,7 @@ impl Batch {
                 let messages = peek::read_all(&ingest.node, shard, chunk.to_vec());
                 for peeked in messages.ok_or_else(|| unreadable_error(shard))? {
                     if self.is_full() {
+                        // End the batch at the last entry that was added.
                         self.last = Sequence(self.cursor.sequence);
                         self.has_more = true;
                         return Ok(());

@@ -37,7 +37,7 @@ use followers::{Followers, Progress};
 /// How long a change of indexes waits for a majority.
 const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The collections of a virtual host during one leadership of this node.
+/// The collections of a virtual host during one term in which this node is its leader.
 pub(crate) struct Leader {
     node: Arc<Node>,
     pub(crate) shard: Arc<ShardDriver>,
@@ -48,8 +48,8 @@ pub(crate) struct Leader {
     /// Describes where the collections are stored. Other members check that they use the same
     /// store.
     location: String,
-    /// `Ok` once the collections that were deleted while this node was away are removed from the
-    /// file.
+    /// `Ok` once the collections that were deleted under earlier leaders have been removed from
+    /// this node's SQLite file.
     prepared: Mutex<Result<(), Error>>,
     followers: Mutex<Followers>,
     /// Signals a change of `followers`.
@@ -111,8 +111,8 @@ impl Leader {
         self.prepared.lock().clone()
     }
 
-    /// Removes deleted collections and starts missing links before a round of the feeder. Returns
-    /// whether the sink may be written.
+    /// Removes deleted collections and starts missing links before each pass of the feeder over the
+    /// backlogs. Returns whether the sink may be written.
     pub(crate) fn prepare(self: &Arc<Self>, ingest: &Ingest) -> bool {
         if self.check_prepared().is_err() {
             let outcome = self.remove_deleted();

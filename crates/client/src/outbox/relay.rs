@@ -126,6 +126,8 @@ impl Relay {
     ///
     /// There is no time limit. To set one, drop this future and call [`stop`](Self::stop).
     pub async fn run_until_empty(&self) -> Result<RelayCounts, Error> {
+        // The application has already seen this relay end. Returning its earlier result would
+        // wrongly suggest that the rows added since then were published.
         if self.has_ended.load(Ordering::Relaxed) {
             // If the relay ended with an error, report that error instead.
             self.stopped().await?;

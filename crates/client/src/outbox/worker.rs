@@ -18,7 +18,8 @@ use crate::{Error, ErrorKind, Failure, PublishError, Publisher};
 
 /// A relay's access to its database. An error of any kind but `Database` ends the relay.
 pub(super) trait Store: Send + 'static {
-    /// Whether the publisher retries after a nack, which holds up the next batch.
+    /// Whether the publisher retries after a nack before it reports the outcome. Such retries delay
+    /// the next batch.
     const RETRIES_NACKS: bool;
 
     /// Returns the next rows to send. It is cancelled only when the relay ends.
@@ -224,7 +225,8 @@ async fn publish(
 
     for (row, mut confirmation) in sent {
         // After a stop, poll once more to collect an outcome that has already arrived. Tokio's
-        // cooperative budget must not hide it.
+        // cooperative budget could make a finished future return `Pending`, so the budget is
+        // disabled.
         tokio::task::coop::unconstrained(&mut confirmation).now_or_never();
         match std::pin::Pin::new(&mut confirmation).take_output() {
             Some(Ok(_)) => outcomes.confirmed.push(row.row_id),

@@ -40,9 +40,10 @@ const CONFIRM_MODE: [Method<'_>; 1] = [Method::ConfirmSelect(ConfirmSelect { now
 pub(super) struct Shared {
     pub(super) options: PublisherOptions,
     pub(super) state: Mutex<State>,
-    /// One permit for each free byte of the window. A message takes at least `permits_min`, which
-    /// limits the number of messages.
+    /// Enforces both limits of the window. It has one permit for each free byte.
     capacity: Semaphore,
+    /// The number of permits that even the smallest message takes. It is the byte limit divided by
+    /// the message limit, so the semaphore also limits the number of messages.
     permits_min: u32,
     /// The total number of permits. A message that exceeds the window takes all of them.
     permits_max: u32,
@@ -55,7 +56,7 @@ pub(super) struct State {
     pub(super) window: Window,
     /// The broker's reason for blocking publishers, while it does so.
     blocked: Option<String>,
-    /// Why there is no connection, or why an import waits.
+    /// Why there is no connection, or why an import has been postponed.
     error: Option<Error>,
     /// The time at which open messages are abandoned. It is set once a close is requested.
     close_at: Option<Instant>,
@@ -122,8 +123,8 @@ impl Shared {
                 tokio::time::timeout_at(entry.deadline.into(), self.capacity.acquire_many(permits))
                     .await;
             // Check the deadline again. The permits may come from earlier messages that expired at
-            // the same deadline, and this message must not overtake them if the caller publishes
-            // them again.
+            // the same deadline, and which the caller may publish again. If this message were sent
+            // now, it would overtake them.
             if let Ok(Ok(acquired)) = acquired
                 && Instant::now() < entry.deadline
             {
@@ -274,7 +275,8 @@ impl Driver {
             error = self.stay_connected(&mut connector, &mut connection) => Some(error),
             () = self.run_timers() => None,
         };
-        // A broker that is blocked, or owes confirms, would not answer a close soon.
+        // A broker that blocks publishers, or has not confirmed every message, would not answer a
+        // close soon.
         let is_responsive = self.stop(failure);
         if let Some(connection) = connection
             && is_responsive

@@ -1,9 +1,10 @@
-//! An entry is a published message that has no outcome yet. It is encoded once for all attempts.
+//! An entry is a published message that has no outcome (a confirm or a failure) yet. It is encoded
+//! once for all attempts.
 //!
 //! A *refusal* is the closing of a channel by the broker because of some message. An *import* is an
 //! exported message that is being restored. Its header `x-menzil-import` begins with the total size
-//! of the imports that this publisher sent before it. The broker needs that total because its own
-//! count restarts with each connection.
+//! of the imports that this publisher sent before it. The broker counts the bytes that are imported
+//! into a stream, but only for each connection. The header gives it the total across reconnections.
 
 use std::cell::RefCell;
 use std::ops::Range;

@@ -17,14 +17,16 @@
 //!
 //! A broker refuses a message by closing the channel, and does not say which message it was. The
 //! pending entries then become *suspects*, which are sent one at a time until one is refused again.
-//! To save round trips, suspects that resemble an accepted message are sent together: all of them
-//! after their first refusal, and in small groups after their second. A refusal therefore causes at
-//! most four copies of a good message.
+//! To save round trips, once the broker accepts a suspect, similar suspects are sent together
+//! again. Entries that were pending at two refusals are sent only in small groups, and entries that
+//! were pending at three are always sent alone. A refusal therefore causes at most four copies of a
+//! good message.
 //!
-//! A return has no sequence number, and is matched by its content. It lacks the BCC header, so two
-//! messages that may differ only in that header are never pending together.
+//! A returned message has no sequence number, and is matched by its content. The broker removes its
+//! BCC header, so two messages that may differ only in that header are never pending together.
 //!
-//! An *import* is an exported message that is being restored.
+//! An *import* is an exported message that is being restored. If its destination is full, the
+//! broker closes the channel, and the import is sent again later.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -56,7 +58,7 @@ pub(super) struct Window {
     /// An upper bound on the numbers of the suspects, which limits the search for them.
     suspect_number_max: u64,
     /// The limit on pending entries. It restarts at 1 after a refusal and grows with every ack, so
-    /// that a series of bad messages does not resend the whole window for each.
+    /// that a series of bad messages does not resend the whole window once for each bad message.
     pending_max: usize,
     /// Whether an expired message was pending on this channel. The broker may still return or
     /// refuse that message.
@@ -252,6 +254,7 @@ impl Window {
                 }
             }
         }
+        // The attempt is over. `Entry::fail` would report a pending entry as possibly stored.
         entry.state = MessageState::Waiting;
         entry.is_sent_alone = false;
         entry.refusals = 0;
@@ -378,8 +381,9 @@ impl Window {
         self.pending_max = 1;
         for entry in &mut self.queued {
             entry.refusals = 0;
-            // The broker stores imports in order, and would confirm one that it already has. If it
-            // refused the first, it therefore has none of the later ones either.
+            // The broker stores imports in order, and would confirm one that it already has. If the
+            // broker refused the first import, it has therefore stored neither that import nor any
+            // later one.
             if is_first_refused && entry.is_import {
                 entry.state = MessageState::Waiting;
                 entry.may_be_stored = false;

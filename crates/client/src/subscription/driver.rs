@@ -22,8 +22,8 @@ use crate::connector::Connector;
 use crate::event::Subscribers;
 use crate::{Acknowledger, Delivery, Error, ErrorKind, Event, Message, SubscriptionOptions};
 
-/// If a channel is closed within this time, its connection is replaced too, so that the reconnect
-/// backoff applies.
+/// If a channel is closed within this time of being opened, its connection is replaced too, so that
+/// the reconnect backoff applies.
 const CHANNEL_LIFE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -193,8 +193,8 @@ impl State {
         Ok(())
     }
 
-    /// A resumed stream starts with the last message that the application took. If that repeat has
-    /// arrived, this acknowledges and removes it.
+    /// A resumed stream starts with the last message that the application took. If that repeated
+    /// message has arrived, this method acknowledges it and removes it from `arrived`.
     fn skip_repeat(&mut self, arrived: &mut VecDeque<BufferedDelivery>) -> Result<(), Error> {
         if let Some(position) = &mut self.stream_position
             && let Some(next) = arrived.front()
@@ -300,6 +300,8 @@ impl Driver {
             .stream_position
             .as_ref()
             .map(Position::start_offset);
+        // `start_offset` is set only if support for streams is enabled. An application that also
+        // passes its own offset expects a stream.
         let must_be_stream =
             start_offset.is_some() && options.arguments.get(STREAM_OFFSET).is_some();
         let may_be_stream = start_offset.is_some() && remaining_deliveries != Some(0);
@@ -339,8 +341,10 @@ impl Driver {
         }))
     }
 
-    /// Opens a channel on the `reusable` connection or on a new one. Returns the connection and
-    /// whether the broker accepted `probe`, or `None` if the reusable connection fails.
+    /// Opens a channel on the `reusable` connection or on a new one. The requests in `probe` are
+    /// tried first, and `requests` are sent if there is no probe or the broker refuses it. Returns
+    /// the connection and whether the broker accepted `probe`, or `None` if the reusable connection
+    /// fails.
     async fn open_channel(
         &self,
         connector: &mut Connector,

@@ -63,6 +63,7 @@ enum Stage {
     Draining(Instant),
     /// `tail` is starting, but `bulk` may receive messages until `basic.cancel-ok`.
     Switching,
+    /// Only `tail` is receiving.
     Tail,
     Cancelled,
 }
@@ -103,6 +104,7 @@ impl<'a> FlowControl<'a> {
     /// The requests that start the current consumer.
     pub(super) fn start_requests(&self) -> Vec<Method<'a>> {
         let (consumer_tag, prefetch_count) = match self.stage {
+            // An empty consumer tag makes the broker generate one.
             _ if self.stream_consumer_tag.is_some() => (b"".as_slice(), self.prefetch),
             Stage::Bulk | Stage::Draining(_) => (BULK_CONSUMER_TAG, self.prefetch),
             Stage::Switching | Stage::Tail => (TAIL_CONSUMER_TAG, 1),

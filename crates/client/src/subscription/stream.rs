@@ -43,7 +43,8 @@ struct Progress {
     /// Whether the next message may be the repeat. This is set from a reconnect until a message
     /// arrives.
     awaits_repeat: bool,
-    /// Whether only the repeat can show that the stream is the same.
+    /// Whether the consumer tag failed to prove that this is the same stream as before. Only the
+    /// repeat can then prove it.
     is_identity_unverified: bool,
 }
 

@@ -83,7 +83,8 @@ impl QueryDeadline {
         self.first_error.get().is_none()
     }
 
-    /// Whether `result` is a success. The first error is kept for [`QueryDeadline::recorded_result`].
+    /// Returns whether `result` is a success. The first error is kept for
+    /// [`QueryDeadline::recorded_result`].
     pub(super) fn record_result(&self, result: Result<(), Error>) -> bool {
         let Err(error) = result else {
             return true;

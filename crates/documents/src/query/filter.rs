@@ -1,5 +1,8 @@
 //! Parses MongoDB's query filters. The module `matching` evaluates them, and `translate` turns them
 //! into SQL.
+//!
+//! The *time fields* are `_received_at` and `_time`, in which the broker stores a message's arrival
+//! time and the time that its payload reports, in milliseconds since 1970.
 
 use std::cmp::Ordering;
 
@@ -30,7 +33,8 @@ pub(super) enum LogicTree<T> {
 
 pub(super) enum Condition {
     Field(Path, Predicate),
-    /// `$geoWithin` or `$near` on a field, or on `lat` and `lon` if there is no such field.
+    /// `$geoWithin` or `$near` on the field at a path. If there is no path, or the document lacks
+    /// that field, the top-level fields `lat` and `lon` are tested.
     Within(Option<Path>, Shape),
     Expression(Expression),
 }

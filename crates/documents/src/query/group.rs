@@ -32,7 +32,8 @@ pub(super) struct Group {
     needed_fields: NeededFields,
 }
 
-/// The one document of each group that determines all outputs.
+/// The one document of each group that determines all outputs. There is such a document if the
+/// accumulators are all `$first` or all `$last`.
 #[derive(Clone, Copy)]
 pub(super) enum DecidingDocument {
     First,

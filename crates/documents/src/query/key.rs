@@ -45,14 +45,15 @@ pub(super) fn fill_sql_template<const N: usize>(
 }
 
 impl IndexKey {
-    /// The key as a bound value.
+    /// Returns the key as an SQL value that can be compared with the result of [`path_key_sql`].
     pub(super) fn to_sql(&self, dialect: Dialect) -> Expr {
         let text_parameter =
             |text: String| fill_sql_template(dialect, "CAST({} AS text)", [Expr::val(text)]);
         let tag = match (self, dialect) {
             (Self::Number(number), Dialect::Sqlite) => {
-                // SQLite reads the operand as it reads documents, so that both round alike. The
-                // literal 9e999 overflows to infinity, and adding 0.0 makes the result a float.
+                // Pass the number through SQLite's JSON parser, so that it is rounded in the same
+                // way as the numbers in documents. The literal 9e999 overflows to infinity, and
+                // adding 0.0 makes the result a float.
                 let text = format!("{number:e}").replace("inf", "9e999");
                 return fill_sql_template(
                     dialect,

@@ -14,7 +14,7 @@ use super::filter::Predicate;
 use super::key::{IndexKey, TEXT_CHARS_MAX};
 use super::value::{Value, truncate};
 
-/// Below this, no two integers round to the same float.
+/// Below this magnitude (2^53), no two integers round to the same float.
 const EXACT_NUMBER_MAX: f64 = 9_007_199_254_740_992.0;
 
 #[derive(Clone, Debug)]
@@ -118,7 +118,8 @@ impl KeySet {
             .take_while(|character| !matches!(*character, '\0' | char::MAX));
         let first: String = usable.take(TEXT_CHARS_MAX).collect();
         let is_exact = is_prefix_sufficient && first == prefix;
-        // The range ends at the prefix with its last character incremented.
+        // The range ends at the prefix with its last character incremented. For an empty prefix it
+        // ends at `Missing`, the first key after all strings.
         let mut stem = first.clone();
         let next = stem.pop().and_then(|last| (last..=char::MAX).nth(1));
         let upper_key = next.map_or(IndexKey::Missing, |next| {

@@ -43,11 +43,13 @@ pub(super) struct Plan<'a> {
     pub(super) ids: ColumnRange,
     /// The lookups that an index can answer, with the most promising first.
     pub(super) lookups: Vec<IndexLookup>,
-    /// The stages after the filter and the order.
+    /// The stages that remain to be run after `filter` and `order` have been applied.
     pub(super) remaining_stages: &'a [Stage],
 }
 
 impl<'a> Plan<'a> {
+    /// Plans the reading for `stages`. `indexes` lists the paths on which users have created an
+    /// index.
     pub(super) fn new(stages: &'a [Stage], indexes: &[String]) -> Self {
         let (filter, mut rest) = match stages {
             [Stage::Match(filter, _), rest @ ..] => (Some(filter), rest),

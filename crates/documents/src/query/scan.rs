@@ -29,7 +29,7 @@ use crate::control::MemoryReservation;
 
 const FIRST_PAGE_ROWS_MAX: u64 = 256;
 const PAGE_ROWS_MAX: u64 = 8192;
-/// A page ends with the document that exceeds this.
+/// A page ends with the document that takes it above this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// The most ids that one statement lists.
 const BATCH_IDS_MAX: usize = 1000;
@@ -46,6 +46,7 @@ type OnDocument<'a> = dyn FnMut(Document<'_>) -> Flow + 'a;
 pub(super) struct Scan<'a> {
     table: Table<'a>,
     order: IndexOrder,
+    /// The SQL condition that discards the documents that cannot match.
     condition: Option<Expr>,
     /// The first and last id that remain to be read.
     ids: ColumnRange,
@@ -218,8 +219,9 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// Sets the next row limit from the size of the last page. PostgreSQL transfers even the rows
-    /// that are not read, so the limit leaves a margin for documents that are a quarter larger.
+    /// Sets the next row limit from the size of the last page. If a page reaches its byte limit
+    /// early, PostgreSQL still transfers the remaining rows. To avoid that waste, the row limit
+    /// assumes that the next documents are a quarter larger.
     fn adapt_page_rows(&mut self, rows: usize, bytes: usize) {
         const GROWTH_FACTOR_MAX: u64 = 8;
         // Adding 1 prevents a division by zero.

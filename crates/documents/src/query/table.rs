@@ -172,6 +172,7 @@ impl Table<'_> {
                 .take()
         };
 
+        // An index does not cover the elements of arrays, so any document with an array may match.
         let mut subqueries = subquery_for_key(&IndexKey::Array);
         subqueries.unions(
             keys.iter()
@@ -231,8 +232,9 @@ pub(super) fn column_sql(name: &'static str, use_index: bool) -> Expr {
     }
 }
 
-/// Restricts a column to a range. SQLite cannot evaluate `bound + 0` in advance, so it assumes that
-/// the range is narrow in every index, whether or not it has statistics.
+/// Restricts a column to a range. Each bound is written as `bound + 0`, which SQLite's planner
+/// cannot evaluate in advance. The planner then always assumes a narrow range, so that statistics
+/// do not change its estimate.
 pub(super) fn range_condition(column: Expr, range: ColumnRange) -> Expr {
     column.between(
         plus_zero(Expr::val(range.first)),

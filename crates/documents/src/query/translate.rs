@@ -25,11 +25,13 @@ const VALUES_MAX: usize = 2000;
 /// A filter in SQL.
 pub(super) struct SqlFilter {
     pub(super) expression: Expr,
-    /// Whether it decides every document that has no arrays on the filter's paths.
+    /// Whether the expression is TRUE or FALSE, and not NULL, for every document that has no arrays
+    /// on the filter's paths.
     pub(super) is_exact: bool,
 }
 
-/// A translation in progress, with counts of what it has used of the limits.
+/// A translation in progress, with its counts towards [`TERMS_MAX`], [`PATH_PARTS_MAX`] and
+/// [`VALUES_MAX`].
 struct Translator {
     dialect: Dialect,
     is_exact: bool,
@@ -178,7 +180,8 @@ pub(super) fn index_expression(dialect: Dialect, path: &Path) -> Expr {
     column_for_path(path).map_or_else(|| key::path_key_sql(dialect, path), Expr::col)
 }
 
-/// Whether a document has one of `keys`. With no keys, whether it has an array on the path.
+/// Returns the condition that a document has one of `keys` at `path`. If `keys` is an empty list,
+/// the condition selects the documents with an array on the path.
 pub(super) fn key_condition(dialect: Dialect, path: &Path, keys: &KeySet) -> Expr {
     match column_for_path(path) {
         Some(column) => column_in(dialect, column, keys),

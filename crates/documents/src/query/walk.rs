@@ -34,13 +34,15 @@ use crate::sink::CollectionInfo;
 
 /// Each band is this many times as large as the previous one.
 const BAND_GROWTH_FACTOR: u64 = 8;
-/// The size of the largest band. Beyond it, all remaining documents are read.
+/// The size of the largest band. If a band would be larger, all remaining documents are read at
+/// once.
 const BAND_DOCUMENTS_MAX: u64 = 200_000;
 /// The number of ids that can be fetched from an index at little cost.
 const FEW_IDS: u64 = 1000;
 /// Finding one group in its index costs about as much as reading this many documents.
 const DOCUMENTS_PER_GROUP_MIN: u64 = 100;
-/// The bounds of the limit on the number of groups, which grows with the collection.
+/// A walk is not used if there are too many groups. That limit grows with the collection, from this
+/// minimum to [`GROUP_LIMIT_MAX`].
 const GROUP_LIMIT_MIN: u64 = 16;
 const GROUP_LIMIT_MAX: u64 = 10_000;
 /// Another index is preferred if it finds at most this many times the documents of the next band.
@@ -112,6 +114,7 @@ impl<'a> Walk<'a> {
         let (Some(sort), Some(deciding)) = (&group.order, group.deciding_document()) else {
             return Ok(None);
         };
+        // A group key such as `{"device": "$device"}` forms the same groups as its only field.
         let mut value = &group.key;
         if let Expression::Object(fields) = value
             && let [(_, only)] = fields.as_slice()
@@ -126,7 +129,8 @@ impl<'a> Walk<'a> {
             return Ok(None);
         };
 
-        // All documents of a group have the same value at `group_path`.
+        // All documents of a group have the same value at `group_path`, so the first sort key on
+        // another path determines their order.
         let Some(key) = sort.keys.iter().find(|key| Some(&key.path) != group_path) else {
             return Ok(None);
         };
@@ -173,14 +177,14 @@ impl<'a> Walk<'a> {
         // Each time the band grows, check whether another index can supply all remaining documents
         // more cheaply. For groups, skip the first check: until some groups are found, the lookup
         // of the missing groups covers all documents.
-        let mut tried_size = if matches!(self.goal, Goal::Groups(..)) {
+        let mut checked_band_size = if matches!(self.goal, Goal::Groups(..)) {
             band_size
         } else {
             0
         };
         while self.goal.remaining() > 0 && !unread_keys.is_empty() {
-            let has_grown = band_size > tried_size;
-            tried_size = band_size;
+            let has_grown = band_size > checked_band_size;
+            checked_band_size = band_size;
             if has_grown && let Some(lookups) = self.lookups_for_rest(band_size)? {
                 return self.read(unread_keys.make_contiguous(), &lookups, None, offer);
             }
@@ -217,6 +221,8 @@ impl<'a> Walk<'a> {
                 texts.narrow(lookup.keys.clone());
             }
         }
+        // A table column holds only numbers, and a range in a filter matches only numbers or
+        // strings. Otherwise every type is read, in MongoDB's order.
         let mut types = if translate::column_for_path(self.path).is_some() {
             vec![numbers]
         } else if lookup.is_some() {
@@ -250,6 +256,8 @@ impl<'a> Walk<'a> {
             self.source
                 .table
                 .value_at(self.path, &whole_range, self.descending, band_size - 1)?;
+        // The boundary is the key of the band's last document. If there is no such key inside the
+        // range, the whole range is read as one band.
         let boundary = value
             .as_ref()
             .and_then(keys::value_to_key)
@@ -261,8 +269,8 @@ impl<'a> Walk<'a> {
             return Ok(None);
         };
 
-        // Split the range at the boundary key, which forms a band of its own. Only that band can be
-        // known to have equal values.
+        // Split the range at the boundary key, which forms a band of its own. If that key is exact,
+        // the documents of its band have equal values and can be read in `tie_order`.
         let end = KeyBound::new(key.clone(), false);
         let lower_range = KeySet::Range(low, end.clone());
         let upper_range = KeySet::Range(end, high);
@@ -397,7 +405,9 @@ impl<'a> Source<'a> {
         self.collection.indexes.contains(&path.parts().join("."))
     }
 
-    /// Whether a path has an index with few arrays, and the filter does not list its values.
+    /// Whether a walk along `path` is worthwhile. The path must be indexed, and few documents may
+    /// have an array on it. If the filter lists the values of the path, they are looked up directly
+    /// instead.
     fn can_walk(self, path: &Path) -> Result<bool, Error> {
         if self
             .filter_lookup(path)
@@ -410,8 +420,9 @@ impl<'a> Source<'a> {
                 && self.finds_at_most(&IndexLookup::arrays_only(path), FEW_IDS)?))
     }
 
-    /// The values at a path that may match. `None` if its index cannot tell them all apart, or if
-    /// reading the documents is cheaper.
+    /// Lists the distinct values at `path` that may match, each of which is one group. Returns
+    /// `None` if the path's index cannot distinguish all values, for example because a document has
+    /// an array there, or if reading the documents is cheaper.
     fn list_groups(self, path: &Path) -> Result<Option<BTreeSet<Value>>, Error> {
         if !self.has_index(path) || !self.finds_at_most(&IndexLookup::arrays_only(path), 0)? {
             return Ok(None);

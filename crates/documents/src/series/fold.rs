@@ -18,7 +18,8 @@ use crate::sink::Dialect;
 /// The number of series and summaries in memory at which they are written to the database.
 const BUFFERED_MAX: usize = 60_000;
 
-/// A new series counts once more towards [`BUFFERED_MAX`] for this many fields of its topic.
+/// The weight of a new series in `Aggregator::buffered` is 1, plus the number of its topic's fields
+/// divided by this constant.
 const FIELDS_PER_EXTRA_WEIGHT: usize = 32;
 
 /// Readings beyond these limits belong to no series.
@@ -56,7 +57,7 @@ pub(super) struct Aggregator {
     first_time: Option<i64>,
     /// A buffer for the path of a reading.
     path: String,
-    /// The positions and values of one document's readings.
+    /// The readings of one document, each as the position of its series in `series` and its value.
     values: Vec<(usize, f64)>,
 }
 
@@ -218,11 +219,12 @@ impl Aggregator {
         self.buffered = 0;
         let entries: Vec<_> = series.iter().filter_map(PendingSeries::entry).collect();
         let series_max = self.state.details.series_max;
-        // Get the number of each series, which is `None` if `series_max` prevents its creation.
+        // Get the number that identifies each series in the database, which is `None` if
+        // `series_max` prevents its creation.
         let numbers = tables.upsert_series(&mut self.state, &entries, series_max)?;
 
         // Rollups after this time cannot exist yet. PostgreSQL inserts them much faster if it need
-        // not look for a conflict.
+        // not look for a conflict. With SQLite, every rollup is treated as if it might exist.
         let stored_time_max = match (tables.db.dialect(), self.state.details.times) {
             (Dialect::Postgres, times) => times.map_or(i64::MIN, |(_, last)| last),
             (Dialect::Sqlite, _) => i64::MAX,

@@ -38,7 +38,7 @@ const BUFFERED_CELLS_MAX: usize = 32_768;
 /// The most rollups that one statement looks up, unless a single period has more.
 const STATEMENT_ROLLUPS_MAX: usize = 4 * BUFFERED_CELLS_MAX;
 
-/// The periods that one statement names.
+/// The most periods that one statement names.
 const PERIODS_MAX: usize = 2000;
 
 /// Up to this many topics are named in the statement that reads documents.
@@ -60,7 +60,7 @@ pub struct LatestReading {
     pub topic: String,
     /// The dotted path.
     pub field: String,
-    /// The device time.
+    /// The time of the reading, in milliseconds since 1970.
     pub time: i64,
     /// The value.
     pub value: f64,
@@ -83,7 +83,7 @@ pub struct Range {
     pub zone: TimeZone,
 }
 
-/// The readings of one group in one period.
+/// One cell of a result: the statistics of one group's readings in one bucket.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bucket {
     /// The start of the period.
@@ -121,6 +121,7 @@ struct Reader<'a> {
     deadline: Instant,
     /// The series of one field, each with the number of its group.
     members: &'a [(&'a LatestReading, usize)],
+    /// The number of groups.
     groups: usize,
 }
 
@@ -398,13 +399,16 @@ impl Reader<'_> {
         if source.is_some() {
             return Ok(false);
         }
+        // The query reads documents. Some are missing if a rollup includes a document that is older
+        // than the oldest stored one.
         let Some((min_id, _)) = self.document_id_range(bounds)? else {
             return Ok(false);
         };
         Ok(min_id < self.series.read(self.deadline, tables::first_id)?)
     }
 
-    /// The finest resolution that goes back furthest.
+    /// Chooses the rollups from which the range of document ids is read. It takes the resolution
+    /// that reaches back furthest, and the finest in a tie.
     fn resolution_for_ids(&self, bounds: &[i64]) -> Resolution {
         let finest = Resolution::ALL
             .into_iter()

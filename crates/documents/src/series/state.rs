@@ -13,7 +13,8 @@ const HISTORY_MAX: usize = 16;
 /// The settings of a collection's series, which come from its ingest rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The paths of the device's time, for documents without `_time`. These fields get no series.
+    /// The paths of the fields in which a device reports the time of its readings, for documents
+    /// without `_time`. These fields get no series.
     pub time_fields: Vec<String>,
     /// The limit on the number of series.
     pub series_max: u64,
@@ -36,7 +37,8 @@ pub struct State {
 /// The part of the state that is stored as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Details {
-    /// The history of [`Settings::time_fields`]. Each value applies to the documents after its id.
+    /// The history of [`Settings::time_fields`]. Each element has a document id, and the fields
+    /// that apply to the documents after that id.
     pub(super) time_fields: Vec<(u64, Vec<String>)>,
     pub(super) series_max: u64,
     pub(super) series_count: u64,

@@ -40,7 +40,7 @@ impl Resolution {
     }
 }
 
-/// A value, with its device time and the id of its document.
+/// A value, with the time at which the device measured it and the id of its document.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Reading {
     pub(super) value: f64,

@@ -137,8 +137,8 @@ impl<'a> Tables<'a> {
         Ok(true)
     }
 
-    /// Creates the missing tables. The documents are then counted from the start, and skipped
-    /// where a remaining rollup has them.
+    /// Creates the missing tables. The documents are then counted from the start, and each rollup
+    /// that still exists skips the documents that it already includes.
     pub(super) fn create(&mut self, mut state: State) -> Result<State, Error> {
         let last_id = self.db.cursor(self.name)?.last_id;
         self.create_tables()?;
@@ -211,6 +211,7 @@ impl<'a> Tables<'a> {
                 state.include_time(row.integer(0)?);
                 state.include_time(row.integer(1)?);
                 state.details.last_series = state.details.last_series.max(row.integer(2)?);
+                // The existing rollups may already include any of the stored documents.
                 state.replay_id = state.replay_id.max(last_id);
                 Ok(())
             })?;
@@ -240,9 +241,9 @@ impl<'a> Tables<'a> {
             .insert(&self.db.table(SERIES_STATE), &columns, &conflict)
     }
 
-    /// Creates missing series while there are fewer than `series_max`, and keeps the latest
-    /// readings. Returns the number of each entry's series. The number is `None` if the limit
-    /// prevented the series' creation.
+    /// Creates missing series while there are fewer than `series_max`, and updates their latest
+    /// readings. Returns the number that identifies each entry's series. The number is `None` if
+    /// the limit prevented the series' creation.
     pub(super) fn upsert_series(
         &mut self,
         state: &mut State,
@@ -419,7 +420,8 @@ impl<'a> Tables<'a> {
     }
 
     /// Reads a page of the documents whose ids are above `after` and at most `last`, and returns it
-    /// with the id that it reaches. With `topics`, documents of other topics may be left out.
+    /// with the id after which the next page starts. With `topics`, documents of other topics may
+    /// be left out.
     pub(super) fn read_documents(
         &mut self,
         after: u64,
@@ -443,6 +445,7 @@ impl<'a> Tables<'a> {
             )
         };
 
+        // Read the sizes first, so that the second statement fetches only one page of documents.
         let select_sizes = format!("SELECT id, {size} {} LIMIT {rows_max}", range(last));
         let page_end = self.find_page_end(&select_sizes, last, rows_max)?;
 

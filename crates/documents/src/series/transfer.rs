@@ -1,8 +1,8 @@
 //! Copies series to another node or to a backup, page by page while they change.
 //!
 //! A series has the numbers, or readings, of one topic and field. A rollup summarizes one series
-//! for one period. Counting a document adds its readings to the rollups. A copy has a gap if
-//! documents were deleted before it counted them.
+//! for one period. Counting a document adds its readings to the rollups. A node's series have a gap
+//! if documents were deleted before the node counted them.
 //!
 //! The pages of one transfer cover every document that the source had counted at its first page,
 //! and some rollups also cover later ones. The receiver counts the later documents again, and each
@@ -32,7 +32,8 @@ pub struct Position {
     since: u64,
     /// The last id that the source had counted at the first page, or `None` before that page.
     counted_id: Option<u64>,
-    /// The table that is being read: 0 for the latest values, and 1 to 3 for the resolutions.
+    /// The table that is being read: 0 for the latest values, and 1 to 3 for the rollups of quarter
+    /// hours, hours and days.
     table: usize,
     /// The time and series of the last row.
     after: Option<(i64, i64)>,
@@ -50,7 +51,8 @@ pub struct Page {
     pub next: Option<Position>,
 }
 
-/// Removes the documents after a restore point from the pages of a backup.
+/// Adjusts the pages of a backup for a restore to an earlier time, the restore point. It removes
+/// the rollups that include later documents.
 pub struct Rewind {
     /// The ids of the restored documents.
     first_id: i64,
@@ -141,7 +143,9 @@ impl Rewind {
             if summary.min_id > self.last_id {
                 return false;
             }
-            // The rollup spans the restore point. It is counted again if its documents remain.
+            // The rollup spans the restore point. If its earlier documents are all restored, the
+            // rollup is dropped and they are counted again. Otherwise it cannot be rebuilt, and is
+            // kept.
             if summary.min_id >= self.first_id {
                 self.counted_id = self.counted_id.min(summary.min_id - 1);
                 false
@@ -235,8 +239,9 @@ impl Series<'_> {
             if !page.rows.is_empty() {
                 state.replay_id = state.replay_id.max(page.last_id());
             }
-            // The last page completes the transfer, unless the receiver has lost the progress with
-            // which it began. That happens if its file was replaced meanwhile.
+            // The last page completes the transfer, unless the receiver has now counted fewer
+            // documents than when the transfer began. That happens if its SQLite file was replaced
+            // meanwhile, and it then lacks the rows that the transfer omitted.
             let is_last_page = page.next.is_none();
             let has_lost_progress = before.counted_id < page.position.since;
             if is_last_page && !has_lost_progress {

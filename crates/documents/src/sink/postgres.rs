@@ -1,5 +1,5 @@
-//! Stores the collections of one virtual host in a PostgreSQL schema, with one connection that
-//! writes and a pool of connections that read.
+//! Stores the collections (tables of JSON documents) of one virtual host in a PostgreSQL schema,
+//! with one connection that writes and a pool of connections that read.
 //!
 //! Only one broker may write to a schema. The schema therefore stores a *claim*, which identifies
 //! its current writer, and every write transaction checks that claim (see the module `owner`).
@@ -172,6 +172,8 @@ impl Postgres {
         let mut connection = Connection::open(&self.server, &self.schema)?;
         connection.run(WRITE_TIMEOUT, async |db| {
             db.prepare().await?;
+            // A take-over replaces another broker's claim, so it must not fail because of that
+            // claim.
             if role == Role::Writer(ClaimMode::TakeOver) {
                 return Ok(());
             }

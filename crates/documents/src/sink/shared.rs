@@ -13,8 +13,8 @@ use super::{Database, Removable, Sink, Store, names, postgres, sqlite};
 use crate::Error;
 
 /// Lets only a current leader write to PostgreSQL. A connection takes the schema's lock from other
-/// nodes of its cluster, and writes only if `check` succeeds once it has the lock. So no former
-/// leader writes after its successor has.
+/// nodes of its cluster, and writes only if `check` succeeds once it has the lock. A former leader
+/// therefore cannot write once its successor has written.
 pub struct Fence {
     /// The cluster's ID.
     pub cluster: String,
@@ -58,7 +58,8 @@ impl Store {
             if directory.join(Self::sqlite_file_name(vhost)).exists())
     }
 
-    /// The names of the SQLite files of all virtual hosts, including those that are missing.
+    /// The names of the SQLite files of all virtual hosts, including files that should exist but
+    /// are missing from the disk.
     pub fn files(&self) -> Result<Vec<String>, Error> {
         let Database::Sqlite(directory) = &self.database else {
             return Ok(Vec::new());

@@ -1,5 +1,5 @@
-//! Stores the collections of one virtual host in a SQLite file, with one connection that writes and
-//! a pool of connections that read.
+//! Stores the collections (tables of JSON documents) of one virtual host in a SQLite file, with one
+//! connection that writes and a pool of connections that read.
 //!
 //! The inventory is a separate list of the files and their commit counts, which reveals a lost or
 //! outdated file. The reserve is disk space that is set aside so that deletions work on a full
@@ -53,7 +53,8 @@ pub(super) struct Sqlite {
     is_shrinking: AtomicBool,
     /// A counter that is incremented to interrupt a background check of the file.
     interruptions: Arc<AtomicU64>,
-    /// Shared while a reader is in use, and exclusive while the files are deleted.
+    /// Protects the database file and its write-ahead log. Readers take a shared lock, and deleting
+    /// or replacing the files takes the exclusive lock.
     files: RwLock<()>,
     /// Declared before the writer, which must close last to remove the write-ahead log.
     readers: Pool<Connection>,

@@ -1,4 +1,5 @@
-//! Finds the backlogs of a restored journal, and what happened to them after the restore point.
+//! Determines which messages each collection of documents had received at the restore point, the
+//! time to which a backup is restored.
 //!
 //! A backlog is the internal queue in which messages wait until the sink (the database) has stored
 //! them in a collection. A snapshot is the backup's copy of a collection's rows. The restored
@@ -63,7 +64,7 @@ pub(super) struct LaterRecords {
     /// The number of later entries that the sink had stored when the snapshot began. It is
     /// `u64::MAX` if damage makes the number unknown.
     pub(super) in_snapshot: u64,
-    /// The number of entries that the sink had not stored by then.
+    /// The number of later entries that the sink had not stored by then.
     pub(super) not_in_snapshot: u64,
     /// The last document id that the later entries would get in an empty collection.
     pub(super) last_id: u64,
@@ -133,6 +134,7 @@ impl Backlogs {
             }
         });
         read.map_err(io::Error::other)?;
+        // A shard is vacant if this node's replica of it was retired or never completely received.
         backlogs.by_id.retain(|id, _| !logs.is_vacant(id.shard));
         Ok(Self { logs, ..backlogs })
     }
@@ -154,7 +156,7 @@ impl Backlogs {
             }
         });
         if is_damaged {
-            // The count is unknown, so the ids alone must decide which rows are later.
+            // The count is unknown, so the documents' ids alone must decide which rows are later.
             for backlog in self.by_id.values_mut() {
                 backlog.after_restore_point.in_snapshot = u64::MAX;
             }
@@ -283,11 +285,14 @@ impl LaterRecords {
         } else {
             self.not_in_snapshot += 1;
         }
+        // A document's id is its entry's sequence, unless an earlier document has reached that
+        // number.
         self.last_id = sequence.max(self.last_id + 1);
     }
 }
 
-/// Returns `dumped` as a record, or `None` if it is damaged or is not a record.
+/// Returns `dumped` as a record, or `None` if it is damaged, is not a record, or is the placeholder
+/// for records that a repair has dropped.
 pub(super) fn intact_record<'a>(dumped: &Dumped<'a>) -> Option<Record<'a>> {
     if let Dumped::Record {
         position,

@@ -34,6 +34,8 @@ pub(super) fn wait_until_caught_up(
             backlogs.retain(|backlog| backlog.last.0 > 0);
             let mut is_complete = true;
             for backlog in &backlogs {
+                // A copy that has the oldest remaining entry also has all settled entries. If the
+                // backlog is empty, every entry up to the last is settled.
                 let first_unsettled_or_last = backlog.head.unwrap_or(backlog.last);
                 let target = *targets
                     .entry(backlog.id)
@@ -66,7 +68,8 @@ fn local_backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Ve
     }
     let group = cluster.group_of(vhost.as_bytes());
     let engine = cluster.engine();
-    // Fact 0 always counts as applied, so it is found exactly if this node has a replica.
+    // `locate_fact` finds a position in the virtual host's replicated log. Position 0 always counts
+    // as applied, so it is found exactly if this node has a replica.
     match group.filter(|group| engine.locate_fact(*group, 0).is_some()) {
         Some(group) => {
             let (shard, ..) = engine.follower_shard(group)?;

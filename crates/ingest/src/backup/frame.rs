@@ -29,7 +29,7 @@ const BODY_BYTES_MAX: u32 = 1 << 30;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Frame {
-    /// Rows of the next snapshot, in the order of their ids.
+    /// Rows that belong to the following [`Frame::Snapshot`], in the order of their ids.
     #[serde(skip)]
     Rows(Vec<Row>),
     /// A page of the next snapshot's series, which are read after its rows.
@@ -55,6 +55,7 @@ pub(super) enum Frame {
 /// old and the new collection are told apart by journal indexes, such as [`Snapshot::began`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Key {
+    /// The ID of the shard, under which the journal stores the virtual host's records.
     pub(super) shard: u32,
     pub(super) vhost: String,
     pub(super) collection: String,
@@ -74,7 +75,8 @@ pub(super) struct Snapshot {
     /// The last document id that was assigned at that time.
     pub(super) last_id: u64,
     pub(super) rows: u64,
-    /// The number of rows that come from the same message as the preceding row.
+    /// The number of rows that come from the same message as the preceding row, because an array
+    /// was split into one row for each element.
     #[serde(default)]
     pub(super) continuations: u64,
     /// Whether the collection has a limit on its count or size, so that new documents displace old

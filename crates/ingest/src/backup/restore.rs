@@ -1,9 +1,10 @@
-//! Builds the SQLite files of a restored journal: each collection gets the rows of its snapshot
-//! that precede the restore point, and then the journal's later messages.
+//! Rebuilds the SQLite collections of documents as they were at the restore point, the time to
+//! which a backup is restored.
 //!
-//! A snapshot is the backup's copy of one collection. A backlog is the queue in the journal through
-//! which messages reach a collection. The inventory lists the SQLite files that must exist, so that
-//! the server notices a lost file.
+//! A snapshot is the backup's copy of one collection. Each collection gets the rows of its snapshot
+//! that precede the restore point, and then the messages of the restored journal that the snapshot
+//! lacks. A backlog is the queue in the journal through which messages reach a collection. The
+//! inventory lists the SQLite files that must exist, so that the server notices a lost file.
 
 use std::path::Path;
 use std::{fs, io};
@@ -120,8 +121,8 @@ fn add_to_inventory(store: &Store, file_name: &str) -> io::Result<()> {
     }
 }
 
-/// Clears the catalog's list of collections to delete, if this is the first start after a restore.
-/// Call it at every start, before [`crate::Ingest::run`].
+/// Clears the list of virtual hosts whose collections await deletion, if this is the first start
+/// after a restore. Call it at every start, before [`crate::Ingest::run`].
 ///
 /// A virtual host is added to that list before it is deleted, so a restore point between the two
 /// steps would otherwise lose its collections. Restored files hold only collections that must stay.
@@ -161,7 +162,8 @@ fn restore_collections(
         let sink = Store::sqlite(directory).sink(vhost);
         match restore_collection(sink.as_ref(), *id, backlog, saved, &staging) {
             Ok(warning) => warnings.extend(warning.map(|text| describe(&text))),
-            // The server cannot store such a collection either, and keeps its backlog.
+            // SQLite cannot create this collection, for example because of its name. The running
+            // server cannot create it either, and keeps its messages in the backlog.
             Err(Error::Invalid(reason)) => warnings.push(describe(&reason)),
             Err(error) => return Err(io::Error::other(describe(&error))),
         }
@@ -193,7 +195,8 @@ fn restore_collection(
     } = writer.replay(staging, id, snapshot, &saved.rules(&backlog.key))?;
     writer.commit(Cursor {
         sequence: backlog.last_sequence,
-        // The ids of the documents after the restore point stay used.
+        // The ids of the documents after the restore point are skipped, so that they are not
+        // assigned a second time.
         last_id: later.last_id.max(last_id + later.not_in_snapshot),
     })?;
 
@@ -345,6 +348,8 @@ impl<'a> CollectionWriter<'a> {
         let series = Series::new(self.sink.database().map_err(io::Error::other)?, &self.name);
         // Without rows, use an empty range of ids.
         let (first_id, last_row_id) = self.ids.unwrap_or((i64::MAX.cast_unsigned(), 0));
+        // If the restore point precedes the snapshot, `last_id` also covers rows that were not
+        // restored, so use the id of the last restored row.
         let precedes_snapshot = backlog.after_restore_point.in_snapshot > 0;
         let last_id = if precedes_snapshot {
             last_row_id

@@ -180,6 +180,8 @@ impl<'a> Sender<'a> {
                 );
                 let is_change = match self.rules.iter().rfind(|change| change.key == key) {
                     Some(last) => last.rules != rules,
+                    // A restore needs a collection's first rules only if they set options such as
+                    // `time_field` or `split`. Other rules produce the default documents.
                     None => self.continues_log || rules.iter().any(IngestRule::has_sensor_options),
                 };
                 if is_change {
@@ -261,7 +263,8 @@ impl<'a> Sender<'a> {
         let catalog = node.catalog.read();
         let replicas = catalog.groups.iter().filter_map(|([name], group)| {
             Some(Vhost {
-                // Fact 0 always counts as applied, so this finds the shard of any local replica.
+                // Position 0 of a replicated log always counts as applied, so locating it gives the
+                // journal's ID for any virtual host that has a replica on this node.
                 id: cluster.engine().locate_fact(GroupId(group.id), 0)?.shard,
                 name: name.clone(),
             })
@@ -350,13 +353,15 @@ impl<'a> Sender<'a> {
         let vhost_rules = ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name);
         let rules = Rules::new(&vhost_rules, name.as_str());
         let mut counts = RowCounts::default();
+        // `began` and `ended` are journal indexes, by which a restore checks that the collection
+        // existed for the whole snapshot.
         let mut ended = NEVER_ENDED;
         while let Some((_, mut rows)) = next {
             // Rows that were stored after the snapshot began are restored from the journal.
             rows.retain(|row| row.id <= cursor.last_id);
             let Some(last_id) = rows.last().map(|row| row.id) else {
-                // The series are read last, so that they cover every row that retention has
-                // deleted.
+                // The series are read last, so that they include the values of any rows that
+                // retention deleted before they could be sent.
                 let is_complete = self.send_series(vhost, name, &rules, send)?;
                 if is_complete {
                     ended = node.journal.appended(vhost.id);

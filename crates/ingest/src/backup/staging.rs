@@ -109,6 +109,8 @@ impl StagingDatabase {
                 let body_chunks = published.extent.chunks;
                 let mut bytes = Vec::new();
                 part.encode(&mut bytes);
+                // A message refers to its chunks by fact index. In a cluster, that can differ from
+                // the index of the record in this journal.
                 let indexes = body_chunks
                     .indexes()
                     .map(|fact| logs.record_index(shard, fact));
@@ -118,7 +120,8 @@ impl StagingDatabase {
                     shard.0,
                     entry.queue.number(),
                     entry.sequence.0,
-                    // A backlog entry keeps its encoded receipt in the field for the expiry time.
+                    // A backlog entry keeps its encoded `Receipt`, which has the arrival time, in
+                    // the field for the expiry time.
                     entry.expires_at.unwrap_or_default(),
                     logs.record_index(shard, body_chunks.first),
                     body_chunks.count,

@@ -69,12 +69,14 @@ impl Leader {
             // With PostgreSQL, a majority only has to answer that it uses the same database.
             return self.wait_for_majority(&|_| true, TIMEOUT).map(drop);
         };
-        // Commit the backlog first. Otherwise its number, which is part of the generation, could be
-        // reused after a change of leader.
+        // Commit the backlog's declaration first. Otherwise its queue ID, which is part of the
+        // generation, could be reused after a change of leader.
         self.sync()?;
         let generation = self.generation(backlog.id);
         let opened = copies.open(&backlog.collection, generation);
         let mut local = opened.inspect_err(|error| {
+            // A collection that SQLite cannot create has no rows. Record it, so that a change of
+            // voters does not wait for its rows.
             let invalid = &mut self.followers.lock().invalid_collections;
             if matches!(error, Error::Invalid(_)) && !invalid.contains(&generation) {
                 invalid.push(generation);
@@ -152,6 +154,8 @@ impl Leader {
         let is_complete = best_sequence >= required_sequence(backlog, settled_sequence);
 
         let members = self.members().ok_or_else(not_leader)?;
+        // The rows that a member once had are unknown if it has not answered, or if it is fetching
+        // a replacement for a lost file.
         let is_unknown = |id: NodeId| {
             !answered.contains(&id)
                 || followers.fetching_members.contains(&id)
@@ -210,7 +214,8 @@ impl Leader {
 /// no entry is known to be settled.
 fn required_sequence(backlog: &BacklogView, settled_sequence: u64) -> u64 {
     // While entries from an earlier leader remain in the backlog, it is unknown which entry was
-    // settled last. A copy is then certainly complete only if it has the first remaining entry.
+    // settled last. A copy is then certainly complete only if it has the first remaining entry,
+    // `head`. `recovered` is the last sequence that was assigned before this leader started.
     let inherited_head = backlog
         .head
         .filter(|head| settled_sequence == 0 && *head <= backlog.recovered);

@@ -55,9 +55,9 @@ pub(super) struct OpenCollection {
     pub(super) generation: Generation,
     /// The value of [`Followers::revision`] at the collection's last change.
     pub(super) revision: u64,
-    /// The progress that a majority must keep.
+    /// The progress that a majority of any new voters must reach before they are approved.
     settled: Progress,
-    /// The series of a majority must have counted up to this id.
+    /// The document id up to which the series on a majority of any new voters must have counted.
     pub(super) counted_id: u64,
 }
 
@@ -257,7 +257,8 @@ impl Leader {
         ))
     }
 
-    /// Lets the voters change once a majority of the intended ones has every settled document.
+    /// Lets the voters change once a majority of the voters that the cluster has assigned to the
+    /// virtual host has every settled document.
     pub(super) fn approve_voters(&self) {
         let Ok(cluster) = self.cluster() else {
             return;

@@ -40,6 +40,7 @@ struct Link<'a> {
     remote_copies: Vec<CopyState>,
     /// For each collection, the last revision that was sent completely.
     sent_revisions: BTreeMap<Generation, u64>,
+    /// The progress of sending the collections' time series to the member.
     series: Sender,
 }
 
@@ -131,7 +132,9 @@ impl<'a> Link<'a> {
         while self.is_needed() && began.elapsed() < CHECK_INTERVAL {
             let revision = leader.followers.lock().revision;
             // A member that has lost its file is fetching until it has been sent every collection.
-            // Test this before sending, so that no collection is opened in between and missed.
+            // The leader sends only the collections that it has opened, which means brought up to
+            // date. Test this before sending, because a collection that is opened later would not
+            // have been sent.
             let can_finish_fetch = is_fetching && leader.has_opened_all();
             if let Some(copies) = &leader.copies {
                 self.remove_deleted()?;
@@ -234,8 +237,8 @@ impl<'a> Link<'a> {
         }
 
         let series_are_behind = is_last && self.send_series(copies, name, opened.generation)?;
-        // A copy that is ahead never becomes equal, so a page that changed nothing also ends the
-        // work.
+        // A member's copy that is ahead of the leader's never becomes equal to it, so sending also
+        // ends if a page has changed nothing.
         let has_all_rows = remote_after == remote_before || remote_after == Some(source);
         if series_are_behind || !has_all_rows {
             return Ok(true);

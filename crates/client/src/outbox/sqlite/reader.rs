@@ -22,6 +22,7 @@ pub(super) struct Reader {
     options: RelayOptions,
     /// The last row ID that was read.
     position: i64,
+    /// Whether the last read reached the end of the table.
     is_at_end: bool,
     /// When the postponed rows are due to be read again.
     retry_at: Option<Instant>,

@@ -71,7 +71,8 @@ impl SchemaOwner {
             return Ok(());
         };
         let name = format!("menzil {:032x}", names::hash(&fence.cluster));
-        // Poolers keep `application_name` for each client.
+        // This also works behind a connection pooler, which preserves each client's
+        // `application_name`.
         let terminate = format!(
             "SET application_name = '{name}';
              SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid)
@@ -148,8 +149,9 @@ impl SchemaOwner {
             }
             ClaimStatus::TablesMissing | ClaimStatus::Claimed => return Ok(()),
         };
-        // The epoch is at least the current time, because a plain counter would give the epoch of a
-        // transaction that was rolled back to a second writer.
+        // This writer remembers its epoch even if the transaction is rolled back. A plain counter
+        // would then give the same epoch to the next writer, so the epoch is at least the current
+        // time.
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
@@ -188,7 +190,7 @@ impl SchemaOwner {
 pub(super) enum ClaimStatus {
     /// The broker's tables do not exist.
     TablesMissing,
-    /// The schema has the claim of an earlier writer.
+    /// This writer has not claimed the schema yet. The value is the claim of an earlier writer.
     Unclaimed(Claim),
     /// The schema already has this writer's claim.
     Claimed,

@@ -56,6 +56,7 @@ impl<'a> RowVerifier<'a> {
             return Ok(true);
         }
 
+        // The cached chunk has no matching entry, so load the chunk that covers this row's id.
         let select = "SELECT entries FROM _checksums WHERE collection = ?1 AND first_id <= ?2 \
                       ORDER BY first_id DESC LIMIT 1";
         let key = params![self.name.as_str(), row.get::<_, i64>(0)?];

@@ -150,8 +150,8 @@ impl Copies {
         self.sqlite().is_ok_and(Sqlite::is_fetching)
     }
 
-    /// Returns a number that changes if the file is replaced again, or `None` unless it is being
-    /// fetched.
+    /// Identifies the current attempt to fetch a lost file's rows from other nodes. The number
+    /// changes if the file is replaced again. Returns `None` if no fetch is in progress.
     #[doc(hidden)]
     pub fn fetch_attempt(&self) -> Option<u64> {
         let sqlite = self.sqlite().ok().filter(|sqlite| sqlite.is_fetching())?;
@@ -181,7 +181,8 @@ impl Copies {
         })
     }
 
-    /// Stores a page if it continues this copy, and repeats its source's deletions and indexes.
+    /// Stores a page if it continues this copy, and applies the source's deletions and index
+    /// changes to this copy.
     pub fn write(&self, page: &Page) -> Result<CopyState, Error> {
         let source = &page.source;
         let name = &page.source.name;
@@ -189,6 +190,7 @@ impl Copies {
         let stored = self.transaction(|db| {
             let local = self.open_in(db, name, source.generation)?;
             if local.position == page.after {
+                // Only the last page moves the cursor, and it never moves the cursor back.
                 let is_complete = page.is_last && source.rank() > local.rank();
                 let to = if is_complete {
                     source.cursor
@@ -295,6 +297,7 @@ impl Copies {
         })
     }
 
+    /// Implements [`Copies::open`] within a transaction.
     fn open_in(
         &self,
         db: &Connection,

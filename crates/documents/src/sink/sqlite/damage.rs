@@ -1,11 +1,14 @@
 //! Finds out whether a virtual host's SQLite file is missing, outdated or damaged, and replaces it.
 //!
 //! Invariant: once damage is known, the file answers no query and takes no document, so new
-//! messages stay in the journal.
+//! messages stay in the journal, the broker's own durable log.
 //!
 //! The inventory lists the files that must exist, each with its number of commits. A damaged file
 //! is quarantined, which means that it is renamed and kept. A cluster member then fetches the
 //! documents from other nodes into a new file.
+//!
+//! A file is *closed* if nothing has it open, as during an inspection or a repair of a stopped
+//! broker.
 
 use std::fs;
 use std::path::Path;
@@ -318,8 +321,8 @@ impl Sqlite {
     }
 }
 
-/// Returns the damage that an error of a closed file shows. In such a file, a table or column of
-/// the broker can be missing only through damage.
+/// Returns the damage that an error of a closed file shows. No concurrent deletion is possible in
+/// such a file, so a missing table or column also counts as damage.
 fn offline_damage(error: &Error) -> Option<String> {
     // SQLite has no specific error code for these failures.
     match errors::as_sqlite_failure(error)

@@ -61,8 +61,8 @@ const SCHEMA: &str = "
         PRIMARY KEY (collection, path)
     ) WITHOUT ROWID;";
 
-/// The table that counts commits, so that an outdated file can be detected. It is also added to the
-/// files of release 0.2.0, which ignores it.
+/// The table that counts commits, so that an outdated file can be detected. The table is also added
+/// to files that release 0.2.0 created. That release ignores the table.
 const COMMITS_SCHEMA: &str = "
     CREATE TABLE _commits (count INTEGER NOT NULL);
     INSERT INTO _commits VALUES (1);";
@@ -234,6 +234,8 @@ impl Writer {
     fn limit_wal(&mut self) {
         let size = || fs::metadata(&self.wal).map_or(0, |metadata| metadata.len());
         let bytes = size();
+        // Measure the growth from the smallest size since the last attempt. If a long read defeated
+        // that attempt, the following commits then do not each wait for the read again.
         self.wal_bytes_after_truncation = self.wal_bytes_after_truncation.min(bytes);
         if bytes > self.wal_bytes_after_truncation + WAL_BYTES_MAX {
             // Ignore an error, because the caller's transaction has already committed.
@@ -274,6 +276,7 @@ pub(super) fn open_damaged(path: &Path) -> Result<Option<Connection>, Error> {
     Ok(db)
 }
 
+/// Opens a file read-only and without file locks. Returns `None` if it is missing or empty.
 fn open_unlocked(path: &Path) -> Result<Option<Connection>, Error> {
     let read_error = |error| io_error("read", path, &error);
     // SQLite would delete the log of an empty file.
@@ -363,8 +366,8 @@ pub(super) fn exists(path: &Path) -> Result<bool, Error> {
         .map_err(|error| io_error("read", path, &error))
 }
 
-/// Deletes a database with its log. The database goes first, because SQLite discards a log that it
-/// finds beside a new, empty file.
+/// Deletes a database with its log. The database is deleted first. A log that a crash then leaves
+/// behind is harmless, because SQLite discards a log that it finds beside a new, empty file.
 pub(super) fn remove(path: &Path) -> Result<(), Error> {
     for suffix in ["", "-wal", "-shm"] {
         let file = with_suffix(path, suffix);

@@ -1,7 +1,8 @@
 //! The list of the SQLite files that a data directory must have (ADR 0024).
 //!
-//! Invariant: a commit is recorded here before it is reported, and a file is unlisted before it is
-//! removed. So a listed file that is absent or has fewer commits has lost documents.
+//! Invariant: a commit is recorded here before its success is reported to the caller, and a file is
+//! unlisted before it is removed. So a listed file that is absent or has fewer commits has lost
+//! documents.
 //!
 //! The list is stored as slots of a fixed size, one for each SQLite file. A slot is overwritten in
 //! place, which needs no free space. No slot crosses a disk sector, so a crash cannot tear it.

@@ -87,6 +87,8 @@ fn copy_collection(
     }
 
     let last_id = ids.last().copied().unwrap_or(0);
+    // If the stored cursor is unreadable, derive it from the last id. A document's id is normally
+    // the sequence number of its message.
     let estimate = Cursor {
         sequence: last_id,
         last_id,

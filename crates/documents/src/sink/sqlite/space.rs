@@ -68,6 +68,7 @@ impl Sqlite {
             if write::collection_state(db, name)?.is_none() || !condition(db)? {
                 return Ok(Break(()));
             }
+            // `write_even_if_full` lowers `rows_max` only after it has found the disk full.
             let is_disk_full = rows_max < DOCUMENTS_MAX;
             if is_disk_full && write::trim(db, name, keep_nothing, rows_max, i64::MAX)? > 0 {
                 return Ok(Continue(()));
@@ -94,6 +95,8 @@ impl Sqlite {
         let sparse_divisor = if usage.is_incremental { 4 } else { 2 };
         let is_sparse = usage.unused_pages > usage.pages / sparse_divisor;
         let is_worthwhile = is_sparse && usage.unused_pages >= UNUSED_PAGES_MIN;
+        // The flag is set by an unfinished vacuum, by the deletion of a collection and by a full
+        // disk.
         let was_shrinking = self.is_shrinking.swap(false, Ordering::Relaxed);
         if !was_shrinking && !is_worthwhile && !is_urgent {
             return Ok(false);

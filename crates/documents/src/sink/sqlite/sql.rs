@@ -32,8 +32,9 @@ const RESULT_BYTES_MAX: u64 = 32 << 20;
 /// By how much a string or blob may exceed the largest document that the user can read.
 const VALUE_EXTRA_BYTES_MAX: i32 = 1 << 20;
 
-/// The limit on a statement's function calls times the size of the largest value. SQLite checks the
-/// time only at the end of a loop, so the work between two checks must be bounded.
+/// The limit on the product of a statement's number of function calls and the size of the largest
+/// value. SQLite checks the time limit only at the end of each iteration of a loop, so the work
+/// between two checks must be bounded.
 const CALL_BYTES_MAX: i64 = 1 << 31;
 
 const INSTRUCTIONS_PER_CHECK: i32 = 20;
