@@ -126,8 +126,8 @@ fn read_sized<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     reader.bytes(size).ok()
 }
 
-/// Sets annotations, given by their names and encoded values, in the extension of stored
-/// properties. Nothing changes if the extension would exceed [`SECTIONS_BYTES_MAX`].
+/// Adds or replaces annotations in the extension of the `stored` properties. Each entry is a name
+/// and an encoded value. Nothing changes if the extension would exceed [`SECTIONS_BYTES_MAX`].
 pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> Vec<u8> {
     if entries.is_empty() {
         return stored;
@@ -164,7 +164,8 @@ pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> V
     out
 }
 
-/// Removes the size from the bytes that precede the content of a data section.
+/// Removes the size from the bytes that precede the content of a data section. The remainder is the
+/// section's constructor, which consists of its descriptor and format code.
 pub(crate) fn without_size(prefix: &[u8]) -> &[u8] {
     let mut reader = Reader::new(prefix);
     read_constructor(&mut reader).map_or(prefix, |(constructor, _)| constructor)

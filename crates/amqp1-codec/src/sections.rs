@@ -41,8 +41,8 @@ pub struct Sections<'a> {
 }
 
 impl<'a> Sections<'a> {
-    /// Splits a message into its sections. Their order is not checked, because some clients
-    /// send the header last, but the body must be in one place and no other section may repeat.
+    /// Splits a message into its sections. Their order is not checked, because some clients send
+    /// the header last, but the body sections must be adjacent and no other section may repeat.
     #[inline]
     pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut sections = Self::default();
@@ -108,8 +108,8 @@ impl<'a> Sections<'a> {
             (MESSAGE_ANNOTATIONS, Value::Map(items)) => self.message_annotations = items,
             (PROPERTIES, Value::List(items)) => self.properties = items,
             (APPLICATION_PROPERTIES, Value::Map(items)) => self.application_properties = items,
-            // These sections are valid, but their content is not needed. Any section before the
-            // body may also be null.
+            // These sections are valid, but their entries are not read. Any section before the body
+            // may also be null.
             (DELIVERY_ANNOTATIONS | FOOTER, Value::Map(_)) | (HEADER..DATA, Value::Null) => {}
             _ => return Err(Malformed),
         }
@@ -170,7 +170,7 @@ impl<'a> Sections<'a> {
         (code == AMQP_VALUE && reader.is_empty()).then_some(value)
     }
 
-    /// Each data section as the bytes before its content, and its content.
+    /// Returns two slices for each data section: its constructor and size, and its content.
     pub(crate) fn data_sections(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let mut reader = Reader::new(self.body);
         std::iter::from_fn(move || {

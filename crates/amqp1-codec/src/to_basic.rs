@@ -20,8 +20,8 @@ use crate::value::{Items, Value};
 /// The maximum size of a message's sections without its body. The limit also applies to the
 /// converted AMQP 0-9-1 properties, which must fit into one frame.
 pub const SECTIONS_BYTES_MAX: usize = 120 << 10;
-/// The size to which headers above [`SECTIONS_BYTES_MAX`] are shortened. It leaves space for the
-/// headers that shovels and federation add.
+/// If the converted properties exceed [`SECTIONS_BYTES_MAX`], headers are omitted until the header
+/// table fits this size. This leaves space for the headers that shovels and federation add.
 const SHORTENED_BYTES_MAX: usize = 64 << 10;
 /// The time at which a broker received the message, as an annotation and as a header.
 pub(crate) const RECEIVED_TIME: &[u8] = b"x-opt-rabbitmq-received-time";
@@ -40,9 +40,10 @@ const NO_PROPERTIES: &[u8] = &[0, 0];
 const TRANSIENT: u8 = 1;
 const PERSISTENT: u8 = 2;
 
-/// The stored form of a message. Unless its annotations say otherwise, it comes from the default
-/// exchange with `routing_key`. Bytes that are not AMQP 1.0 become the body of a message without
-/// properties. Headers that exceed 120 KiB are shortened; the original sections are not.
+/// Converts an encoded message to its stored form. The annotations `x-exchange` and `x-routing-key`
+/// give its route, which defaults to the default exchange and `routing_key`. Bytes that are not
+/// AMQP 1.0 become the body of a message without properties. Headers that exceed 120 KiB are
+/// shortened; the original sections are not.
 pub fn to_basic(bytes: &[u8], routing_key: &[u8]) -> Message {
     let Ok(sections) = Sections::read(bytes) else {
         return Message::copied(b"", routing_key, NO_PROPERTIES, bytes);

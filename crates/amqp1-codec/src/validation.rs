@@ -1,4 +1,5 @@
-//! Checks the original sections of a stored message that comes from outside the broker.
+//! Checks the AMQP 1.0 sections of an imported message. An import supplies messages in their stored
+//! form, so the checks of a publish have not run.
 //!
 //! The sections are in the *extension*, a prefix of the stored properties. Its *framing* is the
 //! bytes that preceded the content of each data section; see the `original` module.

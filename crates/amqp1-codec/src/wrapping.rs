@@ -74,7 +74,8 @@ enum BodyForm {
 }
 
 impl Wrapping {
-    /// Replaces the sections with those of another envelope.
+    /// Encodes the sections for `envelope`, with a `delivery-count` of 0. They replace the previous
+    /// content of the wrapping.
     pub fn fill(&mut self, envelope: &Envelope<'_>) {
         self.fill_with_count(envelope, 0);
     }
@@ -101,6 +102,8 @@ impl Wrapping {
             failed_deliveries,
             &mut self.head,
         );
+        // AMQP 1.0 has no `type` property, so a converted message gets the annotation
+        // `x-basic-type`.
         let basic_type = if original.is_none() {
             properties.kind
         } else {
@@ -192,7 +195,8 @@ impl Wrapping {
         }
     }
 
-    /// Appends the data sections up to the content of the last, which it returns.
+    /// Appends the data sections, except for the content of the last section. Returns that content,
+    /// which the caller must append.
     fn write_data_sections<'a>(&self, mut body: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
         let mut reader = Reader::new(&self.framing);
         while let Some((constructor, code)) = read_constructor(&mut reader) {
@@ -313,7 +317,8 @@ fn becomes_annotation(
         // In messages stored by release 0.2.0, these two headers only copy a stored annotation.
         DEATHS => annotations.get(DEATHS) == Value::Null,
         RECEIVED_TIME => !matches!(annotations.get(RECEIVED_TIME), Value::Timestamp(_)),
-        // Each of these headers is delivered as the property if the message lacks that property.
+        // If the message has no `correlation-id` or `reply-to`, the corresponding header supplies
+        // that property, and is not repeated as an annotation.
         CORRELATION_HEADER => properties.correlation_id.is_some(),
         REPLY_KEY_HEADER => properties.reply_to.is_some(),
         _ => {

@@ -4,6 +4,10 @@
 //! The *shard* is the state machine of the virtual host. A *terminus* is a source or a target, and
 //! a *node* is the queue or exchange that its address names. A *slot* holds the state of one link
 //! handle of a session.
+//!
+//! A link is *incoming* if the client sends on it, and *outgoing* if the client receives. The
+//! *management node* is the address at which clients manage queues, exchanges and bindings. An
+//! *anonymous target* has no address, so each message names its own destination.
 
 mod reply;
 
@@ -26,7 +30,8 @@ use crate::outgoing::OutgoingLink;
 use crate::performative::{Attach, SETTLED};
 use crate::session::{Link, LinkSlot, Session};
 
-/// The capability of a dynamic source that asks for direct replies.
+/// The capability of a dynamic source that asks for *direct replies* (RabbitMQ's Direct Reply-To),
+/// which reach the requester without being stored in a queue.
 const VOLATILE: &str = "rabbitmq:volatile-queue";
 
 /// The number of fields of a source (AMQP 1.0 §3.5.3). A target starts with the same six fields.
@@ -457,6 +462,7 @@ fn send_acceptance(
     let capabilities = encode_to_vec(|out| write_symbols(out, &STREAM_CAPABILITIES));
     let mut reply = AttachReply::new(attach, Value::encoded(terminus));
     if let LinkSlot::Outgoing(outgoing) = slot {
+        // The `snd-settle-mode` is 0 for unsettled deliveries, and 1 for settled deliveries.
         reply.sender_mode = Value::U8(outgoing.sends_settled.into());
         reply.max_message_size = attach.message_bytes_max.map_or(Value::Null, Value::U64);
     } else {
@@ -566,6 +572,7 @@ fn resolve_target(node: Option<&Node>, is_management: bool) -> (Terminus, Target
         None => (Terminus::Unbound, Target::Anonymous),
         Some(Node::Queue(name) | Node::DeclaredQueue(name)) => (
             Terminus::Queue(name.clone()),
+            // The default exchange, whose name is empty, routes by queue name.
             fixed_target(&Name::empty(), name),
         ),
         Some(Node::Exchange(name, key)) => {

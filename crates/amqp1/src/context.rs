@@ -1,8 +1,9 @@
 //! The state that all sessions and links of a connection share, and the actions for its driver.
 //!
 //! The *driver* is the caller that owns the socket. It executes commands in the *shard*, the state
-//! machine of the virtual host, which identifies each link by a channel of its own, a `ChannelId`.
-//! A channel of type `u16` is a different thing: it is the AMQP 1.0 channel of a session.
+//! machine of the virtual host. There are two kinds of channel. The shard treats each link as a
+//! channel, and identifies it by a `ChannelId`. A channel of type `u16` is the AMQP 1.0 channel of
+//! a session.
 
 use std::collections::VecDeque;
 
@@ -23,7 +24,7 @@ pub struct Terms {
     pub connection: ConnectionId,
     /// The broker's container identifier.
     pub container: String,
-    /// The node that serves the connection.
+    /// The name of the cluster node that serves the connection.
     pub node: String,
     /// The virtual host.
     pub virtual_host: Name,
@@ -37,7 +38,7 @@ pub struct Terms {
     pub idle_ms: u32,
     /// The largest message that the client may send, with all its sections.
     pub message_bytes_max: u64,
-    /// The limit of all incomplete messages together.
+    /// The maximum total size of the messages of which only some frames have arrived.
     pub assembling_bytes_max: u64,
     /// Gives the AMQP 0-9-1 reply code and the text of a refusal in a virtual host.
     pub describe: fn(&Refusal, &Name) -> (u16, String),
@@ -67,8 +68,8 @@ impl Default for Features {
     }
 }
 
-/// An action for the driver, which performs all of them in order before it passes on the next
-/// frame.
+/// An action for the driver, which performs all queued actions in order before it passes on the
+/// next frame.
 #[derive(Debug)]
 pub enum Action {
     /// Execute the command if the user has permission.
@@ -130,7 +131,8 @@ pub(crate) struct Context {
     pub(crate) renewals: Vec<FlowRenewal>,
     /// Whether a resource alarm is blocking publishers.
     pub(crate) is_alarm_active: bool,
-    /// How many links the client has attached to send on.
+    /// The number of sending links that the client has ever attached. It gives each such link a
+    /// unique serial number.
     pub(crate) sender_count: u64,
     /// The total size of the messages of which only some frames have arrived.
     pub(crate) assembling_bytes: u64,

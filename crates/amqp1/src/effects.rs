@@ -26,6 +26,7 @@ impl Endpoint {
     pub fn handle(&mut self, effect: Effect) {
         let (to, after, output) = match effect {
             Effect::Channel { to, after, output } => (to, after, output),
+            // This effect produces no frame, but later output must wait for its journal index.
             Effect::Connection { after, .. } => return self.cx.output.hold_until_committed(after),
             _ => return,
         };
@@ -185,6 +186,8 @@ impl Session {
             (Output::Reply(reply), _) if has_pending_request => {
                 return self.respond(cx, &ManagementResult::Reply(reply));
             }
+            // A refused management request gets an error response. A missing permission ends the
+            // session instead, in the next arm.
             (Output::Refused { refusal, .. }, _)
                 if has_pending_request && !matches!(refusal, Refusal::Access { .. }) =>
             {

@@ -180,7 +180,7 @@ impl Endpoint {
         Ok(None)
     }
 
-    /// Handles the frames that are not on the path of a message.
+    /// Handles all frames except the transfers and dispositions of an open session.
     #[inline(never)]
     fn dispatch_control(
         &mut self,
@@ -245,7 +245,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Ends the session on `channel` with an error, or closes the connection if that is its scope.
+    /// Closes the connection if `fault` is a connection error, and otherwise ends the session on
+    /// `channel`.
     #[cold]
     pub(crate) fn fail(&mut self, channel: u16, fault: Fault) {
         if fault.scope() == Scope::Connection {
@@ -347,12 +348,13 @@ impl Endpoint {
         }
     }
 
-    /// Returns the lowest journal index that output waits for.
+    /// Returns the lowest journal index that must be committed before more output can be sent.
     pub fn waits_for(&self) -> Option<u64> {
         self.cx.output.waits_for()
     }
 
-    /// Drops the output that waits, because nothing more will be committed.
+    /// Discards the output that waits for a commit. Call this when the journal will commit nothing
+    /// more.
     pub fn discard_waiting(&mut self) {
         self.cx.output.discard_uncommitted();
     }
@@ -403,6 +405,7 @@ impl Endpoint {
         }
         if self.heartbeat_due().is_some_and(|due| due <= now_ms) {
             self.last_sent_ms = now_ms;
+            // Any frame counts as a heartbeat, so none is needed while other output is pending.
             if is_idle {
                 self.send(&HEARTBEAT);
             }

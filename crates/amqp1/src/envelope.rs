@@ -23,7 +23,7 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Frees the buffers that are as large as a message.
+    /// Frees the two buffers that can grow to the size of a whole message.
     pub fn trim(&mut self) {
         self.assembled_message = Vec::new();
         self.joined_body = Vec::new();
@@ -52,7 +52,8 @@ pub(crate) struct Envelope {
     properties: Vec<u8>,
     /// The serial number of the link on which the last message arrived.
     link_serial: u64,
-    /// The bytes of the last message before the size of its body; empty if they cannot be reused.
+    /// The encoded bytes of the last message, up to the size field of its data section. A message
+    /// that starts with the same bytes can reuse the envelope. If this is empty, no message can.
     head: Vec<u8>,
 }
 

@@ -46,7 +46,8 @@ pub(crate) enum Scope {
     Connection,
 }
 
-/// An error for the client. It is boxed, so that results on the path of a message are small.
+/// An error for the client. It is boxed, so that the `Result` values that are returned for every
+/// message stay small.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault(Box<Details>);
 

@@ -264,7 +264,8 @@ impl Open {
     }
 }
 
-/// Appends the broker's `open`.
+/// Appends the broker's `open`. It offers link pairs for management requests, targets without an
+/// address, and Menzil's extension for forwarding messages between brokers.
 pub(crate) fn write_open(terms: &Terms, properties: &[(&str, &str)], out: &mut Vec<u8>) {
     let names = [
         "LINK_PAIR_V1_0",

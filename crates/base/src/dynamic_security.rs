@@ -71,6 +71,7 @@ pub enum Topic {
     Pattern(Pattern),
     /// A pattern for shared subscriptions, without the prefix [`SHARED_SUBSCRIPTION_PREFIX`].
     SharedPattern(Pattern),
+    /// A topic filter that must match exactly, without expanding its wildcards.
     Literal(String),
     /// Every filter with a wildcard.
     Wildcards,

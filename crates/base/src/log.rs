@@ -103,7 +103,8 @@ impl Loggable for TornTail {}
 impl Loggable for ReadError {}
 impl Loggable for CheckpointError {}
 
-/// A second destination for lines, which gets the time since 1970, level, message and fields.
+/// An additional destination for lines, such as the OpenTelemetry exporter. It gets the time since
+/// 1970, level, message and fields.
 pub type Sink = fn(Duration, LogLevel, &str, &[Field<'_>]);
 
 /// Installs Menzil's subscriber, unless the process already has a subscriber. Then logs any

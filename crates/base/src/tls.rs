@@ -71,14 +71,15 @@ impl Tls {
             .map_or_else(Vec::new, |configs| configs.certificates())
     }
 
-    /// The subjects of the clients' CAs that may not issue certificates.
+    /// The subjects of the client CAs whose own certificates do not permit them to issue
+    /// certificates.
     pub fn unusable_cas(&self) -> Vec<String> {
         self.current_configs()
             .map_or_else(Vec::new, |configs| configs.unusable_cas())
     }
 
-    /// Whether the certificate is only used as a clients' CA, by listeners that allow an expired
-    /// one.
+    /// Whether the certificate is used only as a CA for client certificates, and only by listeners
+    /// that accept an expired CA.
     pub fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
         self.current_configs()
             .is_some_and(|configs| configs.allows_expiry_of(certificate))

@@ -61,7 +61,8 @@ struct Shared {
     state: Mutex<State>,
     /// The output in progress, which belongs to the thread that is currently writing.
     sending: Mutex<Sending>,
-    /// Lets one thread write at a time. Other threads leave their output to it instead of waiting.
+    /// Lets one thread write at a time. Other threads do not wait: the writing thread sends their
+    /// output too.
     combiner: Combiner,
     /// Wakes the trunk's task, which then writes.
     deferred: Notify,
@@ -199,6 +200,8 @@ impl Trunk {
             .run_or_delegate(|| self.write_once(), || self.defer());
     }
 
+    /// Writes the output that is queued now. If the socket is full, the trunk's task writes the
+    /// rest.
     fn write_once(&self) {
         let sending = &mut *self.0.sending.lock();
         // Finish any partial write first. Then exchange the emptied buffer for the queued output,

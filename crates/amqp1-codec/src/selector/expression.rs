@@ -303,7 +303,8 @@ impl Operator {
 }
 
 /// Matches a text against a `LIKE` pattern, or returns `None` if that exceeds [`STEPS_MAX`]. After
-/// a mismatch, the last [`PatternElement::Any`] takes one more character.
+/// a mismatch, the search returns to the most recent [`PatternElement::Any`], and lets that
+/// wildcard match one more character.
 fn matches_pattern(
     mut text: &[u8],
     mut pattern: &[PatternElement],

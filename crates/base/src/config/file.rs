@@ -1,6 +1,10 @@
 //! Parses the settings file.
 //!
 //! Invariant: an error gives the line, the setting and the values that are valid there.
+//!
+//! A *rule* describes the valid values of a setting. A *place* is the file and line at which a
+//! setting is written. The `entries` module checks the tables inside a setting, such as
+//! `[users.ada]`.
 
 use std::path::Path;
 
@@ -97,7 +101,7 @@ pub(super) fn parse(text: &str) -> Result<Settings, FileError> {
     })
 }
 
-/// The line of a key, given with the tables that contain it.
+/// Returns the line of a key. `path` is the names of the enclosing tables, followed by the key.
 fn line_of_path(text: &str, path: &[&str]) -> Option<usize> {
     let file = DeTable::parse(text).ok()?;
     let (name, tables) = path.split_last()?;
@@ -110,7 +114,7 @@ fn line_of_path(text: &str, path: &[&str]) -> Option<usize> {
         .map(|key| key.line)
 }
 
-/// The keys of the file, in its order.
+/// Returns the top-level keys in the order of their lines, or no keys if the TOML is invalid.
 pub(super) fn keys(text: &str) -> Vec<Key> {
     let Ok(table) = DeTable::parse(text) else {
         return Vec::new();

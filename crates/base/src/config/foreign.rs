@@ -28,8 +28,8 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// Detects a file's format from its keys. The file name matters only if they fit several
-    /// formats.
+    /// Detects a file's format from its keys. The file name decides if the keys are ambiguous, and
+    /// a file of valid TOML with the extension `.toml` is always TOML.
     pub(super) fn detect(path: &Path, text: &str) -> Self {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_toml = text.parse::<Table>().is_ok();

@@ -408,7 +408,8 @@ fn parse_short_rule(text: &str) -> Result<IngestRule, String> {
     })
 }
 
-/// The type of a key of `[[ingest_rules]]`, or why there is no such key.
+/// Returns the valid values for a key of `[[ingest_rules]]`. The error for an unknown key lists the
+/// valid keys.
 pub(super) fn rule_for_key(key: &str) -> Result<ValidValues, String> {
     match key {
         "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" | "time_field"

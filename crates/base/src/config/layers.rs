@@ -78,6 +78,7 @@ pub fn load_with_notices(sources: &Sources) -> Result<(Settings, Vec<Notice>), C
         // This file's values count as defaults, so their source is not recorded.
         layers.places.clear();
     }
+    // The translation of `rabbitmq.conf` already includes the `RABBITMQ_*` variables.
     if layers.add_file(sources, environment)? != Format::RabbitMq {
         layers.add(rabbitmq::translate_variables(environment)?)?;
     }
@@ -217,7 +218,7 @@ impl Layers {
         }
     }
 
-    /// Overwrites one key by text from the environment or a flag.
+    /// Sets `key` to the value that a variable or a flag gives as `text`.
     fn set(&mut self, key: &str, text: &str, place: &str) -> Result<(), ConfigError> {
         let error = |what: String| ConfigError {
             place: place.to_owned(),

@@ -23,8 +23,9 @@ pub struct Listener {
     /// The settings for this listener. They omit the settings that are read only at the top level,
     /// such as `users` and `mqtt_topics`.
     pub settings: Settings,
-    /// The `NAME` of the listener's table, if that sets a mount point or a password, ACL or dynamic
-    /// security file. Otherwise the scope is empty, and the top-level files apply.
+    /// Identifies a listener with its own users, access rules or topics. It is the `NAME` of the
+    /// listener's table, if that table sets a mount point or a password, ACL or dynamic security
+    /// file. Otherwise the scope is empty, and the top-level files apply.
     pub scope: String,
     /// The prefix that is added to the topics of the listener's clients.
     pub mount_point: String,
@@ -167,7 +168,8 @@ fn overridden_setting(key: &str) -> Option<String> {
     (OVERRIDABLE.contains(&key) || ACCESS_FILES.contains(&key)).then(|| format!("mqtt_{key}"))
 }
 
-/// The rule for a key of a listener, or why there is no such key.
+/// Returns the valid values for a key of a listener's table. The error is advice for an unknown
+/// key.
 pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     match key {
         "address" => Ok(Rule::Listener),

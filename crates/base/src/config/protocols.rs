@@ -160,12 +160,13 @@ impl Protocol {
         matches!(self, Self::Mqtt | Self::MqttWs | Self::Resp)
     }
 
-    /// Whether clients with MQTT sessions can connect to its listeners.
+    /// Whether clients with MQTT sessions can connect to this protocol's listeners. The HTTP
+    /// listener counts, because it serves MQTT over WebSocket.
     pub fn accepts_mqtt(self) -> bool {
         self.is_mqtt() || self == Self::Http
     }
 
-    /// The name of its listeners in the management API.
+    /// The name of this protocol's listeners in the management API.
     pub fn api_name(self, is_tls: bool) -> &'static str {
         select_by_tls(self.names().api, is_tls)
     }

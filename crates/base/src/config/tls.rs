@@ -163,6 +163,7 @@ impl Settings {
             return Err(SettingError::new("tls_client_id_from", message));
         }
 
+        // The top-level revocation list has an effect if any listener has a client CA.
         let mut has_ca = !self.tls_client_ca.as_os_str().is_empty();
         for (name, table) in &self.tls_listeners {
             let invalid = |message: &str| {
@@ -209,7 +210,8 @@ where
     }
 }
 
-/// The rule for a key of a table, or why there is no such key.
+/// Returns the valid values for a key of `[tls_listeners.NAME]`. The error for an unknown key lists
+/// the valid keys.
 pub(super) fn rule_for_key(key: &str) -> Result<Rule, String> {
     if OVERRIDABLE_KEYS.contains(&key)
         && let Some(rule) = rule_for_setting(&format!("tls_{key}"))

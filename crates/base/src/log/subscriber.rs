@@ -24,8 +24,8 @@ use super::syslog::Syslog;
 use super::{Loggable, as_json, as_text, format_timestamp};
 use crate::config::{LogFormat, LogLevel, Settings};
 
-/// The categories of `log_levels`, each with the fields that identify its lines. The first match
-/// applies.
+/// The categories of `log_levels`, each with a list of field names. A log line belongs to the first
+/// category for which it has all of the listed fields.
 const CATEGORIES: [(&str, &[&str]); 4] = [
     ("connection", &["connection"]),
     ("connection", &["peer", "why"]),

@@ -1,6 +1,6 @@
 //! Loads a private key and checks it against the certificate.
 //!
-//! rustls has such a check too, but it rejects X.509 version 1 certificates.
+//! The equivalent check in rustls is not used, because it rejects X.509 version 1 certificates.
 
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ use menzil_model::Map;
 use super::frame::{Decoder, Frame, Kind, Output, malformed};
 use super::window::{self, CONTROL_BYTES_MAX, FRAME_BYTES_MAX, SUBSTREAMS_MAX, WaitReason, Window};
 
-/// How the other end has stopped writing.
+/// The reason that a substream receives no more input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InputEnd {
     /// The other end has closed the substream, and everything that it wrote has arrived.
@@ -61,12 +61,13 @@ pub(super) struct SubstreamState {
     /// Bytes that were read and not yet reported to the sender.
     unreported_read_bytes: usize,
     control_messages: VecDeque<Vec<u8>>,
+    /// The memory that `control_messages` uses.
     control_bytes: usize,
     pub(super) input_end: Option<InputEnd>,
     /// Whether this end has closed its sending direction.
     is_closed: bool,
     pub(super) is_reset: bool,
-    /// The reader is woken only when that many bytes are buffered.
+    /// The reader is woken only when at least this many bytes are buffered.
     wanted_bytes: usize,
     reader: Option<Waker>,
     control_reader: Option<Waker>,

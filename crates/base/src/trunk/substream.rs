@@ -123,8 +123,8 @@ impl Substream {
         self.update(|substream| substream.close());
     }
 
-    /// Ends both directions. If this end has closed before, the other still sees
-    /// [`InputEnd::Closed`].
+    /// Stops both sending and receiving. If [`Substream::close`] was called earlier, the peer still
+    /// sees [`InputEnd::Closed`].
     pub fn reset(&self) {
         self.update(|substream| substream.reset());
     }

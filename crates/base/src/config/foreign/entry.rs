@@ -13,7 +13,7 @@ pub(super) struct Entry {
     pub(super) value: String,
     /// The source of the entry: a file and line, or a variable.
     pub(super) place: String,
-    /// The directory of its file.
+    /// The directory of the file that contains the entry. It is empty for a variable.
     pub(super) directory: PathBuf,
 }
 
@@ -41,7 +41,8 @@ impl Entry {
         ))
     }
 
-    /// The value up to the first space, since mosquitto ignores the rest of such lines.
+    /// The value up to the first space, since mosquitto ignores any text after a number or a
+    /// boolean.
     pub(super) fn first_word(&self) -> &str {
         self.value.split_whitespace().next().unwrap_or_default()
     }
@@ -92,7 +93,8 @@ impl Entry {
     }
 
     /// The value as a path. A relative path starts at the working directory, as in the other
-    /// broker. If nothing is there, it starts at the directory of the configuration file.
+    /// broker. If the file is missing there but exists relative to the configuration file, that
+    /// path is used instead.
     pub(super) fn path(&self) -> String {
         let beside_file = self.directory.join(&self.value);
         if !Path::new(&self.value).exists() && beside_file.exists() {

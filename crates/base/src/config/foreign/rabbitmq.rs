@@ -125,6 +125,8 @@ const DIRECT_KEYS: &[(&str, &str, Conversion)] = &[
 
 /// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
 pub(in crate::config) fn config_file(environment: Environment<'_>) -> Option<PathBuf> {
+    // `RABBITMQ_CONFIG_FILES` names additional files. If only that variable is set, the main file
+    // has RabbitMQ's default path.
     let Some(name) = environment.get("RABBITMQ_CONFIG_FILE") else {
         let has_extra_files = environment.get("RABBITMQ_CONFIG_FILES").is_some();
         return has_extra_files.then(|| PathBuf::from("/etc/rabbitmq/rabbitmq.conf"));
@@ -267,6 +269,7 @@ fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<
                 .value
                 .parse::<f64>()
                 .map_err(|_| entry.invalid_value_error("a fraction, such as 0.6"))?;
+            // `Debug` writes `2.0` instead of `2`, which would be read as a number of bytes.
             out.set(setting, format!("{fraction:?}"), &entry)?;
         }
     }
@@ -276,8 +279,8 @@ fn translate_watermarks(entries: &mut Entries, out: &mut Translation) -> Result<
 const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
 
 /// Ignores the trust store's keys unless its plugin is enabled. Menzil supports that plugin only if
-/// it reads certificates from a directory. In that case, it is removed from `enabled`, because
-/// `report_plugins` would refuse it.
+/// it reads certificates from a directory. In that case, the plugin's name is removed from
+/// `enabled`, because `report_plugins` would refuse it.
 fn apply_trust_store_plugin(
     enabled: &mut Vec<String>,
     entries: &mut Entries,

@@ -163,7 +163,8 @@ impl Translation {
         }
     }
 
-    /// Requires a PROXY header on a listener. Like the other broker, it trusts every sender.
+    /// Requires a PROXY header on a listener. As in RabbitMQ and mosquitto, the header is accepted
+    /// from any address.
     pub(super) fn require_proxy_header(&mut self, listener: &str) {
         self.push("proxy_listeners", listener);
         self.set_derived("proxy_trusted", vec!["0.0.0.0/0", "::/0"]);

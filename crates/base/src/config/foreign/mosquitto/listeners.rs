@@ -3,10 +3,10 @@
 //! The first listener's options become the top-level settings. A listener with other options, or a
 //! second listener with the same transport, becomes the table `[mqtt_listeners.port_PORT]`.
 //!
-//! If the listeners differ in their password files, ACL files or mount points, those go into each
-//! listener's table. The top-level settings, which the HTTP port and the Redis listener use, then
-//! lack these restrictions. They are therefore set to refuse anonymous clients, unverified user
-//! names and certificate logins.
+//! If the listeners differ in their password files, ACL files or mount points, these options go
+//! into each listener's table. The top-level settings, which the HTTP port and the Redis listener
+//! use, then lack these restrictions. They are therefore set to refuse anonymous clients,
+//! unverified user names and certificate logins.
 //!
 //! To *take* an option is to remove it from the parsed file. Options that nothing takes are
 //! reported. [`Translation::set_derived`] stores a setting without validating it or recording its
@@ -34,7 +34,8 @@ const SHARED_OPTIONS: [&str; 5] = [
     DYNAMIC_SECURITY_FILE,
 ];
 
-/// The options that decide on a client's user and topics, and their keys in a listener's table.
+/// The options that determine a client's user and topics. Each pair is mosquitto's key and the key
+/// in `[mqtt_listeners.NAME]`.
 const ACCESS_OPTIONS: [(&str, &str); 4] = [
     ("password_file", "password_file"),
     ("acl_file", "acl_file"),
@@ -67,6 +68,8 @@ fn take_listeners(file: &mut File, out: &mut Translation) -> Result<Vec<Listener
         sections.insert(0, default);
     } else {
         for entry in default.into_values() {
+            // These keys apply to no listener. Most are errors, because the author may rely on them
+            // to protect the listener that follows.
             if !entry.key.starts_with("allow_") && entry.key != "max_connections" {
                 return Err(entry.error("move this key below the `listener` that it applies to"));
             }
@@ -214,6 +217,8 @@ impl Listener {
         let has_users =
             access.contains_key("password_file") || access.contains_key("dynamic_security_file");
         let anonymous = take_anonymous_access(entries, address.as_deref())?;
+        // Without a file of users, mosquitto accepts any user name wherever it accepts anonymous
+        // clients.
         let accepts_unverified_users = anonymous != "never" && !has_users;
         options.insert("anonymous".into(), anonymous.into());
         options.insert("unverified_users".into(), accepts_unverified_users.into());
@@ -456,7 +461,7 @@ fn take_limits(
     Ok(())
 }
 
-/// Takes the options for client certificates, as keys of `[tls_listeners.NAME]`. Those for
+/// Takes the options for client certificates, as keys of `[tls_listeners.NAME]`. The options for
 /// certificate logins go into `options`.
 fn take_client_verification(
     entries: &mut Entries,

@@ -20,7 +20,8 @@ pub(super) const DYNAMIC_SECURITY_FILE: &str = "plugin_opt_config_file";
 #[derive(Default)]
 pub(super) struct File {
     pub(super) global: Entries,
-    /// The options of `port` and `bind_address`, and those before the first `listener`.
+    /// The options of mosquitto's default listener, which has no `listener` line. They precede the
+    /// first `listener`, or follow `port` or `bind_address`.
     pub(super) default_listener: Entries,
     /// The options of each `listener` section, including the `listener` line itself.
     pub(super) listeners: Vec<Entries>,
@@ -72,6 +73,7 @@ fn parse_entries(path: &Path, text: &Text<'_>) -> Result<Vec<Entry>, ConfigError
     Ok(entries)
 }
 
+/// Whether the entry names the library of a built-in plugin, such as `mosquitto_acl_file.so`.
 fn loads_built_in_plugin(entry: &Entry) -> bool {
     BUILT_IN_PLUGINS
         .iter()

@@ -185,6 +185,8 @@ fn translate_definitions_tls(
     Ok(())
 }
 
+/// Translates the source of the definitions, which several keys can name. As in RabbitMQ, each of
+/// these keys except `management.load_definitions` prevents the creation of the default user.
 fn translate_definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let url = take_definitions_url(entries, out)?;
     let legacy = entries.take("management.load_definitions");
@@ -311,6 +313,7 @@ fn allow_anonymous_mqtt(
         .table
         .get("loopback_users")
         .or_else(|| out.fallback.get("loopback_users"));
+    // If `loopback_users` is not set, only `guest` is restricted to loopback addresses.
     let is_loopback_only = loopback
         .and_then(|names| names.as_array())
         .map_or(user == GUEST, |names| names.contains(&user.into()));

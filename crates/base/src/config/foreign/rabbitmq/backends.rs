@@ -73,8 +73,9 @@ const LOGIN_TEXTS: &[(&str, &str)] = &[
 /// The characters that are percent-encoded in a query.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// Temporary keys, which [`finish_login`] replaces by settings.
+/// This key and the next are temporary: [`finish_login`] replaces them by settings.
 const PROVIDER_URL: &str = "provider_url";
+/// Marks a login that starts at a *portal*, which is a web page outside the console.
 const HAS_PORTAL: &str = "has_portal";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
@@ -84,6 +85,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         ("ldap", "auth_ldap"),
         ("oauth2", "auth_oauth2"),
     ] {
+        // An item such as `ldap+internal` names two backends, so the search is for a substring.
         if !order.iter().any(|names| names.contains(backend)) {
             for (_, entry) in entries.take_with_prefix(prefix) {
                 out.report_ignored(&entry, &format!("auth_backends does not list {backend}"));
@@ -291,6 +293,7 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     let default_provider = named_provider(default_name, &root_provider)?;
 
     let mut common = take_resource_server(entries, "auth_oauth2")?;
+    // RabbitMQ does not compare a token's `iss` claim with the issuer, but Menzil does by default.
     common.insert("verify_iss".into(), false.into());
     let logins = Logins::read(entries, out)?;
     let mut other_servers = Table::new();
@@ -315,6 +318,7 @@ fn translate_oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     }
     root.insert("resource_servers".into(), other_servers.into());
     if logins.common.is_some() {
+        // With single sign-on, the password login is disabled unless this key is explicitly false.
         let disables_password_login =
             entries.take_boolean("management.oauth_disable_basic_auth")?;
         root.insert(
@@ -501,6 +505,7 @@ fn finish_login(table: &mut Table, id: &str) {
     if let Some(url) = url {
         table.entry("issuer").or_insert(url);
     }
+    // Keep RabbitMQ's redirect URI, and let a logout end the session at the provider too.
     table.insert("rabbitmq_callback".into(), true.into());
     table.insert("end_session".into(), true.into());
     // Files written for RabbitMQ 3 rely on the console requesting the resource server's ID as the

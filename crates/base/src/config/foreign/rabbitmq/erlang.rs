@@ -143,6 +143,7 @@ pub(super) fn read_arguments(
             );
             continue;
         };
+        // This word names the application. Its keys and values follow.
         if word.starts_with('-') {
             continue;
         }
@@ -166,8 +167,8 @@ fn add_argument(
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    // Simple values become entries, as if they were in `rabbitmq.conf`. Other lists and tuples
-    // cannot be translated.
+    // Simple values become entries, as if they were in `rabbitmq.conf`. Lists and tuples cannot be
+    // translated, except for an empty `loopback_users`.
     if matches!(name, "disk_free_limit" | "vm_memory_high_watermark") && !term.contains('{') {
         entries.insert(super::variables::watermark_entry(name, entry));
     } else if name == "loopback_users" && term == "[]" {

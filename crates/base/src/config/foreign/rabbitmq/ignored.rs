@@ -114,7 +114,8 @@ const FULLY_KNOWN_GROUPS: &[&str] = &[
     "management.headers.", "stomp.",
 ];
 
-/// Plugins whose other keys have no effect, unless they look like restrictions.
+/// The prefixes of built-in plugins. An unknown key with such a prefix has no effect, unless it may
+/// be a restriction.
 const PLUGINS: [&str; 6] = [
     "web_stomp.",
     "management.",
@@ -191,6 +192,7 @@ pub(super) fn report_untranslated(entry: &Entry, out: &mut Translation) -> Resul
         || RESTRICTION_HINTS.iter().any(|hint| key.contains(hint));
     match reason {
         Some((_, reason)) => out.report_ignored(entry, reason),
+        // `ssl_options = none` sets no option, so there is nothing to report.
         None if key.ends_with("ssl_options") && entry.value == "none" => {}
         None if may_restrict_access => {
             return Err(entry.error("unknown key that may restrict access: correct or remove it"));
@@ -215,6 +217,7 @@ fn check_backend_revocation(entry: &Entry) -> Result<(), ConfigError> {
 
 /// The translated key of which `key` appears to be a misspelling.
 fn intended_key(key: &str) -> Option<String> {
+    // Misspellings of these names are also detected in the last part of any key.
     const ENDINGS: [&str; 3] = ["allow_anonymous", "load_definitions", "disable_basic_auth"];
     let is_misspelling = |intended: &str, text: &str| {
         let is_prefix = text.starts_with(intended) || intended.starts_with(text);

@@ -3,6 +3,9 @@
 //!
 //! Invariant: a listener that the file names binds the same addresses as in RabbitMQ, which is
 //! every address if the file gives only a port. Other listeners keep Menzil's defaults.
+//!
+//! The *trust store* is RabbitMQ's plugin for individually trusted client certificates. Its
+//! *providers* are the sources of those certificates.
 
 use std::net::IpAddr;
 
@@ -164,6 +167,7 @@ fn report_unused_trust_store_keys(entries: &mut Entries, out: &mut Translation) 
 /// Closes the listeners of plugins that are not enabled, and opens the listeners of enabled
 /// plugins.
 pub(super) fn apply_plugins(enabled: &[String], out: &mut Translation) {
+    // A suffix such as `_mqtt` also matches `rabbitmq_web_mqtt`, which depends on the MQTT plugin.
     let has_plugin = |part: &str| enabled.iter().any(|name| name.ends_with(part));
     for (is_enabled, settings) in [
         (has_plugin("_management"), ["http", "http_tls"]),
@@ -212,7 +216,7 @@ pub(super) fn enable_plugin_listeners(name: &str, out: &mut Translation) {
     }
 }
 
-/// Renames the keys `management.listener.*` of older releases.
+/// Renames the keys `management.listener.*` of older RabbitMQ releases to their current names.
 fn rename_legacy_keys(entries: &mut Entries) -> Result<(), ConfigError> {
     let is_tls = entries.take_boolean("management.listener.ssl")? == Some(true);
     for (name, entry) in entries.take_with_prefix("management.listener") {

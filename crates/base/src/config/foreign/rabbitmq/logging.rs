@@ -8,6 +8,7 @@ use super::Translation;
 use crate::config::ConfigError;
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    // Menzil has one default level, so the first of these keys that is set applies.
     let keys = ["log.console.level", "log.default.level", "log.file.level"];
     if let Some(entry) = keys.iter().find_map(|key| entries.take(key)) {
         out.set("log_level", parse_level(&entry)?, &entry)?;
@@ -82,6 +83,8 @@ fn translate_syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), 
     }
 
     let mut items = Vec::new();
+    // Each row has RabbitMQ's key, the name in `log_syslog` and a default. A later item replaces an
+    // earlier one, so `host` takes precedence over `ip`.
     for (key, name, default) in [
         ("ip", "host", Some("127.0.0.1")),
         ("host", "host", None),
