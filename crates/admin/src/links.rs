@@ -1,5 +1,8 @@
 //! The API's description of a *link*, which is a shovel, a federation link or an MQTT bridge. The
 //! list of links, the explanation of routes and the topology map share it.
+//!
+//! A link has two *ends*: the source from which it takes messages, and the destination to which it
+//! sends them. Federation upstreams and upstream sets are described in the same form as links.
 
 use std::fmt;
 

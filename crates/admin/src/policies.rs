@@ -1,5 +1,7 @@
 //! Sets and clears policies. Both operations block the thread until the change is on disk and
 //! applies to every object.
+//!
+//! A *shard* is the state of one virtual host, which includes its policies.
 
 use menzil_base::log;
 use menzil_core::{PolicyError, Refusal};

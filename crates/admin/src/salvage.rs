@@ -33,7 +33,7 @@ use crate::http::messaging::properties;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Salvaged {
-    /// The payload of its new checkpoint.
+    /// The content of the new checkpoint, which is the saved state from which the shard restarts.
     pub checkpoint: Vec<u8>,
     /// What is lost, what was saved, and what the operator does next.
     pub summary: String,
@@ -160,7 +160,7 @@ fn create_export_file(data_dir: &Path, shard: ShardId) -> io::Result<(PathBuf, F
 struct RecoveredState {
     name: Option<Name>,
     queues: BTreeMap<QueueId, Name>,
-    /// The entries that no readable fact settles.
+    /// The entries that no readable fact settles, each with the journal position of its message.
     unsettled: BTreeMap<(QueueId, Sequence), Origin>,
 }
 

@@ -42,7 +42,7 @@ pub struct PromotionRequest {
 #[derive(Clone)]
 enum Access {
     /// A client of the Unix socket, with the channel for promotions and its operating system user.
-    Owner(mpsc::Sender<PromotionRequest>, Option<SystemUser>),
+    ControlSocket(mpsc::Sender<PromotionRequest>, Option<SystemUser>),
     /// A client of the TCP port, with the path at which metrics are served.
     Metrics(Arc<str>),
 }
@@ -60,7 +60,7 @@ pub async fn serve_socket(
             continue;
         };
         let user = system_user::from_socket(&stream).await;
-        let access = Access::Owner(promotions.clone(), user);
+        let access = Access::ControlSocket(promotions.clone(), user);
         spawn_connection(stream, slot, &standby, access);
     }
 }
@@ -122,7 +122,7 @@ async fn answer(
         (Access::Metrics(_), Method::GET, _) if path.ends_with("/detailed") => {
             (METRICS_HEADERS, "").into_response()
         }
-        (Access::Owner(..), Method::GET, "/api/standby") => axum::Json(json!({
+        (Access::ControlSocket(..), Method::GET, "/api/standby") => axum::Json(json!({
             "url": status.url,
             "backup": status.backup,
             "is_ready": status.is_ready,
@@ -131,7 +131,7 @@ async fn answer(
             "error": status.error,
         }))
         .into_response(),
-        (Access::Owner(promotions, user), Method::POST, "/api/standby/promote") => {
+        (Access::ControlSocket(promotions, user), Method::POST, "/api/standby/promote") => {
             let is_body_empty = parse::<Map<_, _>>(&body).is_ok_and(|fields| fields.is_empty());
             let is_query_empty = head.uri.query().is_none_or(str::is_empty);
             if !is_body_empty || !is_query_empty {

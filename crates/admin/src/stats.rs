@@ -33,6 +33,8 @@ pub(crate) fn node_stats(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
             "checkpoints": journal.checkpoints,
             "checkpoint_bytes": journal.checkpoint_bytes,
             "zero_bytes": journal.zero_bytes,
+            // Evacuation copies the live records of old segments to cold files, to free the
+            // segments.
             "segments_evacuated": journal.segments_evacuated,
             "cold_files": journal.cold_files,
             "records_evacuated": journal.records_evacuated,
@@ -128,6 +130,7 @@ fn counter_stats(counters: &menzil_core::Counters) -> Value {
         "unroutable_dropped": counters.unroutable_dropped,
         "unroutable_returned": counters.unroutable_returned,
         "delays": counters.delayed,
+        // These delayed messages were forwarded when they became due.
         "undelayed": counters.undelayed,
         "unroutable_delayed": counters.unroutable_delayed,
         "delays_refused": counters.delays_refused,
@@ -142,6 +145,7 @@ fn counter_stats(counters: &menzil_core::Counters) -> Value {
         "requeued": counters.requeued,
         "expired": counters.expired,
         "overflowed": counters.overflowed,
+        // These messages exceeded a delivery limit.
         "limited": counters.limited,
         "dead_lettered": counters.dead_lettered,
         "dead_letters_dropped": counters.dead_letters_dropped,
@@ -165,6 +169,7 @@ pub(crate) fn queue_stats(queue: &menzil_core::QueueSummary) -> Value {
         "ready": queue.ready,
         "unsettled": queue.unsettled,
         "delayed": queue.delayed,
+        // These messages wait to be dead-lettered.
         "dying": queue.dying,
         "consumers": queue.consumers,
         "ready_bytes": queue.ready_bytes,

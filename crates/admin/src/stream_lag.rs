@@ -17,7 +17,7 @@ const LAGS_IN_SECONDS_MAX: usize = 100;
 /// The position of one named consumer.
 pub(crate) struct ConsumerLag {
     pub(crate) name: Name,
-    /// The offset that it resumes at, which is within the stream.
+    /// The offset at which the consumer resumes, limited to the range that the stream retains.
     pub(crate) resume_offset: u64,
     /// The number of retained messages from `resume_offset` on.
     pub(crate) messages: u64,

@@ -1,7 +1,8 @@
 //! A node's clock: wall time read once, plus the monotonic time elapsed since.
 //!
-//! Invariant: it never goes back, and a step of the system clock moves no timer. If startup finds
-//! the system clock set back, this clock continues from its stored value, ahead of the calendar.
+//! Invariant: this clock never goes back, and a change of the system clock moves no timer. If the
+//! system clock was set back while the node was stopped, this clock continues from the last time
+//! that the node stored. It then runs ahead of *calendar time*, which is the time that users see.
 //! In a test it can follow a [`ManualTime`] instead.
 //!
 //! A task keeps a [`TimerWorkGuard`] while it does the work for which a timer has fired, so that a

@@ -96,7 +96,8 @@ impl Settings {
         Self::deserialize(MapDeserializer::new(table.into_iter()))
     }
 
-    /// The size of the chunks in which a large body is journaled, so that several fit in a segment.
+    /// The size of the chunks in which a large body is journaled, so that several chunks fit in one
+    /// segment file of the journal.
     pub fn chunk_bytes(&self) -> usize {
         const CHUNKS_PER_SEGMENT_MIN: u64 = 4;
         const CHUNK_BYTES_MAX: usize = 1 << 20;

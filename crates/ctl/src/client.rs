@@ -136,8 +136,7 @@ impl Client {
     }
 
     /// Changes some fields of an object in one step. RabbitMQ has no `PATCH`: there the object is
-    /// read and written back with the changes and the `preserved_fields` fields, which is not
-    /// atomic.
+    /// read and written back with the changes and the `preserved_fields`, which is not atomic.
     pub(crate) fn update(
         &self,
         names: &[&str],
@@ -168,8 +167,8 @@ impl Client {
     /// Returns a token that identifies the current leadership of a queue's virtual host. The token
     /// changes with every restart and every change of leader.
     ///
-    /// The method sends an empty import, which stores nothing. The token is the second of the
-    /// hyphen-separated parts of the response's `import_position`.
+    /// The method sends a request to import zero messages, which stores nothing. The token is the
+    /// second of the hyphen-separated parts of the response's `import_position`.
     #[doc(hidden)]
     pub fn leadership_token(&self, vhost: &str, queue: &str) -> Result<String, Error> {
         let request = self.request("POST", &encode_path(&["queues", vhost, queue, "import"]));
@@ -208,8 +207,8 @@ impl Client {
         }
     }
 
-    /// Sends a request and parses the response. An empty response is null. Of a response with
-    /// progress reports, only the last value is returned.
+    /// Sends a request and parses the response. An empty response is null. If the server sends
+    /// progress reports before the result, only the result is returned.
     pub(crate) fn send(&self, request: Builder, body: &[u8]) -> Result<Value, Error> {
         self.read_last_json_value(self.send_streaming(request, body)?)
     }
@@ -331,16 +330,16 @@ impl Client {
 
     /// Converts a transport failure into an error that suggests the likely fix.
     fn transport_error(&self, error: &ureq::Error) -> Error {
-        let place = &self.display_address;
+        let address = &self.display_address;
         if matches!(error, ureq::Error::Timeout(_)) {
             return Exit::Timeout.with_message(format!(
-                "{place}: timed out waiting for a response; the operation may still complete"
+                "{address}: timed out waiting for a response; the operation may still complete"
             ));
         }
         if let ureq::Error::Io(error) = error
             && let Some(reason) = menzil_tls::CaValidityError::from_io_error(error)
         {
-            return Error::unanswered(format!("the certificate of {place} is refused: {reason}"));
+            return Error::unanswered(format!("the certificate of {address} is refused: {reason}"));
         }
         let reason = error.to_string();
         let reason = reason.trim_start_matches("io: ");
@@ -350,7 +349,7 @@ impl Client {
             Cause::Other
         };
         let advice = self.transport_advice(error, cause);
-        Error::unanswered(format!("cannot reach {place}: {reason}{advice}")).with_cause(cause)
+        Error::unanswered(format!("cannot reach {address}: {reason}{advice}")).with_cause(cause)
     }
 
     /// Returns the advice to append to the message of a transport failure, or an empty string.

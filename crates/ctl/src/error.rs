@@ -36,7 +36,7 @@ pub struct Error {
     text: String,
 }
 
-/// The failures that the exit code and the HTTP status alone do not identify.
+/// The cause of a failure, for cases that the exit code and the HTTP status do not distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     NoQuorum,
@@ -58,7 +58,7 @@ impl Cause {
     }
 
     /// Classifies a response by its status and its fields `error` and `reason`. RabbitMQ and
-    /// released servers distinguish these cases only by the reason.
+    /// existing releases of Menzil distinguish these cases only by the reason.
     pub(crate) fn from_response(status: u16, error: Option<&str>, reason: &str) -> Self {
         // A reason that names the missing object has several words.
         let is_sentence = reason.contains(' ');
@@ -72,7 +72,8 @@ impl Cause {
 }
 
 impl Error {
-    /// Whether no server runs, as opposed to one that this user may not reach.
+    /// Whether the error shows that no server is running. A denied access does not show that,
+    /// because a server may be running that this user cannot reach.
     pub(crate) fn is_server_not_running(&self) -> bool {
         let is_absent = self.exit == Exit::Unavailable && self.status.is_none();
         is_absent && self.cause != Cause::PermissionDenied

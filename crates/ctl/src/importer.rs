@@ -59,7 +59,8 @@ pub struct ImportOutcome {
     pub stored_with_possible_loss: u64,
     /// The lines that failed, in order, each with its reason.
     pub failures: Vec<(u64, String)>,
-    /// Why the import must end. It names the remaining lines.
+    /// The error that ends the import. Its message says which lines were not imported, or have an
+    /// unknown outcome.
     pub error: Option<Error>,
 }
 
@@ -98,7 +99,7 @@ impl Importer {
     }
 
     /// Makes SIGINT and SIGTERM end the retries. A second signal ends the process. Returns the flag
-    /// that they set.
+    /// that the first signal sets.
     pub fn watch_signals(&self) -> Arc<AtomicBool> {
         for signal in [SIGINT, SIGTERM] {
             let _ = signal_hook::flag::register_conditional_shutdown(
@@ -189,6 +190,7 @@ impl Importer {
             } else if self.is_interrupted.load(Relaxed) {
                 format!("line {first} and later were not imported before the interrupt")
             } else {
+                // No remaining line was stored, so `send` reports each of them as failed.
                 self.stop_reason = Some(error.to_string());
                 return Ok(());
             };

@@ -34,7 +34,7 @@ pub use top::Top;
 pub use verbs::read_file;
 use verbs::{Context, Verb};
 
-// The former name of a released item.
+// This alias keeps the name that earlier releases exported.
 #[doc(hidden)]
 pub use client_for_data_dir as of_folder;
 
@@ -145,6 +145,8 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
 
     // The flag `-p` is the password in rabbitmqadmin, but the virtual host in rabbitmqctl.
     match verb {
+        // These verbs need no server. `Absent` verbs are the RabbitMQ commands that Menzil does not
+        // implement.
         Verb::Absent(verb) => return verb.run(&output),
         Verb::Offline(verb) => return verb.run(&output, ask_password),
         Verb::Admin(_) if p.is_some() && target.password.is_some() => {

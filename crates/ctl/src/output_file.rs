@@ -33,7 +33,8 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
         match tempfile::tempfile_in(path.parent().unwrap_or(&path)) {
             Ok(temporary) => {
                 let result = write(&temporary)?;
-                // Signals wait during the copy, which would otherwise leave a partial file.
+                // Signals are deferred during the copy, because an interruption would leave a
+                // partial file.
                 interrupt::defer(|| overwrite(existing, temporary))?;
                 sync_directory_of(&path)?;
                 return Ok(result);
@@ -57,7 +58,7 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
     Ok(result)
 }
 
-/// Whether the path names a file that is already open.
+/// Whether the path names an open file descriptor, as `/dev/stdout` does.
 pub(crate) fn is_descriptor(path: &Path) -> bool {
     let directory = path.parent().unwrap_or(path);
     ["/dev/stdout", "/dev/stderr"]

@@ -167,7 +167,8 @@ impl Verb {
             Self::Objects(objects::Verb::ReplayQueue { .. })
                 | Self::Mqtt(mqtt::Verb::DeleteRetained { .. })
         ) {
-            // The server responds only after the last of possibly millions of messages.
+            // The server responds only after it has processed all messages, of which there may be
+            // millions.
             24 * 3600
         } else if matches!(self, Self::Operations(_)) {
             // Cluster operations wait for replicas to be copied.

@@ -1,8 +1,8 @@
 //! Routes, and the guards that every request passes on the way to its handler (ADR 0046).
 //!
 //! The guards check the login, the user's tag, the cluster's feature level and the request's
-//! options, and write the audit record. The catalog is the store of users, permissions, virtual
-//! hosts and parameters.
+//! options, and write the audit record. A feature level numbers a set of features that all nodes of
+//! a cluster support. The catalog is the store of users, permissions, virtual hosts and parameters.
 
 mod control;
 pub(super) mod effect;
@@ -212,7 +212,8 @@ fn check_feature_level(
     preposition: &str,
     subject: &str,
 ) -> Result<(), ApiError> {
-    // Level 1 is not looked up, because a node that has not joined its cluster yet knows no level.
+    // Every release supports level 1. That level is not looked up, because a node that has not
+    // joined its cluster yet knows no level.
     if level == 1 || node.has_feature_level(level) {
         return Ok(());
     }

@@ -30,7 +30,8 @@ impl ParsedLine {
         Ok(message.with_header(HEADER, FieldValue::Binary(header.into())))
     }
 
-    /// Builds the import as a command for a shard, with the body in chunks of `chunk_bytes`.
+    /// Builds the import as a command for a virtual host of this process, with the body in chunks
+    /// of `chunk_bytes`.
     pub(crate) fn to_import(
         &self,
         queue: &Name,
@@ -51,6 +52,7 @@ impl ParsedLine {
         id: Option<LineId>,
         encode: impl FnOnce(ImportedMessage<'_>) -> T,
     ) -> Result<T, EncodeError> {
+        // A `Mark` is the export metadata in the `menzil` field, which a line may omit.
         let default_metadata = Mark::UNKNOWN;
         let metadata = self.metadata.as_ref().unwrap_or(&default_metadata);
         let exchange = match self.message.exchange.as_bytes() {
@@ -73,6 +75,7 @@ impl ParsedLine {
             .encode(&mut properties)
             .map_err(EncodeError::Properties)?;
         Ok(encode(ImportedMessage {
+            // This field counts the bytes of earlier lines, which are not known here.
             earlier_bytes: 0,
             exchange,
             routing_key,

@@ -1,5 +1,9 @@
 //! Metrics of connections and channels. As in RabbitMQ, both have a `channel` label, which holds
 //! the object's name in the API.
+//!
+//! An *aggregated* scrape has only totals, and a *per-object* scrape has a series for each object.
+//! A *detailed* scrape has only the named groups of metrics that it requests. A *shard* is the
+//! state of one virtual host.
 
 use std::collections::HashMap;
 use std::sync::Arc;

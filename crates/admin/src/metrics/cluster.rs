@@ -1,7 +1,8 @@
 //! Metrics of a cluster member. Only the per-object metrics have a series for each virtual host.
 //!
-//! Each virtual host is replicated by one Raft group. A move hands a virtual host to a new leader,
-//! and a relay forwards the connection of a client to the leader.
+//! Each virtual host is replicated by one Raft group, and so is the catalog of users and
+//! permissions. A move hands a virtual host to a new leader, and a relay forwards the connection of
+//! a client to the leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,6 @@
 //! Metrics of the journal, and of the pager, which moves queued messages from memory to files.
+//!
+//! A *detailed* scrape has only the named groups of metrics that it requests.
 
 use menzil_journal::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 use menzil_node::driver::Node;

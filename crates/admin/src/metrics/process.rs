@@ -1,4 +1,6 @@
 //! Metrics of the process: identity, resource usage, alarms and logins.
+//!
+//! A *detailed* scrape has only the named groups of metrics that it requests.
 
 use std::sync::atomic::Ordering;
 

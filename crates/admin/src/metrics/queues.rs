@@ -1,4 +1,8 @@
 //! Metrics of queues.
+//!
+//! An *aggregated* scrape has only totals, and a *per-object* scrape has a series for each object.
+//! A *detailed* scrape has only the named groups of metrics that it requests. A *shard* is the
+//! state of one virtual host.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Metrics that are summed over all virtual hosts.
+//!
+//! A *detailed* scrape has only the named groups of metrics that it requests. A *shard* is the
+//! state of one virtual host.
 
 use menzil_base::config::Protocol;
 use menzil_core::{Shard, Summary};

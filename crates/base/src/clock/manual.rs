@@ -1,6 +1,7 @@
 //! Time that a test controls (ADR 0049).
 //!
-//! Invariant: a change wakes every timer that it makes due before the call returns.
+//! Invariant: a call that advances the time or resumes the timers wakes every timer that can then
+//! fire, before it returns.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,15 +12,15 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub struct ManualTime {
     state: watch::Sender<State>,
-    /// The number of existing [`TimerWorkGuard`]s, one for each round of timed work.
-    rounds: AtomicUsize,
+    /// The number of existing [`TimerWorkGuard`]s.
+    guard_count: AtomicUsize,
 }
 
 #[derive(Debug)]
 struct State {
     now_ms: u64,
     /// Whether the timers are paused.
-    is_held: bool,
+    is_paused: bool,
 }
 
 /// A guard for the work that a task does after a timer fires. A test can wait until all guards are
@@ -35,9 +36,9 @@ impl ManualTime {
         Box::leak(Box::new(Self {
             state: watch::Sender::new(State {
                 now_ms,
-                is_held: false,
+                is_paused: false,
             }),
-            rounds: AtomicUsize::new(0),
+            guard_count: AtomicUsize::new(0),
         }))
     }
 
@@ -49,12 +50,12 @@ impl ManualTime {
 
     /// Pauses or resumes the timers. A paused timer does not fire, even if it is due.
     pub fn set_timers_paused(&self, is_paused: bool) {
-        self.state.send_modify(|state| state.is_held = is_paused);
+        self.state.send_modify(|state| state.is_paused = is_paused);
     }
 
     /// Whether a [`TimerWorkGuard`] exists.
     pub fn has_timer_work(&self) -> bool {
-        self.rounds.load(Ordering::SeqCst) > 0
+        self.guard_count.load(Ordering::SeqCst) > 0
     }
 
     #[cold]
@@ -76,14 +77,14 @@ impl ManualTime {
 
 impl State {
     fn should_fire(&self, due_ms: u64) -> bool {
-        !self.is_held && due_ms <= self.now_ms
+        !self.is_paused && due_ms <= self.now_ms
     }
 }
 
 impl TimerWorkGuard {
     pub(super) fn begin(time: Option<&'static ManualTime>) -> Self {
         if let Some(time) = time {
-            time.rounds.fetch_add(1, Ordering::SeqCst);
+            time.guard_count.fetch_add(1, Ordering::SeqCst);
         }
         Self(time)
     }
@@ -92,7 +93,7 @@ impl TimerWorkGuard {
 impl Drop for TimerWorkGuard {
     fn drop(&mut self) {
         if let Some(time) = self.0 {
-            time.rounds.fetch_sub(1, Ordering::SeqCst);
+            time.guard_count.fetch_sub(1, Ordering::SeqCst);
         }
     }
 }

@@ -394,9 +394,9 @@ impl AmqpTarget {
 fn fetch_overview(client: &Client) -> Result<Value, Error> {
     client.get(&["overview"]).map_err(|error| {
         if error.cause == Cause::NoManagementTag {
-            let place = &client.display_address;
+            let address = &client.display_address;
             Exit::Denied.with_message(format!(
-                "{place}: the user has no management tag; {NAME_LISTENER_HINT}"
+                "{address}: the user has no management tag; {NAME_LISTENER_HINT}"
             ))
         } else {
             error
@@ -420,7 +420,7 @@ fn listener_port(client: &Client, name: &str, host: &str) -> Result<String, Erro
     Ok(port.to_owned())
 }
 
-/// Whether the server has, or soon gets, a connection that its client has given this name.
+/// Whether the server has, or soon gets, a connection whose client-provided name is `name`.
 fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<bool, Error> {
     const COLUMN: &str = "client_properties.connection_name";
     // Menzil reports an empty Erlang version, which distinguishes it from RabbitMQ.

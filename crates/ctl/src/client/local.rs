@@ -60,7 +60,7 @@ fn env_path(name: &str) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-/// The data directory that a variable names, whether or not its server is running.
+/// The data directory that an environment variable names, whether or not its server is running.
 pub(super) fn data_directory_from_env() -> Result<Option<PathBuf>, Error> {
     let linked = || socket_directory(&env_path("MENZIL_SOCKET_LINK")?);
     if let Some(dir) = env_path("MENZIL_DATA_DIR").or_else(linked) {
@@ -104,9 +104,9 @@ pub(super) fn warn_unused_variable(found: &Client) {
     let mut names = ["MENZIL_SOCKET_LINK", "MENZIL_CONFIG"].into_iter();
     if let Some(name) = names.find(|name| env_var(name).is_some()) {
         NOTED.call_once(|| {
-            let place = &found.display_address;
+            let address = &found.display_address;
             print_warning(&format!(
-                "menzil: note: {name} leads to no data directory; using {place}"
+                "menzil: note: {name} leads to no data directory; using {address}"
             ));
         });
     }

@@ -75,8 +75,8 @@ impl Transport for UnixTransport {
     }
 }
 
-/// Connects to a Unix socket. A socket address holds about 100 bytes, so on Linux a longer path
-/// is reached through its open directory.
+/// Connects to a Unix socket. A socket address holds about 100 bytes, so on Linux a longer path is
+/// shortened by opening its parent directory and naming that directory by its file descriptor.
 pub(super) fn connect(path: &Path) -> io::Result<UnixStream> {
     if cfg!(target_os = "linux")
         && SocketAddr::from_pathname(path).is_err()

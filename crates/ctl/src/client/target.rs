@@ -104,12 +104,14 @@ impl Target {
         self.client_for_url(&url, timeout)
     }
 
-    /// As [`client`](Self::client), with the timeout of commands such as `definitions import`.
+    /// Calls [`client`](Self::client) with a timeout that is long enough for slow commands, such as
+    /// `definitions import`.
     pub fn named_or_local(&self) -> Result<Client, Error> {
         self.client(COMMAND_TIMEOUT)
     }
 
-    /// The server on this machine that a variable names, or else the first that is found.
+    /// Returns a client for the local server that an environment variable names, or else for the
+    /// first server that a search of this machine finds.
     pub(super) fn local(&self, timeout: Duration) -> Result<Client, Error> {
         match local::data_directory_from_env()? {
             Some(dir) => Ok(client_for_data_dir(&dir, timeout)),
@@ -166,7 +168,8 @@ impl Target {
         }
 
         let client = self.client_for_url(&self.url_from_host_and_port(), timeout)?;
-        // RabbitMQ uses the same port, and must not be changed by mistake. It lacks this route.
+        // RabbitMQ uses the same port, and must not be changed by mistake. RabbitMQ lacks the route
+        // `maintenance`, so a successful response identifies Menzil.
         let response = client.get(&["maintenance"]).optional();
         if matches!(response, Ok(Some(_))) {
             // If `menzil demo` owns the port, prefer its control socket, because the `stop` command
@@ -301,7 +304,7 @@ fn agent_config(timeout: Duration) -> ConfigBuilder<AgentScope> {
 }
 
 /// A connection is not reused after this time, so that a request does not coincide with the server
-/// closing it. By default, Menzil does that after 10 seconds.
+/// closing it. By default, Menzil closes an idle connection after 10 seconds.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A large import may wait long for a slow disk.

@@ -3,6 +3,9 @@
 //!
 //! Queries and documents pass through as text, because parsing them would reorder the keys of
 //! `sort` and round large numbers.
+//!
+//! An *ingest rule* selects the messages of a collection. The collection's *backlog* consists of
+//! the messages that still wait to be written to the database.
 
 mod cells;
 mod chart;

@@ -79,7 +79,8 @@ impl SnapshotFetcher {
         })
     }
 
-    /// Requests the selected page. Returns it with a description of any missing cluster parts.
+    /// Requests the selected page. Returns it with a description of any virtual hosts and nodes
+    /// that did not respond.
     fn fetch_page(&self, query: &PageQuery) -> Result<(Value, Option<String>), Error> {
         let fields: Vec<_> = query
             .tab
@@ -87,8 +88,8 @@ impl SnapshotFetcher {
             .iter()
             .map(|column| column.field)
             .collect();
-        // A server that has findings also has `search`, which matches a connection's application
-        // and user as well as its name.
+        // A server that reports findings is Menzil, and so supports the option `search`, which
+        // matches a connection's application and user as well as its name.
         let uses_search = self.findings.is_some() && query.tab == Tab::Connections;
         let filter_parameter = if uses_search { "search" } else { "name" };
         let streams = if query.excludes_streams() {

@@ -1,5 +1,5 @@
 //! The event loop of `menzil top`. Keys, signals and requests each have a thread, so that a request
-//! that hangs delays neither of the others. At most one request is in flight.
+//! that hangs delays neither keys nor signals. At most one request is in flight.
 
 use std::io::{self, Write as _};
 use std::sync::mpsc::{self, Receiver, SyncSender};

@@ -1,5 +1,8 @@
 //! Commands that inspect a cluster or move leaders. Init scripts and Kubernetes probes also run the
 //! status and wait commands on a single node.
+//!
+//! Each virtual host is replicated by one Raft group. So is the *catalog*, which holds the users,
+//! permissions and other metadata of the cluster.
 
 use clap::Subcommand;
 use serde_json::json;

@@ -309,7 +309,8 @@ pub(super) fn print_replicas(context: &Context, queue: Option<&str>) -> Result<(
     Ok(())
 }
 
-/// Prints the replicas of the catalog, which replaces RabbitMQ's metadata store and stream coordinator.
+/// Prints the replicas of the catalog, which replaces RabbitMQ's metadata store and stream
+/// coordinator.
 pub(super) fn print_catalog_replicas(context: &Context) -> Result<(), Error> {
     let group = if let Some(cluster) = fetch_cluster_status(context)? {
         field(&cluster, "catalog").clone()

@@ -87,7 +87,8 @@ fn parse_columns(words: &'static str) -> impl Iterator<Item = Column> {
 }
 
 impl Column {
-    /// Formats a value exactly as rabbitmqctl does, including Erlang terms, because scripts parse it.
+    /// Formats a value exactly as rabbitmqctl does, including Erlang terms, because scripts parse
+    /// it.
     pub(super) fn format_cell(self, object: &Value, is_json: bool) -> Value {
         let value = field(object, self.path);
         match self.name {
@@ -133,7 +134,8 @@ fn erlang_term(value: &Value) -> String {
     }
 }
 
-/// Returns a value's AMQP type, and the value with tables in the form `[["x-max-length","long",5]]`.
+/// Returns a value's AMQP type, and a copy of the value in which each table has the form
+/// `[["x-max-length","long",5]]`.
 fn with_amqp_type(value: &Value) -> (&'static str, Value) {
     let triple = |(key, value)| {
         let (kind, value) = with_amqp_type(value);

@@ -202,6 +202,8 @@ fn print_memory_breakdown(context: &Context, unit: Unit) -> Result<(), Error> {
     let banner = format!("Reporting memory breakdown on node {node}");
     context.output.print_banner(&banner);
     let memory = context.client.get(&["nodes", &node, "memory"])?;
+    // The API uses RabbitMQ's names: `binary` for cached messages, and `msg_index` for queue
+    // indexes.
     let [total, binary, index] = ["memory.total.rss", "memory.binary", "memory.msg_index"]
         .map(|path| field(&memory, path).as_u64().unwrap_or(0));
     let other = total.saturating_sub(binary + index);

@@ -187,7 +187,7 @@ impl Verb {
                 };
                 output.print_version(&value_text(field(&client.get(&["overview"])?, key)));
             }
-            // The waiting has already happened, when the client connected.
+            // `Verb::connect` in the parent module has already waited for the server.
             Self::AwaitStartup { .. } | Self::Wait { .. } => {}
             Self::Drain(options) => drain(context, options)?,
             Self::StopApp(options) => stop_app(context, options)?,
@@ -363,8 +363,8 @@ fn stop(context: &Context, options: &Stop) -> Result<(), Error> {
     wait_for_data_dir_lock(context)
 }
 
-/// Waits for the lock of the data directory, which the server holds until its last checkpoint is
-/// written.
+/// Waits for the lock of the data directory, which the server holds until it has saved its final
+/// state.
 fn wait_for_data_dir_lock(context: &Context) -> Result<(), Error> {
     let Some(data_dir) = &context.client.folder else {
         return Ok(());

@@ -1,5 +1,8 @@
 //! Commands that purge, delete and replay queues, close connections, and export and import
 //! definitions.
+//!
+//! A *replay* republishes the unroutable or dead-lettered messages that a queue has collected. Its
+//! *targets* are the destinations to which those messages are routed.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -407,8 +410,8 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     written.map_err(|error| Exit::Data.with_message(format!("{}: {error}", file.display())))
 }
 
-/// Imports a file unless its hash equals that of the previous import. The hash is kept in a global
-/// parameter, which the server setting `definitions_skip_unchanged` also uses.
+/// Imports a file unless it has the same hash as the previously imported file. The hash is kept in
+/// a global parameter, which the server setting `definitions_skip_unchanged` also uses.
 fn import_if_changed(context: &Context, file: &Path) -> Result<(), Error> {
     let client = &context.client;
     let bytes = read_file(file)?;

@@ -132,6 +132,7 @@ fn add_detail_fields(
     for queue in queues {
         let is_exclusive = field(queue, "exclusive") == true;
         let needs_owner = shows_column("owner_pid") && is_exclusive;
+        // An exclusive consumer is always the only consumer of its queue.
         let needs_consumer = shows_column("exclusive_consumer") && field(queue, "consumers") == 1;
         if needs_owner || needs_consumer {
             add_exclusive_clients(context, queue)?;
@@ -165,7 +166,8 @@ fn add_exclusive_clients(context: &Context, queue: &mut Value) -> Result<(), Err
     Ok(())
 }
 
-/// Adds the earlier `timestamp` of the first ready and the first unacknowledged message.
+/// Compares the `timestamp` properties of the first ready message and the first unacknowledged
+/// message, and adds the earlier one to `queue`.
 fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error> {
     let name = value_text(field(queue, "name"));
     let mut times = Vec::new();

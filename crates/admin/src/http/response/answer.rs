@@ -3,8 +3,8 @@
 //! The JSON is first serialized with a marker in place of each message payload. It is then split at
 //! the markers into a sequence of literal text and payloads.
 //!
-//! Invariant: a response keeps each payload once, as it is stored. As JSON it can be six times as
-//! large.
+//! Invariant: a response keeps each payload in memory only in its stored form, because JSON escapes
+//! can make a payload six times as large.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -37,7 +37,8 @@ pub(crate) struct ResponseBody {
     unsent_bytes: u64,
 }
 
-/// The memory that a response keeps until it is sent, if that is not the length of its body.
+/// A response extension that reports how much memory the response uses until it is sent. It is
+/// needed when that amount differs from the length of the body.
 #[derive(Clone, Copy)]
 pub(crate) struct ResponseMemoryBytes(pub(crate) u64);
 
@@ -46,7 +47,7 @@ pub(crate) struct ResponseMemoryBytes(pub(crate) u64);
 struct MarkerFormatter;
 
 impl ResponseBody {
-    /// Appends a value as JSON. `payloads` must be those in the value, in their order.
+    /// Appends a value as JSON. `payloads` must list the payloads in the value, in order.
     pub(crate) fn push_json<'a>(
         &mut self,
         value: &impl Serialize,

@@ -66,13 +66,13 @@ impl ApiError {
         Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
     }
 
-    /// 401: the user is known and lacks a right.
+    /// 401: the user is known and lacks a permission.
     pub(crate) fn not_authorised(reason: impl Display) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorised", reason)
     }
 
     /// 401: the credentials are wrong. RabbitMQ spells the code of this error `not_authorized`, but
-    /// that of a missing permission `not_authorised`.
+    /// uses `not_authorised` for a missing permission.
     pub(crate) fn login_refused() -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "not_authorized", "Not_Authorized")
     }
@@ -90,7 +90,8 @@ impl ApiError {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
     }
 
-    /// 503: `messages` acknowledged messages have not reached their collection yet.
+    /// 503: `messages` acknowledged messages have not reached their collection yet. A collection is
+    /// a database table that stores messages as JSON documents.
     pub(crate) fn ingest_lagging(messages: u64, reason: impl Display) -> Self {
         Self {
             lag: Some(messages),

@@ -26,7 +26,7 @@ const ESCAPE_ALLOWANCE_BYTES: u64 = 64 << 10;
 pub(crate) struct Payload {
     parts: VecDeque<Bytes>,
     format: PayloadFormat,
-    /// The memory that the payload keeps allocated, which can be that of the whole message.
+    /// The memory that the payload keeps allocated, which can be the size of the whole message.
     memory_bytes: u64,
     /// The number of bytes that the payload takes in the response.
     encoded_bytes: u64,
@@ -100,7 +100,7 @@ impl Payload {
         self.format == PayloadFormat::Text
     }
 
-    /// Returns the size of the string, without escapes.
+    /// Returns the size of the payload's JSON string, not counting escapes.
     pub(crate) fn unescaped_bytes(&self) -> usize {
         let bytes: usize = self.parts.iter().map(Bytes::len).sum();
         if self.format == PayloadFormat::Base64 {

@@ -18,13 +18,14 @@ use crate::http::prelude::*;
 /// Formats rates and samples with the options of one request.
 pub(crate) struct Rates<'a> {
     history: &'a History,
-    /// The time of the whole response, by the node's clock.
+    /// The node's current time. It is read once, so that all parts of the response use the same
+    /// time.
     node_ms: u64,
     ranges: Vec<SampleRange>,
     /// Whether the `_details` objects with rates are included.
     has_details: bool,
-    /// Limits the samples in the response. A day of every counter of every queue would take
-    /// gigabytes.
+    /// Limits the samples in the response. One day of samples for every counter of every queue
+    /// would take gigabytes.
     samples_left: Cell<usize>,
 }
 

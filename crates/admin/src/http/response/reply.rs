@@ -82,8 +82,8 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     })?
 }
 
-/// Runs the work and adds its processor time to the request's total. This function is not
-/// generic, because each type of task adds to the build time.
+/// Runs the work and adds its processor time to the request's total. This function is not generic,
+/// so that the code which spawns the task is compiled only once.
 async fn run_and_count_cpu_time(work: Box<dyn FnOnce() + Send>) {
     let timed = || {
         let cpu_time_before = thread_cpu_time();

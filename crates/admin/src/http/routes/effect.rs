@@ -52,14 +52,14 @@ pub(crate) struct Action {
 pub(super) enum RepeatableFields {
     /// Only the parameters of the path.
     Path,
-    /// A body with a `name` is what a `GET` returned for the object.
+    /// A body that has a `name` may repeat the attributes that a `GET` returned for the object.
     Object,
     /// As [`RepeatableFields::Object`], and the body may also have the topic, exchange or key of an
-    /// ingest rule.
+    /// ingest rule, which stores matching messages in a database.
     IngestRule,
-    /// `name` is the path's virtual host.
+    /// The field `name` may repeat the virtual host of the path.
     VhostName,
-    /// A routing key, headers and properties are those of the binding.
+    /// A routing key, headers and properties describe the binding, and do not select messages.
     Binding,
 }
 
@@ -71,9 +71,11 @@ pub(crate) enum AuditMode {
     /// The record is appended to the log of its virtual host, ahead of the request's effects, and
     /// needs no commit of its own. This suits frequent requests.
     Appended,
-    /// The record is committed first and not updated after a success, because the server stops.
+    /// The record is committed first and not updated after a success, because the request stops the
+    /// server.
     Final,
-    /// The code that makes the change records it: the catalog, the shard or the handler.
+    /// The code that makes the change also writes the record. That code belongs to the store of
+    /// users and permissions, to the virtual host or to the handler.
     Delegated,
 }
 

@@ -100,13 +100,13 @@ impl OptionCheck {
         match self.action.repeatable_fields {
             RepeatableFields::IngestRule if INGEST_SOURCE_FIELDS.contains(&name) => true,
             RepeatableFields::Object | RepeatableFields::IngestRule => {
-                let body_is_object = body.contains_key("name");
+                let body_describes_object = body.contains_key("name");
                 let is_attribute = matches!(
                     OptionKind::from_name(name),
                     Some(OptionKind::Attribute) | None
                 );
                 let is_in_path = self.options.parameter(name).is_some();
-                body_is_object && is_attribute && !is_in_path
+                body_describes_object && is_attribute && !is_in_path
             }
             RepeatableFields::Path | RepeatableFields::VhostName | RepeatableFields::Binding => {
                 false
@@ -130,6 +130,8 @@ impl OptionCheck {
     /// Checks a body that is a form or malformed JSON. A handler that needs no body would not
     /// notice a selection in it, so the body is searched for the names of known options.
     fn check_non_json_body(&self, body: &[u8], error: &serde_json::Error) -> Result<(), ApiError> {
+        // A route that allows a larger body than usual takes uploads, whose content may have any
+        // word. Only the names of the form's parts are checked there.
         let is_upload = self.action.body_bytes_max > JSON_BYTES_MAX;
         let found = if is_upload {
             part_names(body).find(|name| OptionKind::from_name(name).is_some())
@@ -173,7 +175,8 @@ impl OptionCheck {
             Some(OptionKind::Switch) => value.eq_ignore_ascii_case("false"),
             Some(OptionKind::Page) => !destroys,
             Some(OptionKind::Condition) => !destroys && value.is_empty(),
-            // In the body of a change, attributes describe the object, as a `GET` returned it.
+            // In the body of a request that destroys nothing, attributes describe the object, as a
+            // `GET` returned it.
             Some(OptionKind::Attribute) => {
                 let selects_nothing = !destroys && (source == Source::Body || value.is_empty());
                 selects_nothing || self.repeats_path(name, value)
@@ -271,7 +274,7 @@ impl OptionCheck {
 
 /// How an option narrows a request on the routes that take it.
 enum OptionKind {
-    /// A dry run or a precondition, which asks for nothing if it is false.
+    /// A dry run or a precondition, which has no effect if its value is false.
     Switch,
     /// Selects or limits messages, documents or other items.
     Condition,

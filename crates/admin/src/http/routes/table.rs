@@ -3,9 +3,10 @@
 //! A row is `METHOD "path" => handler, access, cluster rule, effect, budget, feature level;`.
 //!
 //! The access is the user tag that the route requires. The cluster rule says which nodes answer.
-//! The effect says whether the route reads or changes data, and names its action in the audit
-//! trail. The budget selects the memory limit for its response. The feature level is the one that
-//! all nodes of a cluster must support, and is 1 if every release does.
+//! Its variant `All` names the way in which their responses are merged, and `List` names the fields
+//! that order the merged list. The effect says whether the route reads or changes data, and names
+//! its action in the audit trail. The budget selects the memory limit for its response. The feature
+//! level is the one that all nodes of a cluster must support, and is 1 if every release does.
 //!
 //! A row ends in `, diagnostic` if a node without a quorum still serves it (see
 //! [`Route::is_diagnostic`]). The order of a path's rows is the order of its `Allow` header.

@@ -1,8 +1,9 @@
 //! Schemas of ingest rules and series.
 //!
-//! A collection holds messages as JSON documents, in a database that is called the sink. A series
-//! holds the readings, or numeric values, of one field on one topic. A rollup summarizes the
-//! readings of one period.
+//! An ingest rule selects messages and stores them in a collection, with the permissions of the
+//! user who created the rule. A collection holds messages as JSON documents, in a database that is
+//! called the sink. A series holds the readings, or numeric values, of one field on one topic. A
+//! rollup summarizes the readings of one period.
 
 use utoipa::ToSchema;
 

@@ -1,4 +1,7 @@
 //! Schemas of the overview, nodes and health checks.
+//!
+//! The *catalog* is the store of users, permissions, virtual hosts and parameters. In a cluster,
+//! the catalog and each virtual host are replicated by separate Raft groups.
 
 use serde_json::Value;
 use utoipa::ToSchema;

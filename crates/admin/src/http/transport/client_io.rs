@@ -1,9 +1,9 @@
 //! Wraps a client's socket for hyper, and times out writes to a client that has stopped reading.
 //!
 //! HTTP lets a client close its sending side and still read the response, and only a write shows
-//! whether it has gone. A document query may write nothing for a long time, so the connection of a
-//! query ends once its client has closed that side and nothing was written for
-//! [`HALF_CLOSE_TIMEOUT`].
+//! whether the client has disconnected. A query on the messages that are stored as JSON documents
+//! may write nothing for a long time, so the connection of a query ends once its client has closed
+//! that side and nothing was written for [`HALF_CLOSE_TIMEOUT`].
 
 use std::io;
 use std::pin::Pin;

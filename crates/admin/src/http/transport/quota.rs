@@ -1,7 +1,7 @@
 //! Per-user limits on concurrent requests, so that no user can take all threads or memory.
 //!
-//! A request counts until its response has been read. While a request waits for the limit, it
-//! closes connections of the same user whose clients have stopped reading.
+//! A request counts until its response has been read. While a request waits for a permit, it closes
+//! connections of the same user whose clients have stopped reading.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -26,7 +26,8 @@ use crate::http::request::body_memory::USER_BYTES_MAX;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum QuotaKey {
     User(Name),
-    /// The owner of the data directory, who is distinct from every named user.
+    /// The clients of the Unix socket in the data directory, who need no login. They share no quota
+    /// with a named user.
     DataDirOwner,
     /// All clients of the metrics port.
     Scrapers,
@@ -44,7 +45,7 @@ pub(crate) struct Quota {
     pub(crate) body_bytes: Arc<Semaphore>,
     /// Limits the open event streams of `/api/live`.
     pub(crate) streams: Arc<Semaphore>,
-    /// Limits the running queries on collections of documents.
+    /// Limits the running queries on collections, which store messages as JSON documents.
     pub(crate) queries: Arc<Semaphore>,
     /// Limits the running exports of documents.
     pub(crate) exports: Arc<Semaphore>,
@@ -88,7 +89,8 @@ struct RequestLimiter {
 
 /// The transfer of a large response to a client.
 struct Download {
-    /// The connection's place among those of its listener. Evicting it closes the connection.
+    /// The connection's slot in the connection limit of its listener. Evicting the slot closes the
+    /// connection.
     slot: Arc<Slot>,
     last_read_at: Mutex<Instant>,
 }
@@ -102,8 +104,8 @@ impl RequestLimiter {
         })
     }
 
-    /// Waits for a permit, and closes stalled connections meanwhile so that theirs are released.
-    /// Returns `None` only if the semaphore is closed.
+    /// Waits for a permit, and closes stalled connections meanwhile so that their permits are
+    /// released. Returns `None` only if the semaphore is closed.
     async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         let mut permit = pin!(Arc::clone(&self.permits).acquire_owned());
         loop {

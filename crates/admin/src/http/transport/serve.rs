@@ -45,6 +45,7 @@ pub struct Service {
     slots: Arc<Slots>,
     /// The path prefix, the added headers and the CORS origins of the listener.
     site: Arc<SiteConfig>,
+    /// The operating system user who connected to the control socket, for the audit trail.
     system_user: Option<Arc<SystemUser>>,
 }
 
@@ -137,7 +138,8 @@ impl Service {
         }
     }
 
-    /// Runs hyper on the connection. The result is that of [`Service::serve`].
+    /// Runs hyper on the connection. Returns the bytes of an MQTT upgrade request, as
+    /// [`Service::serve`] describes.
     async fn serve_requests(
         &self,
         node: &Node,
@@ -280,8 +282,8 @@ fn without_double_escaping(uri: &Uri) -> Option<Uri> {
         .ok()
 }
 
-/// Returns whether the request is a query on documents. A query changes nothing, so it can be
-/// cancelled when its client disconnects.
+/// Returns whether the request is a query on messages that are stored as JSON documents. A query
+/// changes nothing, so it can be cancelled when its client disconnects.
 fn queries_documents(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
     if path.starts_with("/api/series/") {

@@ -29,7 +29,7 @@ pub(super) struct RequestInfo {
 }
 
 /// Marks a request from a page that only the origin `*` admits. Any site can send such requests
-/// through a local browser, so they do not count as loopback.
+/// through a local browser, so they are not trusted as coming from a loopback address.
 #[derive(Clone, Copy)]
 pub(crate) struct WildcardOrigin;
 

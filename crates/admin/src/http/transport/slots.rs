@@ -3,7 +3,8 @@
 //! Each open connection holds one slot. Connections are numbered in the order of their arrival.
 //!
 //! When all slots are taken, a new connection replaces an unauthenticated one: the oldest from the
-//! address that has the most. Unauthenticated clients therefore cannot lock users out.
+//! address that has the most unauthenticated connections. Unauthenticated clients therefore cannot
+//! lock users out.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -39,6 +40,7 @@ impl Slots {
         }
         table.last_number += 1;
         let number = table.last_number;
+        // All IPv6 addresses of one /64 network count as one address.
         let address = address_group(peer);
         let eviction_signal = Arc::<Notify>::default();
         table.addresses.insert(number, address);
@@ -53,8 +55,8 @@ impl Slots {
 }
 
 impl Table {
-    /// Returns the number of the oldest unauthenticated connection of the address that has the
-    /// most.
+    /// Returns the number of the oldest unauthenticated connection from the address that has the
+    /// most such connections.
     fn eviction_candidate(&self) -> Option<u64> {
         let (_, Reverse(number)) = self
             .unauthenticated

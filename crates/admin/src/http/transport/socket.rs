@@ -25,7 +25,8 @@ pub struct Socket {
 
 impl Socket {
     /// Binds the socket. On failure it logs a warning and returns `None`, because the server can
-    /// run without it. The directory is locked, so an existing socket was left by a crash.
+    /// run without it. This process has locked the data directory, so an existing socket was left
+    /// by a crash and can be replaced.
     pub fn bind(data_dir: &Path) -> Option<Self> {
         let path = stats_socket(data_dir);
         match listen(&path) {
@@ -136,7 +137,8 @@ fn create_link(socket: &Path, link: &Path) -> io::Result<()> {
 
 /// Calls `open` with an equivalent path that fits in a socket address.
 ///
-/// A socket address holds about 100 bytes. Linux reaches a longer path through its open directory.
+/// A socket address holds about 100 bytes. For a longer path on Linux, this function opens the
+/// parent directory and names it by its file descriptor.
 fn open_with_short_path<T>(
     path: &Path,
     open: impl FnOnce(&Path) -> io::Result<T>,

@@ -1,8 +1,9 @@
 //! Draws a time series as lines of text.
 //!
-//! A *bucket* summarizes the readings of one time interval, whose length is the *step*. A single
-//! series is drawn as a plot with a value axis. A series that is grouped, for example by topic, is
-//! drawn as one row of bars for each group. A *column* is one character wide.
+//! A *reading* is one value of a numeric field. A *bucket* summarizes the readings of one time
+//! interval, whose length is the *step*. A single series is drawn as a plot with a value axis. A
+//! series that is grouped, for example by topic, is drawn as one row of bars for each group. A
+//! *column* is one character wide.
 //!
 //! Invariant: no line is wider than the chart, or has a character that controls a terminal.
 
@@ -21,7 +22,7 @@ const VALUE_ROWS_TARGET: f64 = 14.0;
 /// The minimum number of columns between two ticks of the time axis.
 const TICK_COLUMNS: i64 = 10;
 /// The minimum width of a group's bars. The statistics beside them are omitted if they would leave
-/// less.
+/// fewer columns for the bars.
 const BAR_COLUMNS_MIN: usize = 12;
 
 const MEAN: char = '━';
@@ -208,10 +209,10 @@ impl Chart<'_> {
     /// its label would touch the previous label or exceed the chart's width.
     fn time_axis(&self, indent: usize, corner: char, count: usize) -> [String; 2] {
         let Range { start, end } = self.period();
-        let distance = (end - start) * TICK_COLUMNS / i64::try_from(count).unwrap_or(1);
+        let tick_spacing_ms = (end - start) * TICK_COLUMNS / i64::try_from(count).unwrap_or(1);
         let mut axis = vec!['─'; count];
         let mut labels = String::new();
-        for (time, label) in self.zone.axis_ticks(start, end, distance) {
+        for (time, label) in self.zone.axis_ticks(start, end, tick_spacing_ms) {
             let tick_column = column_at(time, &(start..end), count);
             let is_free = labels.is_empty() || labels.len() < tick_column;
             if let Some(mark) = axis.get_mut(tick_column)
@@ -313,6 +314,7 @@ impl Scale {
         // rounding error from lowering it.
         let place = ((self.unit * 2.0).log10() + 1e-9).floor();
         row.is_multiple_of(2).then(|| {
+            // Very small and very large steps are written with an exponent.
             if (-6.0..9.0).contains(&place) {
                 format!("{value:.*}", floor_to_usize(-place))
             } else {

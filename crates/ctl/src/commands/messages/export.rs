@@ -117,7 +117,7 @@ impl Arguments {
     }
 }
 
-/// Fails if the export has `missing` fewer messages than the server announced.
+/// Fails if any of the messages that the server announced are missing from the export.
 fn check_none_missing(missing: u64) -> Result<(), Error> {
     if missing > 0 {
         return Err(Exit::Data.with_message(format!(
@@ -128,8 +128,9 @@ fn check_none_missing(missing: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Reports the messages that left the queue before they were examined. Those that consumers took
-/// are not a failure, because they may not match the filter.
+/// Reports the messages that left the queue before they were examined. Messages that consumers took
+/// do not fail the export, because they might not have matched the filter. Messages that the broker
+/// destroyed do fail it.
 fn report_unexamined(report: &Value) -> Result<(), Error> {
     let missing = u64_field(report, "missing");
     let note = format!(

@@ -68,7 +68,7 @@ pub(super) struct Job<'a> {
     route: &'static str,
     /// The fields that every request repeats.
     fields: Map<String, Value>,
-    /// The counts that the user has agreed to.
+    /// The counts that the user saw and confirmed before a deletion.
     confirmed: Option<Totals>,
     is_interrupted: Arc<AtomicBool>,
 }
@@ -85,7 +85,8 @@ struct Totals {
     /// The number of skipped messages that do not fail the command. See
     /// [`Job::may_ignore_skipped`].
     ignored: u64,
-    /// Messages that were missing after a response was lost.
+    /// The number of messages that had left the queue when a request was retried. The attempt whose
+    /// response was lost may have handled them.
     unaccounted: u64,
     /// Whether a message was skipped for a reason other than its delivery to a consumer.
     has_skipped_details: bool,
@@ -109,6 +110,7 @@ impl<'a> Job<'a> {
             client,
             vhost,
             selection,
+            // `send_to` replaces this route for a move or a copy.
             route: "delete-messages",
             fields,
             confirmed: None,
@@ -177,6 +179,7 @@ impl<'a> Job<'a> {
             escape_controls(&destination.to)
         );
         let start = self.begin_selection()?;
+        // A response without the field `missing` comes from a release before 0.4.0.
         if self.selection.dry_run && start.get("missing").is_none() {
             print_warning("menzil: before release 0.4.0, a dry run does not check the destination");
         }
@@ -302,9 +305,9 @@ impl<'a> Job<'a> {
         totals
     }
 
-    /// Whether the command succeeds although messages left the queue before they were handled. It
-    /// does if they might not have matched the filter, or if `--count` was reached without them. A
-    /// message that was named by ID is never ignored.
+    /// Whether the command succeeds although messages left the queue before they were handled. The
+    /// command succeeds if those messages might not have matched the filter, or if `--count` was
+    /// reached without them. A message that was named by ID is never ignored.
     fn may_ignore_skipped(&self, totals: &Totals) -> bool {
         if !self.selection.id.is_empty() || totals.has_skipped_details {
             return false;
@@ -385,6 +388,7 @@ impl Totals {
 
     fn add(&mut self, response: &Value) {
         self.affected += u64_field(response, "affected");
+        // The API lists under `left_out` the destinations that may discard messages.
         for entry in array_items(field(response, "left_out")) {
             let target = escape_controls(&value_text(field(entry, "target")));
             *self.possible_discards.entry(target).or_default() += u64_field(entry, "missed");

@@ -19,7 +19,8 @@ pub(crate) struct ListPart {
     /// The fields of the default order that are needed to merge items of different nodes. The
     /// prefix `-` means descending.
     pub(crate) order: &'static [&'static str],
-    /// Virtual hosts for which no leader answered. The list of virtual hosts still has them.
+    /// Virtual hosts for which no leader answered. They must still appear in the list of virtual
+    /// hosts.
     pub(crate) missing_vhosts: Vec<Name>,
 }
 
