@@ -160,8 +160,9 @@ fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
     Ok((client, url.trim().to_owned()))
 }
 
-/// Returns a client of the target. It fails if the target is RabbitMQ, which lacks the route
-/// `maintenance`, so that the source cannot be changed by mistake. Errors start with `flag`.
+/// Returns a client of the target. A RabbitMQ server is refused as the target, so that the source
+/// cannot be changed by mistake. RabbitMQ is recognized by its lack of the API route `maintenance`.
+/// Errors start with `flag`.
 fn target_client(target: &Target, flag: &str) -> Result<Client, Failure> {
     let failure = |reason: &dyn std::fmt::Display| Failure::new(format!("{flag}: {reason}"));
     let client = target.client(TIMEOUT).map_err(|error| failure(&error))?;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::name::Name;
 
-/// A published message: envelope, properties and body. Cheap to share behind an `Arc`.
+/// A published message with its envelope, notes and body. It is cheap to share behind an `Arc`.
 ///
 /// The envelope and a small body are copied into one allocation, or into the struct itself if they
 /// are short. Without the copy, a small queued message would keep the connection's whole read
@@ -411,8 +411,8 @@ impl Message {
         self.body_bytes
     }
 
-    /// Whether all the data is in the struct itself. [`Message::become_copied`] can overwrite such
-    /// a message with any other short one.
+    /// Whether all the data is in the struct itself, without a separate allocation.
+    /// [`Message::become_copied`] can overwrite such a message with any other short one.
     #[inline]
     pub fn is_one_piece(&self) -> bool {
         matches!(self.data, Data::Short { .. }) && self.chunks.is_empty()

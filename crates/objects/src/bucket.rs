@@ -99,7 +99,8 @@ impl Bucket {
             .get_object(Some(&resolved.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let response = self.client.send(&Method::GET, &url, None, timeout)?;
-        // An HTML page comes from a console or a proxy, and is not a stored object.
+        // An HTML page comes from the store's web console or from a proxy, and is not a stored
+        // object.
         if response.status() == 200 && response.body().mime_type() != Some("text/html") {
             return self.client.read_body(response.into_body(), bytes_max, into);
         }
@@ -111,7 +112,8 @@ impl Bucket {
                 "the object does not exist (NoSuchKey)",
             ));
         }
-        // Without `s3:ListBucket`, S3 answers 403 for a missing key, so the error names both.
+        // Without `s3:ListBucket`, S3 answers 403 for a missing key, so the error names both
+        // permissions.
         Err(self.response_error(&response, &resolved, "s3:GetObject and s3:ListBucket"))
     }
 

@@ -23,8 +23,9 @@ use crate::{Error, ErrorKind, read_limited, xml};
 
 /// How long an endpoint may take to connect, or to send or accept the next bytes.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
-/// The assumed upload speed. The end of an upload is still in socket buffers when the wait for the
-/// response starts, so that wait is extended by the upload's duration at this speed.
+/// The assumed upload speed. The client starts to wait for the response while part of the upload is
+/// still in socket buffers. The read timeout is therefore extended by the time that the upload
+/// takes at this speed.
 const UPLOAD_BYTES_PER_SECOND: u64 = 256 << 10;
 /// The size limit of an XML response. It allows a listing of 1,000 keys of 1,024 escaped bytes.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;

@@ -1,7 +1,8 @@
 //! The sending half of a Redis connection, which encodes replies and published messages.
 //!
 //! Each Redis channel maps to an MQTT topic. The connection receives its messages through an MQTT
-//! *session* in the *core*, the broker's state machine. The core calls such a delivery a *copy*.
+//! *session* in the *core*, the broker's state machine. The core's outputs are called *effects*,
+//! and its types call the delivery of a message to a session a *copy*.
 //!
 //! Output is sent in the order in which it was produced. Each item has a journal index, `after`,
 //! and waits until the journal has committed that index. There is one exception to the order: the
@@ -35,9 +36,10 @@ pub struct Outbound {
     pub version: Version,
     /// The user's topic permissions, if any. Messages that the user may not read are dropped.
     pub rights: Option<Arc<TopicRights>>,
-    /// The number of subscribers to report for the next publish, if the core accepts it.
+    /// The subscriber count with which the next `PUBLISH` is answered if the core accepts it.
     pub subscribers: u64,
     subscriptions: Subscriptions,
+    /// The encoded output that is ready for the socket.
     outbox: Outbox,
     /// The highest journal index that is known to be committed.
     committed: u64,
@@ -50,6 +52,7 @@ pub struct Outbound {
     deferred_messages: Vec<(u64, Waiting)>,
     /// The flow-control credit of messages that were dropped instead of sent.
     credit_to_return: u64,
+    /// Whether the session has ended, after which all new output is dropped.
     is_closed: bool,
 }
 
@@ -155,7 +158,8 @@ impl Outbound {
                 self.reply_after(after, reply);
             }
             // The core ignores publishes after the session has ended, so they get no reply. All
-            // further output is dropped, or the client would match replies to the wrong commands.
+            // further output is dropped, because otherwise the client would match replies to the
+            // wrong commands.
             SessionOutput::Ended(_) => self.is_closed = true,
             SessionOutput::Opened { .. }
             | SessionOutput::Release { .. }
@@ -226,7 +230,7 @@ impl Outbound {
         (*after > self.committed).then_some(*after)
     }
 
-    /// Moves encoded bytes to `sending`, if that is empty.
+    /// Moves the encoded output to the socket's buffer `sending`, if that buffer is empty.
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.outbox);
     }
@@ -330,6 +334,7 @@ impl Outbound {
 fn payload_of(copy: &TopicDelivery<'_>) -> Vec<Bytes> {
     match copy.content {
         CopyContent::Stored(message) => message.body_parts().collect(),
+        // A *passing* message comes straight from its publisher, without being stored.
         CopyContent::Passing { publish, .. } => match publish.payload {
             Body::Whole(body) => vec![Bytes::copy_from_slice(body)],
             Body::Parts(parts) => parts.to_vec(),

@@ -21,7 +21,8 @@ pub(crate) struct Acceptor {
     pub(crate) name: String,
     /// The PROXY header and TLS handshake that precede the protocol, if the listener uses either.
     pub(crate) preamble: Option<Preamble>,
-    /// The HTTP service, which gets every connection except WebSocket upgrades for `messaging`.
+    /// The HTTP service, which gets every connection except WebSocket upgrades, which go to
+    /// `messaging`.
     pub(crate) http: Option<http::Service>,
     /// The service of the listener's messaging protocol, such as AMQP or MQTT.
     pub(crate) messaging: Option<Arc<dyn Service>>,
@@ -41,7 +42,8 @@ impl Acceptor {
                 // A reset before the accept is normal.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    // Usually too many open files. Connections wait in the backlog meanwhile.
+                    // The usual cause is too many open files. Connections wait in the kernel's
+                    // listen queue meanwhile.
                     log::warn("cannot accept a connection", &[("why", &error)]);
                     tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                 }
@@ -108,6 +110,7 @@ impl Acceptor {
         peer: SocketAddr,
         slot: &Arc<http::Slot>,
     ) {
+        // MQTT over WebSocket is the only messaging protocol that shares a port with HTTP.
         let has_mqtt = self.messaging.is_some();
         limit_unsent(&stream, HTTP_UNSENT_BYTES_MAX);
         let upgrade_request = http
@@ -134,6 +137,7 @@ impl Acceptor {
                 stream,
                 peer,
                 listener: &self.name,
+                // The client has connected directly, and not through another cluster node.
                 entry_node: None,
             };
             service.accept(incoming, input_already_read);

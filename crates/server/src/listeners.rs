@@ -98,8 +98,8 @@ impl Listeners {
         let node = &admin.node;
         let mut services = Services::new();
         for BoundListener { listener, sockets } in self.bound {
-            // In a cluster, even a listener that is off needs its service. It may be on at another
-            // node, which forwards its clients to this one.
+            // In a cluster, even a listener that is off needs its service. The same listener may be
+            // enabled on another node, which forwards its clients to this one.
             if sockets.is_empty() && node.cluster.is_none() {
                 continue;
             }

@@ -33,13 +33,15 @@ pub(crate) use joining::wait_for_second_voter;
 const DEFAULT_PORT: &str = "25672";
 const ROOT_UID: u32 = 0;
 
-/// Turns an empty directory, or a stopped node's, into the first member of a new cluster.
+/// Turns an empty directory, or the data directory of a stopped single node, into the first member
+/// of a new cluster.
 pub fn init(data_dir: &Path, address: &str) -> Result<(), String> {
     let credentials = Credentials::found(&default_node_name(address), address)?;
     check_directory_owner(data_dir)?;
     if !data_dir.exists() {
-        // Locking creates the directory, so an invalid address is refused first. An existing
-        // directory is checked for membership first, because that error is the more useful one.
+        // Locking creates the directory, so check the address now to leave nothing behind. For an
+        // existing directory, the address is checked below, after the more useful check of whether
+        // the directory already belongs to a cluster.
         menzil_peers::check_address(address)?;
     }
     let _locked = lock_directory(data_dir)?;
@@ -190,7 +192,7 @@ fn apply_node_name(settings: &Settings, credentials: Credentials) -> Result<Cred
 }
 
 /// Ends the process because the cluster has refused this node. There is no orderly stop, because
-/// such a node can neither commit writes nor transfer its leaderships.
+/// such a node can neither commit writes nor transfer the leadership of its virtual hosts.
 fn exit_refused(refusal: &Refusal) -> ! {
     log::error(
         "the cluster has refused this node; stopping",
@@ -219,7 +221,7 @@ fn finish_founding(settings: &Settings, credentials: &Credentials) -> Result<(),
     Ok(())
 }
 
-/// Returns the path of a file that exists until the first member is in its own catalog.
+/// Returns the path of a file that exists until the first member has been added to the catalog.
 fn founding_marker(data_dir: &Path) -> PathBuf {
     data_dir.join("cluster").join("founding")
 }

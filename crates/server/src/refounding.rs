@@ -3,7 +3,7 @@
 //! member is restored.
 //!
 //! Invariant: a marker file keeps the server from using the directory until both its credentials
-//! and its journal are those of the new cluster.
+//! and its journal belong to the new cluster.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -20,7 +20,9 @@ use menzil_peers::Credentials;
 const RECOVERING_MARKER: &str = "recovering";
 /// The marker file of a directory that was restored from a member's backup.
 const RESTORED_MARKER: &str = "restored";
-/// The marker files of the old cluster, which must not apply to the new one.
+/// The marker files of the old cluster, which must not apply to the new one. The first marks an
+/// unfinished creation of the cluster, and the second a directory that was refused as a copy of
+/// another member's directory.
 const OBSOLETE_MARKERS: [&str; 2] = ["founding", "refused-as-copy"];
 
 /// The data directory of a stopped member, locked for a forced recovery.
@@ -72,7 +74,8 @@ impl Recovery {
     }
 }
 
-/// Whether the directory has a member's credentials, readable or not.
+/// Whether the directory has the credentials that identify a cluster member. Credentials that
+/// cannot be read count too.
 pub fn is_member(data_dir: &Path) -> bool {
     !matches!(Credentials::load(data_dir), Ok(None))
 }

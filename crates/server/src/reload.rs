@@ -1,5 +1,5 @@
-//! Reloads users, TLS files, topic rules and MQTT redirections on SIGHUP. If any of them cannot be
-//! loaded, nothing changes.
+//! Reloads users, TLS files, topic rules (the MQTT access control lists) and the redirection of
+//! MQTT clients on SIGHUP. If any of them cannot be loaded, nothing changes.
 
 use std::sync::Arc;
 

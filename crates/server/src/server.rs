@@ -72,7 +72,7 @@ pub struct Ready {
 /// A server with its threads.
 pub struct Server {
     node: Arc<Node>,
-    /// The task that stores messages in document collections.
+    /// The task that stores messages as documents in a database.
     ingest: Arc<Ingest>,
     /// The shovels, federation links and MQTT bridges.
     links: Arc<Links>,
@@ -155,6 +155,7 @@ impl Server {
             }
         };
 
+        // Release the memory that recovery has used, and recheck the stored sessions' permissions.
         startup::finish(&node, prepared.listeners.topic_rules());
         warn_about_users(&node);
         if let Some(record) = prepared.promotion
@@ -345,6 +346,7 @@ pub(crate) fn recover_node(
     })
 }
 
+/// Completes a preceding restore and imports the definitions. It does nothing in a cluster.
 fn finish_single_server_recovery(
     node: &Arc<Node>,
     definitions: Option<ParsedDefinitions>,
@@ -406,6 +408,7 @@ fn stop_threads(node: &Arc<Node>, ingest: &Ingest, runtime: Runtime, threads: Th
 
     // Write the pending log lines about discarded messages.
     node.discards.flush();
+    // Audit records that could not be stored are written to the server's log instead.
     menzil_node::audit::collector::discard_deferred(node);
     log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
     crate::log::flush();
@@ -549,10 +552,12 @@ async fn shut_down(admin: &Admin, tasks: Vec<JoinHandle<()>>, signals: &mut Sign
 /// caused the close, so that unacknowledged deliveries do not count as failed.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
+    // Record which message traces have ended while the node still accepts changes.
     menzil_node::monitoring::traces::persist_end_times(node).await;
     if node.keeps_connections() {
-        // Connections can follow their virtual host to the next leader, so the handover comes
-        // before the remaining clients are closed.
+        // Connections can stay open when their virtual host gets a new leader, so the leadership is
+        // transferred before clients are closed. In-process clients, such as shovels, are stopped
+        // first.
         moves::interrupt_in_process_clients(node);
         admin.links.stop().await;
         moves::transfer_leaderships(node).await;
@@ -562,7 +567,8 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
         node.interrupt_clients();
         admin.links.stop().await;
         node.begin_stop();
-        // Hand over before the wait below, so that reconnecting clients find a leader.
+        // Transfer the leadership before the wait below, so that reconnecting clients find a
+        // leader.
         moves::transfer_leaderships(node).await;
     }
     for task in tasks {
@@ -571,7 +577,8 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
 
     wait_for_connections(node).await;
     if let Some(cluster) = &node.cluster {
-        // Trunks carry the traffic of clients that are connected through other nodes.
+        // A *trunk* is a connection between two nodes. It carries the traffic of clients that are
+        // connected through other nodes.
         cluster.trunks.flush(TRUNKS_TIMEOUT).await;
     }
     admin.backups.finish().await;

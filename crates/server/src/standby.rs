@@ -21,8 +21,8 @@ use crate::error::StartErrorKind;
 use crate::listeners::is_optional;
 use crate::signals::Signals;
 
-/// Follows the backup until the standby is promoted, and returns the audit record of the promotion.
-/// Returns `None` at once if the standby was promoted before this start.
+/// Keeps the copy of the backup up to date until the standby is promoted, and returns the audit
+/// record of the promotion. Returns `None` at once if the standby was promoted before this start.
 ///
 /// `ready` receives the address of the metrics listener. The signal handlers that this function
 /// installs are left in `signals` for the server to reuse.
@@ -166,8 +166,8 @@ async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
     Ok(())
 }
 
-/// Promotes the standby, blocking the thread. If the backup is of a cluster, this node creates a
-/// new one at `address`.
+/// Promotes the standby, blocking the thread. If the backup was taken from a cluster, this node
+/// creates a new cluster at `address`.
 fn promote(standby: &Standby, address: &str) -> Result<RestoreOutcome, String> {
     let create_cluster = |directory: &Path| {
         crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;

@@ -1,4 +1,5 @@
-//! The interface through which a session uses its virtual host.
+//! The interface through which a *session*, the receiving half of a STOMP connection, uses its
+//! virtual host.
 //!
 //! A *shard* is the state machine of one virtual host, and [`Outbound`] encodes its results, called
 //! *effects*, as STOMP frames.
@@ -40,8 +41,8 @@ pub trait Broker {
     /// Acknowledges deliveries. Like [`Broker::request`], it never waits.
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), StopReason>;
 
-    /// Requests a confirm with the sequence number `number + 1` for the next publish. `None` turns
-    /// confirms and transactions off.
+    /// Requests a confirm with the sequence number `number + 1` for the next publish. `None` takes
+    /// the channel out of both confirm mode and transaction mode.
     fn set_confirm(&mut self, number: Option<u32>);
 
     /// Sets the prefetch limit of the next consumer; 0 means no limit.
@@ -70,7 +71,7 @@ pub enum StopReason {
     Permissions,
     /// A resource alarm or a busy channel holds back the frame, which stays in the input.
     Blocked,
-    /// The client has sent DISCONNECT, with that `receipt` header.
+    /// The client has sent DISCONNECT, and this is the value of its `receipt` header.
     Disconnect(Option<Box<[u8]>>),
     /// The client is to get an ERROR frame.
     Fault(Fault),

@@ -30,7 +30,7 @@ impl Version {
 /// The parameters of a client's CONNECT frame.
 #[derive(Default)]
 pub struct Connect {
-    /// The highest version that both sides have.
+    /// The highest version that both the client and the server support.
     pub version: Version,
     /// The user name.
     pub login: Option<Vec<u8>>,

@@ -17,7 +17,7 @@ use crate::fault::{Fault, excerpt};
 
 const NUL: u8 = 0;
 
-/// The most distinct headers of a frame, as in RabbitMQ.
+/// The maximum number of distinct headers in a frame, as in RabbitMQ.
 const HEADERS_MAX: usize = 100;
 /// The maximum size of the command and headers, chosen so that the headers also fit into an AMQP
 /// 0-9-1 frame.
@@ -114,8 +114,8 @@ impl Decoder {
     /// Takes the next frame from the input. Returns `None` if the frame is incomplete; call again
     /// with the remaining input and the bytes that have arrived since.
     ///
-    /// `setting` is the name of the setting for `bytes_max`, which the error for a large frame
-    /// cites.
+    /// `setting` is the name of the setting for `bytes_max`, and appears in the error for an
+    /// oversized frame.
     pub(crate) fn decode<'a>(
         &mut self,
         input: &mut &'a [u8],
@@ -280,7 +280,7 @@ fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Fault> {
             (b'\\', Some(b'r')) => b'\r',
             (b'\\', Some(b'c')) => b':',
             (b'\\', Some(b'\\')) => b'\\',
-            // The header is not quoted, because it may be a password.
+            // The error does not include the header, because it may be a password.
             (b'\\' | b'\r', _) => {
                 return Err(malformed(
                     r"A header has an undefined escape or a carriage return. The escapes are \n, \r, \c and \\.",

@@ -25,13 +25,13 @@ use crate::frame::{put_content_length, put_escaped, put_header, put_number};
 use crate::message::put_properties;
 use crate::sender::{Framing, NO_CREDIT, Sender};
 
-/// The prefix of a consumer tag that continues with the `id` of its subscription.
+/// The prefix of a consumer tag that is derived from a subscription's `id`, as in `T_<id>`.
 pub(crate) const ID_PREFIX: &[u8] = b"T_";
-/// The prefix for a subscription without an `id`, whose tag continues with its destination.
+/// The prefix for a subscription without an `id`, whose consumer tag is `Q_<destination>`.
 pub(crate) const DESTINATION_PREFIX: &[u8] = b"Q_";
 /// Separates the consumer tag, the session and the delivery tag in a `message-id`.
 pub(crate) const SEPARATOR: &[u8] = b"@@";
-/// A larger body is shared with its message instead of copied.
+/// The maximum size of a body that is copied into the output. A larger body is sent by reference.
 const COPIED_BYTES_MAX: u64 = 4096;
 
 /// The sending half of one connection.
@@ -284,7 +284,7 @@ impl Outbound {
         self.sender.discard_waiting();
     }
 
-    /// Moves the bytes that may be sent to `sending`, if that is empty.
+    /// Moves the output that is ready to the socket's buffer `sending`, if that buffer is empty.
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.sender.outbox);
     }
@@ -375,7 +375,7 @@ impl Outbound {
         }
     }
 
-    /// Cancels a subscription that the client did not end itself, and tells it with an ERROR.
+    /// Cancels a subscription that the client did not end itself, and sends the client an ERROR.
     pub(crate) fn cancel_by_server(&mut self, consumer_tag: &Name) {
         self.cancel(consumer_tag);
         let tag = consumer_tag.as_bytes();

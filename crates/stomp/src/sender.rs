@@ -1,7 +1,7 @@
 //! Orders a connection's output, and holds it back until the journal has committed.
 //!
-//! Invariant: frames leave whole and in the order in which they were written. Only heart-beats
-//! overtake them.
+//! Invariant: frames leave whole and in the order in which they were written. Only heart-beats are
+//! sent ahead of waiting frames.
 //!
 //! The *shard*, the state machine of the virtual host, limits the bytes that it delivers to a
 //! connection. Each delivery uses some of this *credit*, which the shard gets back when the frame
@@ -128,14 +128,14 @@ impl Sender {
         }
     }
 
-    /// Makes all further output wait for that journal index.
+    /// Makes all further output wait until the journal has committed `index`.
     #[inline]
     pub(crate) fn hold_until_committed(&mut self, index: u64) {
         self.required_index = self.required_index.max(index);
     }
 
-    /// Sends the frame that `write` produces, and adds its end. The shard gets `credit` back when
-    /// the frame has been sent.
+    /// Sends the frame that `write` produces, followed by `FRAME_END`. The shard gets `credit` back
+    /// when the frame has been sent.
     #[inline]
     pub(crate) fn send_frame(&mut self, credit: u64, write: impl FnOnce(&mut Vec<u8>)) {
         let framing = self.framing;

@@ -35,7 +35,8 @@ pub struct Session {
     declared: DeclaredQueues,
     transactions: Transactions,
     confirms: send::Confirms,
-    /// Whether a SEND without a receipt has been refused.
+    /// Whether an ERROR was sent for a refused SEND that asked for no receipt. Only the first such
+    /// refusal is reported.
     has_reported_refusal: bool,
     retry: RetryState,
 }

@@ -16,9 +16,9 @@ const ITEMS_MAX: u32 = 10_000;
 /// An error in the input, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameError {
-    /// A frame of that size exceeds the limit.
+    /// The frame exceeds the size limit. The field is the frame's size.
     TooLarge(u32),
-    /// The frame has this key and version, which are not those of a supported client command.
+    /// The frame has this key and version, which identify no supported client command.
     Unknown(u16, u16),
     /// A field is incomplete or invalid.
     Malformed,
@@ -55,7 +55,7 @@ pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<SplitFrame<'_>
 }
 
 /// Identifies a request so that its response can be built. The low 32 bits hold the correlation
-/// number, and the next 16 the key.
+/// number, and the next 16 bits hold the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tag(pub u64);
 
@@ -209,6 +209,7 @@ impl<'a> Command<'a> {
                 stream: read_string(reader)?,
                 offset: reader.u64()?,
             }),
+            // This is the client's response to the server's `ConsumerUpdate` request.
             _ if key == RESPONSE | key::CONSUMER_UPDATE => {
                 let correlation = reader.u32()?;
                 let _code = reader.u16()?;

@@ -69,6 +69,7 @@ impl Outgoing<'_> {
             }),
             // The commands are sorted by key, because some clients find `Publish` by its position.
             Self::Versions(tag) => write_response(out, tag, Code::Ok, |out| {
+                // Keys are consecutive, and `RESOLVE_OFFSET` is the highest.
                 let keys: Vec<u16> = (1..=key::RESOLVE_OFFSET).collect();
                 write_list(out, &keys, |out, key| {
                     out.put_u16(*key);
@@ -223,7 +224,7 @@ pub(crate) fn confirm(
 /// Encodes a `Deliver` frame. `committed` is the first offset of the newest committed entry; if it
 /// is given, the frame has version 2.
 pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>) {
-    /// The key, the version, the subscription and the chunk's header.
+    /// The combined size of the key, the version, the subscription and the chunk's header.
     const HEADER_BYTES: usize = 2 + 2 + 1 + 48;
     let mut parts = Vec::new();
     let mut data_bytes = 0;
@@ -257,7 +258,7 @@ pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>
         out.put_u64(content.first_offset);
         out.put_u32(checksum.finalize());
         out.put_u32(saturating_u32(data_bytes));
-        // The chunk has no trailer and no Bloom filter.
+        // The sizes of the trailer and the Bloom filter are 0, because the chunk has neither.
         out.put_u64(0);
     });
     for part in parts {

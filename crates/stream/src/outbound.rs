@@ -26,7 +26,7 @@ const NO_COMMIT_NEEDED: u64 = 0;
 /// The sending half of one connection.
 #[derive(Debug, Default)]
 pub struct Outbound {
-    /// The host and port that metadata names for every stream.
+    /// The host and port that metadata responses advertise as the leader of every stream.
     pub endpoint: (String, u16),
     /// The largest frame that the client accepts.
     pub frame_max: u32,
@@ -34,6 +34,7 @@ pub struct Outbound {
     pub heartbeat_ms: u64,
     /// Whether the client supports version 2 of `Deliver`, which includes the committed offset.
     pub delivers_committed: bool,
+    /// The encoded output that is ready for the socket.
     outbox: Outbox,
     /// The highest journal index that is known to be committed.
     committed: u64,
@@ -172,7 +173,7 @@ impl Outbound {
         0
     }
 
-    /// Moves encoded bytes to `sending`, if that is empty.
+    /// Moves the encoded output to the socket's buffer `sending`, if that buffer is empty.
     pub fn hand_over(&mut self, sending: &mut SendBuffer) {
         sending.take_over(&mut self.outbox);
     }

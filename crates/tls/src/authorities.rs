@@ -1,7 +1,8 @@
 //! Stores the trusted certificates, and finds the CA that has issued a peer's certificate chain.
 //!
 //! rustls ignores the dates of a trusted CA, and does not say which one it used. The verifiers
-//! therefore try the CAs that a chain names one at a time, beginning with the valid ones.
+//! therefore try each trusted CA that the peer's chain names as an issuer separately, beginning
+//! with the CAs that are currently valid.
 //!
 //! A certificate is *listed* if the operator has configured it, as opposed to a CA of the system's
 //! store. A CA is *above* the certificates that it has issued. A *candidate* is a trusted CA that
@@ -20,12 +21,12 @@ use crate::certificate::{can_issue, custom_error, has_key_id_mismatch};
 use crate::signature::check_issuer;
 use crate::summary::CertificateSummary;
 
-/// The most intermediate CAs of a peer's chain whose issuers are looked up.
+/// The maximum number of intermediate CAs in a peer's chain whose issuers are looked up.
 pub(crate) const INTERMEDIATES_MAX: usize = 16;
-/// The most partial chains that are followed upward from one trusted CA.
+/// The maximum number of partial chains that are followed upward from one trusted CA.
 const PARTIAL_CHAINS_MAX: usize = 128;
 
-/// The certificates that the operator has listed, and those of the system.
+/// The certificates that the operator has listed, and the CAs of the system's store.
 #[derive(Debug, Default)]
 pub struct Authorities(Vec<Authority>);
 
@@ -236,8 +237,8 @@ impl Authorities {
 
     /// Finds the positions of the trusted certificates that have signed `issued`. A root has none.
     ///
-    /// If no signature can be verified, names and key identifiers decide, because the key or the
-    /// algorithm of an old root may be unsupported.
+    /// If no signature can be verified, issuers are matched by name and key identifier instead,
+    /// because the key or the algorithm of an old root may be unsupported.
     fn find_issuers(&self, issued: &Authority) -> Vec<usize> {
         let find = |is_issuer: fn(&Authority, &Authority) -> bool| -> Vec<usize> {
             self.iter()
@@ -252,7 +253,7 @@ impl Authorities {
         if found.is_empty() {
             found = find(Authority::matches_authority_key_id);
         }
-        // A root is among its own issuers.
+        // A root is self-signed, so the search finds the root itself.
         let is_root = found
             .iter()
             .filter_map(|index| self.0.get(*index))

@@ -44,8 +44,8 @@ pub struct ClientVerifier {
     /// The verifier of rustls, with all CAs.
     standard: Arc<dyn ClientCertVerifier>,
     /// One rustls verifier for each CA, because `standard` does not report which CA it has used.
-    /// Each copies the revocation lists, so it is built on first use. `None` means that this
-    /// failed.
+    /// Each verifier has its own copy of the revocation lists, so it is built only on first use.
+    /// `None` means that it could not be built.
     by_authority: Vec<OnceLock<Option<Arc<dyn ClientCertVerifier>>>>,
     hints: Vec<DistinguishedName>,
 }
@@ -55,11 +55,12 @@ pub struct ClientVerifier {
 pub struct ClientPolicy {
     /// The trusted CAs, none of which is revoked.
     pub authorities: Authorities,
-    /// Certificates that are trusted regardless of issuer.
+    /// The pinned certificates from `tls_client_certificates`.
     pub clients: Option<Vec<CertificateDer<'static>>>,
     /// The revocation lists. If there are any, every issuer in a chain needs one.
     pub revocations: RevocationLists,
-    /// The most intermediate CAs in a client's chain, whether they are sent or listed.
+    /// The maximum number of intermediate CAs in a client's chain. Both the CAs that the client
+    /// sends and the listed ones count.
     pub depth_max: usize,
     /// Whether a client may present no certificate.
     pub is_optional: bool,
@@ -204,8 +205,8 @@ impl ClientVerifier {
             self.check_path(ca, der, path, now)
         });
         if verified.is_err() {
-            // Prefer the error that rustls reports when it knows all CAs, if it refuses the chain
-            // too.
+            // The client is refused either way. If the verifier with all CAs also refuses the
+            // chain, its error is the one that is reported.
             self.standard.verify_client_cert(der, intermediates, now)?;
         }
         verified

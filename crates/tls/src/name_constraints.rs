@@ -3,8 +3,9 @@
 //! A CA's name constraints list the subtrees in which it may or may not issue names. A *subtree*
 //! consists of all names at or under a *base* name, such as the hosts of a domain.
 //!
-//! The constraints of the issuers of a trusted CA must be checked too. rustls is not used for this,
-//! because it refuses every name under a constraint on directory names, email addresses or URIs.
+//! A trusted CA can itself have trusted issuers, whose constraints also apply to a peer. rustls is
+//! not used to check them, because it refuses every name that is subject to a constraint on
+//! directory names, email addresses or URIs.
 
 use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
@@ -24,7 +25,7 @@ const DIRECTORY: u8 = 0xa4;
 const URI: u8 = 0x86;
 const IP: u8 = 0x87;
 
-/// The most comparisons of a certificate's names with one list of subtrees.
+/// The maximum number of comparisons of a certificate's names with one list of subtrees.
 const COMPARISONS_MAX: usize = 1 << 20;
 
 /// The type of an attribute, and its value without insignificant spaces and in lower case.

@@ -17,7 +17,7 @@ use crate::authorities::Authority;
 use crate::certificate::{can_issue, check_purpose, check_validity, has_extension};
 use crate::signature::check_issuer;
 
-/// The most certificates of the server's chain that are searched for a path.
+/// The maximum number of certificates in the server's chain that are searched for a path.
 const INTERMEDIATES_MAX: usize = 8;
 
 /// The extensions that may be critical in a path that rustls has not verified.

@@ -1,5 +1,5 @@
 //! Checks key usages, path lengths and name constraints along a certification path. OpenSSL applies
-//! these restrictions to the whole path, but rustls only to a part of it.
+//! these restrictions to the whole path, but rustls applies them only to a part of the path.
 //!
 //! The *leaf* is the peer's own certificate. The error messages refer to it as "it".
 //!
@@ -18,9 +18,9 @@ use crate::certificate::custom_error;
 use crate::name_constraints::{Role, permits_names};
 use crate::summary::{CertificateSummary, parse_elements, parse_sequence};
 
-/// The most partial paths that are built from a peer's certificates.
+/// The maximum number of partial paths that are built from a peer's certificates.
 const PARTIAL_PATHS_MAX: usize = 64;
-/// The most paths to one trusted CA that are verified.
+/// The maximum number of paths to one trusted CA that are verified.
 const PATHS_MAX: usize = 8;
 
 const NETSCAPE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1.113730.1.1");
@@ -281,7 +281,8 @@ fn check_constraints(
     let Some(constraints) = ca.extension(id::ID_CE_NAME_CONSTRAINTS) else {
         return Ok(());
     };
-    // The placeholder client of `cas_unusable_for_clients` has no names to check.
+    // The placeholder client of `cas_unusable_for_clients` has no names to check. A real
+    // certificate's subject is never empty here, because it includes its DER header.
     let is_placeholder = leaf.subject.is_empty();
     let allows_leaf = is_placeholder || permits_names(constraints, leaf, Role::Leaf);
     let allows_path = allows_leaf

@@ -117,8 +117,7 @@ impl ServerVerifier {
         if let Some(listed) = authorities.iter().find(|ca| chain.has_end_entity(ca)) {
             self.ca_tracker
                 .record(host, &listed.summary, self.source_of(listed));
-            // A self-signed certificate is its own CA, so the option that allows expired CAs covers
-            // it.
+            // A self-signed certificate is its own CA, so `tls_allow_expired_ca` applies to it.
             let may_be_expired = listed.summary.is_self_issued() && is_expired_ca_allowed();
             if !may_be_expired {
                 chain.check_dates()?;
@@ -133,7 +132,7 @@ impl ServerVerifier {
             purpose: SERVER,
         };
         // Find a CA and a path to it. `PeerChain` builds the paths and checks their restrictions,
-        // and the closure verifies the signatures of each.
+        // and the closure verifies the signatures along each path.
         let ca = select_candidate(candidates, |ca| {
             peer.check_path_to(ca, |intermediates| {
                 Chain {

@@ -38,6 +38,7 @@ impl CaTracker {
         let mut records = self.0.lock();
         let is_first_record = records.is_empty();
         records.remove(&None);
+        // An estimate is not needed once a handshake has recorded the actual CA.
         if host.is_none() && !records.is_empty() {
             return;
         }

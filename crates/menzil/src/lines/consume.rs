@@ -58,6 +58,7 @@ struct Printer {
     events: Events,
     /// Whether a channel has ended, so that acknowledgements may be lost.
     has_lost_channel: bool,
+    /// Whether a printed message may be, or may already have been, delivered a second time.
     may_have_duplicates: bool,
 }
 
@@ -66,9 +67,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let output = Output::new(arguments.format).map_err(|error| write_failure(&error))?;
     let mut options = SubscriptionOptions::new(&arguments.queue);
     options.prefetch = PREFETCH;
-    // With this argument, messages that return after a kill or a lost connection do not count
-    // towards the delivery limit. It also makes the crash of a cluster leader cancel the consumer,
-    // so that the command notices lost acknowledgements.
+    // With this argument, messages that are requeued after the process is killed or disconnected do
+    // not count towards the delivery limit. It also makes the crash of a cluster leader cancel the
+    // consumer, so that the command notices lost acknowledgements.
     options.arguments.insert("x-menzil-nack-on-close", true);
     if let Some(start) = &arguments.offset {
         options.arguments.insert("x-stream-offset", start.clone());
@@ -124,7 +125,8 @@ impl Printer {
         let mut acknowledgers = Vec::new();
         let mut next = Some(first);
         while let Some(mut delivery) = next.take() {
-            // Do not requeue an unwritten message at once, which would use up a delivery attempt.
+            // By default, dropping a delivery requeues it, which uses up a delivery attempt. An
+            // unwritten message instead stays unacknowledged until the channel closes.
             delivery.hold_until_close();
             self.may_have_duplicates |= delivery.redelivered && self.has_lost_channel();
             let (message, acknowledger) = delivery.into_parts();
@@ -199,7 +201,8 @@ fn parse_start_offset(text: &str) -> Result<FieldValue, &'static str> {
     const EXPECTED: &str = "expected first, last, next, an offset, an age such as 12h \
                             (units s m h D M Y), or a UTC time such as 2026-12-31T09:59:00Z";
 
-    // The broker applies an age in the form of `x-max-age` itself, by its own clock.
+    // An age in the syntax of `x-max-age` is passed on as text, so that the broker evaluates it
+    // with its own clock.
     let is_age = text
         .strip_suffix(['s', 'm', 'h', 'D', 'M', 'Y'])
         .is_some_and(|count| count.parse::<u32>().is_ok_and(|count| count > 0));

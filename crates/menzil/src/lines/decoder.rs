@@ -56,7 +56,7 @@ impl Decoder {
     }
 
     /// Prepares a parsed line for sending. An exported line is restored if the broker supports
-    /// that. Otherwise the exchange and routing key from the flags replace those of the line.
+    /// that. Otherwise the exchange and routing key from the flags replace the line's own values.
     pub(super) fn prepare_content(
         &self,
         number: u64,

@@ -114,7 +114,7 @@ impl Input {
         })
     }
 
-    /// The lines that have arrived, or `None` at the end. Cancelling it loses nothing.
+    /// Returns the lines that have arrived, or `None` at the end. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Line>>, String> {
         self.batches
             .recv()
@@ -233,7 +233,9 @@ impl Splitter {
     fn read_line(&mut self, terminator: u8, buffer: &mut Vec<u8>) -> io::Result<u64> {
         buffer.clear();
         loop {
-            // CRLF does not count towards the limit, which depends on how the line begins.
+            // CRLF does not count towards the limit, which is computed in each iteration, because
+            // the start of the line can reveal an exported message, for which the default limit is
+            // higher.
             let bytes_allowed =
                 self.decoder.bytes_max(buffer).saturating_add(CRLF_BYTES) - buffer.len() as u64;
             if bytes_allowed == 0 {
@@ -305,6 +307,7 @@ impl Splitter {
         })
     }
 
+    /// Decodes `text`, which occupies `bytes` bytes of the input, and adds it to the batch.
     fn push(&mut self, number: u64, bytes: u64, text: &[u8]) -> io::Result<()> {
         let Some(parsed) = self.decoder.decode(text) else {
             return Ok(());

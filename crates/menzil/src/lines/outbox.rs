@@ -23,7 +23,7 @@ use super::rows::{PAGE_ROWS, RowReporter};
 use super::{Signals, format_count, notices::print_notice};
 use crate::Failure;
 
-/// How long the input waits for the first attempt to connect.
+/// How long to wait for the first connection attempt before the input is stored.
 const LOGIN_WAIT: Duration = Duration::from_secs(2);
 
 /// Moves the input into the outbox.
@@ -91,7 +91,8 @@ pub(super) async fn publish(
 
     let insert_result = writer.finish_insert().await;
     run.close(&result).await;
-    // The error is ignored: after an early end, it only says that the publisher has stopped.
+    // The error is ignored: if the run has ended early, the error only says that the publisher has
+    // stopped.
     let _ = relay.stop(Duration::MAX).await;
     run.report.borrow_mut().confirmed = relay.counts().confirmed;
     let listing_result = row_reporter.report_remaining(&outbox, path).await;
@@ -130,7 +131,8 @@ fn start_relay(
 async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Error> {
     let mut discarded = 0;
     loop {
-        // Always read the first page, because the handled rows leave the list of failed rows.
+        // Always read the first page (after row ID 0), because the handled rows leave the list of
+        // failed rows.
         let failed = outbox.failed(0, PAGE_ROWS).await?;
         let row_ids: Vec<_> = failed.iter().map(|row| row.row_id).collect();
         if row_ids.is_empty() {

@@ -30,9 +30,11 @@ use crate::Failure;
 
 /// How often the progress bar is drawn and the timeout is checked.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// Collected failures are printed after this long without an outcome.
+/// Failed lines are collected so that they can be printed as ranges. They are printed once no line
+/// has had an outcome for this long.
 const FAILURE_PRINT_DELAY: Duration = Duration::from_secs(1);
-/// How long a run waits for the broker's answers after an interrupt, or for its last retry.
+/// How long a run waits for the broker's answers after an interrupt, or while the publisher is
+/// retrying an import into a full queue.
 const CLOSE_GRACE: Duration = Duration::from_secs(2);
 /// How long an ending run waits for the response to an import. The server may delay that response
 /// while it waits for consumers to make room.
@@ -271,6 +273,7 @@ impl PublishRun {
             // After the input has ended, the run may still wait for its first connection.
             let unanswered_count = counts.waiting + counts.pending + counts.unknown;
             let is_waiting = unanswered_count > 0 || self.has_input_ended.get();
+            // Time without unanswered lines does not count towards the timeout.
             if !was_waiting || !is_waiting {
                 waiting_since = now;
             }
@@ -307,8 +310,8 @@ impl PublishRun {
         format!("no progress for {timeout} (--timeout): {cause}")
     }
 
-    /// Checks the login and the queue if the broker has answered no message. Otherwise an empty
-    /// input would succeed despite a wrong password or queue name.
+    /// Checks the login and the queue if the broker has answered no message. Without this check, an
+    /// empty input would succeed despite a wrong password or queue name.
     pub(super) async fn check_destination(&self) -> Result<(), String> {
         let counts = self.publisher.counts();
         if counts.confirmed + counts.returned + counts.rejected > 0 {

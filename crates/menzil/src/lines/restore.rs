@@ -47,7 +47,8 @@ impl Restore {
     }
 
     /// Whether the broker supports imports. The first call connects to find out. If the broker is
-    /// unreachable, support is assumed, which is safe because a broker without it refuses imports.
+    /// unreachable, support is assumed, which is safe because a broker without import support
+    /// refuses the messages.
     pub(super) fn is_supported(&self) -> bool {
         *self.is_supported.get_or_init(|| {
             let probe = self
@@ -75,8 +76,9 @@ impl Restore {
         if self.uses_control_socket {
             return Ok(Content::Export(text.to_vec()));
         }
-        // Warn in advance. A connection can survive a change of leader, so the command would not
-        // notice the loss of transient messages. Delivery mode 2 is persistent.
+        // A change of the cluster's leader loses transient messages. The connection can survive
+        // that change, so the command would not notice the loss, and warns in advance instead.
+        // Delivery mode 2 is persistent.
         let is_durable = parsed
             .metadata
             .as_ref()

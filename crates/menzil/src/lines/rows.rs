@@ -26,7 +26,7 @@ pub(super) struct RowReporter<'a> {
     failed: u64,
     /// The rows of the last batch that were sent and not answered.
     unanswered: HashSet<i64>,
-    /// The last problem that the relay retries, which is printed once.
+    /// The last warning that was printed. It is not printed again while the same error repeats.
     warning: String,
 }
 
@@ -99,6 +99,7 @@ impl<'a> RowReporter<'a> {
                 let reason = row.reason + "; kept in the outbox";
                 return self.record_row_failure(row.row_id, row.number, &reason);
             }
+            // The publisher is closing, so `report_remaining` will report this row.
             RelayEvent::Postponed { row_id, error, .. } if error.failure == Failure::Closed => {
                 if error.may_be_stored {
                     self.unanswered.insert(row_id);

@@ -45,6 +45,7 @@ struct RunningImport {
 struct PendingLine {
     number: u64,
     bytes: u64,
+    /// The confirmation to wait for, or the reason to report the line as failed.
     confirmation: Result<Confirmation, String>,
 }
 
@@ -155,7 +156,8 @@ impl<'a> Window<'a> {
         self.finish_import().await
     }
 
-    /// Ends the retries of an import that was cancelled, and records what it has stored.
+    /// Stops an import that is still running after `send_all` was cancelled, and records the lines
+    /// that the import has stored.
     pub(super) async fn interrupt_import(&mut self) -> Result<(), String> {
         if let Some(import) = &self.import {
             import.is_interrupted.store(true, Relaxed);

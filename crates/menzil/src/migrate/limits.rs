@@ -13,7 +13,8 @@ use super::source::{Source, number_field, text_field};
 /// The default delivery limit of RabbitMQ 4 and Menzil. RabbitMQ 3 has no default limit.
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
-/// How many lost connections may return messages to a queue with a delivery limit.
+/// How often the shovel of a queue with a delivery limit may lose its connection. Each loss
+/// requeues the unacknowledged messages.
 pub(super) const DISCONNECTS_MAX: u64 = 3;
 
 /// The maximum prefetch count of a shovel.
@@ -31,17 +32,17 @@ pub(super) struct DeliveryLimit {
 impl DeliveryLimit {
     /// Returns the queue's delivery limit, or `None` if it has none.
     ///
-    /// `definition` is the queue in the source's definitions, and `listed` is its entry in the
-    /// source's list of queues. `imported` is the queue on the target, whose policy is used if the
-    /// source reports none.
+    /// `definition` is the queue in the source's definitions, and `list_entry` is its entry in the
+    /// source's list of queues. `target_queue` is the queue on the target, whose policy is used if
+    /// the source reports none.
     pub(super) fn from_queue(
         source: &Source,
         definition: &Value,
-        listed: &Value,
-        imported: &Value,
+        list_entry: &Value,
+        target_queue: &Value,
     ) -> Option<Self> {
         const POLICY: &str = "effective_policy_definition";
-        let policy = listed.get(POLICY).or_else(|| imported.get(POLICY));
+        let policy = list_entry.get(POLICY).or_else(|| target_queue.get(POLICY));
         let queue = json!({"arguments": definition.get("arguments"), POLICY: policy});
         let has_default_limit =
             source.is_menzil || !text_field(&source.overview, "rabbitmq_version").starts_with("3.");
@@ -58,22 +59,23 @@ impl DeliveryLimit {
         Some(Self { count })
     }
 
-    /// Whether the lost connections of one shovel could make the source discard a new message.
+    /// Whether the lost connections of one shovel could make the source discard a message that had
+    /// never been delivered before.
     pub(super) fn is_too_low(self) -> bool {
         self.count < DISCONNECTS_MAX
     }
 }
 
 /// Returns the prefetch count at which messages of the queue's average size fill `PREFETCH_BYTES`.
-pub(super) fn prefetch_count(listed: &Value, has_delivery_limit: bool) -> u64 {
+pub(super) fn prefetch_count(list_entry: &Value, has_delivery_limit: bool) -> u64 {
     let count_max = if has_delivery_limit {
         LIMITED_PREFETCH_COUNT_MAX
     } else {
         PREFETCH_COUNT_MAX
     };
     PREFETCH_BYTES
-        .saturating_mul(number_field(listed, "messages").unwrap_or(0))
-        .checked_div(number_field(listed, "message_bytes").unwrap_or(0))
+        .saturating_mul(number_field(list_entry, "messages").unwrap_or(0))
+        .checked_div(number_field(list_entry, "message_bytes").unwrap_or(0))
         .unwrap_or(count_max)
         .clamp(1, count_max)
 }

@@ -22,8 +22,9 @@ const CONCURRENT_MOVES_MAX: usize = 16;
 /// The maximum number of passes. Without a limit, active publishers would keep the command running.
 const PASSES_MAX: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How outdated RabbitMQ's message counts can be. By default, its queues emit them every 5 seconds,
-/// and its API collects them as often. Menzil's counts are always current.
+/// How outdated RabbitMQ's message counts can be. By default, a queue reports its counts every 5
+/// seconds, and the management API collects the reports every 5 seconds. Menzil's counts are always
+/// current.
 const COUNTS_AGE_MAX: Duration = Duration::from_secs(11);
 
 /// Moves the messages of all queues, and reports what remains.
@@ -135,7 +136,8 @@ struct Migration<'a> {
 }
 
 impl Migration<'_> {
-    /// Repeats passes until one finds nothing. Returns the state of the source after the last.
+    /// Repeats passes until one moves nothing, up to `PASSES_MAX`. Returns the state of the source
+    /// after the last pass.
     fn run(&mut self, source_api: &Client, mut source: Source) -> Result<Source, Failure> {
         for pass in 1..=PASSES_MAX {
             let moved_before = self.bar.position();
@@ -202,7 +204,8 @@ impl Migration<'_> {
     }
 
     /// Records the outcome and deletes the shovel. Possible losses are printed first, because the
-    /// shovel is their only evidence, and the command may be killed before its report.
+    /// shovel's counters are the only evidence of a loss, and the command may be killed before its
+    /// report.
     fn finish(&mut self, queue_move: &QueueMove<'_>, outcome: Outcome) {
         // The shovel of a quorum queue is kept if deleting it could requeue messages.
         let must_keep_shovel = queue_move.must_keep_shovel(&outcome, self.target);

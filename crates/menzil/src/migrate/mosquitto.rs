@@ -73,9 +73,9 @@ struct Report {
     imported_before: bool,
     /// The number of queued and retained messages that this run has left out.
     messages_left_out: u64,
-    /// What was left out and can be imported after a change.
+    /// The findings about items that were left out for a cause that the user can fix.
     blockers: Vec<Finding>,
-    /// The findings that need no change before the import is complete.
+    /// The findings that are only reported.
     differences: Vec<Finding>,
 }
 

@@ -136,7 +136,7 @@ impl Attempts {
     }
 
     /// Whether a pass should start a shovel for the queue. A queue is not tried again if its move
-    /// failed or ended as busy, or if its shovel still exists.
+    /// failed or ended while new messages were still arriving, or if its shovel still exists.
     pub(super) fn should_attempt(&self, queue: &Value) -> bool {
         self.get(queue).is_none_or(|attempt| {
             attempt.shovel_notice.is_none()
@@ -202,7 +202,8 @@ impl Attempts {
     fn failures(&self, empty_queues: &BTreeSet<(&str, &str)>) -> Vec<String> {
         let mut lines = Vec::new();
         for ((vhost, queue), attempt) in &self.0 {
-            // Counts cannot rule this out, because new messages and duplicates hide missing ones.
+            // Matching message counts cannot rule out a loss, because new messages and duplicates
+            // hide missing ones.
             if attempt.may_have_lost_messages {
                 lines.push(format!(
                     "{}: {CONNECTION_LOST}",
@@ -338,7 +339,8 @@ impl Reconciliation {
     /// Adds a failure if the moved and remaining messages add up to fewer than were expected.
     fn check_total(&mut self, name: &str, attempt: &Attempt, remaining: u64) {
         let found = attempt.moved + remaining;
-        // A restart resets the count of a shovel, and is reported as a possible loss.
+        // A queue with a possible loss is already reported. Its total is also unreliable, because a
+        // restart resets the shovel's count.
         if let Some(expected) = attempt.expected
             && !attempt.may_have_lost_messages
             && found < expected

@@ -27,7 +27,7 @@ pub(super) struct Summary {
     pub(super) connections: usize,
 }
 
-/// A check: what it means if it finds an object, and what to do.
+/// A problem that the migration looks for, with its description and the advice for the user.
 #[derive(Clone, Copy, Serialize)]
 pub(super) struct Check {
     /// A stable name for scripts.
@@ -54,6 +54,7 @@ pub(super) struct Object {
 #[derive(Serialize)]
 pub(super) struct Imported {
     pub(super) new: u64,
+    /// The number of definitions that the target already had.
     pub(super) kept: u64,
     pub(super) skipped: Vec<Object>,
 }

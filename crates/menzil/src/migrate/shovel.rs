@@ -26,7 +26,8 @@ const NOT_IMPORTED: &str =
 /// The key of a shovel's definition that makes it wait until other consumers have left the source
 /// queue. During the wait, the `reason` in the shovel's status starts with this key.
 const CONSUMER_WAIT_KEY: &str = "src-consumer-wait";
-/// The key without which a shovel refuses to fill a queue that is not durable.
+/// The key of a shovel's definition that allows it to move messages into a queue that is not
+/// durable.
 const TRANSIENT_KEY: &str = "dest-allow-transient";
 const STOP_POLL: Duration = Duration::from_millis(10);
 /// A queue is given up when its shovel has moved nothing for this long.
@@ -47,10 +48,10 @@ pub(super) struct SourceQueue<'a> {
 /// How an attempt to move a queue ended.
 #[derive(Default, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// No message was ready any more.
+    /// The source queue has no more ready messages.
     #[default]
     Drained,
-    /// The backlog was moved, and new messages keep arriving.
+    /// The messages that the queue had at the start were moved, but new messages keep arriving.
     Busy,
     /// No shovel was started, because it could lose messages for the given reason.
     NotStarted(String),
@@ -158,8 +159,8 @@ impl QueueMove<'_> {
             }
     }
 
-    /// Deletes the shovel, unless it must stay.
-    /// Returns what the user must know about a shovel that remains.
+    /// Deletes the shovel, unless `must_keep_shovel` is set. Returns what the user must know about
+    /// a shovel that remains.
     pub(super) fn finish(&self, must_keep_shovel: bool, target: &Client) -> Option<String> {
         if must_keep_shovel {
             return Some(format!(
@@ -174,9 +175,9 @@ impl QueueMove<'_> {
         Some(format!("cannot delete shovel {:?}: {error}", self.shovel))
     }
 
-    /// Whether the shovel may have unacknowledged messages. This is also assumed if it has lost a
-    /// connection, because a new shovel could return the same messages again, and if it waits for
-    /// another consumer, because that consumer may be the shovel's own previous connection.
+    /// Whether the shovel may have unacknowledged messages. Two further cases are treated alike. If
+    /// the shovel has lost a connection, a replacement could return the same messages once more. If
+    /// the shovel waits for another consumer, that consumer may be its own previous connection.
     fn may_hold_messages(&self, target: &Client) -> bool {
         let Ok(status) = target.get(&["shovels", "vhost", self.vhost, &self.shovel]) else {
             return true;
@@ -246,8 +247,8 @@ fn is_connected(status: &Value) -> bool {
     text_field(status, "state") == "running" || number_field(status, "pending") > Some(0)
 }
 
-/// Whether a queue of the source has a consumer other than the shovel of an earlier run or pass.
-/// The listed count decides if the consumers cannot be read.
+/// Whether a queue of the source has a consumer other than the shovel of an earlier run or pass. If
+/// the consumers' details cannot be read, the consumer count in `list_entry` is used.
 pub(super) fn has_other_consumers(
     list_entry: &Value,
     source_api: &Client,

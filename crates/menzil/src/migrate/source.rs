@@ -159,7 +159,7 @@ pub(super) fn object_key(object: &Value) -> (&str, &str) {
     (text_field(object, "vhost"), text_field(object, "name"))
 }
 
-/// Names an entry of the source's list of queues, for a message.
+/// Formats the name and virtual host of a listed queue for the command's output.
 pub(super) fn describe_queue(queue: &Value) -> String {
     describe_queue_by_name(text_field(queue, "vhost"), text_field(queue, "name"))
 }

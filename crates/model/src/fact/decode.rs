@@ -86,7 +86,8 @@ impl Fact {
     }
 }
 
-/// Decodes a fact from its tag on. `depth` is the number of groups that enclose it.
+/// Decodes a fact, starting at its *tag*, the byte that gives its type. `depth` is the number of
+/// groups that enclose it.
 fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fact, FactError> {
     let fact = match reader.u8()? {
         tag::VIRTUAL_HOST_CREATED => Fact::VirtualHostCreated {
@@ -242,8 +243,9 @@ fn decode_with_notes(mut reader: Reader<'_>, content: Content) -> Result<Fact, F
     Ok(Fact::Published(published))
 }
 
-/// Decodes a message that has only notes and a body, such as a batch of the stream protocol, with
-/// one copy of the body. Returns `None` for any other fact.
+/// Decodes a message that has only notes and a body, such as a batch of the stream protocol, and
+/// copies the body only once. The general path copies it again to add the notes. Returns `None` for
+/// any other fact.
 fn decode_without_envelope(bytes: &[u8], notes: &[u8]) -> Option<Published> {
     let mut reader = Reader::new(bytes.strip_prefix(&[tag::PUBLISHED])?);
     let extent = decode_extent(&mut reader).ok()?;
@@ -351,6 +353,7 @@ fn decode_published(
     })
 }
 
+/// Decodes a message's deduplication keys, each with the queue that it applies to.
 fn decode_keys(reader: &mut Reader<'_>) -> Result<Keys, FactError> {
     let at = reader.varint()?;
     let count = reader.varint()?;
@@ -426,6 +429,7 @@ fn decode_entries(reader: &mut Reader<'_>) -> Result<Entries, FactError> {
             queue,
             sequence,
             expires_at,
+            // Only durable entries are written to the journal.
             durable: true,
         });
     }
@@ -477,6 +481,7 @@ pub fn read_message(
     let exchange = name(message.exchange())?;
     let routing_key = name(message.routing_key())?;
     let properties = message.properties();
+    // A limit of 0 keeps the chunks as they are, instead of copying them into one buffer.
     let inline_bytes_max = 0;
     let whole = Message::new(
         &exchange,

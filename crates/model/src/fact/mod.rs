@@ -232,8 +232,8 @@ pub struct Entry {
     pub sequence: Sequence,
     /// When the entry expires, in milliseconds since 1970.
     pub expires_at: Option<u64>,
-    /// Whether the entry is written to the journal. It is not if the message or the queue is
-    /// transient, even if the message has durable entries in other queues.
+    /// Whether the entry is written to the journal. This is false if the message or the queue is
+    /// transient. One message can have both durable and transient entries.
     pub durable: bool,
 }
 
@@ -261,7 +261,7 @@ impl Chunks {
 pub struct Extent {
     /// The size of the body alone, which counts towards queue length limits.
     pub body_bytes: u64,
-    /// The total size of envelope, properties and body.
+    /// The total size of the message, including its exchange, routing key and properties.
     pub total_bytes: u64,
     /// The chunk records that hold the body. Empty if the body is in the `Published` record.
     pub chunks: Chunks,
@@ -287,7 +287,7 @@ pub struct Published {
     pub extent: Extent,
     /// The message's queue entries.
     pub entries: Entries,
-    /// The message's keys in queues that deduplicate.
+    /// The message's deduplication keys, for those of its queues that detect duplicates.
     pub keys: Option<Box<Keys>>,
 }
 
@@ -371,7 +371,8 @@ pub struct Returned {
     pub acquired: u16,
     /// The earliest time of redelivery, in milliseconds since 1970.
     pub ready_at: Option<u64>,
-    /// The message group that is blocked until then, if the queue uses groups.
+    /// The message group that gets no deliveries until `ready_at`, if the queue orders its messages
+    /// by a group header. It is unrelated to [`Fact::Group`].
     pub group: Option<u64>,
 }
 
@@ -386,8 +387,8 @@ pub enum Fact {
     /// The virtual host was deleted with all its contents. The shard may be reused for another.
     VirtualHostDeleted,
     /// An item of the node's catalog was set or removed. The fact normally belongs to the shard
-    /// [`crate::ShardId::CATALOG`]. A virtual host also uses it, for metadata that earlier releases
-    /// may ignore.
+    /// [`crate::ShardId::CATALOG`]. The shard of a virtual host can also contain this fact, to
+    /// store metadata that earlier releases may safely ignore.
     Catalogued {
         /// The catalog section, such as `user`.
         section: Name,

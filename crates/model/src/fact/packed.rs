@@ -2,13 +2,15 @@
 //! and in checkpoints.
 //!
 //! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
-//! order. Its *part* is the message's position in a journal record that holds several messages.
+//! order. Its *part* is the message's position in a journal record that holds several messages. A
+//! large body is stored in separate records, called *chunks*.
 //!
 //! Each field of the entries is stored in a separate column. A *symbol* is one number in a column,
 //! and a *run* is a repeated symbol, which is stored once with its count. Sequences, record indexes
 //! and expiry times are stored as *steps*: differences from the previous entry. Regular data
 //! (consecutive records, equal sizes, one TTL) therefore takes a few bytes for any number of
-//! entries, and the referenced records can be listed without reading the sizes.
+//! entries, and the records that the entries refer to can be listed without decoding the columns of
+//! sizes.
 //!
 //! ```text
 //! packed := count flags:u8 column*       column := length bytes, see `runs`
@@ -477,7 +479,8 @@ pub(super) struct PackWriter {
     expiries: ColumnWriter,
     count: u64,
     flags: u8,
-    /// The sequence of the last entry. It and the next two fields are the bases for differences.
+    /// The sequence of the last entry. The next entry's steps are relative to this field, `record`
+    /// and `expiry`.
     sequence: u64,
     record: u64,
     expiry: ExpiryCodec,
@@ -528,6 +531,7 @@ impl PackWriter {
         self.sequence = self.sequence.wrapping_add(step.wrapping_mul(times));
         let step = unzigzag(0, self.records.repeat(times));
         self.record = self.record.wrapping_add(step.wrapping_mul(times));
+        // Decoding the repeated steps advances `self.expiry` to the last entry's expiry time.
         self.expiry.decode_run(self.expiries.repeat(times), times);
         for column in [
             &mut self.body_sizes,

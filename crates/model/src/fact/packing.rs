@@ -1,6 +1,7 @@
-//! An append buffer for queue entries that will later be encoded as a [`Packed`] page. It holds the
-//! tail of a growing queue, or entries inserted into an existing page. An *entry* is a message's
-//! place in a queue: its sequence number, and the index of its journal record.
+//! An append buffer for queue entries that will later be encoded as a *page*, an immutable
+//! [`Packed`] block of entries. The buffer holds the tail of a growing queue, or entries inserted
+//! into an existing page. An *entry* is a message's place in a queue: its sequence number, and the
+//! index of its journal record.
 //!
 //! The buffer is a list of *rows*, each of which stores only how an entry differs from the previous
 //! one. An entry is *fully predictable* if it has the next sequence and the same size, and its
@@ -36,7 +37,8 @@ const BODY: u8 = 4;
 const OVERHEAD: u8 = 8;
 /// The message is not the first item of its journal record. The row has its position there.
 const PART: u8 = 16;
-/// The body is chunked. The row has the chunk count and the first chunk's index.
+/// The body is stored in separate records, called chunks. The row has the chunk count and the first
+/// chunk's index.
 const CHUNKS: u8 = 32;
 /// The step between expiry times changed.
 const EXPIRY: u8 = 64;

@@ -3,9 +3,9 @@
 //! An *entry* is a message's place in a queue, and its *sequence* is its number in the queue's
 //! order. A [`Returned`] describes one requeued entry.
 //!
-//! When a consumer disconnects, all its unacknowledged entries are requeued at once. No journal
-//! space is reserved for this, so the fact must be small. Entries that differ only in their evenly
-//! spaced sequences can therefore be written as one *run*.
+//! When a consumer disconnects, all its unacknowledged entries are requeued at once. The journal
+//! reserves no disk space for requeues, so the fact must be small. Entries that differ only in
+//! their evenly spaced sequences can therefore be written as one *run*.
 //!
 //! The first byte of the fact, its *tag*, selects one of three layouts: a list of entries, a list
 //! of entries with their message groups, or a list of runs.

@@ -60,9 +60,9 @@ pub enum SessionChange {
         /// The entry's sequence in the session's queue.
         sequence: Sequence,
     },
-    /// Entries of a shared subscription's queue were assigned to the session. They stay
-    /// unacknowledged in the shared queue, and are removed from it when they leave the session's
-    /// queue.
+    /// Entries of a shared subscription's queue were assigned to the session. Each entry is then in
+    /// both queues. It stays unacknowledged in the shared queue until it is removed from the
+    /// session's queue.
     Lent {
         /// The shared subscription's queue.
         group: QueueId,
@@ -78,7 +78,7 @@ pub enum SessionChange {
     RetainedBehind {
         /// The topic filter.
         filter: Bytes,
-        /// The subscription options for sending them.
+        /// The subscription options with which the retained messages are sent.
         options: u8,
         /// The last topic that was enqueued, or empty if there was none.
         topic: Bytes,

@@ -24,7 +24,8 @@ impl Session {
     ) -> Result<(), StopReason> {
         let settlement = self.parse_settlement(frame, outcome, broker)?;
         if let Some(id) = frame.header("transaction") {
-            // A settlement has no content, so it adds only the fixed overhead to the size.
+            // A settlement has no content, so it reserves 0 bytes, and adds only the fixed overhead
+            // to the size.
             let transaction =
                 self.transactions
                     .reserve(id, 0, self.config.transaction_bytes_max)?;
@@ -169,8 +170,8 @@ fn abort_reason(transaction: &Transaction, broker: &mut impl Broker) -> Option<S
     None
 }
 
-/// Settles the deliveries one by one, because the channel's `multiple` flag would also cover those
-/// of other subscriptions.
+/// Settles the deliveries one by one, because the channel's `multiple` flag would also cover the
+/// deliveries of other subscriptions.
 fn apply_settlement(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), StopReason> {
     let Settlement {
         consumer_tag,
@@ -187,7 +188,7 @@ fn apply_settlement(settlement: &Settlement, broker: &mut impl Broker) -> Result
         return broker.acknowledge(tags);
     };
 
-    // The shard counts a `Reject` as a failed delivery, but not a `Nack`.
+    // The shard counts a `Reject` as a failed delivery, and does not count a `Nack`.
     let method = if *counts_as_failure {
         Rejection::Reject
     } else {

@@ -32,6 +32,7 @@ impl Session {
         let destination = Destination::from_frame(frame)?;
         let tag = consumer_tag_of(frame)?;
         let mode = ack_mode_of(frame)?;
+        // A prefetch count of 0 means no limit.
         let prefetch = frame.number_header("prefetch-count")?.unwrap_or(0);
         let arguments = consumer_arguments(frame)?;
         check_tag_is_unused(&tag, broker)?;
@@ -76,7 +77,8 @@ impl Session {
     }
 
     /// Cancels the subscriptions to topics and exchanges whose bindings the user's permissions no
-    /// longer allow. The virtual host itself cancels those whose queue the user may no longer read.
+    /// longer allow. The virtual host itself cancels the subscriptions whose queue the user may no
+    /// longer read.
     pub fn review_subscriptions(broker: &mut impl Broker) -> Result<(), StopReason> {
         let bindings = broker.with_outbound(|outbound| outbound.bindings());
         for (consumer_tag, binding) in bindings.unwrap_or_default() {
@@ -212,7 +214,8 @@ pub(super) fn consume_request(
         exclusive: false,
         nowait: false,
         arguments,
-        // The consumer tag is given, so only a direct reply-to address may need random bits.
+        // `entropy` is used to generate a consumer tag, which is not needed here. `reply_entropy`
+        // is used to generate the address of a direct reply-to consumer.
         entropy: 0,
         reply_entropy: broker.entropy(),
     })

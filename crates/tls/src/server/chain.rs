@@ -1,7 +1,8 @@
 //! Checks a server's chain against one trusted certificate.
 //!
 //! A certificate is *listed* if it is in the operator's CA file, as opposed to the system's store.
-//! A *standard path* is one that rustls accepts, and a [`Profile`] accepts some others too.
+//! A *standard path* is one that rustls accepts, and a [`Profile`] selects which other
+//! certification paths are accepted.
 
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -41,7 +42,7 @@ pub(super) struct Chain<'a> {
 }
 
 impl Chain<'_> {
-    /// Whether the server's own certificate is this trusted one.
+    /// Whether the server's own certificate is the trusted certificate `authority`.
     pub(super) fn has_end_entity(&self, authority: &Authority) -> bool {
         self.profile_applies_to(authority) && *authority.der == **self.der && self.parse().is_ok()
     }

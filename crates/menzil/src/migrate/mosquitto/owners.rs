@@ -153,7 +153,8 @@ fn bridge_name(client_id: &[u8]) -> Option<&[u8]> {
 }
 
 /// Whether a session is the local session of a bridge. Mosquitto 2.0.11 stores such sessions with
-/// an expiry interval of 0, which no offline client can have.
+/// an expiry interval of 0. An ordinary session with that interval ends when its client
+/// disconnects.
 fn is_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
     let is_stored_despite_zero_expiry =
         session.expiry == 0 && session.client.port == 0 && !session.queue.is_empty();
@@ -167,6 +168,7 @@ pub(super) fn is_default_bridge(database: &Database<'_>, session: &Session<'_>) 
         && (has_bridge_options(session) || database.format < FORMAT_WITH_USERS)
 }
 
+/// Whether every subscription has No Local and Retain As Published, as a bridge's does.
 fn has_bridge_options(session: &Session<'_>) -> bool {
     let bits = Options::BRIDGE.0;
     session
@@ -175,8 +177,8 @@ fn has_bridge_options(session: &Session<'_>) -> bool {
         .all(|subscription| subscription.options.0 & bits == bits)
 }
 
-/// Whether a client looks like the local end of a bridge. Port 0 alone is not enough, because an
-/// offline client has no listener either.
+/// Whether a client looks like the local end of a bridge. A bridge connects through no listener, so
+/// its port is 0. An offline client can also have port 0, so the client ID is checked too.
 fn has_bridge_id(client: &Client<'_>) -> bool {
     client.port == 0 && client.id.starts_with(b"local.")
 }

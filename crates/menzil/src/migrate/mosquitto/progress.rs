@@ -1,8 +1,9 @@
 //! Records which items of a mosquitto persistence file have not been imported yet. The record is a
 //! global parameter on the server, so that it outlasts one invocation of the command (a *run*).
 //!
-//! Without the record, a later run would restore items that clients have since removed. It also
-//! could not distinguish an imported session from an existing one that prevented the import.
+//! Without the record, a later run would restore items that clients have since removed. A later run
+//! also could not tell whether a session on the server was imported from the file, or was created
+//! by its client and has prevented the import.
 //!
 //! Items are identified by their position in the file: first the sessions, then the retained
 //! messages.
@@ -215,7 +216,8 @@ impl<'a> Progress<'a> {
     }
 
     /// Returns the reason to report for a retained message, and the number of messages left out.
-    /// That number is 0 if the existing message is taken to be from an earlier run.
+    /// That number is 0 if the server already has a message on the topic, and an earlier run has
+    /// probably imported it.
     fn explain_retained<'r>(&self, reason: &'r str, position: usize) -> (&'r str, u64) {
         let is_imported = self.was_interrupted || !self.is_missing(position);
         if reason == "exists" && is_imported {

@@ -80,7 +80,7 @@ impl<'a> Upload<'a> {
     }
 
     fn add_retained(&mut self, message: &Message<'_>) {
-        // Format 3 does not have the publisher's user.
+        // Version 3 of the file format does not store the publisher's user.
         let has_publisher = self.database.format > 3 && !message.publisher.id.is_empty();
         let publisher = if has_publisher {
             self.owners.client_owner(&message.publisher)
@@ -147,7 +147,7 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Takes entries until the request is full.
+    /// Encodes the next messages in the `queue` of the session `id`, until the request is full.
     fn next_messages(&mut self, id: &[u8], queue: &mut std::slice::Iter<'_, Entry>) -> Vec<Value> {
         let database = self.database;
         let mut messages = Vec::new();

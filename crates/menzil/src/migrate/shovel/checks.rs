@@ -74,7 +74,8 @@ pub(super) fn check_quorum_queue(
 }
 
 /// Whether a shovel may fill, or may have filled, a queue that is not durable. The `stored`
-/// definition of an earlier run counts, because its queues may have been declared again since.
+/// definition takes precedence, because the queues may have been redeclared with another durability
+/// since that shovel was created.
 pub(super) fn allows_transient(
     source: SourceQueue<'_>,
     target_queue: &Value,

@@ -21,13 +21,15 @@ const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// The counts and timers that the polls of one shovel maintain.
 pub(crate) struct Progress {
+    /// The number of messages that the shovel has moved, summed over its restarts.
     pub(crate) moved: u64,
     /// The shovel's own count at the last poll. A restart resets it.
     forwarded: u64,
-    /// Whether that count was reset, so that `moved` may be too low.
+    /// Whether `forwarded` was reset, so that `moved` may be too low.
     pub(crate) has_restarted: bool,
     /// The estimated initial length of the queue: the lowest sum of moved messages and lag so far.
-    /// The lag is sampled, so a single sum may count messages twice.
+    /// The shovel measures its lag only periodically, so a single sum may count a message as both
+    /// moved and waiting.
     backlog: u64,
     backlog_moved_at: Option<Instant>,
     /// When a poll last found that messages had moved.
@@ -39,7 +41,7 @@ pub(crate) struct Progress {
     consumer_wait: Duration,
     /// When the shovel began to wait for other consumers, unless it has moved messages since.
     waiting_since: Option<Instant>,
-    /// The last poll found nothing left.
+    /// Whether the previous poll found the source queue empty.
     was_empty: bool,
     has_printed_wait_reason: bool,
 }
@@ -112,7 +114,8 @@ impl Progress {
             .into_iter()
             .find_map(|key| status.get(key).and_then(Value::as_str));
         let cause = reason.map_or(StallCause::Other, StallCause::from_reason);
-        // The reason is that of the last attempt, and the queue may have been imported since.
+        // The reason describes the shovel's last attempt to connect. The queue may have been
+        // imported since then, so check that it is still missing.
         if cause == StallCause::MissingDestination && target.get(&["queues", vhost, queue]).is_err()
         {
             return Some(Outcome::NotImported);

@@ -1,5 +1,6 @@
 //! Creates the shovel that migrates a queue, or takes over one from an earlier invocation.
 //!
+//! The shovel runs on Menzil (the *target*), and consumes from the migrated broker (the *source*).
 //! Changing a shovel's definition restarts it. That requeues its unacknowledged messages, which a
 //! delivery limit on the source could discard. The values in the `stored` definition of an earlier
 //! shovel are therefore kept where possible.
@@ -21,9 +22,11 @@ use crate::migrate::source::{
 };
 use crate::print;
 
-/// The key of a shovel's definition that stores [`QueueMove::leadership`]. The server ignores it.
+/// The key of a shovel's definition that stores [`QueueMove::leadership`], so that a later
+/// invocation can detect a restart of the target. The server ignores this key.
 const LEADERSHIP_KEY: &str = "internal_owner";
-/// The key that only the shovel of a queue with a delivery limit has.
+/// The key that limits how often a shovel may lose its connection to the source. It is set only if
+/// the source queue has a delivery limit.
 const DISCONNECTS_KEY: &str = "src-disconnects-max";
 
 impl<'a> QueueMove<'a> {
