@@ -1,4 +1,6 @@
 //! The ages of the oldest messages, as the API, the metrics and the doctor report them.
+//!
+//! The *doctor* is the node's periodic check for problems.
 
 use menzil_core::{Arrival, OldestArrivals, QueueView};
 use menzil_model::{QueueId, text_of};

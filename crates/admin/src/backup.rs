@@ -109,7 +109,8 @@ pub fn start(
     start_with_collections(node, None, backups, follows, requester)
 }
 
-/// Starts a backup like [`start`], and includes the document collections of `ingest`.
+/// Starts a backup like [`start`], and includes the document collections of `ingest`. A collection
+/// stores messages as queryable documents outside the journal.
 pub(crate) fn start_with_collections(
     node: Arc<Node>,
     ingest: Option<Arc<Ingest>>,
@@ -163,12 +164,14 @@ fn stream_backup(
     };
     let initial_snapshot_count = snapshot_count();
     let send_bytes = |bytes| {
-        // The files of a snapshot are not part of the log that a backup follows.
+        // A Raft snapshot from another node is not part of the log that the backup follows, so the
+        // backup would be incomplete from here on.
         if snapshot_count() != initial_snapshot_count {
             return Err(io::Error::other(
                 "this node has received a snapshot: start a new backup",
             ));
         }
+        // A following backup continues during shutdown, so that it can send the last changes.
         if !follows && *node.stopping.borrow() {
             return Err(io::Error::other("the server is shutting down"));
         }

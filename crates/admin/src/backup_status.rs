@@ -1,4 +1,7 @@
 //! The state of this node's continuous backup, as the API, the health check and the doctor see it.
+//!
+//! The continuous backup uploads the journal to an object store, called the *store* here. The
+//! *doctor* is the node's periodic check for problems.
 
 use menzil_backup::{LAG_SECONDS_MAX, Monitor};
 use serde::Serialize;

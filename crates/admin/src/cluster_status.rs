@@ -2,6 +2,10 @@
 //!
 //! Invariant: it is built from local knowledge, so a node without a quorum can show it. The other
 //! nodes' [`Reports`] only add details.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. The
+//! catalog and each virtual host have their own Raft *group*. The *doctor* is the node's periodic
+//! check for problems.
 
 mod group;
 mod links;
@@ -171,7 +175,7 @@ impl ClusterStatus {
         }
     }
 
-    /// Returns the Raft groups: first that of the catalog, and then those of the virtual hosts.
+    /// Returns the catalog's Raft group, followed by the groups of the virtual hosts.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupStatus> + Clone {
         std::iter::once(&self.catalog).chain(&self.vhosts)
     }
@@ -182,8 +186,8 @@ impl ClusterStatus {
     }
 }
 
-/// Checks that this node can serve clients. A node that reaches a majority passes even during an
-/// election, but any other node must know the catalog's leader.
+/// Checks that this node can serve clients. Its catalog must be current. It must also either reach
+/// a majority, which is possible during an election, or know the catalog's leader.
 pub(crate) fn check_availability(node: &Node, cluster: &Cluster) -> Result<(), UnavailableReason> {
     let reaches_majority = 2 * cluster.view().live_nodes.len() > cluster.peers.members().len();
     if !reaches_majority {
@@ -204,7 +208,8 @@ pub(crate) fn vhost_status(node: &Node, vhost: &[u8]) -> Option<(GroupId, GroupS
     ))
 }
 
-/// The alarms of a node's last ping, for when there is no report.
+/// Returns the alarms that a node announced in its last ping. They are used if the node has sent no
+/// report.
 fn alarms_at_last_ping(cluster: &Cluster, id: NodeId) -> Vec<String> {
     let engine = cluster.engine();
     let alarms = [

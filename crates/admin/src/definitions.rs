@@ -4,6 +4,10 @@
 //! queues are kept, so a file can be imported again; one that differs from the file is an error.
 //! Policies, users, permissions and parameters are replaced. Ignored entries, such as objects named
 //! `amq.…`, are reported. A file lists operator policies among its parameters.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. A
+//! *shard* is the state of one virtual host. A *plan* lists the policies, exchanges, queues and
+//! bindings to declare in one shard.
 
 mod access;
 pub mod at_start;
@@ -138,7 +142,8 @@ pub struct ParsedDefinitions {
     /// The sections that the catalog stores, such as users and permissions.
     catalog_sections: access::CatalogSections,
     ignored_entries: Vec<Ignored>,
-    /// The hash of the files, if they are imported only after a change.
+    /// The hash of the files. It is set only with `definitions_skip_unchanged`, which skips an
+    /// import whose hash equals the hash of the previous import.
     digest: Option<String>,
     /// Whether the import must leave operator policies unchanged, because its user may not set
     /// them.

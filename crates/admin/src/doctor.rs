@@ -3,6 +3,8 @@
 //! An [`Examination`] runs in the background every [`SAMPLE_SECONDS`], and stores its *findings*,
 //! which are problems with suggested fixes, in a [`Report`]. Requests only filter that report. Each
 //! submodule checks one kind of object, and keeps what it needs from earlier samples.
+//!
+//! In these modules, a *host* is a virtual host, and its *shard* holds its state.
 
 mod alarms;
 mod backup;
@@ -152,8 +154,9 @@ impl Examination<'_> {
         })
     }
 
-    /// Examines everything else and stores the report. Call [`Examination::queues`] first.
-    /// `growth` returns the messages per minute by which the API says that a queue grows.
+    /// Runs the remaining checks and stores the report. Call [`Examination::queues`] for each
+    /// virtual host first. `growth` returns a queue's growth in messages per minute, so that
+    /// findings show the same rate as the API.
     pub(crate) fn finish(
         mut self,
         ingest: &Ingest,

@@ -3,6 +3,10 @@
 //! Both cases use the same routing code. A file is declared in a temporary shard that writes
 //! nothing, so its policies, including layered and operator policies, apply as they would in a
 //! server. Definitions that an import would refuse are reported and left out.
+//!
+//! A *shard* is the state of one virtual host. A *plan* lists the objects that a file defines in
+//! one virtual host. Besides queues, a message can reach a *collection*, which stores it as a
+//! queryable document, or an MQTT *bridge* to another broker.
 
 mod align;
 mod onward;
@@ -188,7 +192,8 @@ fn answer_for_keys(
         if route.is_unroutable() {
             unroutable_count += 1;
         }
-        // The key reaches no queue, so the summary must also name the other kinds of destination.
+        // Unlike the check above, this check considers only queues. If the key reaches no queue,
+        // the summary must also name the other kinds of destination.
         if route.explanation.is_unroutable() {
             is_bridged |= !route.forwarding_links.is_empty();
             destination = if is_bridged {
@@ -277,7 +282,7 @@ fn temporary_shard(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
         };
         notes.push(format!("{location} {outcome}:\n  {reason}"));
     }
-    // Policies are applied in portions, and each call of the timer function `expire` does one.
+    // Policies are applied in batches. Each call of the timer function `expire` applies one batch.
     while shard.is_applying_policies() {
         shard.expire(TEMPORARY_SHARD_TIME_MS, &mut log, &mut effects);
     }

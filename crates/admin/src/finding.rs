@@ -1,4 +1,8 @@
 //! A problem and its fix, as the API sends it.
+//!
+//! The doctor, which is the node's periodic self-check, produces these *findings*. A *link* is a
+//! shovel, federation link or MQTT bridge, and a *collection* stores messages as queryable
+//! documents.
 
 use menzil_model::{Name, text_of};
 use serde::Serialize;

@@ -7,6 +7,8 @@
 //! Only changes are stored, so an idle object uses almost no memory. Above `history_bytes_max` the
 //! longest series lose their oldest samples, down to the two that a rate needs. The series of
 //! virtual hosts and of the node are never shortened.
+//!
+//! The *doctor* is the node's periodic check for problems.
 
 mod reading;
 mod series;
@@ -64,7 +66,7 @@ struct QueueSample {
 }
 
 impl History {
-    /// Returns the change per second between the last two rounds of a figure, summed over `keys`.
+    /// Sums a figure over `keys`, and returns its change per second between the last two rounds.
     pub(crate) fn rate(&self, keys: &[Key], figure: usize) -> f64 {
         let store = self.0.read();
         let mut selected_series = keys.iter().filter_map(|key| store.series.get(key));
@@ -103,8 +105,8 @@ impl History {
             .find_map(sample_at)?;
         let end = sample_at(store.latest_round_at)?;
 
-        // Growth is limited to the messages that arrived, so that those which a new leader found in
-        // the queue do not count.
+        // After a change of leader, the queue's existing messages appear on this node all at once.
+        // Limiting the growth to the number of arrivals keeps them from counting as growth.
         let arrivals = end.arrivals.saturating_sub(start.arrivals);
         let end_length = end.length.min(start.length + arrivals);
         Some(((start.second, start.length), (end.second, end_length)))
@@ -157,6 +159,7 @@ impl History {
 impl Store {
     /// Sums a figure over `keys` at a time. Returns `None` if the history does not cover that time.
     fn sum(&self, keys: &[Key], figure: usize, second: u64) -> Option<u64> {
+        // The time 0 stands for a round that has not happened yet.
         if second == 0 || second < self.first_round_at {
             return None;
         }
@@ -285,6 +288,7 @@ fn is_idle_mqtt_client(connection: &ConnectionHandle) -> bool {
 }
 
 const SAMPLES_PER_RATE: usize = 2;
+/// The size of an MQTT PINGREQ or PINGRESP packet.
 const PING_BYTES: u64 = 2;
 const IDLE_BYTES_MAX: u64 = 512;
 

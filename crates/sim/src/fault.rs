@@ -1,4 +1,7 @@
 //! Injects faults into the node and its disk.
+//!
+//! The *trace* is the event log of a run. Each restart compares the recovered state with the
+//! simulation's reference model.
 
 use crate::prng::Prng;
 use crate::world::World;
@@ -25,7 +28,8 @@ pub(crate) enum Fault {
         /// The duration of the fault.
         steps: u64,
     },
-    /// Another node becomes the leader: uncommitted state is discarded without a crash.
+    /// The node discards its in-memory state and recovers from an undisturbed disk, as a cluster
+    /// member does when it loses the leadership.
     LeadershipLost,
 }
 

@@ -1,5 +1,8 @@
 //! A simulated connection between a client and the node. It carries either AMQP frames, or commands
 //! and effects directly.
+//!
+//! A *shard* is the state of one virtual host. *Commands* are the shard's input, and *effects* are
+//! its output.
 
 use std::collections::VecDeque;
 

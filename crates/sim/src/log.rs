@@ -2,6 +2,10 @@
 //!
 //! A fact is the content of a journal record. A planted bug ([`Sabotage`]) is a deliberate error
 //! that the simulation must detect.
+//!
+//! A *shard* is the state of one virtual host. The journal counts the *references* to each record,
+//! and can free a record once all are released. A delayed message waits in a *store*, which is a
+//! hidden queue of its exchange.
 
 use menzil_core::Log;
 use menzil_journal::Journal;
@@ -105,8 +109,9 @@ impl<'a> NodeLog<'a> {
             (Some(Sabotage::GroupSplit), Fact::Group(facts)) => {
                 let is_publish = |fact: &&Fact| matches!(fact, Fact::Published(_));
                 let (publishes, others): (Vec<_>, Vec<_>) = facts.iter().partition(is_publish);
-                // A message's origin includes its position in the group, so a group with several
-                // messages cannot be split.
+                // A message is read back by its record's index and its position in the group. Only
+                // one index is returned to the shard, so a group with several messages is not
+                // split.
                 (publishes.len() < 2)
                     .then(|| others.into_iter().chain(publishes).cloned().collect())
             }

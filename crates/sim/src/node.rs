@@ -2,6 +2,9 @@
 //!
 //! The shard is the state of the virtual host. A planted bug ([`Sabotage`]) is a deliberate error
 //! that the simulation must detect.
+//!
+//! A *fetch* is a queue's request to read messages back from the journal. A message's *origin* is
+//! its position there, and a large body is stored in separate *chunk* records.
 
 use std::sync::Arc;
 
@@ -306,7 +309,8 @@ impl Node {
     }
 }
 
-/// The batches between checkpoints on a full disk. The journal's emergency segment holds 15.
+/// The number of journal batches between checkpoints on a full disk. It must stay below the 15
+/// batches that fit into the segment that the journal reserves for this case.
 const FULL_BATCHES_MAX: u64 = 4;
 
 /// Returns the channel and delivery tag if the command acknowledges a single delivery.

@@ -1,5 +1,8 @@
 //! Holds the output for one client until its records are committed, in order within each channel.
 //! Replaces the protocol session in runs that do not use AMQP.
+//!
+//! Each item has an index `after`, which names the journal record that must be committed before the
+//! item is sent.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -39,7 +42,8 @@ impl Outbox {
         self.channels.values().all(VecDeque::is_empty) && self.connection.is_empty()
     }
 
-    /// Moves committed output to `out`. Returns the credit bytes of the deliveries moved.
+    /// Moves committed output to `out`. Returns the flow-control credit, in bytes, that the moved
+    /// deliveries had used.
     pub(crate) fn release_committed(
         &mut self,
         committed: u64,
@@ -51,7 +55,8 @@ impl Outbox {
             let mut waiting = VecDeque::new();
             for (after, output) in std::mem::take(outputs) {
                 if is_blocked || after > committed {
-                    // Later output may overtake a waiting confirm, but nothing else.
+                    // A waiting confirm may be overtaken by later output. Any other waiting output
+                    // blocks the rest of its channel.
                     is_blocked |= !matches!(output, Output::Confirm { .. });
                     waiting.push_back((after, output));
                     continue;

@@ -1,4 +1,6 @@
 //! A planted bug: a requeued message is published again at the tail of its queue.
+//!
+//! The simulation must detect this deliberate error as a violation of message order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -45,7 +45,7 @@ pub enum Sabotage {
     LetterKept,
     /// A dead letter is removed from its source queue, but its new entries are not written.
     LetterLost,
-    /// A cold file is used without being synced.
+    /// A cold file, into which space reclamation copies old records, is used without being synced.
     ColdUnsynced,
     /// A delayed message is written as due before its time.
     DelayEarly,

@@ -96,9 +96,9 @@ pub(crate) struct Scenario {
     pub(crate) disconnect_one_in: u64,
     /// The policy changes in one of this many steps, on average.
     pub(crate) policy_one_in: u64,
-    /// How rarely a copy of the disk is recovered and compared with the model.
+    /// A copy of the disk is recovered and checked in one of this many steps, on average.
     pub(crate) audit_one_in: u64,
-    /// How rarely a batch of commands checks the shard's invariants.
+    /// The broker's invariants are checked in one of this many batches of commands, on average.
     pub(crate) check_one_in: u64,
     /// The relative probability that a step is a journal commit.
     pub(crate) commit_weight: u64,

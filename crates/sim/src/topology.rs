@@ -1,6 +1,9 @@
 //! The fixed topology: the queues, exchanges and bindings that every run declares and never
 //! deletes. The oracle tracks each message in these queues. Randomly declared and deleted resources
 //! are modelled in `oracle::dynamic_topology`.
+//!
+//! The *oracle* is the simulation's reference model. A run's *feature level* selects how much of
+//! the topology is declared.
 
 mod requests;
 

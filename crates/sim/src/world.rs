@@ -3,6 +3,9 @@
 //! Each step performs one random action. The oracle is the reference model that checks the results,
 //! and a link is one client connection. An audit recovers a copy of the disk and compares it with
 //! the oracle.
+//!
+//! A *shard* is the state of one virtual host. *Commands* are its input, and *effects* are its
+//! output. A *fetch* reads messages back from the journal. The *trace* is the event log of the run.
 
 mod clients;
 mod final_checks;
@@ -197,6 +200,7 @@ impl World {
             let Some(channel) = client.channels.first_mut() else {
                 return;
             };
+            // On a closed channel, `act` only sends `channel.open`.
             channel.state = State::Closed;
             channel.is_set_up = true;
             workload.act(channel);

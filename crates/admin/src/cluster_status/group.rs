@@ -2,6 +2,9 @@
 //!
 //! Each of them is a Raft *group*. A *claim* is a leader's announcement that it leads a group, and
 //! lists the group's current members.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. The
+//! *view* is this node's current knowledge of the claims and of the reachable nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,7 +76,8 @@ impl GroupStatus {
         self.members.contains(node) && 2 * others <= self.members.len()
     }
 
-    /// Whether there is a leader, and it does not count that voter as online.
+    /// Whether `node` is a voter that the leader does not count as online. It is false without a
+    /// leader.
     pub(crate) fn is_behind_on(&self, node: &String) -> bool {
         self.leader.is_some() && self.members.contains(node) && !self.online.contains(node)
     }

@@ -49,7 +49,7 @@ pub(crate) struct Report {
     pub(super) unserved: BTreeSet<u64>,
     /// The unserved groups that the node leads, and in which it cannot commit.
     pub(super) stalled: BTreeSet<u64>,
-    /// For the groups that it leads, the followers that lack entries.
+    /// The followers that lack entries, for each group that the node leads.
     pub(super) lags: BTreeMap<u64, Vec<Lag>>,
     /// The bytes of disk space that its followers need to catch up.
     pub(super) space_needed: BTreeMap<NodeId, u64>,
@@ -182,7 +182,8 @@ impl PeerReports {
         });
     }
 
-    /// The reports of the other reachable nodes, made after this call if they answer.
+    /// Requests new reports from the other reachable nodes, and returns them. For a node that does
+    /// not answer in time, its previous report is returned.
     pub(crate) async fn current(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
         // A round that is already running may have to finish before the new one starts.
         self.refresh(node, Duration::ZERO, 2 * QUERY_TIMEOUT).await
@@ -242,8 +243,8 @@ impl PeerReports {
     }
 }
 
-/// Asks those of the nodes that are reachable, at the same time, and returns the answers that came.
-/// This node is not asked.
+/// Sends `request` concurrently to each reachable node in `nodes`, except this node. Returns the
+/// answers that arrive in time.
 pub(crate) async fn query_nodes(
     node: &Arc<Node>,
     nodes: &[NodeId],

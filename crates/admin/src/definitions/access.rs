@@ -2,6 +2,9 @@
 //!
 //! The *catalog* holds the state that is shared by all virtual hosts. An import adds the file's
 //! entries to a *draft*, which is an uncommitted copy of the catalog.
+//!
+//! An *ingest rule* selects messages to be stored as queryable documents in a *collection*. The
+//! *creator* of a rule, shovel or federation upstream is the user with whose permissions it runs.
 
 use std::collections::BTreeSet;
 
@@ -126,7 +129,8 @@ impl DraftChanges {
         if is_changed {
             self.changed_count += 1;
         } else if section != "vhosts" {
-            // An existing virtual host is not counted, because it only locates other entries.
+            // An existing virtual host is not counted, because a file lists it mainly as the
+            // container of other entries.
             self.existing_count += 1;
         }
         Ok(())
@@ -320,8 +324,8 @@ impl CatalogSections {
                 if !is_link {
                     return draft.set_parameter(key, &parameter.value);
                 }
-                // A link runs with its creator's permissions. If the file names no creator, an
-                // existing link keeps its own, so that the import does not widen its rights.
+                // If the file names no creator, an existing link keeps its current creator, so that
+                // the import does not widen the link's permissions.
                 let creator = parameter
                     .created_by
                     .clone()

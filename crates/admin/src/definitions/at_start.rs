@@ -3,6 +3,9 @@
 //! applied first.
 //!
 //! Invariant: if the definitions have an error, the data directory is neither created nor changed.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. A
+//! *draft* is an uncommitted copy of the catalog.
 
 use std::path::{Path, PathBuf};
 
@@ -54,7 +57,8 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<ParsedDefinitio
     let digest = Base64::encode_string(&hash.finalize());
     let digest = settings.definitions_skip_unchanged.then_some(digest);
     if let Some(digest) = &digest {
-        // As an entry of the file, the hash is committed together with the import.
+        // The hash is added to the definitions as a global parameter, so that it is committed
+        // together with the import.
         let entry = json!({"global_parameters": [{"name": IMPORTED_HASH, "value": digest}]});
         let entry = syntax::read(entry.to_string().as_bytes());
         combined.append(entry.map_err(|error| format_file_error(path, &error))?);
@@ -103,7 +107,7 @@ pub(super) fn has_cluster_name_or_tags(settings: &Settings) -> bool {
     !settings.cluster_name.is_empty() || !settings.cluster_tags.is_empty()
 }
 
-/// Sets the cluster's name and tags that the settings have.
+/// Stores the settings `cluster_name` and `cluster_tags` in the catalog, unless they are empty.
 pub(super) fn set_cluster_name_and_tags(node: &Node, actor: &Actor) -> Result<(), ChangeError> {
     let settings = &node.settings;
     if !has_cluster_name_or_tags(settings) {

@@ -1,6 +1,10 @@
 //! Exports definitions in RabbitMQ's JSON format. The HTTP API uses the same lists of the catalog.
 //!
 //! Everything is in the order of its names, so that two exports of the same state are equal.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. A
+//! *shard* is the state of one virtual host. An *ingest rule* selects messages to be stored as
+//! queryable documents in a *collection*.
 
 use menzil_base::config::IngestRule;
 use menzil_base::host::RABBITMQ_VERSION;
@@ -103,6 +107,7 @@ impl Export {
 
     /// Exports one virtual host, in a form that any virtual host can import. Blocks the thread.
     pub(crate) fn from_vhost(node: &Node, user_name: &Name, shard: &ShardDriver) -> Self {
+        // An import holds this lock while it runs, so the export waits for a running import.
         let _lock = CatalogLock::acquire(node, user_name);
         let catalog = node.catalog.read();
         let vhost = catalog.vhost(shard.name.as_bytes());
@@ -183,10 +188,12 @@ impl Export {
         self.objects.ingest_rules.extend(rules.map(|rule| {
             let name = rule.name().as_bytes();
             let creator = catalog.creator([shard.name.as_bytes(), INGEST_RULE.as_bytes(), name]);
-            // A rule runs with its creator's permissions. The creator is exported only if that
-            // restricts the rule; other rules belong to the administrators of the importing broker.
+            // A rule runs with the permissions of the user who created it. That user is exported
+            // only if the user is not an administrator or the rule is suspended. Other rules belong
+            // to the administrators of the importing broker.
             let is_restricted = !Owner::from_creator(&node.users, creator).is_administrator()
                 || suspended.iter().any(|(other, _)| other.as_bytes() == name);
+            // Release 0.2.0 refuses this field, so it is written only if all nodes are newer.
             let created_by = match creator {
                 Some(creator)
                     if is_restricted && node.has_feature_level(feature_level::RELEASE_0_3) =>

@@ -1,4 +1,8 @@
 //! The structure of a definitions file.
+//!
+//! The format is RabbitMQ's JSON export, with a few additional fields. The *catalog* holds the
+//! broker-wide metadata, such as users and the list of virtual hosts. An *ingest rule* selects
+//! messages to be stored as queryable documents in a *collection*.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +25,7 @@ pub(super) struct DefinitionsFile {
     pub(super) ignored_entries: Vec<Ignored>,
 }
 
-/// The sections whose entries are each in a virtual host.
+/// The sections in which every entry belongs to one virtual host.
 #[derive(Default, serde::Deserialize, serde::Serialize)]
 #[serde(default)]
 pub(super) struct Objects {
@@ -153,7 +157,7 @@ impl DefinitionsFile {
 
 pub(super) type Arguments = serde_json::Map<String, serde_json::Value>;
 
-/// An ingest rule with its creator.
+/// An ingest rule, and the user with whose permissions it runs.
 #[derive(Clone, serde::Deserialize, serde::Serialize)]
 #[serde(try_from = "Arguments")]
 pub(super) struct Rule {

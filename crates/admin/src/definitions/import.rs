@@ -124,7 +124,7 @@ pub(super) fn finish_interrupted(node: &Node, lock: &CatalogLock<'_>) -> CheckRe
         plan.apply_options(catalog.vhost(vhost.as_bytes()).options());
     }
     leaders::split_by_vhost(node, &mut parsed)?;
-    // The catalog already stores the objects, so no space must be reserved for that copy.
+    // The catalog already stores this JSON, so the reservation need not include it.
     parsed.objects_json = None;
     let _reservation = reserve_disk_space(node, &parsed)?;
     declare_all(
@@ -190,7 +190,8 @@ pub(super) fn prepare(
         }
         let mut vhost_options = draft.catalog.vhost(vhost.as_bytes()).options();
         if parsed.catalog_sections.has_queue_limit(vhost) {
-            // On the exporting broker, the queues may have been declared before the limit was set.
+            // The file's own limit is not applied to the file's queues, because the exporting
+            // broker may have declared them before the limit was set.
             vhost_options.queues_max = None;
         }
         plan.apply_options(vhost_options);

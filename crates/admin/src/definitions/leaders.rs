@@ -266,7 +266,7 @@ fn run_task(
 /// Parses the file of a request, and applies the virtual host's options to its plan.
 fn parse_request(request: &TaskRequest, file: &[u8]) -> Result<ParsedDefinitions, ImportError> {
     let mut parsed = parse(if file.is_empty() { b"{}" } else { file }, None)?;
-    // The catalog already stores the objects, so no space must be reserved for that copy.
+    // The catalog already stores this JSON, so a reservation of disk space need not include it.
     parsed.objects_json = None;
     for plan in parsed.plans.values_mut() {
         plan.apply_options(VirtualHostOptions {

@@ -1,6 +1,9 @@
 //! The background task for definitions on a cluster member. It imports the `definitions` setting
 //! once the cluster is available, and finishes interrupted imports while this node leads the
 //! catalog.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. It
+//! also stores the objects of an import until all of them are declared.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +17,8 @@ use super::import::finish_interrupted;
 use super::{ImportError, ParsedDefinitions, at_start, import, leaders};
 
 const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// An attempt delays other changes of the catalog, so failures are repeated less and less often.
+/// An attempt blocks other changes of the catalog, so the pause doubles after each failure, up to
+/// this limit.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Runs until the server stops. `setting` is the result of [`at_start::read`].

@@ -3,6 +3,9 @@
 //! A *plan* lists the objects to declare. A *location* is an entry's section and index in the file,
 //! which error messages show. The *number* of a definition is its index in the whole plan, in the
 //! order policies, exchanges, queues, exchange bindings, queue bindings and ingest rules.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. An
+//! *ingest rule* selects messages to be stored as queryable documents in a *collection*.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +50,7 @@ pub(crate) struct Plan {
 }
 
 impl ParsedDefinitions {
-    /// The ingest rules of a virtual host, as its shard needs them.
+    /// Returns the ingest rules of a virtual host, grouped by collection.
     pub(crate) fn collection_rules(&self, vhost: &str) -> Vec<menzil_core::CollectionRules> {
         let rules = self
             .catalog_sections
@@ -143,8 +146,8 @@ fn binding_name(source: &Name, destination: &Name) -> String {
 
 /// Sorts a file's objects by virtual host.
 pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions, ImportError> {
-    // The serialized objects are sent to other nodes. The rules' creators are left out, because
-    // those nodes do not need them, and Menzil 0.2.0 would refuse the field.
+    // The serialized objects are sent to other nodes. `created_by`, the user who created a rule, is
+    // left out, because those nodes do not need it and Menzil 0.2.0 would refuse the field.
     let rules = file.objects.ingest_rules.clone();
     for entry in &mut file.objects.ingest_rules {
         entry.created_by = None;
@@ -182,14 +185,14 @@ pub(super) fn build_plans(mut file: DefinitionsFile) -> Result<ParsedDefinitions
 
     let PlanBuilder {
         plans,
-        catalog_sections: access,
+        catalog_sections,
         ignored_entries,
     } = builder;
     let has_objects = plans.values().any(|plan| plan.locations().next().is_some());
     Ok(ParsedDefinitions {
         plans,
         objects_json: if has_objects { objects } else { None },
-        catalog_sections: access,
+        catalog_sections,
         ignored_entries,
         digest: None,
         keeps_operator_policies: false,
@@ -292,7 +295,8 @@ impl PlanBuilder {
 
     fn add_queue(&mut self, index: usize, mut entry: Queue) -> Result<(), ImportError> {
         let location = EntryLocation("queues", index);
-        // A queue that got its type from the virtual host's default has no argument for it.
+        // A queue that got its type from the exporting virtual host's default has no `x-queue-type`
+        // argument. The argument is added, so that the queue keeps its type here.
         if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = entry.r#type.as_deref()
             && !entry.arguments.contains_key(QUEUE_TYPE)
         {

@@ -1,6 +1,9 @@
 //! A dry run of an import: it makes the same checks, and reports what would change.
 //!
 //! A *plan* lists the objects that the import declares in one virtual host.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. A
+//! *draft* is an uncommitted copy of the catalog.
 
 use menzil_core::{Definition, Shard};
 use menzil_model::{Name, text_of};
@@ -100,6 +103,7 @@ pub(super) fn check_operator_policies_kept(
             continue;
         }
         let statuses = compare_with_vhost(node, vhost, plan)?;
+        // Policies come first in a plan, so a policy's index is also its index in `statuses`.
         for (index, policy) in policies.iter().enumerate() {
             if policy.is_operator && statuses.get(index).unwrap_or(&ABSENT).differs {
                 let reason = "the server's setting disabled_features lists operator_policy_changes: \

@@ -3,6 +3,9 @@
 //! An import stops at its first error. To find all errors, this module imports each entry
 //! separately into a catalog and shards that exist only in memory. The entries that remain can be
 //! imported into a new server with the default settings.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. A
+//! *shard* is the state of one virtual host.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +42,7 @@ pub struct Objection {
     pub reason: String,
 }
 
-/// Removes the entries that an import would refuse, including those that depend on one.
+/// Removes the entries that an import would refuse, and the entries that depend on them.
 pub fn screen(definitions: &mut Map<String, Value>) -> Result<Screened, String> {
     let settings = Settings::default();
     let users = Users::new(&settings)?;
@@ -122,7 +125,8 @@ impl Trial<'_> {
             return Err(unknown_vhost_text(vhost));
         }
         let mut vhost_options = self.draft.catalog.vhost(vhost.as_bytes()).options();
-        // The limit is the file's own, so it does not apply to the file's queues.
+        // As in a real import, a queue limit that the file itself sets is not applied to the queues
+        // in the file.
         vhost_options.queues_max = None;
         plan.apply_options(vhost_options);
         let name = Name::truncated_from(vhost.as_bytes());

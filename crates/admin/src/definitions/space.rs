@@ -43,6 +43,8 @@ impl<'a> DiskReservation<'a> {
             return Ok(None);
         }
 
+        // The objects are also stored as JSON until the import ends, so that it can be finished
+        // after a crash. A checkpoint in that time includes the JSON.
         checkpoint_bytes += parsed.objects_json.as_ref().map_or(0, String::len) as u64;
         let journal = &node.journal;
         let needed_bytes = record_bytes + RESERVE_COPIES * checkpoint_bytes;

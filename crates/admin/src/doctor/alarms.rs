@@ -1,6 +1,8 @@
 //! Explains why publishers are blocked or throttled, and what holds the memory or disk space.
 //!
 //! A *holder* is a queue or a connection that uses much of the resource.
+//!
+//! A *finding* describes a problem and suggests a fix.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -17,6 +19,7 @@ use super::words::{format_count, format_duration, format_size, quoted};
 
 /// The maximum number of holders that a finding names.
 const HOLDERS_MAX: usize = 3;
+/// A connection counts as a holder only if it buffers at least this many bytes.
 const CONNECTION_BYTES_MIN: u64 = 1 << 20;
 
 /// When each active alarm was first seen, by its name.

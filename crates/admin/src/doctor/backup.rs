@@ -1,4 +1,7 @@
 //! Problems of the continuous backup.
+//!
+//! The continuous backup uploads the journal to an object store, called the *store* here. A
+//! *finding* describes a problem and suggests a fix.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! Finds certificates that expire soon: those of listeners, and the CAs of outgoing connections.
 //! Also finds the clients' CAs that may not issue certificates.
+//!
+//! A *finding* describes a problem and suggests a fix.
 
 use menzil_base::tls::{cas_in_use, is_expired_ca_allowed};
 use menzil_node::driver::Node;

@@ -73,8 +73,9 @@ impl TopologyChurn {
 pub(super) struct Churn {
     created: u64,
     removed: u64,
-    /// Objects that the previous sample only created, or only removed. Clients that reconnect
-    /// together may lose their queues in one sample and declare them in the next.
+    /// The previous sample's surplus of creations over removals, and its surplus of removals over
+    /// creations. They are carried over because clients that reconnect together may lose their
+    /// queues in one sample and declare them in the next.
     unmatched_created: u64,
     unmatched_removed: u64,
     burst: EventBurst,

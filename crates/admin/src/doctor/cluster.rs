@@ -2,6 +2,9 @@
 //!
 //! Each `check_` function returns a finding if its problem exists. A *group* is the Raft
 //! group of a virtual host or of the catalog.
+//!
+//! The *catalog* holds the broker-wide metadata, such as users and the list of virtual hosts. A
+//! *finding* describes a problem and suggests a fix.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +21,7 @@ use crate::cluster_status::{
 };
 
 const CLOCK_OFFSET_MS_MAX: u64 = 2000;
-/// The number of virtual hosts from which it is reported that one node leads all of them.
+/// A node that leads all virtual hosts is reported only if there are at least this many.
 const BALANCED_VHOSTS_MIN: usize = 3;
 const NAMES_MAX: usize = 3;
 

@@ -1,5 +1,8 @@
 //! Finds document collections whose *sink*, the database that stores them, is damaged, failing or
 //! too slow. A collection's *backlog* is the messages that wait to be written to the sink.
+//!
+//! A *collection* stores published messages as queryable documents. A *finding* describes a problem
+//! and suggests a fix. [`Host`] is the virtual host that is being checked.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -84,6 +87,7 @@ pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
     }
 }
 
+/// The smallest backlog that is reported while the sink has no error.
 const MESSAGES_MIN: u64 = 1000;
 
 fn describe(backlog: &Backlog, vhost: &Name) -> Finding {

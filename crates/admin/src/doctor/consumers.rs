@@ -1,4 +1,8 @@
 //! Finds stuck consumers.
+//!
+//! A consumer is *stuck* if it has work but has made no progress for some time, as judged by its
+//! [`ProgressTracker`]. A *finding* describes a problem and suggests a fix. [`Host`] is the virtual
+//! host that is being checked.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,6 @@
 //! Reports messages that the broker discarded, such as at the limit of an MQTT session.
+//!
+//! A *finding* describes a problem and suggests a fix.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

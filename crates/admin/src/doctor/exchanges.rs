@@ -20,8 +20,9 @@ use super::{Host, paths};
 const STEPS_PER_MESSAGE: u64 = 100;
 /// The routing cost is judged only after this many recent messages.
 const RECENT_MESSAGES_MIN: u64 = 100;
-/// How long an exchange counts as routing to several queues after it last did. This exceeds the
-/// time for which a full queue's refusals are reported, because that finding uses it.
+/// How long an exchange is remembered to have routed a message to several queues. The finding about
+/// partial routing needs this information for as long as it reports a full queue's refusals, so
+/// this period is the longer of the two.
 const FAN_OUT_SECONDS: u64 = 130;
 
 /// The exchanges of one virtual host that have had messages.
@@ -184,8 +185,9 @@ fn queue_shares(shard: &Shard, exchange: &ExchangeDefinition, queues: &QueueChec
     shares.collect()
 }
 
-/// The queue that gets at least three times as many messages for its weight as the median of the
-/// others. The thresholds are lower while the queue is reported, so that the finding is stable.
+/// Returns the hot queue, if there is one. A queue's load is its messages divided by its weight.
+/// The busiest queue is hot if its load is at least three times the median load of the other
+/// queues. The thresholds are lower while the queue is reported, so that the finding is stable.
 fn hot_share(shares: &[Share], is_reported: bool) -> Option<&Share> {
     let (messages_min, factor) = if is_reported { (50, 2) } else { (200, 3) };
     // The factor 1000 preserves precision in the integer division.

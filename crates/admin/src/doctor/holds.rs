@@ -1,6 +1,9 @@
 //! Finds unused queues and MQTT sessions that are kept from expiring. The broker puts such an
 //! object *on hold* when its client has been cut off, for example by a lost permission, so that the
 //! messages are still there when the client returns.
+//!
+//! A *finding* describes a problem and suggests a fix. [`Host`] is the virtual host that is being
+//! checked.
 
 use menzil_core::Shard;
 use menzil_model::{Name, QueueId, text_of};
@@ -45,7 +48,8 @@ fn queue_finding(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     Some(Finding::for_queue(Kind::OnHold, name, text, fix))
 }
 
-/// Describes a queue that is not on hold, but whose expiry is restarted by refused clients.
+/// Describes an unused queue that is not on hold but has not expired. The broker restarts the
+/// queue's expiry whenever it refuses a user who has read from the queue.
 fn overdue_queue_finding(host: &Host<'_>, name: &Name) -> Finding {
     let text = format!(
         "Queue {} is unused but has not expired, because a permission or a limit refuses a user \

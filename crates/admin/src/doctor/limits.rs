@@ -1,4 +1,7 @@
 //! Finds limits that are nearly used up.
+//!
+//! The *owner* of a limit is the node, virtual host or user to which it applies. A *finding*
+//! describes a problem and suggests a fix.
 
 use menzil_core::Shard;
 use menzil_model::{Map, Name, Set};

@@ -1,5 +1,9 @@
 //! Finds *links* (shovels, federation links and MQTT bridges) that are paused or failing, or that
 //! forward only some of their messages.
+//!
+//! A link runs with the permissions of its *creator*, the user who defined it, and is *suspended*
+//! while that user lacks them. A *finding* describes a problem and suggests a fix. [`Host`] is the
+//! virtual host that is being checked.
 
 use menzil_links::{ErrorCause, Family, Link, Links, State};
 use menzil_model::{Name, Value, text_of};

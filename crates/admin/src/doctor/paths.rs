@@ -1,5 +1,7 @@
 //! Queries about the bindings around one queue or exchange. The caller holds the shard's lock, so
 //! the searches are limited in size.
+//!
+//! A *shard* is the state of one virtual host.
 
 use menzil_core::{
     BindingView, Bindings, Object, RoutingKeys, Shard, Targets, Topology, VIEW_PAGE_SLOTS,
@@ -7,9 +9,9 @@ use menzil_core::{
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Name, Properties};
 
-/// Queues that the search for a dead-letter cycle visits.
+/// The maximum number of queues that the search for a dead-letter cycle visits.
 const CYCLE_QUEUES_MAX: usize = 32;
-/// Binding keys that the search tries as routing keys.
+/// The maximum number of binding keys that the search tries as routing keys.
 const CYCLE_KEYS_MAX: usize = 4;
 
 /// Routes a hypothetical message with this routing key and no headers, and returns its targets.

@@ -6,7 +6,8 @@
 use menzil_core::ConsumerProgress;
 use serde::{Deserialize, Serialize};
 
-/// A consumer is stuck after this long without progress, or after twice its longest pause so far.
+/// A consumer is stuck when it has made no progress for twice its longest earlier pause. That
+/// threshold is at least this long, and at most [`STUCK_SECONDS_MAX`].
 const STUCK_SECONDS: u64 = 30;
 const STUCK_SECONDS_MAX: u64 = 1800;
 /// A consumer stays active for this long after its last message.

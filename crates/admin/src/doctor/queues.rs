@@ -25,7 +25,7 @@ use super::{Host, SAMPLE_SECONDS};
 const FULL_QUEUE_REPORT_SECONDS: u64 = 120;
 /// A retry loop ends after this long without a retry.
 const RETRY_PAUSE_SECONDS: u64 = 40;
-/// Suspect queues of one virtual host whose topology is inspected in one examination.
+/// The maximum number of suspects in one virtual host whose bindings an examination inspects.
 const INSPECTED_MAX: usize = 200;
 
 /// The queues of one virtual host.
@@ -42,7 +42,7 @@ pub(super) struct QueueCheck {
 /// What the other checks have found that explains a queue's symptoms.
 pub(super) struct KnownCauses<'a> {
     pub(super) exchanges: &'a ExchangeCheck,
-    /// Queues that hold captured messages, which are reported as such.
+    /// The queues that collect unroutable messages. The check of exchanges already reports them.
     pub(super) capture_queues: &'a Set<QueueId>,
     /// Queues that have a stuck consumer.
     pub(super) stuck_queues: &'a Set<Name>,
@@ -69,8 +69,8 @@ struct QueueTracker {
 struct Symptoms {
     trend: Option<Trend>,
     refused: EventBurst,
-    /// The refused messages that clients published, as opposed to shovels and other links. Other
-    /// queues may have accepted the same messages.
+    /// The refused messages that came from clients, and not from shovels, federation or bridges.
+    /// Other queues may have accepted the same messages.
     client_refusals: EventBurst,
     overflowed: EventBurst,
     /// The requeued messages. Like `rejected`, they are counted only in samples in which most

@@ -1,6 +1,10 @@
 //! Finds document collections that could not interpret some of the messages that they stored. A
 //! *reading* is a measurement in a message, and a *series* is the time series of one field and
 //! topic.
+//!
+//! An *ingest rule* selects messages to be stored as queryable documents in a *collection*.
+//! [`Flaws`] counts a collection's recent problems. A *finding* describes a problem and suggests a
+//! fix.
 
 use menzil_ingest::Ingest;
 use menzil_ingest::flaws::{FlawCounter, Flaws};

@@ -1,4 +1,7 @@
 //! The findings of one examination, and the part of them that a user may see.
+//!
+//! An *examination* is one periodic run of the node's checks. A *finding* describes a problem and
+//! suggests a fix.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -46,9 +49,9 @@ struct Group {
 }
 
 impl Report {
-    /// Adds the finding that `describe` builds. If [`PER_KIND_MAX`] is reached, it is only counted,
-    /// so callers add the worst findings first. `describe` returns `None` if the object is gone or
-    /// turns out to be healthy.
+    /// Adds the finding that `describe` builds. Once [`PER_KIND_MAX`] is reached, further findings
+    /// are counted but not built, so callers add the worst findings first. `describe` returns
+    /// `None` if the object is gone or turns out to be healthy.
     pub(super) fn add_lazily(
         &mut self,
         kind: Kind,

@@ -1,4 +1,8 @@
 //! Finds silent loss: messages that matched no binding and were not returned to their publisher.
+//!
+//! A *shard* is the state of one virtual host. It counts the dropped messages for a limited number
+//! of routing keys. An [`EventBurst`] sums the drops that follow each other without a long pause. A
+//! *finding* describes a problem and suggests a fix.
 
 use std::cmp::Reverse;
 
@@ -37,8 +41,8 @@ struct KeyLosses {
     /// The shard's count of dropped messages at the previous sample.
     dropped: u64,
     burst: EventBurst,
-    /// The number of bindings at the last search for the nearest one, and its result. The search
-    /// is expensive, so it is repeated only when that number changes.
+    /// The exchange's number of bindings at the last search for the nearest binding, and the result
+    /// of that search. The search is expensive, so it is repeated only when the number changes.
     nearest: Option<(usize, Option<NearestBinding>)>,
 }
 
@@ -111,8 +115,8 @@ fn observe(
                 .filter(|(_, losses)| !losses.burst.is_over())
             {
                 let targets = paths::routing_targets(shard.topology(), &exchange.exchange, key);
-                // `stores` are exchanges that retain messages for replay, so those messages are not
-                // lost.
+                // `stores` are the internal queues in which exchanges retain messages for replay. A
+                // message that reaches one is not lost.
                 if !(targets.queues().is_empty() && targets.stores().is_empty()) {
                     losses.burst = EventBurst::default();
                 }
@@ -181,7 +185,8 @@ fn describe(
             advice(host, exchange, kind, key, intended.as_ref()),
         )
     };
-    // A broadcast may have no subscribers for a while.
+    // A fanout exchange without bindings gets only a warning, because a broadcast may have no
+    // subscribers for a while.
     Some(finding.serious_if(kind != ExchangeKind::Fanout || binding_count > 0))
 }
 

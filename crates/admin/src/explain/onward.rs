@@ -16,7 +16,7 @@ pub(crate) struct ServerContext<'a> {
     pub(crate) settings: &'a Settings,
     /// The links of the virtual hosts that the caller sees.
     pub(crate) links: Vec<Arc<Link>>,
-    /// Whether the caller may read a collection.
+    /// Whether the caller may read the named collection, which stores messages as documents.
     pub(crate) may_read_collection: &'a dyn Fn(&str) -> bool,
 }
 

@@ -1,4 +1,7 @@
 //! The input of an explanation: a message's exchange, routing keys, headers and properties.
+//!
+//! An *explanation* shows how the message would be routed. A *shard* is the state of one virtual
+//! host. A *collection* stores messages as queryable documents.
 
 use menzil_core::explain::{Explanation, TopologyReader, explain_incrementally};
 use menzil_core::{RoutingKeys, Shard};

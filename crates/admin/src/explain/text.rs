@@ -1,6 +1,9 @@
 //! Formats the explanation of a message's route as text. A [`Visit`] is the message's passage
 //! through one exchange, and [`MatchedBinding`] describes one of its bindings. A [`Near`] is a
 //! binding that nearly matches, and each [`Miss`] is one of its differences from the message.
+//!
+//! A *link* is a shovel, federation link or MQTT bridge, and a *collection* stores messages as
+//! queryable documents.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,8 @@
 //! An explanation as structured data: the verdict, and the path as a tree.
+//!
+//! An *explanation* shows how a message would be routed, without publishing it. A *link* is a
+//! shovel, federation link or MQTT bridge, and a *collection* stores messages as queryable
+//! documents.
 
 use menzil_core::explain::{Arrival, MatchedBinding, Miss, Visit, Wait};
 use menzil_core::{CAPTURE_PREFIX, Object};

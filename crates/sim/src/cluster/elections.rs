@@ -1,4 +1,8 @@
 //! Checks Raft's elections by reading the encoded messages.
+//!
+//! A term must have at most one leader, and a node must vote for at most one candidate in a term,
+//! even across restarts. Each virtual host, and the cluster's metadata, is replicated by its own
+//! Raft *group*.
 
 use std::collections::BTreeMap;
 
@@ -72,8 +76,8 @@ impl Elections {
         })
     }
 
-    /// Checks that a replica's term is not below that of its last vote. Otherwise the replica could
-    /// vote in that term again.
+    /// Checks that a replica's current term is not below the term of its last vote. Otherwise the
+    /// replica could vote in that term again.
     pub(super) fn check_term(&self, group: GroupId, node: NodeId, term: u64) -> CheckResult {
         let mut later_votes = self
             .votes

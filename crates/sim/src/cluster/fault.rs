@@ -3,6 +3,10 @@
 //! Each method that injects a fault returns the name of the fault's counter in the report. `until`
 //! is the simulation step at which a fault ends. A machine is a node's disk and clock, and a host
 //! is the process that runs on it.
+//!
+//! Each virtual host, and the cluster's metadata, is replicated by its own Raft *group*. *Resuming
+//! clients* stay connected when the leader changes. A *planted bug* is a deliberate error that the
+//! checks must detect.
 
 use menzil_cluster::NodeId;
 
@@ -30,10 +34,13 @@ enum Fault {
     PowerCutOfAll,
     FullDisk,
     MemoryAlarm,
+    /// Leaders make a follower rebuild its replica.
     Rebuild,
     ClockChange,
+    /// The node transfers the leadership of its groups to other nodes.
     Transfer,
     Drain,
+    /// Ordinary clients do nothing for a while.
     Idleness,
     /// The operator changes the nodes, the groups or the placement of replicas.
     NewPlan,
@@ -124,7 +131,8 @@ impl Fault {
 impl World {
     pub(super) fn inject_fault(&mut self) {
         let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
-        // Resuming clients get nothing done unless the cluster has a leader most of the time.
+        // A host has one driver for each virtual host that it leads. Resuming clients make progress
+        // only while there is a leader, so no fault is added until a leader exists.
         let has_leader = self.hosts.values().any(|host| !host.drivers.is_empty());
         let awaits_leader = self.env.scenario.has_resuming_clients && !has_leader;
         if nodes.is_empty() || awaits_leader {
@@ -368,8 +376,9 @@ impl World {
                 host.journal.counters().records_evacuated,
             );
         }
-        // A node that is elected as soon as it has started cannot resume any client, so an
-        // immediate restart is rare when resumption is tested.
+        // A node that is elected as soon as it has started cannot rule out that the whole cluster
+        // restarted, so it resumes no client. An immediate restart is therefore rare when
+        // resumption is tested.
         let delays: &[u64] = if self.env.scenario.has_resuming_clients {
             &[0, 30, 30, 40, 40, 40, 60, 60]
         } else {

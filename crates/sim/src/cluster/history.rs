@@ -1,5 +1,8 @@
 //! Records the messages that clients sent and received, and checks the delivery guarantees. The
 //! only broker state that it uses is each leader's list of voters.
+//!
+//! Each virtual host is replicated by one Raft *group*. Every body contains a unique message
+//! number, by which deliveries are matched with publishes.
 
 use std::collections::BTreeMap;
 
@@ -36,6 +39,7 @@ type TargetSet = u16;
 
 #[derive(Default)]
 pub(super) struct History {
+    /// The nodes that have synced each message to their disks.
     pub(super) synced_on: SyncedReplicas,
     messages: Vec<SentMessage>,
     groups: BTreeMap<GroupId, Group>,
@@ -171,8 +175,8 @@ impl History {
         Ok(())
     }
 
-    /// Records a positive confirm. A routed persistent message must be synced on a majority, and a
-    /// returned message must not have had a binding.
+    /// Records a positive confirm. A routed persistent message must be synced on a majority. A
+    /// returned message must not have been published while its binding was known to exist.
     pub(super) fn record_confirm(&mut self, number: MessageNumber) -> CheckResult {
         let sent = self.message(number);
         if sent.is_returned {
@@ -189,8 +193,9 @@ impl History {
         self.check_majority(number, "confirmed")
     }
 
-    /// Checks that a majority of some set of voters since the publish has synced the message.
-    /// `event` appears in the error message.
+    /// Checks that a majority has synced the message. The voters may have changed since the
+    /// publish, so a majority of any set of voters since then is enough. `event` appears in the
+    /// error message.
     pub(super) fn check_majority(&mut self, number: MessageNumber, event: &str) -> CheckResult {
         let SentMessage {
             group, voters_from, ..

@@ -27,6 +27,7 @@ use super::{Bug, CheckResult, ensure, plan};
 /// The length of the prefix of each message that enters the hash of the run's trace.
 const HASHED_BYTES_MAX: usize = 16;
 
+/// The running process of one node. A crash discards it, and only the disk survives.
 pub(super) struct Host {
     pub(super) id: NodeId,
     /// The step at which the node started.
@@ -39,13 +40,15 @@ pub(super) struct Host {
     /// The state that leaders have exported in planned transfers, kept until this node becomes
     /// leader.
     pub(super) handoffs: BTreeMap<GroupId, Rc<StoredHandoff>>,
-    /// Groups whose leader the node has known since it started. The engine may know of more.
+    /// The groups for which this node has seen a leader since it started. The set is updated only
+    /// periodically, so it can miss a leader that the engine saw briefly.
     pub(super) groups_with_known_leader: BTreeSet<GroupId>,
     /// The version of the plan in the node's catalog.
     pub(super) plan_version: Option<usize>,
     pub(super) storage: Storage,
     /// Events for the leadership thread.
     leadership_events: VecDeque<Event>,
+    /// The reads of the Raft log that the engine has requested.
     reads: VecDeque<LogRead>,
     /// The node's clock at step 0.
     pub(super) epoch_ms: u64,
@@ -356,7 +359,8 @@ struct HostRecovery {
 
 impl Replay for HostRecovery {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> CheckResult {
-        // The planted bug replaces a `Retired` record (0xC1, 5) by one without its last vote.
+        // A removed replica leaves a `Retired` record, which preserves its last vote. The record
+        // starts with 0xC1, 5 after a four-byte length. The planted bug drops the vote.
         let payload = match (self.bug, payload) {
             (Some(Bug::NoTombstone), [_, _, _, _, 0xC1, 5, ..]) => &[0, 0, 0, 3, 0xC1, 5, 0],
             _ => payload,

@@ -1,5 +1,10 @@
 //! MQTT clients: a publisher and subscribers with persistent sessions, and a reader of the retained
 //! message.
+//!
+//! The clients exchange decoded requests and output with the leader, instead of packets.
+//! `Received`, `Release` and `Complete` stand for PUBREC, PUBREL and PUBCOMP, and `Copy` is a
+//! PUBLISH to a subscriber. `env.is_recovering` marks the last phase of a run, in which faults have
+//! ended and clients only finish their work.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +32,8 @@ const NEVER_EXPIRES: u32 = u32::MAX;
 /// The client-side state of a session.
 #[derive(Default)]
 struct Session {
-    /// Whether the broker has ever opened the session. It must then report the session as present.
+    /// Whether the broker has ever opened the session. Every later CONNACK must then have the
+    /// Session Present flag.
     exists: bool,
     is_open: bool,
 }
@@ -53,7 +59,7 @@ struct InFlightPublish {
 struct Subscriber {
     session: Session,
     target: Target,
-    /// The packet identifiers of QoS 2 that the broker has not released.
+    /// The packet identifiers of the QoS 2 deliveries whose PUBREL has not arrived.
     unreleased: BTreeSet<u16>,
 }
 

@@ -1,5 +1,9 @@
 //! A simulated operator that changes nodes, groups and placements through the catalog. A plan is
 //! the desired layout of the cluster; the catalog stores only its version number.
+//!
+//! The *catalog* is the cluster's replicated metadata. The catalog and each virtual host have their
+//! own Raft *group*. A *placement* lists the nodes that should have a replica of a group. A
+//! *machine* is a node's disk and clock, and a *host* is its running process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +18,7 @@ use super::world::World;
 use crate::prng::Prng;
 
 const GROUPS_MAX: usize = 3;
-/// The oracle stores sets of nodes as 64-bit masks.
+/// Node IDs are limited because the simulation's checks store sets of nodes as 64-bit masks.
 const NODE_ID_MAX: NodeId = 63;
 
 #[derive(Clone, Debug)]
@@ -40,7 +44,8 @@ struct ProposedPlan {
 }
 
 impl Plan {
-    /// The initial plan, which extends the groups of a converted single node to the other nodes.
+    /// Returns the first plan. Node 1 starts as a single server with the catalog and one virtual
+    /// host, and this plan adds replicas of both on the other nodes.
     pub(super) fn initial(nodes: u64) -> Self {
         let placement = |voters: u64| Placement {
             initial_voters: Vec::new(),
@@ -57,7 +62,8 @@ impl Plan {
         }
     }
 
-    /// Returns the groups of the virtual hosts, which are all but the first group, the catalog.
+    /// Returns the groups of the virtual hosts. The first group is skipped because it is the
+    /// catalog.
     pub(super) fn virtual_hosts(&self) -> Vec<GroupId> {
         self.placements.keys().copied().skip(1).collect()
     }
@@ -178,6 +184,7 @@ impl World {
 
     /// Proposes the last plan until it is committed.
     pub(super) fn run_operator(&mut self) {
+        // An earlier proposal must be committed or lost before the next one is made.
         if let Some(proposed) = &self.operator.proposed {
             let current = self
                 .hosts

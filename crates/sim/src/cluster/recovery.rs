@@ -13,7 +13,7 @@ use super::{CheckResult, ensure};
 
 /// The time limit for each phase of recovery: one minute.
 const STEPS_MAX: u64 = 6000;
-/// The most segments' worth of log that a drained node may keep.
+/// The maximum size of a node's journal, in segments, after all queues have been drained.
 const SEGMENTS_MAX: u64 = 3;
 
 impl World {
@@ -204,7 +204,8 @@ impl World {
             "has uncommitted facts".into()
         })?;
 
-        // A checkpoint contains a page only if some queue still has entries.
+        // `freeze` captures the state as a checkpoint would. A `Page` fact lists queued messages,
+        // so one is written only if some queue is not empty.
         let mut has_entries = false;
         shard.freeze().write(&mut |fact| {
             has_entries |= matches!(fact, menzil_model::Fact::Page { .. });

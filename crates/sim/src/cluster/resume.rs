@@ -13,6 +13,10 @@
 //! The leader stores a *record* of how much of each client's input it has executed. A client can
 //! be resumed once it has a *ticket*. A *handoff* is the state that a leader passes to its
 //! successor in a planned transfer.
+//!
+//! The *ledger* records what clients know about each message. The *archive* is a queue that is read
+//! only at the end of the run, and so shows what was stored. On a leader, a *driver* executes
+//! commands on the *shard*, which is the state of one virtual host.
 
 mod amqp;
 mod connection;
@@ -41,9 +45,10 @@ use super::world::{Env, World};
 /// A bug that can be planted in the simulated entry node; see `PLANTED.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelayBug {
-    /// Progress is ignored, so executed publishes are sent again after a crash.
+    /// The relay ignores the leader's reports of executed input, so executed publishes are sent
+    /// again after a crash.
     ResentPublish,
-    /// A delivery tag from before a crash is taken for one of the new leader's.
+    /// A delivery tag from before a crash is treated as a tag that the new leader issued.
     StaleTag,
 }
 
@@ -146,7 +151,7 @@ impl World {
         self.resuming_clients[index].run(&mut self.hosts, &mut self.env)
     }
 
-    /// Makes the leaders close the connections, and abandon the records, that have no client.
+    /// Makes each leader close the connections and discard the records of clients that have ended.
     pub(super) fn end_lost_clients(&mut self) {
         let live: Vec<&Connection> = self
             .resuming_clients

@@ -32,15 +32,16 @@ pub enum Bug {
     OldConfirm,
     /// The uncommitted facts of a deposed leader are forwarded to its successor.
     StaleFacts,
-    /// Replies that wrote nothing do not wait for the next entry.
+    /// The reply to a request that wrote nothing does not wait for the next Raft entry to commit.
     NoBarrier,
-    /// The journal is told of a release before its entry is committed.
+    /// The journal is told that a record is no longer needed before the Raft entry that frees the
+    /// record is committed.
     EarlyRelease,
     /// The entry that ends with a message's chunks is marked as the end of a batch.
     SplitBatch,
     /// A leader drops a damaged message without asking the other replicas.
     DropDamaged,
-    /// A node forgets the tombstones of its removed replicas when it starts.
+    /// When a node starts, it forgets the last votes of its removed replicas.
     NoTombstone,
     /// Confirms of the stream protocol do not wait for their commit.
     EarlyStream,
@@ -63,7 +64,9 @@ pub(super) struct Scenario {
     pub(super) journal: menzil_journal::Options,
     /// The amount of Raft log that is retained for followers.
     pub(super) log_bytes: u64,
+    /// The bytes of log that a disk can keep for members that are absent or out of space.
     pub(super) spare_bytes: u64,
+    /// The size at which a Raft entry is complete and the next entry begins.
     pub(super) entry_bytes: usize,
     /// Whether one node's disk returns damaged bodies. Groups then have at least two voters, so
     /// that a good copy exists.

@@ -1,4 +1,8 @@
 //! Writes the journal of a single node, which is then converted into the cluster's first member.
+//!
+//! Every run starts from this journal, so every run also tests the conversion. A *shard* is the
+//! state of one virtual host. The *catalog* holds the broker-wide metadata, such as users and the
+//! list of virtual hosts.
 
 use menzil_cluster::{GroupId, Recovery, write_checkpoint_fact};
 use menzil_core::{Log, Shard};
@@ -43,11 +47,13 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     };
     shard.start(EPOCH_MS, &Name::from("/"), &mut log);
 
+    // A number beyond the last round gives a journal without a checkpoint.
     let checkpoint_round = env.prng.below(12);
     let mut publisher = Publisher::with_confirms();
     let mut context = ClientContext::new(env, group, ConnectionId(1), 0);
     publisher.connect(&mut context);
-    // No resuming client would consume these messages.
+    // In a run whose clients stay connected across changes of leader, no client consumes this
+    // publisher's queues, so nothing is published.
     let rounds = if context.env.scenario.has_resuming_clients {
         0
     } else {

@@ -1,6 +1,10 @@
 //! The storage jobs of a simulated node: checkpoints, reloads of replicas, and the start of
 //! snapshots. One job runs at a time, as under the server's storage lock. Jobs are split into
 //! stages, so that other threads and faults can act between them.
+//!
+//! A *checkpoint* writes a replica's state to the local disk, a *reload* rebuilds the state from
+//! that disk, and a *snapshot* sends it to another node. The *engine* runs Raft. On a leader, a
+//! *driver* executes commands on the *shard*, which is the state of one virtual host.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -36,6 +36,7 @@ impl Request {
         effects: &mut dyn Effects,
     ) {
         match self {
+            // Delivered chunks are limited to 2000 bytes.
             Self::Open => shard.open_stream_client(connection, Name::from("guest"), 2000),
             Self::Action(action) => {
                 // The correlation ID is always 0, and the callback grants every permission.
@@ -150,6 +151,8 @@ impl StreamClient {
 
 impl Role for StreamClient {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
+        // Reading starts at a random offset that is not truncated, so that some messages are read
+        // again, possibly from another leader.
         let oldest = self.truncated_offset;
         self.position = oldest
             + context
@@ -235,6 +238,7 @@ impl Role for StreamClient {
         }
     }
 
+    /// Whether the client has read and truncated the whole stream.
     fn is_done(&self) -> bool {
         self.end == Some(self.truncated_by_connection)
     }

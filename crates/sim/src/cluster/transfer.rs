@@ -2,6 +2,9 @@
 //!
 //! A fetch is a queue's request to read messages back from the journal. If a local record is
 //! unreadable, the node asks the other replicas for their copy.
+//!
+//! A *host* is a running node. On a leader, a *driver* executes commands on the *shard*, which is
+//! the state of one virtual host.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -140,7 +143,8 @@ impl World {
             .filter(|host| host.start_step == start_step)
     }
 
-    /// Runs the sender or the receiver once. An error only ends the transfer.
+    /// Runs the sender or the receiver once. An error ends the transfer, and the caller decides
+    /// whether it also fails the run.
     fn advance(&mut self, transfer: &mut Transfer) -> Result<Progress, TransferError> {
         if !self.env.prng.one_in(2) {
             return self.receive_piece(transfer);
@@ -176,7 +180,8 @@ impl World {
         let piece = transfer
             .sender_state
             .next_piece(&self.hosts[&from].journal, &mut ask_for_record);
-        // Only a full disk lets the sender free records during a snapshot.
+        // The sender may lack a record only if its disk corrupts reads, if an earlier snapshot was
+        // incomplete, or if a full disk made it free records during this snapshot.
         let may_lack_records = self.env.scenario.has_read_corruption
             || self.env.has_lossy_snapshot
             || self.nodes_ever_full.contains(&from);

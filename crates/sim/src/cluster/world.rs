@@ -3,6 +3,9 @@
 //! A run is one seeded simulation. It advances in steps of [`STEP_MS`], and fields whose names end
 //! in `_until` or `_at` hold step numbers. A plan is the desired layout of the cluster. Resuming
 //! clients keep their connections when the leader changes.
+//!
+//! Each virtual host, and the cluster's metadata, is replicated by its own Raft *group*. An *audit*
+//! checks the state of the replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -60,9 +63,13 @@ pub(super) struct Env {
     pub(super) bug: Option<Bug>,
     pub(super) relay_bug: Option<RelayBug>,
     pub(super) network: Network,
+    /// The snapshots that are being sent between nodes.
     pub(super) transfers: Vec<Transfer>,
+    /// Every plan so far, indexed by its version.
     pub(super) plans: Vec<Plan>,
+    /// The record of what ordinary clients have sent and received.
     pub(super) history: History,
+    /// The record of what resuming clients have sent and received.
     pub(super) ledger: Ledger,
     pub(super) elections: Elections,
     pub(super) trace: Trace,

@@ -29,8 +29,8 @@ pub(super) enum RequeueKind {
     Failed,
     /// The delivery does not count.
     Released,
-    /// The delivery may count. That depends on whether a queue or the disk was full, which a
-    /// refused commit does not tell.
+    /// The delivery may or may not count. That depends on whether a full queue or a full disk
+    /// caused a commit to be refused, and the refusal does not say which.
     Unknown,
 }
 
@@ -228,6 +228,8 @@ impl Oracle {
         let model = &mut self.queues[queue];
         let entry = Entry {
             durable: (message.is_persistent || is_delayed) && spec.durable,
+            // Without a confirm, the oracle would not learn of a refusal. A transient queue may
+            // also be missing until the topology is declared again after a restart.
             presence: if message.wants_confirm && (message.is_routed || spec.durable) {
                 Presence::Present
             } else {
@@ -489,7 +491,8 @@ impl Oracle {
             .is_some_and(|message| message.is_routed);
         for queue in &mut self.queues {
             if let Some(entry) = queue.entries.get_mut(&number) {
-                // If any queue refuses a message, the whole transaction is refused.
+                // The entry is certain even without a confirm: if any queue refuses a message, the
+                // whole transaction is refused, and `record_refused_commit` removes the entry.
                 if entry.durable || is_routed {
                     entry.presence = Presence::Present;
                 }

@@ -1,4 +1,7 @@
 //! Models resent messages: a deduplicating queue must accept each message only once.
+//!
+//! The *oracle* is the simulation's reference model. A *resend* repeats the body and the
+//! `message_id` of an earlier message, but has its own message number.
 
 use super::Oracle;
 use super::commands::Arrival;
@@ -56,6 +59,7 @@ impl Oracle {
             self.enqueue(&message, queue, number, self.now, Arrival::Published);
         }
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
+            // The entry counts as refused until `record_resend_accepted` sees the ack.
             entry.presence = Presence::Uncertain;
             entry.is_refused = true;
         }

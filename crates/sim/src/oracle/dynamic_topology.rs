@@ -27,6 +27,7 @@ pub(super) struct ExpectedState {
 /// The known state of a resource.
 #[derive(Clone, Copy, Debug, Default)]
 struct ResourceState {
+    /// Whether the resource exists, or `None` if that is unknown.
     exists: Option<bool>,
     is_durable: bool,
     /// The last command that may have changed the resource.
@@ -89,6 +90,7 @@ impl TopologyModel {
     /// Records that the client received the reply to a successful request.
     pub(super) fn record_reply(&mut self, expected: &ExpectedState) {
         let state = self.known.entry(expected.resource.clone()).or_default();
+        // If a later request has touched the resource, this reply does not show its current state.
         if state.command == expected.command {
             state.exists = Some(expected.exists);
             state.is_durable = expected.is_durable;
@@ -116,6 +118,7 @@ impl TopologyModel {
 fn may_be_deleted_automatically(request: &Request) -> bool {
     match request {
         Request::QueueDeclare(declare) => {
+            // The only argument that clients give these queues is `x-expires`.
             let may_expire = !declare.arguments.is_empty();
             declare.exclusive || declare.auto_delete || may_expire
         }

@@ -376,6 +376,7 @@ impl Oracle {
         key: ChannelKey,
         consumer: &[u8],
     ) -> Option<String> {
+        // An empty consumer tag stands for `basic.get`, which never counts as the same consumer.
         let is_elsewhere = |entry: &Entry| {
             entry.delivered_on != Some(key) || consumer.is_empty() || entry.consumer != consumer
         };

@@ -193,6 +193,7 @@ impl Oracle {
         self.now = now;
     }
 
+    /// Looks up a message. Message numbers start at 1.
     fn message(&self, number: MessageNumber) -> Option<&MessageModel> {
         let at = usize::try_from(number).ok()?.checked_sub(1)?;
         self.messages.get(at)
@@ -457,9 +458,9 @@ impl Oracle {
         self.topology.record_restart();
         for (number, queue) in self.queues.iter_mut().enumerate() {
             let had_consumer = queue.had_consumer;
-            // The broker stores only the highest position that it has delivered. An entry that was
-            // skipped because its message group was busy lies below it, and so may be flagged as
-            // redelivered even after a clean stop.
+            // The broker stores only the highest position that it has delivered, and flags every
+            // entry below that position as redelivered. A queue with message groups skips entries
+            // whose group is busy, so it may flag undelivered entries even after a clean stop.
             let may_flag_undelivered = !is_clean || QUEUES[number].is_grouped;
             for entry in queue.entries.values_mut() {
                 entry.delivered_on = None;

@@ -82,8 +82,8 @@ pub(super) struct Entry {
     pub(super) may_be_redelivered: bool,
     /// Whether a recovery has found the entry.
     pub(super) is_recovered: bool,
-    /// Whether the entry is a dead letter that may arrive or have arrived, but has not been
-    /// delivered.
+    /// Whether the entry stands for a possible dead letter. The model cannot know when a message is
+    /// dead-lettered, so this is set until the entry is delivered.
     pub(super) is_potential: bool,
     /// Whether a consumer has rejected the entry, before or after the last restart.
     pub(super) is_rejected: bool,

@@ -3,6 +3,9 @@
 //! The fixed topology is the set of queues whose messages the model tracks; dynamic queues and
 //! exchanges are only checked for existence. The `is_found` callbacks say whether a queue was
 //! recovered with a message.
+//!
+//! The model is called the *oracle*, and one comparison is an *audit*. An *entry* is a message's
+//! place in one queue. A *potential* entry stands for a dead letter that may not have arrived yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -66,6 +66,8 @@ impl World {
         let index = self.prng.index(self.clients.len());
         if self.clients[index].connection.is_none() {
             self.connect(index);
+            // The first client declares the topology again, because a restart may have removed the
+            // transient queues.
             if index == 0 {
                 self.declare_topology();
             }

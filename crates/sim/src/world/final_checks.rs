@@ -67,6 +67,7 @@ impl World {
         self.with_client(0, |client, workload| {
             if let Some(channel) = client.channels.first_mut() {
                 channel.is_set_up = true;
+                // The channel is still closed, so this call only opens it.
                 workload.act(channel);
                 workload.declare_topology(channel);
                 workload.consume_all(channel);
@@ -87,6 +88,7 @@ impl World {
             .fail("letters or delays wait, and nothing is in their way".to_owned());
     }
 
+    /// Whether any message waits to be dead-lettered (`dying`) or waits for its delay to end.
     fn has_pending_messages(&self) -> bool {
         self.node.as_ref().is_some_and(|node| {
             let queues = node.shard.queues();

@@ -26,7 +26,8 @@ pub(super) struct ProblemQueue<'a> {
     pub(super) symptoms: &'a Symptoms,
     /// The queues that have dead-lettered messages to it.
     pub(super) dead_letter_sources: &'a [&'a QueueView],
-    /// Whether the examination has time to look at the topology around this queue.
+    /// Whether the bindings around this queue may be inspected. That locks the virtual host, so
+    /// each run of the checks does it for a limited number of queues.
     pub(super) inspects_topology: bool,
 }
 
@@ -101,8 +102,9 @@ impl ProblemQueue<'_> {
         }
     }
 
-    /// Completes the finding about a growing queue. It also names a *wide* binding, which is one to
-    /// a fanout exchange or with `#`, as a likely cause.
+    /// Completes the finding about a growing queue. If the queue has a *wide* binding, the finding
+    /// names it as a likely cause. A binding is wide if its exchange is a fanout or its key has
+    /// `#`.
     fn growth_finding(&self, text: &str, remedy: &str, limit_advice: &str) -> Finding {
         let origin = self.dead_letter_origin();
         let wide_binding = self.inspect(|shard| {
@@ -291,6 +293,8 @@ impl ProblemQueue<'_> {
         if !self.causes.exchanges.routes_partially(exchange) {
             return false;
         }
+        // Only for a direct exchange is the binding key also the routing key, from which the other
+        // queues can be determined. Other exchanges are assumed to reach several queues.
         if exchange.routes_as() != ExchangeKind::Direct {
             return true;
         }

@@ -1,4 +1,7 @@
 //! Finds queues in which a message has waited for a long time.
+//!
+//! An *examination* is one periodic run of the checks. A *finding* describes a problem and suggests
+//! a fix. [`Host`] is the virtual host that is being checked.
 
 use menzil_core::{QueueView, Targets};
 use menzil_model::{Name, QueueId, Set};
@@ -12,7 +15,7 @@ use crate::doctor::words::{format_count, format_duration, quoted, shell_quote, v
 
 /// A message of this age is reported.
 const OLD_SECONDS: u64 = 3600;
-/// The different dead-letter routes that one examination follows.
+/// The maximum number of distinct dead-letter routes that one examination follows.
 const ROUTES_MAX: usize = 1000;
 
 /// What one examination of a virtual host has seen.

@@ -2,6 +2,10 @@
 //!
 //! The entry node holds the client's socket. Its relay keeps the client's input until the leader
 //! reports it as executed; these reports are called progress. A move is a planned change of leader.
+//!
+//! A *host* is a running node. On a leader, a *driver* executes commands on the *shard*, which is
+//! the state of one virtual host. `env.is_recovering` marks the last phase of a run, in which
+//! faults have ended and clients only finish their work.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,6 +25,7 @@ use crate::cluster::{CheckResult, ensure};
 pub(super) struct Connection {
     pub(super) id: ClientId,
     pub(super) group: GroupId,
+    /// The simulated client.
     pub(super) application: Box<dyn Application>,
     /// What the client has sent and the entry node has not read.
     socket: Vec<u8>,
@@ -131,6 +136,7 @@ impl Connection {
         if !env.is_recovering && env.prng.one_in(150) {
             self.paused_until = env.step + env.prng.pick(&[10, 40]);
         }
+        // The client reads up to three events, and sometimes none, so that it can fall behind.
         let count = if env.is_recovering || !env.prng.one_in(4) {
             3
         } else {
@@ -384,7 +390,8 @@ fn decode_last_tags(state: &[u8]) -> BTreeMap<u16, u64> {
         .collect()
 }
 
-/// Gives a `basic.ack` with a stale tag the first tag of the current leader.
+/// Plants [`RelayBug::StaleTag`]. If `frame` acknowledges a delivery from before the last crash,
+/// its tag is replaced by the first tag that the current leader issued.
 fn plant_stale_tag(frame: &mut [u8], stale_tags: &BTreeMap<u16, u64>) {
     // Match a method frame (type 1) of class 60 and method 80, which is `basic.ack`.
     if let [1, 0, channel, _, _, _, _, 0, 60, 0, 80, tag @ .., _, _] = frame

@@ -3,6 +3,8 @@
 //! A resuming client keeps its connection when the leader changes, for which the leader keeps a
 //! record of it. The archive is a queue that is read only at the end, so it shows exactly what was
 //! stored.
+//!
+//! Each virtual host is replicated by one Raft *group*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,12 +25,13 @@ pub(in crate::cluster) struct Ledger {
     archives_checked: BTreeSet<GroupId>,
     /// The highest term in which each group had a leader.
     pub(super) terms: BTreeMap<GroupId, u64>,
-    /// The highest term whose leader may have known no other leader since it started. It cannot
-    /// rule out a restart of the whole cluster, and drops the records.
+    /// For each group, the highest term whose leader may have seen no other leader since its own
+    /// start. Such a leader cannot rule out a restart of the whole cluster, so it drops the records
+    /// of all clients.
     pub(super) restart_terms: BTreeMap<GroupId, u64>,
     /// Every AMQP delivery that a client has settled: its channel number, tag and message.
     pub(super) settled: BTreeSet<(u16, u64, MessageNumber)>,
-    /// The groups whose queues are certainly bound.
+    /// The groups whose queues are known to be bound, because a fanned-out message was stored.
     pub(super) bound_groups: BTreeSet<GroupId>,
     /// The numbers of the connected clients that a new leader can resume.
     pub(super) resumable_clients: BTreeSet<u64>,
@@ -71,7 +74,7 @@ pub(super) enum PublishOutcome {
 
 pub(super) struct SentMessage {
     group: GroupId,
-    /// The identifier of the channel.
+    /// The identifier of the AMQP channel or MQTT client that published the message.
     publisher: u64,
     pub(super) route: Route,
     pub(super) is_persistent: bool,

@@ -3,6 +3,10 @@
 //! Such a change is called a move. The old leader closes its log and exports a handoff, which is
 //! the state that the log does not contain. The successor imports it when it becomes leader. Some
 //! connections and handoffs are left out at random, to test the fallback to crash recovery.
+//!
+//! A *host* is a running node. On a leader, a *driver* executes commands on the *shard*, which is
+//! the state of one virtual host. A *relay* forwards a client's connection from another node to the
+//! leader. A client has a *ticket* once a leader has registered it for resumption.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,7 +22,7 @@ use crate::cluster::host::Host;
 use crate::cluster::world::{Env, STEP_MS, World};
 use crate::cluster::{CheckResult, ensure};
 
-/// A move on the old leader. Its connections execute no input meanwhile.
+/// The old leader's state during a move. The leader executes no client input meanwhile.
 pub(in crate::cluster) struct Move {
     successor: NodeId,
     exported: Option<Box<Exported>>,
@@ -201,8 +205,9 @@ fn connections_of<'a>(
 }
 
 impl Connection {
-    /// Prepares the connection for a move: a client of the leader's own node gets a record. Returns
-    /// `None` if the connection cannot move.
+    /// Prepares the connection for a move. A client that is connected directly to the leader is not
+    /// yet registered for resumption, so it is registered here. Returns `None` if the connection
+    /// cannot move.
     fn prepare_export(&mut self, shard: &mut Shard, log: &mut dyn Log) -> Option<ConnectionId> {
         let id = self.leader_side.connection;
         if shard.move_blocker(id).is_some() {

@@ -49,7 +49,7 @@ pub(super) struct MqttApplication {
     awaited_ids: BTreeSet<u16>,
     /// The deliveries in flight by packet identifier.
     deliveries: BTreeMap<u16, DeliveryState>,
-    /// Each message received, with the crashes that the client had seen by then.
+    /// Each received message, with the number of leader crashes that preceded its last delivery.
     received: BTreeMap<MessageNumber, u64>,
     /// The number of the first message that the subscription covers. The client must receive every
     /// stored message from this one on.
@@ -203,7 +203,7 @@ impl MqttApplication {
             }
             _ => false,
         };
-        // A full disk refuses wills and subscriptions.
+        // While its disk is full, the broker may refuse wills and subscriptions.
         let is_refusal = matches!(packet, Packet::SubAck(_) | Packet::Disconnect(_));
         self.is_closed =
             !is_expected || matches!(packet, Packet::ConnAck(connack) if connack.code != 0);
@@ -245,8 +245,9 @@ impl MqttApplication {
         }
     }
 
-    /// Whether the leader may have dropped its client records. Such a leader publishes wills before
-    /// the clients learn that their connections are closed.
+    /// Whether the leader may have dropped the records from which it resumes clients. It then
+    /// treats those clients as disconnected, and publishes their wills before they learn that their
+    /// connections are closed.
     fn may_lack_records(&self, env: &Env) -> bool {
         let ledger = &env.ledger;
         let group = &self.group;

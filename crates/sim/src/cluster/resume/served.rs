@@ -1,5 +1,8 @@
 //! The leader's end of a client connection, with the data in transit to and from the node that
 //! holds the socket. Progress reports tell that node how much input the leader has executed.
+//!
+//! On a leader, a *driver* executes commands on the *shard*, which is the state of one virtual
+//! host.
 
 use std::collections::VecDeque;
 
@@ -83,9 +86,12 @@ impl LeaderConnection {
             {
                 self.must_rebuild = false;
                 self.session.rebuild(driver, now_ms, client)?;
+                // A resumed connection gets no deliveries until it is given credit.
                 give_credit(driver, self.connection, u64::MAX);
             } else if !self.input.is_empty() && driver.shard.parked_bytes(self.connection).is_none()
             {
+                // As in the server, input is read only while no channel is blocked, which is when
+                // `parked_bytes` returns `None`.
                 let bytes = take_random_prefix(&mut self.input, &mut env.prng);
                 let index = self.session.execute(driver, now_ms, &bytes, client, env)?;
                 self.registration_index = self.registration_index.or(index);

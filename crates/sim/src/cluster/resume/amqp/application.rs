@@ -1,4 +1,8 @@
 //! The client's side of one connection: it reads and writes the frames of its channels.
+//!
+//! The client is meant to stay connected when the leader changes. A channel's *role* decides what
+//! it sends. The *ledger* records what clients know about each message. `env.is_recovering` marks
+//! the last phase of a run, in which faults have ended and clients only finish their work.
 
 use std::collections::VecDeque;
 
@@ -81,7 +85,8 @@ impl AmqpApplication {
         }
     }
 
-    /// Acts on each channel, and writes some frames. Those of different channels are interleaved.
+    /// Lets each channel act, and moves some of its frames to `outgoing_frames`. The frames of
+    /// different channels are interleaved at random.
     fn write(&mut self, env: &mut Env) -> CheckResult {
         if !self.is_open || self.has_sent_close {
             return Ok(());
@@ -131,6 +136,7 @@ impl AmqpApplication {
             method: read_u16(2),
         };
         let method = Method::decode(id, &frame.payload[4..]).map_err(|error| error.to_string())?;
+        // Channel 0 is the connection itself, and channel `n` uses slot `n - 1`.
         let Some(at) = frame.channel.checked_sub(1) else {
             return self.on_connection_method(&method, env);
         };

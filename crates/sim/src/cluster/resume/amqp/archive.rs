@@ -63,6 +63,7 @@ impl Role for ArchiveReader {
             context.inputs.push(Input::Command(opened));
             let consume = requests::consume(ARCHIVE, b"archive", AckMode::Manual, WITH_REPLY);
             for method in [requests::declare(ARCHIVE, b"", WITH_REPLY), consume] {
+                // The callback supplies randomness for generated names, which are not used here.
                 let request = menzil_amqp::to_shard_request(method, &mut || 0);
                 send(context, request.expect("a request"));
             }

@@ -18,6 +18,7 @@ use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
 
 pub(super) struct Channel {
+    /// The channel's identifier in the ledger. Unlike `number`, it is never reused.
     pub(super) id: u64,
     pub(super) group: GroupId,
     pub(super) number: u16,
@@ -33,6 +34,7 @@ pub(super) struct Channel {
     pub(super) planned_requests: VecDeque<Request>,
     /// The requests that await a reply, oldest first.
     pub(super) pending_requests: VecDeque<Request>,
+    /// The sequence number of the last publish in confirm mode.
     pub(super) sequence: u64,
     pub(super) unconfirmed: BTreeMap<u64, MessageNumber>,
     /// The messages published without confirms since the last request or commit.
@@ -41,14 +43,17 @@ pub(super) struct Channel {
     pub(super) acknowledged: Vec<MessageNumber>,
     last_tag: u64,
     pub(super) prefetch: u16,
-    /// Deliveries up to this tag do not count against the prefetch count.
+    /// Deliveries up to this tag do not count against the prefetch count, because they preceded a
+    /// leader's crash or the cancellation of the consumer.
     last_uncounted_tag: u64,
     pub(super) unsettled: VecDeque<(u64, MessageNumber)>,
 
-    /// Transient messages that must come back unless a leader crashes.
+    /// The transient messages that the channel has sent to itself. It must receive them unless a
+    /// leader crashes.
     pub(super) expected_messages: BTreeSet<MessageNumber>,
     /// Direct reply-to addresses that are due a reply.
     pub(super) reply_to: Vec<Vec<u8>>,
+    /// The number of leader crashes since the channel was opened.
     crashes: u64,
     pub(super) has_sent_close: bool,
     is_closed_by_broker: bool,
@@ -144,7 +149,8 @@ impl Channel {
             (Method::BasicNack(fields), _) => {
                 self.on_confirm(fields.delivery_tag, fields.multiple, Confirm::Nack, env)
             }
-            // An executed close may have deleted the queue of a consumer that is then rebuilt.
+            // The old leader may have executed the client's `channel.close`, and so deleted an
+            // auto-delete queue. The new leader then cannot restore the consumer, and cancels it.
             (Method::BasicCancel(_), _) => {
                 ensure(self.has_sent_close, || "a consumer is cancelled".into())
             }
@@ -182,7 +188,8 @@ impl Channel {
             .pending_requests
             .pop_front()
             .ok_or_else(|| format!("{id} answers no request"))?;
-        // A reply has the method number after its request's. `get-empty` follows `get-ok`.
+        // A reply's method number is the request's number plus 1. The exception is
+        // `basic.get-empty`, which is numbered after `basic.get-ok`.
         let method_offset = if matches!(reply, Method::BasicGetEmpty(_)) {
             2
         } else {
@@ -301,7 +308,9 @@ impl Channel {
             let has_had_full_disk = env.ledger.has_had_full_disk;
             let sent = env.ledger.message(number);
             let route = sent.route;
-            // The relay refuses the publishes that are behind a request which closes the channel.
+            // An unroutable message must be returned before its ack. A nack can come from a full
+            // queue, a full disk, or the relay, which refuses the publishes that are pipelined
+            // behind a request that closes the channel.
             let is_expected = if is_ack {
                 sent.is_returned == (route == Route::Nowhere)
             } else {

@@ -69,8 +69,8 @@ pub(super) fn name_of(queue: Queue) -> &'static [u8] {
     }
 }
 
-/// Returns the requests that declare and bind the durable queues. All but the last have the
-/// `nowait` flag, and the parameter decides it for the last.
+/// Returns the requests that declare and bind the durable queues. `nowait` applies to the last
+/// request. The earlier requests never ask for a reply.
 pub(super) fn topology(nowait: bool) -> Vec<Request> {
     let limit = TableBuilder::new()
         .field("x-max-length", Value::I64(4))

@@ -22,7 +22,7 @@ use crate::cluster::CheckResult;
 use crate::cluster::resume::ledger::{PublishOutcome, Queue, Route};
 use crate::cluster::world::Env;
 
-/// The channels of each client of a group.
+/// The AMQP clients of each virtual host. Each client has one channel for each listed role.
 pub(in crate::cluster::resume) const CLIENTS: [&[Role]; 3] = [
     &[
         Role::Confirms,
@@ -62,8 +62,8 @@ pub(super) enum Style {
     AcknowledgesAll,
     /// Uses `basic.get`.
     Polls,
-    /// The transactional channel began on the leader's own node and was moved later. The broker may
-    /// therefore close it and roll back its transaction.
+    /// The client was connected directly to the leader when the leadership moved to another node.
+    /// The broker may then close this transactional channel and roll back its transaction.
     OnOldLeader,
 }
 
@@ -249,6 +249,7 @@ impl Channel {
         request.stored_messages = std::mem::take(&mut self.published);
         request.removed_messages = std::mem::take(&mut self.acknowledged);
         if commits {
+            // The messages may be stored from now on, but only the reply proves that they are.
             for number in &request.stored_messages {
                 env.ledger.set_outcome(*number, PublishOutcome::Unknown)?;
             }
@@ -329,6 +330,7 @@ impl Channel {
         let length = size_of::<MessageNumber>() + env.prng.pick(&[0, 10, 10, 10, 30, 30, 30, 300]);
         let length = if env.prng.one_in(100) { 4500 } else { length };
         let body = body::body(number, length);
+        // A payload of 4088 bytes fills a frame of the negotiated size of 4096 bytes.
         let frame_payload_bytes = env.prng.pick(&[200, 4088]);
         self.write_message(method, &properties, &body, frame_payload_bytes);
     }

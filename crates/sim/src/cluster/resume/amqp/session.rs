@@ -2,6 +2,9 @@
 //!
 //! The session's timers are not tested here, so it is always given the time 0. A relay holds the
 //! client's socket on another node and resumes the session on the next leader.
+//!
+//! On a leader, a *driver* executes commands on the *shard*, which is the state of one virtual
+//! host. A *move* is a planned change of leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,12 +26,14 @@ pub(in crate::cluster::resume) struct LeaderSession {
     config: Arc<SessionConfig>,
     connection: ConnectionId,
     session: AmqpSession,
-    /// The session's own output, which follows the effects of its batch.
+    /// Output that the session produced without the shard. It is sent after the shard's output for
+    /// the same batch of input.
     pending_output: Vec<Outgoing>,
     /// The encoded result of the handshake, from which the session is restored after a crash.
     handshake_state: Vec<u8>,
     /// The client's channels and consumers. After a crash, the new leader rebuilds them from this
-    /// state. In a planned move, it initializes the relay of a client that had none.
+    /// state. In a move, a client that was connected directly to the leader gets a relay, which
+    /// starts from this state.
     state: Option<ClientState>,
     /// The messages that the leader has delivered and that are not settled, by channel and tag.
     unsettled: BTreeMap<(u16, u64), MessageNumber>,

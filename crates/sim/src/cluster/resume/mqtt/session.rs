@@ -3,6 +3,9 @@
 //! The session's timers and generated client identifiers are not tested here, so its time and its
 //! random numbers are always 0. A relay holds the client's socket on another node and resumes the
 //! session on the next leader.
+//!
+//! On a leader, a *driver* executes commands on the *shard*, which is the state of one virtual
+//! host. A *move* is a planned change of leader.
 
 use std::sync::Arc;
 
@@ -29,7 +32,8 @@ pub(in crate::cluster::resume) struct LeaderSession {
     /// Whether the shard records this client's progress, so that the client can be resumed.
     is_registered: bool,
     /// The client's packets in flight. After a crash, the new leader rebuilds the session from
-    /// them. In a planned move, they initialize the relay of a client that had none.
+    /// them. In a move, a client that was connected directly to the leader gets a relay, which
+    /// starts from them.
     in_flight: Option<ClientInFlight>,
 }
 
