@@ -36,6 +36,11 @@ fn cold_files(dir: &Path) -> usize {
     files_named(dir, "cold-")
 }
 
+/// Each sealed segment and each cold file has a sidecar.
+fn has_sealed_segment(dir: &Path) -> bool {
+    files_named(dir, "directory-") > cold_files(dir)
+}
+
 /// The journal prepares a third segment once half of the active one is used. Where the traffic ends
 /// depends on timing, so this adds a little until it ends in the first half of a segment.
 fn await_two_segments(server: &Server, dir: &Path) {
@@ -46,9 +51,9 @@ fn await_two_segments(server: &Server, dir: &Path) {
         }
         assert!(Instant::now() < until, "a sealed segment stays");
         thread::sleep(Duration::from_millis(50));
-        // Less often than sealed segments are reclaimed.
-        if round % 80 == 0 {
-            pass_through(server, &["passes"], &[], 12, &[9; 1000]);
+        // Traffic that came before a sealed segment was freed could fill the first half again.
+        if round % 20 == 0 && !has_sealed_segment(dir) {
+            pass_through(server, &["passes"], &[], 6, &[9; 1000]);
         }
     }
 }
