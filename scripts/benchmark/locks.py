@@ -22,7 +22,7 @@ from .runner import Runner
 HAND_OVER = r"ShardBatch>?::hand_over"
 LOCKS = {
     "The journal's pending buffer": f"{HAND_OVER}|take_pending_records|wait_for_work|request_commit|read_uncommitted",
-    "The buffer that is being written": r"BatchBuilder>?::seal",
+    "The buffer that is being written": r"BatchBuilder>?::write_checksums",
     "The index of record locations": "add_committed_batch|apply_reference_changes",
 }
 WARM_UP_SECONDS, SAMPLED_SECONDS = 1, 3
