@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 use menzil_cluster::{GroupId, LogPosition};
@@ -31,6 +31,8 @@ pub struct MoveState {
     pub(crate) has_hook: AtomicBool,
     /// The moves that run or wait for their turn.
     pub(crate) running: AtomicUsize,
+    /// Rises while this node copies a handoff. Only a change of the value has a meaning.
+    pub(crate) progress: AtomicU64,
     /// Limits the concurrent moves to [`MOVES_MAX`].
     pub(crate) permits: Semaphore,
     pub(crate) send_budget: HandoffBudget,
@@ -38,10 +40,42 @@ pub struct MoveState {
     /// The handoffs that wait for this node's promotion.
     pub(crate) handoffs: Mutex<BTreeMap<GroupId, Handoff>>,
     /// When and why a move was last cancelled.
-    pub(crate) failures: Mutex<BTreeMap<GroupId, (Instant, String)>>,
+    pub(crate) failures: Mutex<BTreeMap<GroupId, MoveFailure>>,
+    pub(crate) forced: Mutex<ForcedMoves>,
+    /// The outcome of the last drain or stop.
+    pub hand_over: Mutex<HandOverReport>,
     pub counters: Mutex<MoveCounters>,
     /// For each virtual host, the promotions after which transient messages may have been missing.
     pub transient_losses: Mutex<BTreeMap<Name, u64>>,
+}
+
+/// A move that was cancelled.
+#[derive(Clone)]
+pub(crate) struct MoveFailure {
+    pub(crate) failed_at: Instant,
+    pub(crate) reason: String,
+    /// Whether no further attempt follows at once.
+    pub(crate) is_final: bool,
+}
+
+/// The moves that proceed even if they lose messages.
+#[derive(Default)]
+pub(crate) struct ForcedMoves {
+    /// An operator has forced the current drain or stop.
+    pub(crate) is_hand_over_forced: bool,
+    /// The node is stopping, or an operator has forced its removal. This is never undone.
+    pub(crate) is_leaving: bool,
+    /// The leaderships, by group and term, whose move an operator has forced, and when.
+    pub(crate) requests: BTreeMap<(GroupId, u64), Instant>,
+}
+
+/// What went wrong when a drain or a stop moved this node's leaderships.
+#[derive(Clone, Default)]
+pub struct HandOverReport {
+    /// Why it was cancelled. The node then continues to serve.
+    pub refusal: Option<String>,
+    /// The messages that it has lost.
+    pub loss: Option<String>,
 }
 
 /// Totals since the start of the process.
@@ -104,11 +138,14 @@ impl MoveState {
             hook: Mutex::default(),
             has_hook: AtomicBool::new(false),
             running: AtomicUsize::new(0),
+            progress: AtomicU64::new(0),
             permits: Semaphore::new(MOVES_MAX),
             send_budget: HandoffBudget::new(bytes_max),
             receive_budget: HandoffBudget::new(bytes_max),
             handoffs: Mutex::default(),
             failures: Mutex::default(),
+            forced: Mutex::default(),
+            hand_over: Mutex::default(),
             counters: Mutex::default(),
             transient_losses: Mutex::default(),
         }
