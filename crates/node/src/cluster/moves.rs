@@ -14,7 +14,7 @@
 //!
 //! | State | The old leader | After a failure |
 //! |---|---|---|
-//! | Offering | asks the successor to reserve memory. | It stays, or transfers without a handoff. |
+//! | Offering | asks the successor to reserve memory. | It stays, unless the move is forced. |
 //! | Closing | admits no clients, and closes those that cannot move. | It goes on after a timeout. |
 //! | Quiescing | waits for the connections to stop executing input. | A late one is left out. |
 //! | Exported | has closed its log, and waits for the commit. | The leadership ends. |
@@ -35,6 +35,7 @@
 
 mod connections;
 mod hand_over;
+mod losses;
 mod obstacles;
 mod outgoing;
 mod promotion;

@@ -26,9 +26,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Transfers this node's leaderships to other nodes, and waits a limited time for that.
 pub async fn transfer_leaderships(node: &Node) {
     if let Some(cluster) = &node.cluster {
+        node.moves.forced.lock().is_leaving = true;
         cluster.engine().set_draining(true);
         wait_for_moves(node, cluster, || true).await;
     }
+}
+
+/// Cancels the drain or the requested stop, if there is one, so that the node serves again.
+pub(super) fn cancel(node: &Node, cluster: &Cluster, reason: &str) {
+    if super::losses::are_all_forced(node) || !cluster.engine().is_draining(cluster.local_id()) {
+        return;
+    }
+    log::warn(
+        "the node stays in service, because its virtual hosts cannot move without a loss",
+        &[("why", &reason)],
+    );
+    node.moves.hand_over.lock().refusal = Some(reason.to_owned());
+    node.enter_maintenance(crate::connections::maintenance::Stage::Serving);
 }
 
 /// Marks the in-process clients of all shards as being closed by the broker, so that their

@@ -1,4 +1,4 @@
-//! Finds the virtual hosts that a rebalance must not move, because the move would lose messages.
+//! Finds the virtual hosts that must not move, because the move would lose messages.
 //!
 //! A *move* transfers a virtual host's leadership together with a *handoff*, which holds its
 //! transient messages and client state. An *obstacle* is a reason why no handoff can be made.
@@ -10,14 +10,16 @@ use std::time::{Duration, Instant};
 use menzil_cluster::GroupId;
 use menzil_core::Shard;
 
+use super::losses::{self, TransientMessages};
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
+use crate::driver::move_state::MoveFailure;
 use crate::driver::shard_driver::ShardDriver;
 use crate::feature_level;
 
 const SERVICE: &str = "move-obstacles";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a move that has failed is not tried again by a rebalance.
+/// How long a move that has failed is not tried again, unless it is forced.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The groups that cannot move, each with the reason.
@@ -74,23 +76,32 @@ pub(crate) fn query_obstacles(
 
 /// Returns the obstacles of those groups that this node leads.
 fn find_local_obstacles(node: &Node, groups: &[u64]) -> Obstacles {
-    if !node.keeps_connections() {
-        return Obstacles::new();
-    }
     groups
         .iter()
-        .filter_map(|&group| {
-            let shard = node.shards.get_by_group(GroupId(group))?;
-            let reason = estimate_handoff_bytes(node, &shard)
-                .err()
-                .or_else(|| recent_failure(node, GroupId(group)))?;
-            Some((group, reason))
-        })
+        .filter_map(|&group| Some((group, find_obstacle(node, GroupId(group))?)))
         .collect()
+}
+
+fn find_obstacle(node: &Node, group: GroupId) -> Option<String> {
+    let shard = node.shards.get_by_group(group)?;
+    let Err(reason) = estimate_handoff_bytes(node, &shard) else {
+        let reason = final_failure(node, group)?;
+        return Some(format!(
+            "the last attempt failed ({reason}); try again in 10 seconds"
+        ));
+    };
+    let messages = TransientMessages::count(&shard);
+    (messages.is_some() || node.keeps_connections()).then(|| losses::explain(messages, &reason))
 }
 
 /// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.
 pub(super) fn estimate_handoff_bytes(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
+    if !node.settings.cluster_keep_connections {
+        return Err("cluster_keep_connections is off".to_owned());
+    }
+    if !node.keeps_connections() {
+        return Err("a node runs a release before 0.3.0".to_owned());
+    }
     if !shard.inspect(Shard::is_resumable) {
         // A shard is resumable once its transient objects are replicated. An empty batch of
         // commands is run, because the end of any batch starts the replication of transient objects
@@ -117,16 +128,24 @@ pub(super) fn too_large_reason(node: &Node) -> String {
     )
 }
 
-pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str) {
+pub(super) fn record_failure(node: &Node, group: GroupId, reason: &str, is_final: bool) {
+    let failure = MoveFailure {
+        failed_at: Instant::now(),
+        reason: reason.to_owned(),
+        is_final,
+    };
     let mut failures = node.moves.failures.lock();
-    failures.retain(|_, (failed_at, _)| failed_at.elapsed() < RETRY_AFTER);
-    failures.insert(group, (Instant::now(), reason.to_owned()));
+    failures.retain(|_, failure| failure.failed_at.elapsed() < RETRY_AFTER);
+    failures.insert(group, failure);
 }
 
-pub(super) fn recent_failure(node: &Node, group: GroupId) -> Option<String> {
+pub(super) fn recent_failure(node: &Node, group: GroupId) -> Option<MoveFailure> {
     let failure = node.moves.failures.lock().get(&group).cloned();
-    let (_, reason) = failure.filter(|(failed_at, _)| failed_at.elapsed() < RETRY_AFTER)?;
-    Some(format!(
-        "the last attempt failed ({reason}); try again in 10 seconds"
-    ))
+    failure.filter(|failure| failure.failed_at.elapsed() < RETRY_AFTER)
+}
+
+/// Returns the reason of a recent failure after which the move is not tried again at once.
+pub(super) fn final_failure(node: &Node, group: GroupId) -> Option<String> {
+    let failure = recent_failure(node, group)?;
+    failure.is_final.then_some(failure.reason)
 }

@@ -16,8 +16,9 @@ use menzil_core::HandoffExport;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::losses::{self, TransientMessages};
 use super::transport::{self, Refusal, Successor};
-use super::{connections, obstacles, promotion, step_timeout};
+use super::{connections, hand_over, obstacles, promotion, step_timeout};
 use crate::cluster::state::Cluster;
 use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
@@ -41,7 +42,7 @@ const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 pub(crate) struct Plan {
     pub(crate) leadership: Arc<Leadership>,
     pub(crate) to: NodeId,
-    /// The leader stays if the move would lose transient messages.
+    /// The move is a rebalance or an operator's choice of leader. The engine does not repeat it.
     pub(crate) is_optional: bool,
 }
 
@@ -59,6 +60,10 @@ struct Move {
     plan: Plan,
     /// The engine's plan is completed or cancelled.
     is_decided: bool,
+    /// An operator has forced the move of this virtual host.
+    is_force_requested: bool,
+    /// The previous attempt has just failed.
+    is_retry: bool,
 }
 
 /// Starts the move. Call it on the thread that starts shards.
@@ -67,6 +72,13 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         cluster.engine().complete_transfer(&plan.leadership);
         return;
     };
+    let group = plan.leadership.group;
+    let is_force_requested = losses::is_force_requested(node, &plan.leadership);
+    let is_forced = is_force_requested || losses::are_all_forced(node);
+    if !is_forced && obstacles::final_failure(node, group).is_some() {
+        cluster.engine().cancel_transfer(&plan.leadership);
+        return;
+    }
     node.moves.running.fetch_add(1, Ordering::AcqRel);
     let node = Arc::clone(node);
     let planned = Move {
@@ -74,6 +86,8 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         shard,
         plan,
         is_decided: false,
+        is_force_requested,
+        is_retry: obstacles::recent_failure(&node, group).is_some(),
     };
     cluster.runtime.spawn(async move {
         if let Some(cluster) = &node.cluster {
@@ -84,15 +98,17 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
 
 impl Move {
     async fn run(mut self, node: &Node, cluster: &Cluster) {
-        if !node.keeps_connections() || *node.stopping.borrow() {
-            return self.transfer_without_handoff(cluster).await;
+        if *node.stopping.borrow() {
+            let reason = "the server is stopping";
+            return self.transfer_without_handoff(cluster, reason).await;
         }
 
         // Everything that may refuse the move comes first, while no client is affected.
-        let _permit = node.moves.permits.acquire().await;
+        let permit = node.moves.permits.acquire().await;
         let (bytes, _reserved) = match self.run_blocking(obstacles::estimate_handoff_bytes).await {
             Some(Ok(bytes)) => (bytes, node.moves.send_budget.reserve(bytes).await),
             Some(Err(reason)) => {
+                drop(permit);
                 return self
                     .handle_refused_offer(cluster, &Refusal::Refused(reason))
                     .await;
@@ -140,18 +156,29 @@ impl Move {
         if !cluster.engine().confirm_transfer(&self.plan.leadership) {
             return;
         }
-        let decision = self.decide_after_refusal(refusal);
-        self.report_refusal(cluster, refusal, decision);
-        match decision {
-            Decision::Transfer => self.transfer_without_handoff(cluster).await,
-            Decision::Stay => {
-                self.apply_decision(cluster, decision);
-            }
+        let count = |_: &Node, shard: &ShardDriver| TransientMessages::count(shard);
+        let Some(messages) = self.run_blocking(count).await else {
+            return;
+        };
+        // An optional move is not worth closing connections that are meant to stay open.
+        let protects_connections = self.plan.is_optional
+            && self.node.keeps_connections()
+            && !matches!(refusal, Refusal::Disabled);
+        let reason = refusal.to_string();
+        if self.is_forced() || (messages.is_none() && !protects_connections) {
+            self.transfer_without_handoff(cluster, &reason).await;
+        } else {
+            self.give_up(cluster, &losses::explain(messages, &reason));
+            self.apply_decision(cluster, Decision::Stay);
         }
     }
 
-    /// Transfers the leadership with only the log. Transient messages are lost.
-    async fn transfer_without_handoff(&mut self, cluster: &Cluster) {
+    /// Transfers the leadership with only the log, because `reason` prevents a handoff. If that
+    /// would lose messages and the move is not forced, the leader stays.
+    async fn transfer_without_handoff(&mut self, cluster: &Cluster, reason: &str) {
+        // Closing a connection deletes its exclusive queues, so their messages are counted first.
+        let count = |_: &Node, shard: &ShardDriver| TransientMessages::count(shard);
+        let messages_before = self.run_blocking(count).await.flatten();
         self.finish_input(ConnectionHandle::can_resume).await;
         let prepare = |node: &Node, shard: &ShardDriver| {
             shard.with_batch(node, |batch, _| batch.prepare_transfer());
@@ -163,7 +190,36 @@ impl Move {
             self.node.log.sync(&self.shard.commit_progress),
         )
         .await;
-        self.apply_decision(cluster, Decision::Transfer);
+
+        if self.is_forced() {
+            let messages = self.run_blocking(count).await.flatten();
+            if self.apply_decision(cluster, Decision::Transfer) {
+                self.report_transfer(cluster, messages_before.max(messages), reason);
+            }
+        } else if self.transfer_if_empty().await {
+            self.report_transfer(cluster, None, reason);
+        } else {
+            let messages = self.run_blocking(count).await.flatten();
+            self.give_up(cluster, &losses::explain(messages, reason));
+            self.apply_decision(cluster, Decision::Stay);
+        }
+    }
+
+    /// Completes the engine's plan, unless the shard has transient messages. The shard is locked
+    /// meanwhile, so that none can arrive. Returns whether the shard had none.
+    async fn transfer_if_empty(&mut self) -> bool {
+        let leadership = Arc::clone(&self.plan.leadership);
+        let transfer = move |node: &Node, shard: &ShardDriver| {
+            shard.inspect(|shard| {
+                let is_empty = shard.count_transient_messages(1) == 0;
+                if is_empty && let Some(cluster) = &node.cluster {
+                    cluster.engine().complete_transfer(&leadership);
+                }
+                is_empty
+            })
+        };
+        self.is_decided = self.run_blocking(transfer).await == Some(true);
+        self.is_decided
     }
 
     /// Stops admitting clients, which also suspends expiry in the shard. Then waits for HTTP
@@ -330,36 +386,46 @@ impl Move {
 
     /// Reports that the handoff was not delivered, and decides whether to transfer regardless.
     fn handle_send_failure(&self, cluster: &Cluster, refusal: &Refusal) -> Decision {
-        // With its own copy this node loses nothing, so it stays the leader for one more attempt.
-        let is_first_io_failure = matches!(refusal, Refusal::Failed(_))
-            && obstacles::recent_failure(&self.node, self.plan.leadership.group).is_none();
-        let decision = if is_first_io_failure {
+        let reason = refusal.to_string();
+        if matches!(refusal, Refusal::Failed(_)) && !self.is_retry {
+            // This node still has everything, so it stays the leader for one more attempt.
+            let is_final = false;
+            obstacles::record_failure(&self.node, self.plan.leadership.group, &reason, is_final);
+            self.report_failure(cluster, LEADER_STAYS, &reason);
             Decision::Stay
-        } else {
-            self.decide_after_refusal(refusal)
-        };
-        self.report_refusal(cluster, refusal, decision);
-        decision
-    }
-
-    fn decide_after_refusal(&self, refusal: &Refusal) -> Decision {
-        if self.plan.is_optional && !matches!(refusal, Refusal::Disabled) {
-            Decision::Stay
-        } else {
+        } else if self.is_forced() {
+            self.report_failure(cluster, LOSSY_TRANSFER, &reason);
             Decision::Transfer
+        } else {
+            self.give_up(cluster, &reason);
+            Decision::Stay
         }
     }
 
-    fn report_refusal(&self, cluster: &Cluster, refusal: &Refusal, decision: Decision) {
-        let reason = refusal.to_string();
-        let message = match decision {
-            Decision::Transfer => LOSSY_TRANSFER,
-            Decision::Stay => {
-                obstacles::record_failure(&self.node, self.plan.leadership.group, &reason);
-                "a virtual host stays with its leader, because a move would lose messages"
-            }
-        };
-        self.report_failure(cluster, message, &reason);
+    /// Whether the leadership moves even if that loses messages.
+    fn is_forced(&self) -> bool {
+        self.is_force_requested || losses::are_all_forced(&self.node)
+    }
+
+    /// Reports that the leader stays, and cancels the drain or stop that needs this move.
+    fn give_up(&self, cluster: &Cluster, reason: &str) {
+        let is_final = true;
+        obstacles::record_failure(&self.node, self.plan.leadership.group, reason, is_final);
+        self.report_failure(cluster, LEADER_STAYS, reason);
+        let reason = format!("vhost '{}' cannot move: {reason}", self.shard.name);
+        hand_over::cancel(&self.node, cluster, &reason);
+    }
+
+    /// Reports a transfer without a handoff.
+    fn report_transfer(&self, cluster: &Cluster, lost: Option<TransientMessages>, reason: &str) {
+        if let Some(lost) = lost {
+            let reason = format!("{reason}; this loses {lost}");
+            self.report_failure(cluster, LOSSY_TRANSFER, &reason);
+        } else if self.node.keeps_connections() {
+            let message = "transferring a virtual host without the state of its clients; \
+                           unacknowledged messages will be delivered again";
+            self.report_failure(cluster, message, reason);
+        }
     }
 
     fn report_failure(&self, cluster: &Cluster, message: &str, reason: &str) {
@@ -439,6 +505,8 @@ impl Drop for Move {
     }
 }
 
+const LEADER_STAYS: &str =
+    "a virtual host stays with its leader, because a move would lose messages";
 const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient messages; \
                               unacknowledged messages will be delivered again";
 

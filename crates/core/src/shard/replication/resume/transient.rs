@@ -88,6 +88,20 @@ impl Shard {
             .is_some_and(|tracker| tracker.take_resent_publish(key))
     }
 
+    /// Counts the queued messages that are not in the log, up to `count_max`. A change of leader
+    /// without a handoff loses them.
+    #[doc(hidden)]
+    pub fn count_transient_messages(&self, count_max: usize) -> usize {
+        self.queues
+            .by_id
+            .iter_non_dormant()
+            .filter(|queue| !queue.role.is_stream() && !queue.role.is_database_ingest_queue())
+            .flat_map(|queue| queue.index.handoff_entries())
+            .filter(|(loaded, _)| !loaded.item.durable)
+            .take(count_max)
+            .count()
+    }
+
     /// Whether the previous leader may have held transient messages or `no-ack` deliveries, which
     /// survive only a planned change of leader. The result is valid after [`Shard::start`]. It is
     /// also true if that leader did not support resumption, or if an MQTT client was waiting to

@@ -1,0 +1,60 @@
+//! Names the messages that a change of leader without a handoff would lose, and decides whether
+//! that loss is permitted. A move is *forced* if it is.
+//!
+//! Invariant: only an operator's `--force` and the stop of the process force a move.
+
+use std::fmt;
+use std::time::Duration;
+
+use menzil_cluster::Leadership;
+
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+
+/// Counting locks the shard, so it ends at this number of messages.
+const COUNT_MAX: usize = 100_000;
+/// How long a request to force one move is valid. Its sender repeats it until the leader has moved.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(2);
+
+/// The number of a virtual host's messages that are not in its log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TransientMessages(usize);
+
+impl TransientMessages {
+    /// Returns `None` if the shard has no such messages. Blocks the thread.
+    pub(super) fn count(shard: &ShardDriver) -> Option<Self> {
+        let count = shard.inspect(|shard| shard.count_transient_messages(COUNT_MAX));
+        (count > 0).then_some(Self(count))
+    }
+}
+
+impl fmt::Display for TransientMessages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            1 => f.write_str("1 transient message"),
+            COUNT_MAX => write!(f, "at least {COUNT_MAX} transient messages"),
+            count => write!(f, "{count} transient messages"),
+        }
+    }
+}
+
+/// Adds the messages that would be lost to the reason why no handoff is possible.
+pub(super) fn explain(messages: Option<TransientMessages>, reason: &str) -> String {
+    match messages {
+        Some(messages) => format!("{messages} would be lost, because {reason}"),
+        None => reason.to_owned(),
+    }
+}
+
+/// Whether every move away from this node is forced.
+pub(super) fn are_all_forced(node: &Node) -> bool {
+    let forced = node.moves.forced.lock();
+    forced.is_hand_over_forced || forced.is_leaving
+}
+
+/// Whether an operator has just asked to force the move of this leadership.
+pub(super) fn is_force_requested(node: &Node, leadership: &Leadership) -> bool {
+    let requests = &mut node.moves.forced.lock().requests;
+    requests.retain(|_, requested_at| requested_at.elapsed() < REQUEST_LIFETIME);
+    requests.contains_key(&(leadership.group, leadership.term))
+}
