@@ -6,6 +6,7 @@ mod access;
 mod audit;
 mod batch;
 mod ingest;
+mod link_admission;
 mod lock;
 mod lockout;
 mod moves;
@@ -34,6 +35,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 pub use self::batch::{Batch, FlushList};
+pub use self::link_admission::LinkAdmission;
 use self::lock::TimedMutex;
 pub use self::moves::AdmissionGuard;
 pub(crate) use self::moves::ShardExport;
@@ -57,6 +59,8 @@ pub struct ShardDriver {
     admissions: Arc<tokio::sync::RwLock<()>>,
     /// The same mechanism as `admissions`, for HTTP requests that may change the shard.
     requests: Arc<tokio::sync::RwLock<()>>,
+    /// Each link that uses the shard holds a receiver in its [`LinkAdmission`].
+    links: tokio::sync::watch::Sender<()>,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     /// Connections whose output waits for a commit.
@@ -135,6 +139,7 @@ impl ShardDriver {
             is_deleted: AtomicBool::new(false),
             admissions: Arc::default(),
             requests: Arc::default(),
+            links: tokio::sync::watch::Sender::new(()),
             commit_waiters: Mutex::default(),
             deadline_changed: Notify::new(),
             latencies: Mutex::default(),

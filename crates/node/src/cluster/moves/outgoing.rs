@@ -33,6 +33,8 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long HTTP requests and the connections that cannot move to the successor may take to execute
 /// their input. No other connection pauses yet.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long shovels, federation links and bridges may take to settle their messages and disconnect.
+const LINKS_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest expected transfer rate, from which the time limit for a handoff is computed.
@@ -223,12 +225,17 @@ impl Move {
     }
 
     /// Stops admitting clients, which also suspends expiry in the shard. Then waits for HTTP
-    /// requests, and closes the connections for which `survives` is false.
+    /// requests, stops the links, and closes the connections for which `survives` is false.
     async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
         self.plan.leadership.pause_admission();
         let _ = timeout(ADMISSION_TIMEOUT, self.shard.wait_for_admissions()).await;
         let requests = timeout(CLOSE_TIMEOUT, self.shard.wait_for_requests());
-        let _ = tokio::join!(requests, self.close_connections(survives));
+        let close = async {
+            // The links stop first, because they can use connections to this virtual host.
+            let _ = timeout(LINKS_TIMEOUT, self.shard.stop_links()).await;
+            self.close_connections(survives).await;
+        };
+        let _ = tokio::join!(requests, close);
     }
 
     /// Closes the connections for which `survives` is false, while this node can still execute
