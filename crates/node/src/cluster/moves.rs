@@ -16,7 +16,8 @@
 //! |---|---|---|
 //! | Offering | asks the successor to reserve memory. | It stays, unless the move is forced. |
 //! | Closing | admits no clients, and closes those that cannot move. | It goes on after a timeout. |
-//! | Quiescing | waits for the connections to stop executing input. | A late one is left out. |
+//! | Stopping | waits for the connections to finish their requests. | It stays, unless forced. |
+//! | Quiescing | waits for the entry nodes to stop sending input. | A late one is left out. |
 //! | Exported | has closed its log, and waits for the commit. | The leadership ends. |
 //! | Sending | suspends the connections, and sends the handoff. | It transfers, or stands again. |
 //! | Settled | keeps a copy of the handoff until the next promotion. | The copy expires. |
@@ -44,7 +45,7 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use crate::driver::move_request::{ExportedConnection, MoveRequest};
+pub use crate::driver::move_request::{ExportedConnection, MoveRequest, StopRequest};
 pub use crate::driver::move_state::{MovedClient, Promotion};
 pub use hand_over::{interrupt_in_process_clients, transfer_leaderships};
 pub(crate) use obstacles::query_obstacles;

@@ -32,7 +32,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 pub use self::resumption::Resumption;
-use super::move_request::MoveRequest;
+use super::move_request::StopRequest;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
 use super::websocket::FrameBuffer;
@@ -133,7 +133,7 @@ struct Notices {
     close_reason: Option<Box<str>>,
     /// The leader is about to change, and the connection cannot follow.
     closes_for_transfer: bool,
-    move_request: Option<MoveRequest>,
+    move_request: Option<StopRequest>,
 }
 
 /// Output that is being written to a socket.
@@ -364,12 +364,12 @@ impl ConnectionHandle {
     }
 
     /// Asks the connection's task to take part in a planned change of leader.
-    pub(crate) fn request_move(&self, request: MoveRequest) {
+    pub(crate) fn request_move(&self, request: StopRequest) {
         self.notices.lock().get_or_insert_default().move_request = Some(request);
         self.wake.notify_one();
     }
 
-    pub fn take_move_request(&self) -> Option<MoveRequest> {
+    pub fn take_move_request(&self) -> Option<StopRequest> {
         self.notices.lock().as_mut()?.move_request.take()
     }
 

@@ -3,17 +3,24 @@
 //! next leader. A *relay* then forwards a local client's bytes to that leader.
 //!
 //! ```text
-//! task:  stops executing input ─► report_quiesced ─► releases its output ─► suspend
-//! node:                           exports the shard, commits its log        sends the handoff
+//! task:  report_stopped ────────► report_quiesced ─► releases its output ─► suspend
+//! node:  decides to move          exports the shard, commits its log        sends the handoff
 //! ```
-//! Invariant: a request is made only once this node's leadership is certain to end. A task may drop
-//! either value at any time. Its connection is then left out, and is treated as after a crash.
+//! Invariant: a [`MoveRequest`] is made only once this node's leadership is certain to end. A task
+//! may drop any of these values. Its connection is then left out, and is treated as after a crash.
 
 use menzil_core::ClientInFlight;
 use menzil_core::resume::{ClientId, ClientState};
 use tokio::sync::oneshot;
 
-/// Asks a connection to stop executing input, and to finish the requests that it has begun.
+/// Asks a connection to finish the requests that it has begun, and to stop executing input. The
+/// move can still be cancelled.
+pub struct StopRequest(pub(crate) oneshot::Sender<StoppedConnection>);
+
+/// The node's end of [`StopRequest::report_stopped`]. Dropping it lets the connection continue.
+pub(crate) type StoppedConnection = oneshot::Sender<MoveRequest>;
+
+/// Asks a stopped connection to collect the rest of its input from its entry node.
 pub struct MoveRequest(oneshot::Sender<QuiescedConnection>);
 
 /// The node's end of [`MoveRequest::report_quiesced`].
@@ -39,6 +46,15 @@ pub struct ExportedConnection {
 pub(crate) struct InitialRelayState {
     pub(crate) channels: Option<ClientState>,
     pub(crate) session: Option<ClientInFlight>,
+}
+
+impl StopRequest {
+    /// Waits for the other connections to stop. Returns `None` if this one must continue instead.
+    pub async fn report_stopped(self) -> Option<MoveRequest> {
+        let (sender, receiver) = oneshot::channel();
+        self.0.send(sender).ok()?;
+        receiver.await.ok()
+    }
 }
 
 impl MoveRequest {

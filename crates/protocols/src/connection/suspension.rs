@@ -6,7 +6,8 @@
 //! client's socket and forwards its bytes through a *tunnel*. A *ticket* describes the client's
 //! login to the next leader.
 //!
-//! A tunnelled connection sends `Pause` to its entry node, and quiesces when it gets `Paused`.
+//! Until all connections have stopped, the move can be cancelled, and they return to their loops. A
+//! tunnelled connection then sends `Pause` to its entry node, and quiesces when it gets `Paused`.
 //! After the export, it sends its remaining output and then `Moved`. A *direct* client, whose
 //! socket is on this node, needs none of these messages, because this node becomes its entry node.
 //! A connection that cannot move returns to its loop, and ends with the leadership as it would
@@ -22,7 +23,7 @@ use std::time::Duration;
 use menzil_base::entropy::entropy;
 use menzil_base::trunk::Substream;
 use menzil_core::resume::ClientId;
-use menzil_node::cluster::moves::{ExportedConnection, MoveRequest};
+use menzil_node::cluster::moves::{ExportedConnection, StopRequest};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
@@ -80,7 +81,7 @@ fn set_moving(connection: &ConnectionHandle, is_moving: bool) {
 async fn try_move(
     handler: &mut impl Handler,
     connection: &Arc<ConnectionHandle>,
-    mut request: MoveRequest,
+    request: StopRequest,
 ) -> Result<(), CannotMove> {
     apply_pending_changes(handler);
     let negotiation = handler.negotiation().ok_or(CannotMove)?;
@@ -92,6 +93,7 @@ async fn try_move(
     let ticket = state.ticket(client, &negotiation).ok_or(CannotMove)?;
 
     let quiesce = async {
+        let mut request = request.report_stopped().await?;
         if let Some(substream) = connection.substream() {
             tokio::select! {
                 is_paused = pause_entry_node(connection, substream) => {

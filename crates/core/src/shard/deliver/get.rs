@@ -34,6 +34,10 @@ enum GetStatus {
     },
 }
 
+/// How far `basic.get` may exceed a connection's credit while the shard refuses new clients, as
+/// before a change of leader. A client that is not reading would otherwise prevent that change.
+const LOCKOUT_EXTRA_CREDIT_BYTES: i64 = 16 << 20;
+
 impl Shard {
     pub(crate) fn handle_basic_get(
         &mut self,
@@ -131,8 +135,13 @@ impl Shard {
         }
 
         // `basic.get` returns a whole message, so it uses flow-control credit as deliveries do.
+        let credit_min = if self.lockout.is_active {
+            -LOCKOUT_EXTRA_CREDIT_BYTES
+        } else {
+            0
+        };
         let connection = self.clients.connections.get(&key.connection);
-        if connection.is_none_or(|connection| connection.credit <= 0) {
+        if connection.is_none_or(|connection| connection.credit <= credit_min) {
             return GetStatus::MustWait;
         }
 
@@ -280,6 +289,28 @@ impl Shard {
             return None;
         }
         self.clients.blocked_publish_bytes(connection)
+    }
+
+    /// Whether a request of the connection has begun and waits for its answer.
+    #[doc(hidden)]
+    pub fn has_waiting_request(&self, connection: ConnectionId) -> bool {
+        self.parked_bytes(connection).is_some()
+            || self.dead_letter_state.has_deferred_nack_for(connection)
+    }
+
+    /// Tries again to answer every `basic.get` that waits. Call it when a lockout has begun.
+    #[doc(hidden)]
+    pub fn retry_basic_gets(
+        &mut self,
+        now: u64,
+        log: &mut dyn crate::Log,
+        effects: &mut dyn crate::Effects,
+    ) {
+        let mut cx = Context { now, log, effects };
+        self.resume_blocked_channels_if(&mut cx, |_, reason| {
+            matches!(reason, ChannelBlockReason::Get { .. })
+        });
+        self.process_pending_work(&mut cx);
     }
 
     /// Resumes the channels whose `basic.get` waits for the queue `id`.

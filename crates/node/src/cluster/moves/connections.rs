@@ -1,8 +1,9 @@
-//! Collects the replies of the connections in the two steps of a move: quiesce and suspend.
+//! Collects the replies of the connections in the steps of a move: stop, quiesce and suspend.
 //!
-//! In a move, a virtual host changes its leader and keeps its connections. A connection *quiesces*
-//! by no longer executing input, and *suspends* by encoding its protocol state. The connections
-//! share one deadline in each step, and a late connection is left out of the move.
+//! In a move, a virtual host changes its leader and keeps its connections. A connection *stops* by
+//! no longer executing input, *quiesces* once its entry node sends no more, and *suspends* by
+//! encoding its protocol state. The connections share one deadline in each step. A late connection
+//! can cancel the move in the first step, and is left out in the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +11,79 @@ use std::time::Duration;
 use menzil_model::ConnectionId;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::driver::move_request::{ExportedConnection, InitialRelayState, QuiescedConnection};
+use crate::driver::Node;
+use crate::driver::move_request::{
+    ExportedConnection, InitialRelayState, MoveRequest, QuiescedConnection, StoppedConnection,
+};
 use crate::driver::move_state::MovedClient;
+use crate::driver::shard_driver::ShardDriver;
+
+const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The connections that have stopped executing input. They continue if this is dropped.
+#[derive(Default)]
+pub(super) struct StoppedConnections {
+    stopped: Vec<(ConnectionId, StoppedConnection)>,
+    /// A connection that has not finished its request in time.
+    pub(super) late: Option<ConnectionId>,
+}
+
+impl StoppedConnections {
+    /// Waits until each connection has stopped or declined, and has no request in the shard.
+    pub(super) async fn collect(
+        shard: &ShardDriver,
+        pending: Vec<(ConnectionId, oneshot::Receiver<StoppedConnection>)>,
+        time_limit: Duration,
+    ) -> Self {
+        let deadline = Instant::now() + time_limit;
+        let mut result = Self::default();
+        for (id, receiver) in pending {
+            // Without `unconstrained`, a reply that has arrived could count as late.
+            match timeout_at(deadline, tokio::task::unconstrained(receiver)).await {
+                Ok(Ok(stopped)) => result.stopped.push((id, stopped)),
+                Ok(Err(_)) => {}
+                Err(_) => result.late = Some(id),
+            }
+        }
+        while let Some(id) = result.find_waiting(shard) {
+            if Instant::now() >= deadline {
+                result.late = Some(id);
+                break;
+            }
+            sleep(REQUEST_CHECK_INTERVAL).await;
+        }
+        result
+    }
+
+    fn find_waiting(&self, shard: &ShardDriver) -> Option<ConnectionId> {
+        let mut ids = self.stopped.iter().map(|(id, _)| *id);
+        shard.inspect(|shard| ids.find(|id| shard.has_waiting_request(*id)))
+    }
+
+    /// Asks the connections to quiesce. The leadership must end afterwards.
+    pub(super) fn quiesce(self) -> Vec<(ConnectionId, oneshot::Receiver<QuiescedConnection>)> {
+        let ask = |(id, stopped): (ConnectionId, StoppedConnection)| {
+            let (request, reply) = MoveRequest::new();
+            let _ = stopped.send(request);
+            (id, reply)
+        };
+        self.stopped.into_iter().map(ask).collect()
+    }
+}
+
+/// Explains why a connection that has not stopped prevents the move.
+pub(super) fn late_connection_reason(node: &Node, id: ConnectionId) -> String {
+    let name = match node.connections.lock().get(&id) {
+        Some(connection) => format!("the connection from {}", connection.peer),
+        None => "a connection".to_owned(),
+    };
+    format!(
+        "{name} has an unfinished request, such as a replay or a permission lookup; try again, or \
+         close that connection"
+    )
+}
 
 /// Tells the exported connections that their output is committed, and collects their states.
 pub(super) async fn suspend(
@@ -78,7 +148,6 @@ mod tests {
     use menzil_core::resume::ClientId;
 
     use super::*;
-    use crate::driver::move_request::MoveRequest;
 
     /// What a connection's task does. Returns whether it was exported.
     async fn connection(request: MoveRequest, number: u8, suspends: bool) -> bool {

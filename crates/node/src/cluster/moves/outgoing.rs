@@ -16,6 +16,7 @@ use menzil_core::HandoffExport;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::connections::{StoppedConnections, late_connection_reason};
 use super::losses::{self, TransientMessages};
 use super::transport::{self, Refusal, Successor};
 use super::{connections, hand_over, obstacles, promotion, step_timeout};
@@ -264,10 +265,20 @@ impl Move {
         let started_at = Instant::now();
 
         // Quiesce: the connections stop executing input, so that their state matches the export.
-        let requests = self.run_blocking(|_, shard| shard.request_move()).await?;
+        let requests = self
+            .run_blocking(|node, shard| shard.request_move(node))
+            .await?;
         let requested_count = requests.len();
         let time_limit = step_timeout(node, requests.len());
-        let quiesced = connections::collect_replies(requests, time_limit).await;
+        let stopped = StoppedConnections::collect(&self.shard, requests, time_limit).await;
+        if let Some(late) = stopped.late
+            && !self.is_forced()
+        {
+            self.shard.withdraw_move();
+            self.give_up(cluster, &late_connection_reason(node, late));
+            return None;
+        }
+        let quiesced = connections::collect_replies(stopped.quiesce(), time_limit).await;
         let clients: Vec<_> = quiesced
             .iter()
             .map(|(id, paused)| (*id, paused.client))

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 use super::{ShardDriver, State};
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
-use crate::driver::move_request::{InitialRelayState, MoveRequest, QuiescedConnection};
+use crate::driver::move_request::{InitialRelayState, StopRequest, StoppedConnection};
 use crate::monitoring::meters::Totals;
 use crate::storage::commit_log::ShardLog;
 
@@ -97,11 +97,16 @@ impl ShardDriver {
         has_any
     }
 
-    /// Asks the AMQP 0-9-1 and MQTT connections to quiesce, and returns a receiver for each answer.
+    /// Asks the AMQP 0-9-1 and MQTT connections to stop, and returns a receiver for each answer.
     /// If a connection leaves the shard, its receiver is closed without an answer.
     pub(crate) fn request_move(
         &self,
-    ) -> Vec<(ConnectionId, oneshot::Receiver<QuiescedConnection>)> {
+        node: &Node,
+    ) -> Vec<(ConnectionId, oneshot::Receiver<StoppedConnection>)> {
+        self.with_batch(node, |batch, flush_list| {
+            let (shard, mut effects, log) = batch.parts(flush_list);
+            shard.retry_basic_gets(effects.now_ms, log, &mut effects);
+        });
         let state = self.state.lock();
         let mut answers = Vec::new();
         for connection in state
@@ -109,11 +114,18 @@ impl ShardDriver {
             .values()
             .filter(|connection| connection.can_move())
         {
-            let (request, answer) = MoveRequest::new();
-            connection.request_move(request);
+            let (request, answer) = oneshot::channel();
+            connection.request_move(StopRequest(request));
             answers.push((connection.id, answer));
         }
         answers
+    }
+
+    /// Withdraws the requests of [`Self::request_move`] that no connection has taken.
+    pub(crate) fn withdraw_move(&self) {
+        for connection in self.state.lock().connections.values() {
+            connection.take_move_request();
+        }
     }
 
     /// Exports the shard with the given connections, closes its log, and empties it. Returns the
