@@ -43,6 +43,7 @@ pub const TICK_MS: u64 = 50;
 const PING_EVERY_TICKS: u64 = 2;
 /// Claims are sent when they change, and this often in case they were lost.
 const CLAIMS_EVERY_TICKS: u64 = 20;
+const BATCH_CHECK_EVERY_TICKS: u64 = 20;
 
 pub struct Options {
     pub node: NodeId,
@@ -261,7 +262,19 @@ impl<D: Disk> Engine<D> {
         if self.context.ticks.is_multiple_of(PING_EVERY_TICKS) {
             self.ping_all();
         }
+        if self.context.ticks.is_multiple_of(BATCH_CHECK_EVERY_TICKS) {
+            self.hand_over_stuck_groups();
+        }
         self.schedule_claims_if_due();
+    }
+
+    /// Checks the idle groups too, because a shard that is stuck in a batch proposes nothing.
+    fn hand_over_stuck_groups(&mut self) {
+        for (group, replica) in &mut self.replicas {
+            if replica.hand_over_if_stuck(&mut self.context) {
+                self.dirty.insert(*group);
+            }
+        }
     }
 
     fn tick_replicas(&mut self) {
@@ -341,15 +354,6 @@ impl<D: Disk> Engine<D> {
             self.context.events.push(Event::ViewChanged);
         }
         Ok(!self.dirty.is_empty())
-    }
-
-    /// As [`Engine::process_pending`], but the facts of a shard that is in a batch of commands are
-    /// left for the next turn. Only the end of a leadership still waits for that batch.
-    pub fn process_pending_nonblocking(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
-        self.context.can_block = false;
-        let has_more = self.process_pending(now_ms);
-        self.context.can_block = true;
-        has_more
     }
 
     pub fn take_events(&mut self) -> Vec<Event> {

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use crate::checkpoint::CheckpointPosition;
 use crate::group::{GroupId, NodeId};
 use crate::offsets::Offsets;
+use crate::outbox::Outbox;
 use crate::proposal::{Proposal, ProposalBuffer};
 
 /// The state that a leader's shard shares with the replication engine.
@@ -32,6 +33,7 @@ pub struct Leadership {
     pub clock_ahead_ms: u64,
     /// The facts that were appended and are not yet proposed to Raft.
     pub(crate) buffer: Mutex<ProposalBuffer>,
+    pub(crate) outbox: Mutex<Outbox>,
     pub(crate) appended: AtomicU64,
     pub(crate) committed: AtomicU64,
     pub(crate) is_admission_paused: AtomicBool,

@@ -39,6 +39,7 @@ mod message;
 mod nodes;
 mod offline;
 mod offsets;
+mod outbox;
 mod proposal;
 mod record;
 mod recovery;

@@ -179,6 +179,12 @@ impl Nodes {
             .map(|(claim, _)| claim)
     }
 
+    /// The term in which another node claims to lead the group. A lost node has no claims.
+    pub(crate) fn claimed_term(&self, node: NodeId, group: GroupId) -> Option<u64> {
+        let (claim, _) = self.others.get(&node)?.claims.get(&group)?;
+        Some(claim.term)
+    }
+
     /// The highest Raft index that a live leader of the group has reported.
     pub(crate) fn claimed_index(&self, group: GroupId) -> Option<u64> {
         self.others

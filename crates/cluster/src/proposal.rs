@@ -5,8 +5,8 @@
 //! client's *progress* is a fact that says how much of its input was executed, so that its
 //! connection can continue on the next leader.
 //!
-//! Invariant: every fact index is given out here, including those of trailers, and the engine takes
-//! entries only between two batches of commands.
+//! Invariant: every fact index is given out here, including those of trailers, and entries reach
+//! the engine only between two batches of commands (`outbox`).
 //!
 //! A shard that records the progress of its clients needs each batch in one entry, so that a new
 //! leader has either the whole batch or none of it. Such a shard splits only a very large batch,
@@ -119,7 +119,7 @@ pub struct Proposal<'a> {
     buffer: MutexGuard<'a, ProposalBuffer>,
     /// The buffer's urgency at the start of the batch. The engine is notified if it rises.
     urgency_before: Urgency,
-    /// Whether the engine must be woken for a sealed entry or a checkpoint request.
+    /// Whether the engine must be woken for a checkpoint request.
     must_wake_engine: bool,
     /// Whether the batch was too large to be kept in one entry.
     is_split: bool,
@@ -128,6 +128,7 @@ pub struct Proposal<'a> {
 
 impl<'a> Proposal<'a> {
     pub(crate) fn new(leadership: &'a Leadership) -> Self {
+        leadership.outbox.lock().batches += 1;
         let buffer = leadership.buffer.lock();
         Self {
             leadership,
@@ -149,7 +150,7 @@ impl<'a> Proposal<'a> {
     /// before the clients' progress is committed.
     pub fn begin_batch(&mut self) {
         if self.buffer.open.data.len() >= self.leadership.notifier.entry_bytes {
-            self.seal(EntryEnd::BetweenBatches);
+            self.buffer.seal(EntryEnd::BetweenBatches);
             self.leadership
                 .appended
                 .store(self.buffer.appended(), Ordering::Release);
@@ -202,21 +203,16 @@ impl<'a> Proposal<'a> {
             if open_bytes >= WHOLE_BATCH_BYTES_MAX && starts_message {
                 self.is_split = true;
                 self.append_split_marker();
-                self.seal(EntryEnd::WithinBatch);
+                self.buffer.seal(EntryEnd::WithinBatch);
             }
         } else if open_bytes >= self.leadership.notifier.entry_bytes && !is_between_chunks {
-            self.seal(if is_within_batch {
+            self.buffer.seal(if is_within_batch {
                 EntryEnd::WithinBatch
             } else {
                 EntryEnd::BetweenBatches
             });
         }
         self.write(references, urgency, encode)
-    }
-
-    fn seal(&mut self, end: EntryEnd) {
-        self.buffer.seal(end);
-        self.must_wake_engine = true;
     }
 
     /// Appends a fact that records whether the log is now inside a split batch.
@@ -304,24 +300,33 @@ impl Drop for Proposal<'_> {
         }
         let leadership = self.leadership;
         let buffer = &mut *self.buffer;
-        leadership
-            .appended
-            .store(buffer.appended(), Ordering::Release);
-        if leadership.is_log_closed() {
-            *buffer = ProposalBuffer::starting_after(buffer.appended());
-            return;
-        }
-
         if !buffer.open.reference_changes.is_empty() {
             buffer.urgency = buffer.urgency.max(Urgency::NextTick);
         }
+
+        let mut outbox = leadership.outbox.lock();
+        outbox.batches -= 1;
+        outbox.busy_since_tick = None;
+        let is_log_closed = leadership.is_log_closed();
+        let has_entries = !is_log_closed && outbox.collect(buffer);
+        leadership
+            .appended
+            .store(buffer.appended(), Ordering::Release);
+        if is_log_closed {
+            *buffer = ProposalBuffer::starting_after(buffer.appended());
+            return;
+        }
+        outbox.buffered_bytes += self.bytes;
         let notifier = &leadership.notifier;
         for total in [&notifier.uncommitted_bytes, &notifier.buffered_bytes] {
             total.fetch_add(self.bytes, Ordering::Relaxed);
         }
-        if self.must_wake_engine || buffer.urgency > self.urgency_before {
+        drop(outbox);
+
+        let must_wake_engine = self.must_wake_engine || has_entries;
+        if must_wake_engine || buffer.urgency > self.urgency_before {
             notifier.groups.lock().push(leadership.group);
-            if self.must_wake_engine || buffer.urgency == Urgency::Now {
+            if must_wake_engine || buffer.urgency == Urgency::Now {
                 (notifier.wake)();
             }
         }

@@ -166,9 +166,6 @@ pub(crate) struct ReplicaContext<D: Disk> {
     pub(crate) requires_voter_approval: bool,
     /// See [`crate::Engine::set_prepares_transfers`].
     pub(crate) prepares_transfers: bool,
-    /// Whether the turn may block on a shard's proposal buffer. It is false during
-    /// [`crate::Engine::process_pending_nonblocking`].
-    pub(crate) can_block: bool,
 }
 
 impl<D: Disk> ReplicaContext<D> {
@@ -342,10 +339,7 @@ impl<D: Disk> Replica<D> {
         self.promote(context);
 
         // New entries are written and sent in the turn that proposes them.
-        let is_postponed = matches!(
-            self.propose(crate::proposal::Urgency::Now, context),
-            lead::ProposeOutcome::Postponed
-        );
+        self.propose(crate::proposal::Urgency::Now, context);
         self.handle_ready(context)?;
         self.check_leadership(context);
 
@@ -357,7 +351,7 @@ impl<D: Disk> Replica<D> {
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }
-        Ok(has_housekeeping || is_postponed || self.can_apply())
+        Ok(has_housekeeping || self.can_apply())
     }
 
     /// Checks the invariants that hold at the end of every turn.

@@ -114,7 +114,6 @@ impl<D: Disk> Engine<D> {
                 has_new_claims: false,
                 requires_voter_approval: false,
                 prepares_transfers: false,
-                can_block: true,
             },
             replicas: BTreeMap::new(),
             placements: BTreeMap::new(),

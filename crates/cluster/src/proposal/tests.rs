@@ -27,6 +27,7 @@ fn leadership() -> Leadership {
         clock_offset_ms: 0,
         clock_ahead_ms: 0,
         buffer: Mutex::new(ProposalBuffer::starting_after(0)),
+        outbox: Mutex::default(),
         appended: AtomicU64::new(0),
         committed: AtomicU64::new(0),
         is_admission_paused: AtomicBool::new(false),
@@ -65,7 +66,9 @@ fn append_batch(leadership: &Leadership, count: usize) {
 fn entries_of(leadership: &Leadership) -> Vec<(u64, bool, Fact)> {
     let mut buffer = leadership.buffer.lock();
     buffer.seal(EntryEnd::BetweenBatches);
-    let entries = buffer.sealed.iter().map(|draft| {
+    let mut outbox = leadership.outbox.lock();
+    outbox.collect(&mut buffer);
+    let entries = outbox.sealed.iter().map(|draft| {
         let last = Fact::decode(facts(&draft.data).last().unwrap(), Content::Skip);
         (draft.fact_count, draft.ends_batch, last.unwrap())
     });

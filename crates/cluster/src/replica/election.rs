@@ -81,7 +81,7 @@ impl<D: Disk> Replica<D> {
         self.tick_snapshot_pauses();
         self.report_full_followers(context);
         let is_busy = self.hand_over_if_unfit(context)
-            || self.save_members()
+            || self.save_members(context)
             || intended.is_some_and(|intended| self.change_membership(intended, context));
         self.update_quorum_disk_space(context);
 
@@ -94,6 +94,13 @@ impl<D: Disk> Replica<D> {
             // This last heartbeat tells the followers to become quiescent too.
             self.raw_node.ping();
         }
+    }
+
+    /// Whether this replica is a quiescent follower whose leader is alive and still claims the term.
+    pub(super) fn follows_idle_leader(&self, context: &ReplicaContext<D>) -> bool {
+        let raft = &self.raw_node.raft;
+        self.timers.is_quiescent
+            && context.nodes.claimed_term(raft.leader_id, self.group) == Some(raft.term)
     }
 
     pub(super) fn step_down(&mut self) {

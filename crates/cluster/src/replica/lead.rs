@@ -48,12 +48,6 @@ pub(super) struct ProposedEntry {
     pub(super) bytes: u64,
 }
 
-pub(super) enum ProposeOutcome {
-    Done,
-    /// A batch of commands has locked the buffer, and the engine may not block.
-    Postponed,
-}
-
 impl LeaderState {
     /// Turns sealed entries into Raft entries, and records them as proposed. The last entry carries
     /// the change of membership.
@@ -150,6 +144,7 @@ impl<D: Disk> Replica<D> {
             clock_offset_ms: start_ms.checked_signed_diff(context.now_ms).unwrap_or(0),
             clock_ahead_ms: start_ms - majority_ms,
             buffer: Mutex::new(ProposalBuffer::starting_after(point.fact)),
+            outbox: Mutex::default(),
             appended: AtomicU64::new(point.fact),
             committed: AtomicU64::new(point.fact),
             is_admission_paused: AtomicBool::new(false),
@@ -201,27 +196,23 @@ impl<D: Disk> Replica<D> {
         };
         let leadership = leader.leadership;
 
-        // The flags change under the buffer's lock, so every later batch discards its own facts.
-        let mut buffer = leadership.buffer.lock();
+        // The flags change under the outbox's lock, so a running batch and every later one discard
+        // their own facts.
+        let mut outbox = leadership.outbox.lock();
         leadership.is_log_closed.store(true, Ordering::Release);
         leadership.has_ended.store(true, Ordering::Release);
-        // Sealing the open entry includes its bytes in the sum that is subtracted below.
-        buffer.seal(EntryEnd::BetweenBatches);
-        let buffered: usize = buffer
-            .sealed
-            .drain(..)
-            .map(|pending| pending.data.len())
-            .sum();
-        drop(buffer);
+        let buffered = std::mem::take(&mut outbox.buffered_bytes);
+        outbox.sealed.clear();
+        drop(outbox);
 
         let proposed: u64 = leader.proposed.iter().map(|entry| entry.bytes).sum();
         let notifier = &context.notifier;
         notifier
             .buffered_bytes
-            .fetch_sub(buffered as u64, Ordering::Relaxed);
+            .fetch_sub(buffered, Ordering::Relaxed);
         notifier
             .uncommitted_bytes
-            .fetch_sub(buffered as u64 + proposed, Ordering::Relaxed);
+            .fetch_sub(buffered + proposed, Ordering::Relaxed);
 
         context.events.push(Event::Demoted(leadership));
         if self.state.is_none() {
@@ -231,73 +222,84 @@ impl<D: Disk> Replica<D> {
         self.wake();
     }
 
-    /// Proposes the buffered facts, if their urgency is at least `urgency_min`.
-    pub(super) fn propose(
-        &mut self,
-        urgency_min: Urgency,
-        context: &mut ReplicaContext<D>,
-    ) -> ProposeOutcome {
-        let Some(leader) = &self.leader_state else {
-            return ProposeOutcome::Done;
-        };
-        // The limit on uncommitted entries does not apply to the call from a tick.
-        let is_within_limit =
-            urgency_min < Urgency::Now || leader.proposed.len() < UNCOMMITTED_ENTRIES_MAX;
-        self.propose_with(None, context, |buffer| {
-            is_within_limit && buffer.urgency >= urgency_min
-        })
+    /// Proposes the buffered facts, if their urgency is at least `urgency_min`. With
+    /// [`Urgency::Never`], even an empty entry is proposed. If a batch of commands is running, the
+    /// open entry follows at its end.
+    pub(super) fn propose(&mut self, urgency_min: Urgency, context: &mut ReplicaContext<D>) {
+        self.propose_with(urgency_min, None, context);
     }
 
     pub(super) fn propose_all_buffered(&mut self, context: &mut ReplicaContext<D>) {
-        self.propose_with(None, context, |_| true);
+        self.propose(Urgency::NextTick, context);
     }
 
-    /// Proposes all buffered facts, followed by a change of membership.
-    pub(super) fn propose_members(&mut self, members: Members, context: &mut ReplicaContext<D>) {
-        self.propose_with(Some(members), context, |_| true);
+    /// Proposes all buffered facts, followed by a change of membership. Returns false if the change
+    /// cannot be proposed now.
+    pub(super) fn propose_members(
+        &mut self,
+        members: Members,
+        context: &mut ReplicaContext<D>,
+    ) -> bool {
+        self.propose_with(Urgency::NextTick, Some(members), context)
     }
 
-    /// Proposes the sealed entries, then the open entry if `should_seal` returns true, and then the
-    /// change to `members`, if any.
+    /// Proposes the sealed entries, then the open entry if it is urgent enough, and then the change
+    /// to `members`, if any. Returns false if the log is closed, or if a running batch allowed only
+    /// the first of these steps.
     fn propose_with(
         &mut self,
-        members: Option<Members>,
+        urgency_min: Urgency,
+        mut members: Option<Members>,
         context: &mut ReplicaContext<D>,
-        should_seal: impl FnOnce(&ProposalBuffer) -> bool,
-    ) -> ProposeOutcome {
+    ) -> bool {
         self.check_leadership(context);
         let Some(leader) = self
             .leader_state
             .as_mut()
             .filter(|leader| !leader.leadership.is_log_closed())
         else {
-            return ProposeOutcome::Done;
+            return false;
         };
-        let buffer = &leader.leadership.buffer;
-        let mut buffer = match buffer.try_lock() {
-            Some(guard) => guard,
-            None if context.can_block => buffer.lock(),
-            None => return ProposeOutcome::Postponed,
-        };
+        let leadership = &leader.leadership;
+        let mut outbox = leadership.outbox.lock();
+        // The limit on uncommitted entries does not apply to the call from a tick.
+        let uncommitted = leader.proposed.len() + outbox.sealed.len();
+        if urgency_min < Urgency::Now || uncommitted < UNCOMMITTED_ENTRIES_MAX {
+            outbox.request(urgency_min);
+        }
 
-        if buffer.urgency != Urgency::Never && should_seal(&buffer) {
-            buffer.seal(EntryEnd::BetweenBatches);
+        let is_between_batches = outbox.batches == 0;
+        if is_between_batches {
+            let mut buffer = leadership.buffer.lock();
+            outbox.collect(&mut buffer);
+            if members.is_some() {
+                // A change of membership gets an empty entry of its own.
+                buffer.seal(EntryEnd::BetweenBatches);
+                outbox.collect(&mut buffer);
+            }
+            leadership
+                .appended
+                .store(buffer.appended(), Ordering::Release);
+        } else {
+            members = None;
         }
-        if members.is_some() {
-            // A change of membership gets an empty entry of its own.
-            buffer.seal(EntryEnd::BetweenBatches);
-        }
-        leader
-            .leadership
-            .appended
-            .store(buffer.appended(), Ordering::Release);
-        leader.checkpoint_after = buffer.checkpoint_after.take().or(leader.checkpoint_after);
-        let sealed = std::mem::take(&mut buffer.sealed);
-        drop(buffer);
+        leader.checkpoint_after = outbox.checkpoint_after.take().or(leader.checkpoint_after);
+        let sealed = outbox.take_sealed();
+        drop(outbox);
 
         let entries = leader.make_entries(sealed, members, context.now_ms);
         self.submit_to_raft(entries, context);
-        ProposeOutcome::Done
+        is_between_batches
+    }
+
+    /// Returns for how many ticks the shard's current batch is known to have run, or `None` if no
+    /// batch is running.
+    pub(super) fn batch_ticks(&self, context: &ReplicaContext<D>) -> Option<u64> {
+        let mut outbox = self.leader_state.as_ref()?.leadership.outbox.lock();
+        if outbox.batches == 0 {
+            return None;
+        }
+        Some(context.ticks - *outbox.busy_since_tick.get_or_insert(context.ticks))
     }
 
     fn submit_to_raft(&mut self, entries: Vec<eraftpb::Entry>, context: &mut ReplicaContext<D>) {

@@ -12,6 +12,7 @@ use raft::eraftpb::{ConfChange, ConfChangeType};
 use super::{Replica, ReplicaContext};
 use crate::error::ReplicaError;
 use crate::group::{GroupId, Members, NodeId};
+use crate::proposal::Urgency;
 
 impl<D: Disk> Replica<D> {
     /// Takes the next step towards the intended membership. Returns whether a change is under way.
@@ -46,15 +47,12 @@ impl<D: Disk> Replica<D> {
 
     /// Makes the commit of the last membership change durable, by requesting an empty entry. Each
     /// entry is stored with the current commit index. Returns true until that is on disk.
-    pub(super) fn save_members(&self) -> bool {
+    pub(super) fn save_members(&mut self, context: &mut ReplicaContext<D>) -> bool {
         let removal_needs_entry = self.members_before_removal.is_some()
             && self.last_index() <= self.members_changed_index;
         let is_unsaved = self.members != self.saved_members || removal_needs_entry;
-        if is_unsaved
-            && !self.is_syncing()
-            && let Some(leader) = &self.leader_state
-        {
-            leader.leadership.request_entry();
+        if is_unsaved && !self.is_syncing() {
+            self.propose(Urgency::Never, context);
         }
         is_unsaved
     }

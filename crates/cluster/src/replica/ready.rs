@@ -81,6 +81,10 @@ impl<D: Disk> Replica<D> {
             from == self.raw_node.raft.leader_id && term == self.raw_node.raft.term;
         if is_from_leader {
             self.reported_replicated_index = envelope.min_replicated_index;
+        } else if self.follows_idle_leader(context) {
+            // The sender may be the only node that cannot reach the leader. If its message woke
+            // this replica, the replica would get no heartbeats, time out and depose the leader.
+            return Ok(());
         }
         // The responses to a leader's last heartbeat must not wake the quiescent group again.
         if kind != MessageType::MsgHeartbeatResponse || !self.is_raft_leader() {

@@ -55,11 +55,11 @@ impl<D: Disk> Replica<D> {
             && is_membership_stable
             && !self.is_transfer_planned()
             && self.members.has_quorum(keeps_log);
-        if is_safe {
+        let has_started = is_safe && self.propose_members(self.members.without(node), context);
+        if has_started {
             self.rebuilds.pending_removal = Some((node, context.ticks + DROP_TIMEOUT_TICKS));
-            self.propose_members(self.members.without(node), context);
         }
-        is_safe
+        has_started
     }
 
     /// Reports the followers that stay behind for lack of space, and forgets those that do not.

@@ -14,9 +14,12 @@ use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
 use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, LogPosition};
+use crate::proposal::Urgency;
 
 /// Ticks that a write may take before the leader gives way to a follower with a faster disk.
 const STALL_TICKS: u64 = 60;
+/// Ticks that one batch of commands may take before the leader gives way: one minute.
+const BATCH_TICKS_MAX: u64 = 1200;
 
 /// Whether a transfer is planned again if the host cancels it. Only a required transfer is planned
 /// again.
@@ -61,6 +64,19 @@ impl<D: Disk> Replica<D> {
             .filter(|id| !nodes.has_alarm(*id))
             .collect();
         self.transfer_to_best(|id| without_alarm.contains(&id), context)
+    }
+
+    /// Transfers the leadership at once if the shard does not finish its batch of commands. Returns
+    /// whether a transfer has begun.
+    pub(crate) fn hand_over_if_stuck(&mut self, context: &mut ReplicaContext<D>) -> bool {
+        if self
+            .batch_ticks(context)
+            .is_none_or(|ticks| ticks < BATCH_TICKS_MAX)
+        {
+            return false;
+        }
+        let best = self.best_successor(|_, _| true, context);
+        best.is_some_and(|to| self.transfer(to, context))
     }
 
     /// Starts or plans a required transfer to the best voter that satisfies
@@ -156,12 +172,19 @@ impl<D: Disk> Replica<D> {
     /// Proposes all buffered facts, and makes the leadership discard later ones. Returns the end of
     /// the log, or `None` if the leadership has ended.
     pub(crate) fn close_log(&mut self, context: &mut ReplicaContext<D>) -> Option<ClosedLog> {
+        // The caller has locked the shard, so neither of these two batches waits for long. The first
+        // seals the open entry, and the second keeps other threads from sealing another one.
+        let leadership = Arc::clone(&self.leader_state.as_ref()?.leadership);
+        leadership.outbox.lock().request(Urgency::NextTick);
+        drop(leadership.begin_proposal());
+        let proposal = leadership.begin_proposal();
         self.propose_all_buffered(context);
-        let leadership = &self.leader_state.as_ref()?.leadership;
-        let buffer = leadership.buffer.lock();
         leadership.is_log_closed.store(true, Ordering::Release);
-        let last_fact = buffer.appended();
-        drop(buffer);
+        let last_fact = leadership.appended();
+        drop(proposal);
+        if !self.is_promoted() {
+            return None;
+        }
         Some(ClosedLog {
             last_fact,
             position: LogPosition::new(leadership.term, self.last_index(), last_fact),

@@ -3,9 +3,8 @@
 //! A *step* passes the queued input to the engine and carries out the resulting events. It runs on
 //! the thread that has the work, or on the replication thread (`state/inbox.rs`).
 //!
-//! Invariant: a step never waits for a shard's mutex, a socket or a commit. A step outside the
-//! replication thread also never waits for disk space, and it waits for a running batch of shard
-//! commands only when a leadership ends.
+//! Invariant: a step never waits for a shard's mutex, a batch of its commands, a socket or a commit.
+//! A step outside the replication thread also never waits for disk space.
 
 mod availability;
 mod engine_loop;

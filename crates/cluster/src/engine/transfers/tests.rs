@@ -206,6 +206,40 @@ fn a_drain_waits_for_the_host_plans_again_after_a_cancel_and_prefers_upgraded_no
 }
 
 #[test]
+fn a_shard_that_is_always_in_a_batch_keeps_its_leadership_and_commits() {
+    let mut cluster = Cluster::new();
+    let (_, leadership) = cluster.leader();
+    let earlier = append(&leadership);
+    let batch = leadership.begin_proposal();
+    cluster.tick(100);
+    assert!(leadership.committed() < earlier);
+
+    drop(batch);
+    let _next_batch = leadership.begin_proposal();
+    cluster.settle();
+    assert!(leadership.committed() >= earlier && !leadership.has_ended());
+}
+
+#[test]
+fn a_shard_that_is_stuck_for_a_minute_loses_its_leadership() {
+    let mut cluster = Cluster::new();
+    let (_, leadership) = cluster.leader();
+    append(&leadership);
+    let mut batch = leadership.begin_proposal();
+    let fact = batch.append(&Fact::Identity(1), 0);
+    cluster.tick(59_000 / TICK_MS);
+    assert!(!leadership.has_ended());
+    cluster.tick(3000 / TICK_MS);
+    assert_ne!(cluster.leader().0, 1);
+
+    drop(batch);
+    cluster.tick(2);
+    assert!(leadership.has_ended() && leadership.committed() < fact);
+    assert_eq!(cluster.engine(1).uncommitted_gauge().bytes(), 0);
+    assert_eq!(leadership.buffered_bytes(), 0);
+}
+
+#[test]
 fn a_host_that_prepares_nothing_has_its_groups_transferred_at_once() {
     let mut cluster = Cluster::new();
     cluster.engine(1).set_prepares_transfers(false);

@@ -111,11 +111,7 @@ fn run_step(
         engine.set_resources(resources(node));
         engine.tick(now_ms);
     }
-    let processed = match received {
-        Ok(()) if step.is_inline => engine.process_pending_nonblocking(now_ms),
-        Ok(()) => engine.process_pending(now_ms),
-        Err(error) => Err(error),
-    };
+    let processed = received.and_then(|()| engine.process_pending(now_ms));
     let has_more = processed.unwrap_or_else(|error| stop_node(&error.to_string()));
 
     let events = engine.take_events();

@@ -48,7 +48,7 @@ struct State {
 pub(crate) struct StepGuard<'a> {
     inbox: &'a Inbox,
     /// Whether the step runs outside the replication thread.
-    pub(crate) is_inline: bool,
+    is_inline: bool,
 }
 
 impl Inbox {
