@@ -16,9 +16,11 @@ use std::time::Duration;
 use menzil_core::forwarding::{CAPABILITY, MessageId, RELEASE_TAG};
 use menzil_core::{Publish, Request};
 use menzil_model::Name;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 
 use crate::cause::{CONSUMER_CANCELLED_TEXT, ErrorCause};
+use crate::leadership::MOVE_POLL_INTERVAL;
 use crate::spec::Queue;
 use crate::uri::{Protocol, Uri};
 
@@ -82,6 +84,8 @@ pub(crate) enum Event {
     ConsumerStarted,
     /// The number of ready messages, from the reply to a queue's declaration.
     QueueLength(u32),
+    /// A planned change of the leader of the end's virtual host waits for the end to be closed.
+    LeaderChanging,
 }
 
 /// Why an end failed. The end cannot be used again, unless the broker only refused a request and
@@ -161,17 +165,35 @@ impl BrokerConnection {
 
     async fn open_without_timeout(uri: &Uri, context: &ConnectContext) -> Result<Self, LinkError> {
         Ok(match uri.protocol {
-            Protocol::Local => match tunnel::Tunnel::open(&uri.vhost, context).await? {
-                Some(tunnel) => Self::Tunnel(Box::new(tunnel)),
-                None => Self::Local(Box::new(
-                    local::LocalConnection::open(&uri.vhost, context).await?,
-                )),
-            },
+            Protocol::Local => Self::open_in_cluster(&uri.vhost, context).await?,
             Protocol::Amqp091 => Self::Amqp091(Box::new(
                 amqp091::Amqp091Connection::open(uri, context).await?,
             )),
             Protocol::Amqp10 => Self::Amqp10(Box::new(
                 amqp10::Amqp10Connection::open(uri, context).await?,
+            )),
+        })
+    }
+
+    /// Opens an end in a virtual host of this broker. If its leader is changing, this waits for the
+    /// next one.
+    async fn open_in_cluster(vhost: &Name, context: &ConnectContext) -> Result<Self, LinkError> {
+        loop {
+            match Self::open_on_leader(vhost, context).await {
+                // Another node reports the cause only as text.
+                Err(error) if error.text == lost_leader_text(vhost) => {
+                    tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn open_on_leader(vhost: &Name, context: &ConnectContext) -> Result<Self, LinkError> {
+        Ok(match tunnel::Tunnel::open(vhost, context).await? {
+            Some(tunnel) => Self::Tunnel(Box::new(tunnel)),
+            None => Self::Local(Box::new(
+                local::LocalConnection::open(vhost, context).await?,
             )),
         })
     }
@@ -332,7 +354,11 @@ impl BrokerConnection {
     ) -> Result<(), LinkError> {
         match self {
             Self::Local(end) if should_read => end.receive_events(events).await,
-            Self::Local(_) => std::future::pending().await,
+            Self::Local(end) => {
+                end.admission.wait_for_move().await;
+                events.push(Event::LeaderChanging);
+                Ok(())
+            }
             Self::Tunnel(end) => end.receive_events(events, should_read).await,
             Self::Amqp091(end) if should_read => end.receive_events(events).await,
             Self::Amqp091(end) => Err(end.channel.hold().await.into()),

@@ -22,6 +22,7 @@ use menzil_base::log;
 use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
 use menzil_core::{Consume, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
+use menzil_node::driver::shard_driver::LinkAdmission;
 use tokio::time::Instant;
 
 use crate::cause::ErrorCause;
@@ -38,6 +39,7 @@ use crate::window::{Refusal, Window};
 
 use connect::open_destination;
 use excess::SharedMemoryUsage;
+pub use handover::LOCK_QUEUE_PREFIX;
 use handover::OrderCheck;
 pub(crate) use streams::KnownStreams;
 
@@ -59,6 +61,8 @@ const TOO_LARGE_ERROR: &str = "the next message exceeds message_bytes_max: raise
 pub(crate) enum DisconnectReason {
     Stopped,
     Restarted,
+    /// The virtual host of the link, or of its source, is getting another leader.
+    LeaderChanging,
     /// The shovel has reached the message count or the duration after which it deletes itself.
     Finished,
     Failed(LinkError),
@@ -100,6 +104,8 @@ pub(crate) struct Forwarder {
     deliveries_left: Option<u64>,
     sample: RateSample,
     is_busy: bool,
+    /// The end that must be closed, because its virtual host is getting another leader.
+    moving_end: Option<Side>,
     /// When the bindings on the source are next made again.
     rebind_at: Instant,
 }
@@ -129,10 +135,14 @@ fn is_classic(queue: &Queue) -> bool {
 impl Forwarder {
     /// Forwards messages until the source fails or the link is to disconnect. Updates `remaining`,
     /// the number of messages after which the shovel deletes itself.
-    pub(crate) async fn run(mut self, remaining: &mut Option<u64>) -> DisconnectReason {
+    pub(crate) async fn run(
+        mut self,
+        remaining: &mut Option<u64>,
+        admission: &mut LinkAdmission,
+    ) -> DisconnectReason {
         let cx = Arc::clone(&self.cx);
         let failed = |error| DisconnectReason::Failed(cx.add_error_context(Side::Source, &error));
-        let result = self.forward().await;
+        let result = self.forward(admission).await;
         match &result {
             Ok(_) => drop(tokio::time::timeout(DRAIN_TIMEOUT, self.drain()).await),
             Err(error) => streams::detect_deleted_stream(&cx, &self.queue, error),
@@ -155,10 +165,14 @@ impl Forwarder {
     }
 
     /// Moves messages until the link is to disconnect. An error means that the source has failed.
-    async fn forward(&mut self) -> Result<DisconnectReason, LinkError> {
+    async fn forward(
+        &mut self,
+        admission: &mut LinkAdmission,
+    ) -> Result<DisconnectReason, LinkError> {
         let cx = Arc::clone(&self.cx);
         let mut bindings = cx.bindings.clone();
         let mut interrupted = Box::pin(cx.wait_for_interrupt());
+        let mut move_begun = Box::pin(admission.wait_for_move());
         bindings.mark_changed();
         if cx.spec.consumer.federated_queue.is_some() {
             // This link consumes only on demand, so it runs even without a consumer.
@@ -170,6 +184,15 @@ impl Forwarder {
         loop {
             if self.deliveries_left == Some(0) && self.window.len() == 0 {
                 return Ok(DisconnectReason::Finished);
+            }
+            match self.moving_end.take() {
+                _ if cx.has_lost_leadership() => return Ok(DisconnectReason::LeaderChanging),
+                Some(Side::Source) => return Ok(DisconnectReason::LeaderChanging),
+                Some(Side::Destination) => {
+                    Box::pin(self.leave_destination()).await;
+                    continue;
+                }
+                None => {}
             }
             self.consume_if_wanted().await?;
 
@@ -201,6 +224,7 @@ impl Forwarder {
             tokio::select! {
                 biased;
                 reason = &mut interrupted => return Ok(reason),
+                () = &mut move_begun => return Ok(DisconnectReason::LeaderChanging),
                 Ok(()) = bindings.changed(), if self.upstream_bindings.is_some() => {
                     self.update_bindings().await?;
                 }
@@ -360,6 +384,7 @@ impl Forwarder {
                         self.deliveries_left.map(|count| count.min(length.into()));
                 }
             }
+            Event::LeaderChanging => self.moving_end = Some(Side::Source),
             Event::ConsumerStarted | Event::Confirm { .. } | Event::Returned(_) => {}
         }
     }
@@ -449,6 +474,7 @@ impl Forwarder {
                 let drops = self.cx.spec.destination.unroutable == UnroutableAction::Drop;
                 self.window.record_return(&message, drops);
             }
+            Event::LeaderChanging => self.moving_end = Some(Side::Destination),
             Event::Delivery { .. } | Event::ConsumerStarted | Event::QueueLength(_) => {}
         }
     }
@@ -507,18 +533,26 @@ impl Forwarder {
     /// must not reconnect.
     fn replace_destination(&mut self, error: &LinkError) -> Option<DisconnectReason> {
         let error = self.cx.add_error_context(Side::Destination, error);
-        let connecting = open_destination(Arc::clone(&self.cx), self.backoff.next_delay());
-        self.destination = Destination::Connecting(Box::pin(connecting));
-        self.retry_at = None;
-        self.window.restart();
-        // Stop at once if this node has lost its leadership. The new leader's shovel waits for this
-        // one to disconnect, and the supervisor may notice the change late.
-        let has_lost_leadership = handover::check_leadership(&self.cx).is_err();
-        if has_lost_leadership || self.cx.spec.options.reconnect_delay.is_zero() {
+        let pause = self.backoff.next_delay();
+        self.reconnect_destination(pause);
+        if self.cx.has_lost_leadership() || self.cx.spec.options.reconnect_delay.is_zero() {
             return Some(DisconnectReason::Failed(error));
         }
         self.cx.link.fail(error.cause, &error.text);
         None
+    }
+
+    /// Waits for the destination's confirms, and then connects to its next leader.
+    async fn leave_destination(&mut self) {
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.drain()).await;
+        self.reconnect_destination(Duration::ZERO);
+    }
+
+    fn reconnect_destination(&mut self, pause: Duration) {
+        let connecting = open_destination(Arc::clone(&self.cx), pause);
+        self.destination = Destination::Connecting(Box::pin(connecting));
+        self.retry_at = None;
+        self.window.restart();
     }
 
     /// Acknowledges up to `count_max` messages at the source. Returns whether more are left.

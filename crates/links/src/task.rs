@@ -23,6 +23,7 @@ use crate::federation::{
     Bindings, INTERNAL_EXCHANGE_SUFFIXES, delete_exchange, internal_exchange_name,
     queue_bind_request,
 };
+use crate::leadership::wait_for_admission;
 use crate::plan::{Plan, TaskKind};
 use crate::pump::{DisconnectReason, Forwarder};
 use crate::spec::{MessageLimit, Queue, Source, Spec};
@@ -137,6 +138,12 @@ impl Context {
     pub(crate) fn fail_destination(&self, error: &LinkError) {
         let error = self.add_error_context(Side::Destination, error);
         self.link.fail(error.cause, &error.text);
+    }
+
+    /// Whether another node may have taken over the link. The supervisor notices that only later.
+    pub(crate) fn has_lost_leadership(&self) -> bool {
+        let node = &self.connect_context.node;
+        self.shard.commit_progress.has_ended() && node.has_vhost(self.shard.name.as_bytes())
     }
 
     /// Completes when the link is to disconnect. It is cancel safe.
@@ -281,9 +288,13 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
     // shovel with `dest-import` may therefore limit its number of connections.
     let mut connections_left = import.and_then(|target| target.disconnects_max);
     loop {
+        let Some(mut admission) = wait_for_admission(link, &cx.shard, &cx.command).await else {
+            return false;
+        };
         let connected = tokio::select! {
             biased;
             reason = cx.wait_for_interrupt() => Err(reason),
+            () = admission.wait_for_move() => Err(DisconnectReason::LeaderChanging),
             result = Box::pin(Forwarder::connect(cx, remaining)) => {
                 result.map_err(DisconnectReason::Failed)
             }
@@ -294,12 +305,14 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
         let mut disconnect_reason = match connected {
             Ok(forwarder) => {
                 connections_left = connections_left.map(|count| count.saturating_sub(1));
-                let disconnect_reason = Box::pin(forwarder.run(&mut remaining)).await;
+                let disconnect_reason =
+                    Box::pin(forwarder.run(&mut remaining, &mut admission)).await;
                 link.status.lock().source_disconnects += 1;
                 disconnect_reason
             }
             Err(disconnect_reason) => disconnect_reason,
         };
+        drop(admission);
         // A connection that lasted or moved messages was healthy, so the next pause is short again.
         if clock.elapsed_since(started_ms) > delay
             || link.status.lock().forwarded > forwarded_before
@@ -307,7 +320,9 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
             backoff.reset();
         }
 
-        if let DisconnectReason::Failed(error) = &disconnect_reason {
+        if let DisconnectReason::Failed(error) = &disconnect_reason
+            && !cx.has_lost_leadership()
+        {
             let reason = &error.text;
             let is_exhausted = connections_left == Some(0);
             if is_exhausted {
@@ -326,7 +341,9 @@ async fn keep_connected(cx: &Arc<Context>) -> bool {
             };
         }
         match disconnect_reason {
-            DisconnectReason::Restarted | DisconnectReason::Failed(_) => {
+            DisconnectReason::Restarted
+            | DisconnectReason::LeaderChanging
+            | DisconnectReason::Failed(_) => {
                 link.set_state(State::Starting);
             }
             DisconnectReason::Stopped => return false,

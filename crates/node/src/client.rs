@@ -400,7 +400,7 @@ impl Client {
         self.pending_output
             .as_ref()
             .map(|(commit_index, _)| *commit_index)
-            .ok_or(DELETED)
+            .ok_or_else(|| ended_shard_error(&self.node, &self.shard))
     }
 
     /// Takes the next output, committed or not, and returns its credit to the shard.
@@ -475,6 +475,15 @@ fn permit_all(
         shard.permit(channel, request, &mut is_permitted)?;
     }
     Ok(())
+}
+
+/// Returns why a shard no longer serves its clients.
+fn ended_shard_error(node: &Node, shard: &ShardDriver) -> ClientError {
+    if node.cluster.is_some() && node.has_vhost(shard.name.as_bytes()) {
+        ClientError::Unavailable(NotLeader::TEXT)
+    } else {
+        DELETED
+    }
 }
 
 fn next_connection_id() -> ConnectionId {

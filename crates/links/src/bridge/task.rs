@@ -7,7 +7,7 @@ use std::time::Duration;
 use menzil_client::raw::Transport;
 use menzil_node::auth::sessions::bridges::Bridges;
 use menzil_node::driver::Node;
-use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -15,6 +15,7 @@ use super::handshake::{Handshake, Limits};
 use super::local::LocalSession;
 use super::relay::{Relay, SAMPLE_PERIOD, StopFuture};
 use super::{Bridge, STATE_DISCONNECTED};
+use crate::leadership::wait_for_admission;
 use crate::pump::DisconnectReason;
 use crate::status::{Link, State};
 use crate::task::{Backoff, TaskCommand, wait_for_interrupt};
@@ -94,7 +95,11 @@ async fn keep_connected(
         address_index = (address_index + 1) % bridge.addresses.len();
         uri.clone_into(&mut link.status.lock().destination_uri);
 
-        let mut stop = Box::pin(wait_for_interrupt(link, commands, None));
+        let Some(admission) = wait_for_admission(link, shard, commands).await else {
+            return;
+        };
+        // `stop` uses a clone, because the guard must last until the bridge has disconnected.
+        let mut stop = Box::pin(wait_for_stop(link, commands, admission.clone()));
         let connected = connect(handshake, link, node, &mut stop).await;
 
         let mut reason = match connected {
@@ -126,8 +131,9 @@ async fn keep_connected(
             };
             link.fail(error.cause, &format!("{uri}: {}{note}", error.text));
             let pause = backoff.next_delay().max(bridge.pause_min);
+            drop((stop, admission));
             reason = tokio::select! {
-                reason = &mut stop => reason,
+                reason = wait_for_interrupt(link, commands, None) => reason,
                 _ = node.clock.sleep(pause), if bridge.reconnects => continue,
             };
         }
@@ -138,6 +144,18 @@ async fn keep_connected(
             address_index = 0;
         }
         link.set_state(State::Starting);
+    }
+}
+
+/// Completes when the bridge must disconnect.
+async fn wait_for_stop(
+    link: &Link,
+    commands: &watch::Receiver<TaskCommand>,
+    mut admission: LinkAdmission,
+) -> DisconnectReason {
+    tokio::select! {
+        reason = wait_for_interrupt(link, commands, None) => reason,
+        () = admission.wait_for_move() => DisconnectReason::LeaderChanging,
     }
 }
 

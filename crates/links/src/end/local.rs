@@ -12,7 +12,7 @@ use menzil_node::auth::users::Tag;
 use menzil_node::client::{Client, ClientError};
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
-use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::driver::shard_driver::{LinkAdmission, ShardDriver};
 
 use super::{ConnectContext, Event, LinkError};
 use crate::cause::{ErrorCause, NO_VHOST_ACCESS_TEXT};
@@ -22,6 +22,8 @@ pub(crate) struct LocalConnection {
     node: Arc<Node>,
     pub(super) shard: Arc<ShardDriver>,
     creator: Option<Name>,
+    /// This field follows `client`, so that a move waits until the client is closed.
+    pub(super) admission: LinkAdmission,
 }
 
 impl From<ClientError> for LinkError {
@@ -50,12 +52,14 @@ impl LocalConnection {
                 format!("there is no vhost '{vhost}'")
             }
         })?;
+        let admission = shard.admit_link().ok_or_else(|| lost_leader_text(vhost))?;
         let client = open_client(&node, &shard, &identity).await?;
         Ok(Self {
             client,
             node,
             shard,
             creator: context.creator.clone(),
+            admission,
         })
     }
 
@@ -133,6 +137,16 @@ impl LocalConnection {
         &mut self,
         events: &mut Vec<Event>,
     ) -> Result<(), LinkError> {
+        tokio::select! {
+            biased;
+            () = self.admission.wait_for_move() => {}
+            result = Self::receive_output(&mut self.client, events) => return result,
+        }
+        events.push(Event::LeaderChanging);
+        Ok(())
+    }
+
+    async fn receive_output(client: &mut Client, events: &mut Vec<Event>) -> Result<(), LinkError> {
         let mut is_cancelled = false;
         let on_output = |output| match output {
             Output::Deliver {
@@ -170,7 +184,7 @@ impl LocalConnection {
             Output::Cancelled { .. } => is_cancelled = true,
             _ => {}
         };
-        self.client.next_batch(on_output).await?;
+        client.next_batch(on_output).await?;
         if is_cancelled {
             Err(LinkError::consumer_cancelled())
         } else {

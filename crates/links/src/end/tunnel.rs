@@ -36,6 +36,8 @@ pub(crate) struct Tunnel {
     unconfirmed: u64,
     /// Why the leader blocks publishers.
     blocked_reason: Option<String>,
+    /// Whether [`Event::LeaderChanging`] arrived during a request, and has yet to be reported.
+    is_leader_changing: bool,
 }
 
 /// The result of a successful request. The fields are meaningful only for a queue's declaration.
@@ -79,6 +81,7 @@ impl Tunnel {
             declared_stream: None,
             unconfirmed: 0,
             blocked_reason: None,
+            is_leader_changing: false,
         };
         let vhost = vhost.clone();
         let creator = context.creator.clone();
@@ -147,6 +150,10 @@ impl Tunnel {
         events: &mut Vec<Event>,
         should_read: bool,
     ) -> Result<(), LinkError> {
+        if std::mem::take(&mut self.is_leader_changing) {
+            events.push(Event::LeaderChanging);
+            return Ok(());
+        }
         if !should_read {
             loop {
                 self.connection.drive_io(should_read).await?;
@@ -193,6 +200,9 @@ impl Tunnel {
                     });
                 }
                 Some(TunnelResponse::Failed(error)) => return Err(error),
+                Some(TunnelResponse::Event(Event::LeaderChanging)) => {
+                    self.is_leader_changing = true
+                }
                 Some(TunnelResponse::Event(_) | TunnelResponse::Blocked(_)) => {}
                 None => self.connection.read_and_write().await?,
             }

@@ -66,6 +66,9 @@ impl Forwarder {
             has_same_cluster_name: false,
         };
         let queue = spec.source.queue(&uri.vhost);
+        // A refused lock closes the channel, so the lock precedes `basic.qos`.
+        let wait_started_at = Instant::now();
+        handover::lock_source(cx, &mut source, &queue, wait_started_at).await?;
         let length = streams::ensure_queue(cx, Side::Source, &mut source, &queue).await?;
 
         let upstream_bindings = bind_source(cx, &mut source, &mut peer, &queue.name).await?;
@@ -88,7 +91,7 @@ impl Forwarder {
             .await?;
 
         // The wait comes last, so that no other request separates it from `basic.consume`.
-        let length = handover::wait_for_no_consumers(cx, &mut source, &queue)
+        let length = handover::wait_for_no_consumers(cx, &mut source, &queue, wait_started_at)
             .await?
             .unwrap_or(length);
         let mut status = cx.link.status.lock();
@@ -119,6 +122,7 @@ impl Forwarder {
                 forwarded: status.forwarded,
             },
             is_busy: length > 0,
+            moving_end: None,
             rebind_at: Instant::now(),
         })
     }

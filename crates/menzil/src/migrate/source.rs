@@ -68,6 +68,10 @@ impl Source {
         source.add_internal_exchanges();
         source.remove_mqtt_sessions();
         source.pause_links();
+        // The migration's own shovels declare these queues.
+        source.queues.retain(|queue| {
+            !text_field(queue, "name").starts_with(menzil_links::LOCK_QUEUE_PREFIX)
+        });
         Ok(source)
     }
 

@@ -209,7 +209,7 @@ impl Session {
                 .ok_or(STOPPING)?;
         }
         let Some((commit_index, _)) = self.pending_output else {
-            return Err(DELETED);
+            return Err(super::ended_shard_error(&self.node, &self.shard));
         };
         self.node
             .log

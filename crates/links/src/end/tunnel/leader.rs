@@ -11,13 +11,14 @@ use std::time::Duration;
 use menzil_core::Publish;
 use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
+use menzil_node::feature_level;
 use tokio::time::{sleep, timeout};
 
 use super::pipe::FramedStream;
 use super::wire::{TunnelRequest, TunnelResponse};
 use super::{SERVICE, declared_queue};
 use crate::end::local::LocalConnection;
-use crate::end::{ConnectContext, LinkError, OPEN_TIMEOUT};
+use crate::end::{ConnectContext, Event, LinkError, OPEN_TIMEOUT};
 
 /// How often a waiting batch checks whether flow control lets it be published.
 const CREDIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -96,7 +97,7 @@ impl ServedEnd<'_> {
                 result = self.connection.drive_io(should_read) => result?,
                 result = self.end.receive_events(&mut events), if has_output_capacity => {
                     for event in events.drain(..) {
-                        queue_response(self.connection, &TunnelResponse::Event(event));
+                        self.forward_event(event)?;
                     }
                     result?;
                 }
@@ -108,6 +109,17 @@ impl ServedEnd<'_> {
             .sync(&self.end.shard.commit_progress)
             .await
             .map_err(|reason| reason.to_string().into())
+    }
+
+    fn forward_event(&mut self, event: Event) -> Result<(), LinkError> {
+        // An earlier release does not know this event, so its link reconnects as after a failure.
+        if matches!(event, Event::LeaderChanging)
+            && !self.node.has_feature_level(feature_level::RELEASE_0_4)
+        {
+            return Err(lost_leader_text(&self.end.shard.name).into());
+        }
+        queue_response(self.connection, &TunnelResponse::Event(event));
+        Ok(())
     }
 
     /// Carries out the requests that have arrived, until a publish must wait. Breaks at `Close`.

@@ -6,7 +6,7 @@
 //!           | Publish message | Close
 //! response := Done is_stream count | Failed code text | Blocked text
 //!           | Delivery flags [id] tag message | Confirm multiple is_accepted sequence
-//!           | Returned message | ConsumerStarted | QueueLength count
+//!           | Returned message | ConsumerStarted | QueueLength count | LeaderChanging
 //! ```
 //! `Open`, `ReopenChannel`, `Call` and `Close` are answered with `Done` or `Failed`. A method is
 //! encoded as in AMQP 0-9-1.
@@ -187,6 +187,7 @@ fn put_event(event: &Event, out: &mut Vec<u8>) {
             out.put_u8(RETURNED);
             put_message(message, out);
         }
+        Event::LeaderChanging => out.put_u8(LEADER_CHANGING),
         Event::ConsumerStarted => out.put_u8(CONSUMER_STARTED),
         Event::QueueLength(count) => {
             out.put_u8(QUEUE_LENGTH);
@@ -218,6 +219,7 @@ fn read_event(kind: u8, reader: &mut Reader<'_>) -> Option<Event> {
             sequence: reader.u64().ok()?,
         },
         RETURNED => Event::Returned(read_message(reader)?),
+        LEADER_CHANGING => Event::LeaderChanging,
         CONSUMER_STARTED => Event::ConsumerStarted,
         QUEUE_LENGTH => Event::QueueLength(reader.u32().ok()?),
         _ => return None,
@@ -275,3 +277,4 @@ const CONFIRM: u8 = 5;
 const RETURNED: u8 = 6;
 const CONSUMER_STARTED: u8 = 7;
 const QUEUE_LENGTH: u8 = 8;
+const LEADER_CHANGING: u8 = 9;
