@@ -16,7 +16,7 @@ PURGE = "queues/%2F/ready/contents"
 HARMLESS = set("""
     age buckets by columns consumer_details default_vhost describe disable_stats encoding focus force progress
     first_line import_id redirect_uri report_missing resource_server sort sort_reverse step timezone truncate usage
-    allow_discard import_position use_regex watch
+    allow_discard import_position resumable use_regex watch
 """.split())
 
 

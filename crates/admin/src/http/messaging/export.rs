@@ -3,7 +3,8 @@
 //! The export alternates between reading a chunk into memory and sending it. A chunk consists of
 //! batches, each of which has the messages that one read of the queue returns.
 //!
-//! Invariant: the response ends normally only if it is complete.
+//! Invariant: the response ends normally only if it is complete, or if its last line says where to
+//! continue on the next leader.
 //!
 //! A shard is the state of one virtual host.
 
@@ -17,14 +18,15 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use menzil_base::log;
 use menzil_base::message_line::MessageLine;
-use menzil_model::{Message, Properties};
+use menzil_model::{Message, Properties, QueueId};
+use menzil_node::feature_level;
 use menzil_node::inspection::reader::{Reader, spawn_blocking};
 use menzil_node::inspection::selection::{ScanBatch, Selection};
 use serde::ser::{SerializeMap as _, Serializer};
 
 use super::message_filter::Filter;
 use super::payload::PayloadEncoding;
-use super::position::destroyed_count;
+use super::position::{Position, destroyed_count};
 use super::selection::{self, RequeuedMessages};
 use crate::http::budget;
 use crate::http::prelude::*;
@@ -55,14 +57,18 @@ struct Export {
     reports_missing: bool,
     /// How many of the messages that were ready at the start have not been examined.
     unexamined: u64,
-    /// The queue's [`destroyed_count`] when the export began.
-    destroyed_at_start: u64,
+    /// The queue's [`destroyed_count`] when the export began, or `None` if an earlier request began it.
+    destroyed_at_start: Option<u64>,
+    /// The selection as a position, if the client can continue the export on the next leader.
+    position: Option<Position>,
 }
 
 /// The body of the response, as a state machine that sends one chunk and then reads the next.
 enum ExportBody {
     Sending(Box<Export>),
-    Reading(Pin<Box<dyn Future<Output = io::Result<Box<Export>>> + Send>>),
+    Reading(Pin<Box<dyn Future<Output = io::Result<ExportBody>> + Send>>),
+    /// The leader has changed, and only the line with the position is left to send.
+    Interrupted(Bytes),
     Ended,
 }
 
@@ -86,6 +92,8 @@ struct Line<'a> {
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/export", tag = "messages", params(
     ("count" = Option<u64>, Query, description = "Maximum number of messages; all by default"),
     ("report_missing" = Option<bool>, Query, description = "If messages left a queue before they were examined, adds a last line with their number as `missing`, and with the most of them that a purge, a TTL or a limit removed as `destroyed`"),
+    ("resumable" = Option<bool>, Query, description = "If the leader changes, ends the response normally, with a last line that has a position as `next`"),
+    ("after" = Option<String>, Query, description = "The `next` of the previous response. Repeat the conditions, and reduce `count` by the lines received"),
     ("key" = Option<String>, Query, description = "As in `…/scan`"),
     ("header" = Option<Vec<String>>, Query, description = "As in `…/scan`"),
     ("property" = Option<Vec<String>>, Query, description = "As in `…/scan`"),
@@ -102,12 +110,28 @@ pub(crate) async fn export(
     let count = query.number("count")?.unwrap_or(u64::MAX);
     let filter = Filter::from_query(&query)?;
     let is_unfiltered = filter.is_empty();
-    let (selection, queue) =
+    let (mut selection, queue) =
         selection::open(&request, &name, filter, RequeuedMessages::Exclude).await?;
+    let resumed = query.text("after").map(Position::parse).transpose()?;
+    if let Some(position) = &resumed {
+        resume_selection(&mut selection, position)?;
+    }
+    let is_resumed = resumed.is_some();
+    let unexamined = resumed
+        .as_ref()
+        .map_or(queue.ready, |position| position.unexamined);
+    // A leader of an earlier release would ignore `after`, and start again.
+    let position = if query.text("resumable") == Some("true")
+        && request.node.has_feature_level(feature_level::RELEASE_0_4)
+    {
+        resumed.or_else(|| Position::start(&selection, QueueId(0), &queue).ok())
+    } else {
+        None
+    };
     let expected_header = (is_unfiltered && !selection.is_stream).then(|| {
         [(
             HeaderName::from_static("menzil-expected"),
-            queue.ready.min(count).to_string(),
+            unexamined.min(count).to_string(),
         )]
     });
     let export = Box::new(Export {
@@ -115,11 +139,12 @@ pub(crate) async fn export(
         name,
         reader: budget::current_reader()?,
         reports_missing: query.text("report_missing") == Some("true") && !selection.is_stream,
-        unexamined: queue.ready,
-        destroyed_at_start: destroyed_count(&queue),
+        unexamined,
+        destroyed_at_start: (!is_resumed).then(|| destroyed_count(&queue)),
+        position,
         selection,
         remaining: count,
-        has_begun: false,
+        has_begun: is_resumed,
         chunk: ResponseBody::default(),
     });
     // A failure of the first chunk can still be reported with its reason.
@@ -138,7 +163,30 @@ pub(crate) async fn export(
     Ok((headers, counts, expected_header, memory_bytes, body).into_response())
 }
 
+/// Limits the selection to the messages that an interrupted export has not sent.
+fn resume_selection(selection: &mut Selection, position: &Position) -> Result<(), ApiError> {
+    let cursor = &selection.cursor;
+    if !position
+        .initial_state
+        .is_for_queue(&cursor.shard, cursor.queue)
+    {
+        return Err(ApiError::bad_request(
+            "after: it belongs to another queue, or to one that was deleted; omit it to start again",
+        ));
+    }
+    position.restrict(selection);
+    Ok(())
+}
+
 impl Export {
+    /// Returns the line that lets the client continue after the chunks that were read so far.
+    fn position_line(&mut self) -> Option<Bytes> {
+        let position = self.position.as_mut()?;
+        position.after = self.selection.cursor.after;
+        position.unexamined = self.unexamined;
+        Some(format!("{{\"next\":\"{position}\"}}\n").into())
+    }
+
     /// Waits until the memory budget allows loading messages, and reads the next chunk. Fails if
     /// the caller may no longer read the queue.
     async fn with_next_chunk(mut self: Box<Self>) -> Result<Box<Self>, ApiError> {
@@ -163,14 +211,22 @@ impl Export {
 
     /// Reads a later chunk. A failure is logged, because the response has begun and cannot report
     /// it.
-    async fn read_later_chunk(self: Box<Self>) -> io::Result<Box<Self>> {
-        let vhost = self.request.shard.name.clone();
+    async fn read_later_chunk(mut self: Box<Self>) -> io::Result<ExportBody> {
+        let shard = Arc::clone(&self.request.shard);
         let queue = self.name.name();
-        self.with_next_chunk().await.map_err(|error| {
+        let position_line = self.position_line();
+        let result = self.with_next_chunk().await;
+        if let Some(line) = position_line
+            && result.is_err()
+            && shard.admit_client().is_none()
+        {
+            return Ok(ExportBody::Interrupted(line));
+        }
+        result.map(ExportBody::Sending).map_err(|error| {
             log::warn(
                 "export of messages ended early",
                 &[
-                    ("virtual_host", &vhost),
+                    ("virtual_host", &shard.name),
                     ("queue", &queue),
                     ("why", &error.reason()),
                 ],
@@ -217,12 +273,13 @@ impl Export {
                 .shard
                 .inspect(|shard| shard.view_queue_by_id(id));
             let missing = self.unexamined;
-            // If the queue was deleted, all missing messages count as destroyed.
-            let destroyed = queue
-                .as_ref()
-                .map_or(u64::MAX, destroyed_count)
-                .saturating_sub(self.destroyed_at_start)
-                .min(missing);
+            // If the counters cannot be compared, all missing messages count as destroyed.
+            let destroyed = match (&queue, self.destroyed_at_start) {
+                (Some(queue), Some(before)) => {
+                    destroyed_count(queue).saturating_sub(before).min(missing)
+                }
+                _ => missing,
+            };
             let line = format!("{{\"missing\":{missing},\"destroyed\":{destroyed}}}\n");
             self.chunk.push(Payload::verbatim([Bytes::from(line)]));
         }
@@ -316,7 +373,12 @@ impl hyper::body::Body for ExportBody {
                     let next = ready!(next.as_mut().poll(cx));
                     // The body stays ended if the read has failed.
                     *self = Self::Ended;
-                    *self = Self::Sending(next?);
+                    *self = next?;
+                }
+                Self::Interrupted(line) => {
+                    let line = std::mem::take(line);
+                    *self = Self::Ended;
+                    return Poll::Ready(Some(Ok(Frame::data(line))));
                 }
                 Self::Ended => return Poll::Ready(None),
             }

@@ -171,6 +171,7 @@ pub(super) const MESSAGE_IMPORT: &[Field] = &[
     response("stopped"),
 ];
 pub(super) const EXPORT: &[Field] = &[
+    query("after", Presence),
     query("count", Value),
     query("key", Presence),
     query("header", Presence),
@@ -219,7 +220,12 @@ pub(super) const RECOVERY: &[Field] = &[
     response("recovered"),
 ];
 pub(super) const LEADERS: &[Field] = &[body("vhosts", Value)];
-pub(super) const LEADER: &[Field] = &[body("vhost", Value), body("node", Value), response("moved")];
+pub(super) const LEADER: &[Field] = &[
+    body("vhost", Value),
+    body("node", Value),
+    body("force", Value),
+    response("moved"),
+];
 
 // Diagnostics and compatibility
 pub(super) const TRACE_START: &[Field] = &[

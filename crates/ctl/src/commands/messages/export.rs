@@ -2,16 +2,19 @@
 //!
 //! The queue stays in use, so messages can leave it during the export. The command detects that in
 //! two ways: the header `menzil-expected` announces the number of messages, and a final line of the
-//! response reports the messages that left before the filter examined them.
+//! response reports the messages that left before the filter examined them. If the leader changes,
+//! the final line has a position instead, from which another request continues.
 
 use std::io::{self, BufRead as _, BufReader, BufWriter, IsTerminal as _, Read, Write};
 use std::path::PathBuf;
+use std::time::Instant;
 
 use clap::Args;
 use indicatif::ProgressBar;
 use serde_json::Value;
 
 use super::conditions::Conditions;
+use super::transfer::{RETRY_DELAY, RETRY_TIMEOUT};
 use super::{format_message_count, progress_bar, u64_field, unacknowledged_note};
 use crate::client::{Client, encode_path};
 use crate::commands::documents::show::terminal_safe_json;
@@ -43,7 +46,7 @@ impl Arguments {
 
         let count_max = self.count.unwrap_or(u64::MAX);
         let conditions = self.conditions.to_query_string();
-        let url = self.request_path(vhost, &conditions);
+        let url = self.request_path(vhost, &conditions, 0);
         let (headers, body) = client.get_with_headers(&url)?;
         let header = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
         // With a filter, the number of ready messages does not predict the size of the export.
@@ -59,12 +62,19 @@ impl Arguments {
         } else {
             progress_bar(total.map(|total| total.min(count_max)))
         };
+        let write_all = |output: &mut dyn Write| {
+            let mut report = write_lines(body, &mut *output, is_terminal, &bar)?;
+            while let Some(next) = report.get("next").and_then(Value::as_str) {
+                let path = self.request_path(vhost, &conditions, bar.position());
+                let body = request_rest(client, &format!("{path}&after={next}"))?;
+                report = write_lines(body, &mut *output, is_terminal, &bar)?;
+            }
+            Ok(report)
+        };
         let written = match &self.output {
-            Some(name) => write_file(name, DEFAULT_MODE, |file| {
-                write_lines(body, file, is_terminal, &bar)
-            })
-            .map_err(|error| io::Error::other(format!("{}: {error}", name.display()))),
-            None => write_lines(body, io::stdout().lock(), is_terminal, &bar),
+            Some(name) => write_file(name, DEFAULT_MODE, |mut file| write_all(&mut file))
+                .map_err(|error| io::Error::other(format!("{}: {error}", name.display()))),
+            None => write_all(&mut io::stdout().lock()),
         };
         // The progress bar counts the written messages even when it is hidden.
         let missing = header("menzil-expected")
@@ -107,13 +117,29 @@ impl Arguments {
         Ok(())
     }
 
-    fn request_path(&self, vhost: &str, conditions: &str) -> String {
+    fn request_path(&self, vhost: &str, conditions: &str, exported_count: u64) -> String {
         let route = encode_path(&["queues", vhost, &self.queue, "export"]);
-        let limit = self.count.map(|count| format!("&count={count}"));
+        let limit = self
+            .count
+            .map(|count| format!("&count={}", count.saturating_sub(exported_count)));
         format!(
-            "{route}?report_missing=true{}{conditions}",
+            "{route}?report_missing=true&resumable=true{}{conditions}",
             limit.unwrap_or_default()
         )
+    }
+}
+
+/// Requests the rest of an export, and retries while the virtual host has no leader.
+fn request_rest(client: &Client, path: &str) -> io::Result<impl Read + use<>> {
+    let started_at = Instant::now();
+    loop {
+        match client.get_with_headers(path) {
+            Ok((_, body)) => return Ok(body),
+            Err(error) if error.is_temporary() && started_at.elapsed() < RETRY_TIMEOUT => {
+                std::thread::sleep(RETRY_DELAY);
+            }
+            Err(error) => return Err(io::Error::other(error.to_string())),
+        }
     }
 }
 
@@ -149,7 +175,7 @@ fn report_unexamined(report: &Value) -> Result<(), Error> {
     Ok(())
 }
 
-/// Copies the messages to `output`. Returns the server's report of missing messages, or null. If
+/// Copies the messages to `output`. Returns the server's final report or position, or null. If
 /// `is_terminal` is true, characters that could control a terminal are escaped.
 fn write_lines(
     body: impl Read,
@@ -161,7 +187,7 @@ fn write_lines(
     let mut report = Value::Null;
     for line in BufReader::with_capacity(1 << 16, body).lines() {
         let line = line?;
-        if line.starts_with(r#"{"missing":"#) {
+        if line.starts_with(r#"{"missing":"#) || line.starts_with(r#"{"next":"#) {
             report = serde_json::from_str(&line)?;
             continue;
         }

@@ -25,8 +25,8 @@ use crate::prompt::confirm;
 /// The exit code after a second interrupt, which does not wait for the request.
 const EXIT_INTERRUPTED: i32 = 130;
 /// How long a request is repeated while the server is unavailable.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct Selection {
