@@ -15,6 +15,7 @@ mod lists;
 mod logins;
 mod logs;
 mod losses;
+mod moves;
 mod mqtt;
 mod mqtt_topics;
 mod node;
@@ -170,8 +171,8 @@ impl Verb {
             // The server responds only after it has processed all messages, of which there may be
             // millions.
             24 * 3600
-        } else if matches!(self, Self::Operations(_)) {
-            // Cluster operations wait for replicas to be copied.
+        } else if matches!(self, Self::Operations(_) | Self::Node(node::Verb::Stop(_))) {
+            // These commands wait for replicas or transient messages to be copied.
             3600
         } else {
             60

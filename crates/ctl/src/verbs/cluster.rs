@@ -5,8 +5,9 @@
 //! permissions and other metadata of the cluster.
 
 use clap::Subcommand;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::moves::{LossWatch, poll_while_moving, report_loss};
 use super::{Context, cluster_status, poll_until};
 use crate::error::{Error, Exit, NotFoundExt as _};
 use crate::output::field;
@@ -31,6 +32,9 @@ pub(crate) enum Verb {
         /// Name of the new leader, as shown by `cluster_status`
         #[arg(value_name = "NODE")]
         to: String,
+        /// Proceed even if transient messages would be lost
+        #[arg(long)]
+        force: bool,
     },
     /// Move the leader of a virtual host
     ///
@@ -39,6 +43,9 @@ pub(crate) enum Verb {
         /// Name of the new leader, as shown by `cluster_status`
         #[arg(value_name = "NODE")]
         to: String,
+        /// Proceed even if transient messages would be lost
+        #[arg(long)]
+        force: bool,
     },
     /// Wait until every queue has a quorum without this node
     #[command(hide = true, alias = "await_online_synchronized_mirror")]
@@ -58,8 +65,10 @@ impl Verb {
                 cluster_status::print_replicas(context, queue.as_deref())
             }
             Self::MetadataStoreStatus => cluster_status::print_catalog_replicas(context),
-            Self::TransferLeadership { queue, to } => move_leader_of_queue(context, &queue, &to),
-            Self::MoveLeader { to } => move_leader(context, &to)
+            Self::TransferLeadership { queue, to, force } => {
+                move_leader_of_queue(context, &queue, &to, force)
+            }
+            Self::MoveLeader { to, force } => move_leader(context, &to, force)
                 .or_not_found(Exit::Data, &format!("vhost {:?}", context.vhost())),
             Self::AwaitOnlineQuorumPlusOne => await_spare_quorum(context),
             Self::Eval { expression } => {
@@ -89,28 +98,41 @@ fn await_spare_quorum(context: &Context) -> Result<(), Error> {
 
 /// Checks that the queue exists, and moves the leader of its virtual host. All queues of a virtual
 /// host share one leader.
-fn move_leader_of_queue(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
+fn move_leader_of_queue(
+    context: &Context,
+    queue: &str,
+    node: &str,
+    force: bool,
+) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
     let found = client.get(&["queues", vhost, queue]);
     found.or_not_found(Exit::Data, &context.describe_object("queue", queue))?;
-    move_leader(context, node)
+    move_leader(context, node, force)
 }
 
-fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
+fn move_leader(context: &Context, node: &str, force: bool) -> Result<(), Error> {
     let client = &context.client;
     let vhost = context.vhost();
     let banner = format!("Moving the leader of vhost {vhost:?}, with all its queues, to {node}");
     context.output.print_banner(&banner);
-    let request = json!({"vhost": vhost, "node": node});
+    // Send the field `force` only if it is set, because releases before 0.4.0 refuse it.
+    let request = if force {
+        json!({"vhost": vhost, "node": node, "force": true})
+    } else {
+        json!({"vhost": vhost, "node": node})
+    };
     // Repeat the request until the server reports the move. A 503 is treated as temporary.
-    let is_moved = poll_until(context.timeout, || {
-        match client.post(&["cluster", "transfers"], &request) {
-            Err(error) if error.status == Some(503) => Ok(false),
-            other => other.map(|response| field(&response, "moved") == true),
-        }
-    })?;
-    if !is_moved {
+    let mut losses = LossWatch::default();
+    let step = || match client.post(&["cluster", "transfers"], &request) {
+        Err(error) if error.status == Some(503) => Ok(Value::Null),
+        other => other.inspect(|response| losses.observe(response)),
+    };
+    let moved = poll_while_moving(context.timeout, step, |response| {
+        field(response, "moved") == true
+    });
+    report_loss(losses.describe(|name| name == vhost).as_deref(), force)?;
+    if moved?.is_none() {
         return Err(Exit::Timeout.with_message("the leader has not moved yet"));
     }
     Ok(())

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::moves::{poll_while_moving, report_loss};
 use super::units::{Unit, parse_unit};
 use super::{Context, parse_json, poll_until};
 use crate::error::{Error, Exit};
@@ -128,7 +129,7 @@ pub(crate) struct Drain {
     /// Time for clients to disconnect first
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     grace: u64,
-    /// Proceed even if a cluster would lose a quorum
+    /// Proceed even if a cluster would lose a quorum or transient messages
     #[arg(long)]
     force: bool,
 }
@@ -139,7 +140,7 @@ pub(crate) struct Stop {
     /// Do not wait for the server to stop
     #[arg(long, alias = "no_wait")]
     no_wait: bool,
-    /// Proceed even if a cluster would lose a quorum
+    /// Proceed even if a cluster would lose a quorum or transient messages
     #[arg(long)]
     force: bool,
     /// Succeed if no server is running
@@ -309,22 +310,48 @@ fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
 fn drain(context: &Context, Drain { grace, force }: Drain) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let has_no_connections = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
-    let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
+    let was_serving = field(&client.get(&["maintenance"])?, "being_drained") != true;
     refuse_connections(context, force)?;
     poll_until(Duration::from_secs(grace), has_no_connections)?;
     output.print_banner("Closing connections");
-    client.put(&["maintenance"], &json!({"close_connections": true}))?;
+    let request = if force {
+        json!({"close_connections": true, "force": true})
+    } else {
+        json!({"close_connections": true})
+    };
+    if let Err(error) = client.put(&["maintenance"], &request) {
+        if was_serving && error.status == Some(409) {
+            client.delete(&["maintenance"])?;
+        }
+        return Err(error);
+    }
+
+    wait_for_hand_over(context, force)?;
     if !poll_until(context.timeout, has_no_connections)? {
         return Err(Exit::Timeout.with_message(
             "timed out waiting for connections to close; the server is still draining",
         ));
     }
-    if !poll_until(context.timeout, has_handed_over)? {
+    output.print_info("Drained. Run `revive` or restart the server to accept connections again.");
+    Ok(())
+}
+
+/// Waits until other nodes lead the virtual hosts of a draining node.
+fn wait_for_hand_over(context: &Context, force: bool) -> Result<(), Error> {
+    let request = || context.client.get(&["maintenance"]);
+    let has_ended = |state: &Value| field(state, "handing_over") != true;
+    let Some(state) = poll_while_moving(context.timeout, request, has_ended)? else {
         return Err(Exit::Timeout.with_message(
             "timed out waiting for other nodes to take over; the server is still draining",
         ));
+    };
+    report_loss(field(&state, "loss").as_str(), force)?;
+    if let Some(refusal) = field(&state, "refusal").as_str() {
+        return Err(Exit::Unavailable.with_message(refusal));
     }
-    output.print_info("Drained. Run `revive` or restart the server to accept connections again.");
+    if field(&state, "being_drained") == false {
+        return Err(Exit::Unavailable.with_message("the node was revived during the drain"));
+    }
     Ok(())
 }
 
@@ -356,7 +383,8 @@ fn stop(context: &Context, options: &Stop) -> Result<(), Error> {
     } else {
         "stop"
     };
-    client.send(client.request("POST", target), b"{}")?;
+    let response = client.send(client.request("POST", target), b"{}")?;
+    report_loss(field(&response, "loss").as_str(), options.force)?;
     if options.no_wait {
         return Ok(());
     }

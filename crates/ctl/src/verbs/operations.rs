@@ -7,6 +7,7 @@ use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use super::lists::fetch;
+use super::moves::{LossWatch, report_loss};
 use super::{Context, parse_pattern, poll_until};
 use crate::error::{Error, Exit, NotFoundExt as _};
 use crate::output::{array_items, field, print_warning, value_text};
@@ -26,7 +27,7 @@ pub(crate) enum Verb {
         /// Node name, as shown by `cluster_status`
         #[arg(value_name = "NODE")]
         name: String,
-        /// Proceed even if the other nodes lack a quorum, and do not wait
+        /// Accept the loss of a quorum or transient messages, and do not wait
         #[arg(long)]
         force: bool,
         /// Refused: a removal needs a running member
@@ -148,6 +149,7 @@ fn wait_for_removal(context: &Context, removal: &Value) -> Result<(), Error> {
     let is_this_node = field(removal, "is_this_node") == true;
     let mut progress = Value::Null;
     let mut has_stopped = false;
+    let mut losses = LossWatch::default();
     let mut reporter = WaitReporter::new();
     let is_done = poll_until(context.timeout, || {
         reporter.report(context, &progress);
@@ -159,6 +161,8 @@ fn wait_for_removal(context: &Context, removal: &Value) -> Result<(), Error> {
             Err(error) if error.status == Some(503) => {}
             Err(error) => return Err(error),
         }
+        losses.observe(&progress);
+        check_leaders_move(&progress)?;
         Ok(has_stopped || field(&progress, "removed") == true)
     })?;
     if !is_done {
@@ -169,7 +173,23 @@ fn wait_for_removal(context: &Context, removal: &Value) -> Result<(), Error> {
     } else {
         "The node is removed."
     });
-    Ok(())
+    // A node that was not running had lost its transient messages before this command.
+    let was_running = field(removal, "is_running") == true;
+    let is_forced = false;
+    report_loss(losses.describe(|_| was_running).as_deref(), is_forced)
+}
+
+/// Fails if a removal waits for a virtual host that cannot move without a loss.
+fn check_leaders_move(progress: &Value) -> Result<(), Error> {
+    let not_moved = field(progress, "not_moved").as_object();
+    let Some((vhost, reason)) = not_moved.into_iter().flatten().next() else {
+        return Ok(());
+    };
+    Err(Exit::Unavailable.with_message(format!(
+        "vhost '{vhost}' cannot move: {}. The removal continues once it can; use --force to accept \
+         the loss",
+        value_text(reason)
+    )))
 }
 
 fn recover(context: &Context, vhost: &str, accept_data_loss: bool) -> Result<(), Error> {
@@ -200,6 +220,7 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
     });
 
     let mut progress = Value::Null;
+    let mut losses = LossWatch::default();
     let mut reporter = WaitReporter::new();
     let is_done = poll_until(context.timeout, || {
         reporter.report(context, &progress);
@@ -214,6 +235,7 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
             }
             Err(error) => return Err(error),
         };
+        losses.observe(&progress);
         // A response without the field `balanced`, such as RabbitMQ's, counts as finished.
         Ok(field(&progress, "balanced") != false)
     })?;
@@ -225,7 +247,8 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
     }
 
     print_rebalance_result(context, &progress);
-    Ok(())
+    let is_forced = false;
+    report_loss(losses.describe(|_| true).as_deref(), is_forced)
 }
 
 fn request_rebalance_step(context: &Context, vhosts: Option<&[String]>) -> Result<Value, Error> {

@@ -40,6 +40,7 @@ mod losses;
 mod obstacles;
 mod outgoing;
 mod promotion;
+pub mod status;
 mod transport;
 
 use std::sync::Arc;
@@ -47,7 +48,10 @@ use std::time::Duration;
 
 pub use crate::driver::move_request::{ExportedConnection, MoveRequest, StopRequest};
 pub use crate::driver::move_state::{MovedClient, Promotion};
-pub use hand_over::{interrupt_in_process_clients, transfer_leaderships};
+pub use hand_over::{
+    begin_hand_over, hand_over_before_stop, interrupt_in_process_clients, transfer_leaderships,
+};
+pub(crate) use losses::{Force, force};
 pub(crate) use obstacles::query_obstacles;
 pub(crate) use outgoing::{Plan, begin};
 pub use promotion::set_promotion_hook;
@@ -63,6 +67,8 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     apply_feature_level(node);
     transport::serve(node, cluster);
     obstacles::serve(node, cluster);
+    losses::serve(node, cluster);
+    status::serve(node, cluster);
     cluster
         .runtime
         .spawn(hand_over::complete_drains(Arc::clone(node)));

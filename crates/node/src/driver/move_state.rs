@@ -32,7 +32,7 @@ pub struct MoveState {
     /// The moves that run or wait for their turn.
     pub(crate) running: AtomicUsize,
     /// Rises while this node copies a handoff. Only a change of the value has a meaning.
-    pub(crate) progress: AtomicU64,
+    pub progress: AtomicU64,
     /// Limits the concurrent moves to [`MOVES_MAX`].
     pub(crate) permits: Semaphore,
     pub(crate) send_budget: HandoffBudget,
@@ -42,6 +42,9 @@ pub struct MoveState {
     /// When and why a move was last cancelled.
     pub(crate) failures: Mutex<BTreeMap<GroupId, MoveFailure>>,
     pub(crate) forced: Mutex<ForcedMoves>,
+    /// For each group, the last term in which this node took over without a handoff although the
+    /// previous leader may have had transient messages.
+    pub(crate) loss_terms: Mutex<BTreeMap<GroupId, u64>>,
     /// The outcome of the last drain or stop.
     pub hand_over: Mutex<HandOverReport>,
     pub counters: Mutex<MoveCounters>,
@@ -69,13 +72,25 @@ pub(crate) struct ForcedMoves {
     pub(crate) requests: BTreeMap<(GroupId, u64), Instant>,
 }
 
-/// What went wrong when a drain or a stop moved this node's leaderships.
+/// The record of a drain or a stop, which moves all leaderships of this node.
 #[derive(Clone, Default)]
 pub struct HandOverReport {
+    /// The virtual hosts that had transient messages when it began.
+    pub(crate) at_risk: Vec<VhostAtRisk>,
     /// Why it was cancelled. The node then continues to serve.
     pub refusal: Option<String>,
     /// The messages that it has lost.
     pub loss: Option<String>,
+}
+
+/// A virtual host that has transient messages on this node.
+#[derive(Clone)]
+pub(crate) struct VhostAtRisk {
+    pub(crate) name: Name,
+    pub(crate) group: GroupId,
+    pub(crate) term: u64,
+    /// The text that names the messages, such as `3 transient messages in vhost '/'`.
+    pub(crate) description: String,
 }
 
 /// Totals since the start of the process.
@@ -144,6 +159,7 @@ impl MoveState {
             receive_budget: HandoffBudget::new(bytes_max),
             handoffs: Mutex::default(),
             failures: Mutex::default(),
+            loss_terms: Mutex::default(),
             forced: Mutex::default(),
             hand_over: Mutex::default(),
             counters: Mutex::default(),

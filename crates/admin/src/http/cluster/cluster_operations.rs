@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_node::cluster::moves::status::MoveStatus;
+use menzil_node::cluster::operations::FORCE_ADVICE;
 use menzil_node::cluster::operations::rebalance::{self, RebalanceReport, StepOutcome};
 use menzil_node::cluster::operations::recovery;
 use menzil_node::cluster::operations::removal::{self, Progress};
@@ -24,7 +26,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Removal {
     /// The node's name.
     node: String,
-    /// Whether to proceed although the remaining nodes lack a quorum. Default: false.
+    /// Whether to proceed although the remaining nodes lack a quorum, or transient messages would
+    /// be lost. Default: false.
     force: Option<bool>,
 }
 
@@ -43,6 +46,7 @@ pub(crate) async fn begin_removal(
         ok(&json!({
             "id": begun.id,
             "is_this_node": begun.id == cluster.local_id(),
+            "is_running": cluster.view().live_nodes.contains(&begun.id),
             "lacks_quorum": begun.lacks_quorum,
         }))
     })
@@ -50,6 +54,7 @@ pub(crate) async fn begin_removal(
 }
 
 /// Returns whether a node is `removed`, and otherwise what the removal is `waiting_for`.
+/// `not_moved` lists the virtual hosts that stay with the node because a move would lose messages.
 #[cfg_attr(
     test,
     utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")
@@ -58,10 +63,26 @@ pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<S
     let cluster = node.cluster.as_ref().ok_or_else(ApiError::not_found)?;
     let id = id.parse().map_err(|_| ApiError::not_found())?;
     let progress = removal::progress(&node.catalog.read(), &cluster.view(), id);
-    ok(&match progress.ok_or_else(ApiError::not_found)? {
-        Progress::Leaving(groups) => json!({"removed": false, "waiting_for": groups}),
+    let progress = progress.ok_or_else(ApiError::not_found)?;
+    let moves = MoveStatus::query(&node, cluster).await;
+    let response = match progress {
+        Progress::Leaving(groups) => {
+            json!({"removed": false, "waiting_for": groups, "not_moved": moves.failures(id)})
+        }
         Progress::Removed => json!({"removed": true}),
-    })
+    };
+    ok(&with_move_status(response, &node, &moves))
+}
+
+/// Adds the fields by which a client that repeats a request follows the moves. `progress` changes
+/// while messages are copied, and a virtual host's entry in `loss_terms` rises with each loss.
+fn with_move_status(mut response: Value, node: &Node, moves: &MoveStatus) -> Value {
+    if let Value::Object(fields) = &mut response {
+        let loss_terms = moves.loss_terms(&node.catalog.read());
+        fields.insert("progress".to_owned(), json!(moves.progress()));
+        fields.insert("loss_terms".to_owned(), json!(loss_terms));
+    }
+    response
 }
 
 #[derive(Deserialize)]
@@ -129,7 +150,8 @@ fn loss_warnings(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
     utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")
 )]
 pub(crate) async fn rebalance_step(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    step_response(run_rebalance_step(node, caller.identity.name.clone()).await?)
+    let step = run_rebalance_step(Arc::clone(&node), caller.identity.name.clone()).await?;
+    step_response(&node, step).await
 }
 
 #[derive(Deserialize)]
@@ -146,17 +168,20 @@ pub(crate) async fn rebalance_leaders(
     State(node): State<Arc<Node>>,
     Body(body): Body<LeaderSelection>,
 ) -> Reply {
-    run_blocking(move || {
-        step_response(match &node.cluster {
-            Some(cluster) => rebalance::step_for_vhosts(&node, cluster, &body.vhosts)?,
-            None => StepOutcome::Balanced(RebalanceReport::default()),
-        })
-    })
-    .await
+    let shared_node = Arc::clone(&node);
+    let step = run_blocking(move || match &shared_node.cluster {
+        Some(cluster) => Ok(rebalance::step_for_vhosts(
+            &shared_node,
+            cluster,
+            &body.vhosts,
+        )?),
+        None => Ok(StepOutcome::Balanced(RebalanceReport::default())),
+    });
+    step_response(&node, step.await?).await
 }
 
-fn step_response(step: StepOutcome) -> Reply {
-    ok(&match step {
+async fn step_response(node: &Node, step: StepOutcome) -> Reply {
+    let response = match step {
         StepOutcome::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
         StepOutcome::Balanced(report) if report.not_moved.is_empty() => {
             json!({"balanced": true, "leaders": report.leader_counts})
@@ -164,7 +189,12 @@ fn step_response(step: StepOutcome) -> Reply {
         StepOutcome::Balanced(report) => {
             json!({"balanced": true, "leaders": report.leader_counts, "not_moved": report.not_moved})
         }
-    })
+    };
+    let Some(cluster) = &node.cluster else {
+        return ok(&response);
+    };
+    let moves = MoveStatus::query(node, cluster).await;
+    ok(&with_move_status(response, node, &moves))
 }
 
 /// Rebalances a cluster in the background. Has no effect on a single node.
@@ -201,14 +231,18 @@ pub(crate) struct LeaderTransfer {
     vhost: String,
     /// The name of a node that has a replica of it.
     node: String,
+    /// Whether to proceed although transient messages would be lost. Default: false.
+    force: Option<bool>,
 }
 
-/// Moves the leader of a virtual host. Repeat it until `moved` is true.
+/// Moves the leader of a virtual host. Repeat it until `moved` is true. If its entry in
+/// `loss_terms` has risen meanwhile, the leader has changed without its transient messages.
 #[cfg_attr(test, utoipa::path(post, path = "/api/cluster/transfers", tag = "service", request_body = LeaderTransfer))]
 pub(crate) async fn transfer_leader(
     State(node): State<Arc<Node>>,
     Body(body): Body<LeaderTransfer>,
 ) -> Reply {
+    let moves = MoveStatus::query(&node, cluster_of(&node)?).await;
     run_blocking(move || {
         let cluster = cluster_of(&node)?;
         let name = &body.node;
@@ -220,19 +254,21 @@ pub(crate) async fn transfer_leader(
             .members()
             .into_iter()
             .find(|peer| peer.name == *name && status.members.contains(name));
+        let respond = |moved: bool| ok(&with_move_status(json!({ "moved": moved }), &node, &moves));
         if is_moved {
-            return ok(&json!({ "moved": true }));
+            return respond(!target.is_some_and(|peer| moves.is_starting(peer.id, group)));
         }
 
         if let Some(target) = target {
-            let is_moving =
-                rebalance::move_leader(&node, cluster, group, target.id).map_err(|error| {
+            let is_forced = body.force.unwrap_or_default();
+            let is_moving = rebalance::move_leader(&node, cluster, group, target.id, is_forced)
+                .map_err(|error| {
                     let reason =
                         format!("the leader of vhost {:?} cannot move: {error}", body.vhost);
                     ApiError::new(StatusCode::CONFLICT, "not_movable", reason)
                 })?;
             if is_moving {
-                return ok(&json!({ "moved": false }));
+                return respond(false);
             }
         }
         Err(ApiError::bad_request(format_args!(
@@ -259,6 +295,15 @@ fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
     node.cluster
         .as_ref()
         .ok_or_else(|| ApiError::bad_request("this node is not in a cluster"))
+}
+
+/// Returns the 409 for an unforced drain or stop that would lose messages.
+pub(crate) fn not_movable_error(reason: &str) -> ApiError {
+    ApiError::new(StatusCode::CONFLICT, "not_movable", refusal_text(reason))
+}
+
+pub(crate) fn refusal_text(reason: &str) -> String {
+    format!("the node keeps its virtual hosts: {reason}. {FORCE_ADVICE}")
 }
 
 /// Returns the 409 for an unforced drain or stop that would break a quorum.

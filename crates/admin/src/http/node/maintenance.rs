@@ -3,8 +3,11 @@
 //! A drained node refuses new connections, and by default also closes the existing ones and hands
 //! its leaderships to other nodes. Reviving it ends that state.
 
+use std::sync::atomic::Ordering;
+
 use axum::Extension;
 use menzil_base::log;
+use menzil_node::cluster::moves;
 use menzil_node::cluster::operations::quorum;
 use menzil_node::cluster::state::Cluster;
 use menzil_node::connections::maintenance::Stage;
@@ -12,7 +15,9 @@ use menzil_node::connections::maintenance::Stage;
 use super::process::{SOCKET_ONLY_ERROR, require_socket};
 use crate::definitions::at_start;
 use crate::http::Peer;
-use crate::http::cluster::cluster_operations::quorum_critical_error;
+use crate::http::cluster::cluster_operations::{
+    not_movable_error, quorum_critical_error, refusal_text,
+};
 use crate::http::diagnostics::overview::check_node;
 use crate::http::prelude::*;
 
@@ -22,7 +27,8 @@ use crate::http::prelude::*;
 pub(crate) struct Drain {
     /// Whether to close existing connections and hand over leaderships. Default: true.
     close_connections: Option<bool>,
-    /// Whether to proceed although a cluster's quorum depends on this node. Default: false.
+    /// Whether to proceed although a cluster's quorum depends on this node, or transient messages
+    /// would be lost. Default: false.
     force: Option<bool>,
     /// Whether this is RabbitMQ's `stop_app`, which permits a reset. Default: false.
     stop_app: Option<bool>,
@@ -36,19 +42,33 @@ struct Maintenance {
     /// Only in a cluster: whether the node is drained and still has leaderships to hand over.
     #[serde(skip_serializing_if = "Option::is_none")]
     handing_over: Option<bool>,
+    /// Only in a cluster: a number that changes while messages are copied to other nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    progress: Option<u64>,
+    /// Why the last drain was cancelled, if it was. The node then serves as before.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refusal: Option<String>,
+    /// The transient messages that the last drain lost, if it lost any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    loss: Option<String>,
 }
 
 /// Returns whether the node is drained, and its number of client connections.
 #[cfg_attr(test, utoipa::path(get, path = "/api/maintenance", tag = "service",
     responses((status = 200, body = Maintenance))))]
 pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
+    let cluster = node.cluster.as_ref();
+    let being_drained = node.maintenance.is_draining();
+    let handing_over = cluster.map(|cluster| is_handing_over(&node, cluster));
+    // The report is complete before a drain ends, so it is read last.
+    let report = node.moves.hand_over.lock().clone();
     ok(&Maintenance {
-        being_drained: node.maintenance.is_draining(),
+        being_drained,
         connections: node.client_count(),
-        handing_over: node
-            .cluster
-            .as_ref()
-            .map(|cluster| is_handing_over(&node, cluster)),
+        handing_over,
+        progress: cluster.map(|_| node.moves.progress.load(Ordering::Relaxed)),
+        refusal: report.refusal.as_deref().map(refusal_text),
+        loss: report.loss,
     })
 }
 
@@ -61,16 +81,24 @@ fn is_handing_over(node: &Node, cluster: &Cluster) -> bool {
 }
 
 /// Refuses new connections and closes existing ones, until a `DELETE` or a restart.
+///
+/// In a cluster, the leaders move in the background. Repeat `GET /api/maintenance` until
+/// `handing_over` is false, and then check its `refusal` and `loss`.
 #[cfg_attr(test, utoipa::path(put, path = "/api/maintenance", tag = "service", request_body = Drain))]
 pub(crate) async fn drain(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Body(body): Body<Drain>,
 ) -> Reply {
-    if !body.force.unwrap_or_default() && !node.maintenance.is_draining() {
+    let is_forced = body.force.unwrap_or_default();
+    if !is_forced && !node.maintenance.is_draining() {
         quorum::check_can_drain(&node).map_err(quorum_critical_error)?;
     }
     let closes_connections = body.close_connections.unwrap_or(true);
+    let has_begun = node.maintenance.is_close_deferred() || node.maintenance.closes_connections();
+    if closes_connections && (is_forced || !has_begun) {
+        begin_hand_over(&node, is_forced).await?;
+    }
     log::warn(
         "draining: refusing new connections",
         &[
@@ -87,6 +115,15 @@ pub(crate) async fn drain(
         node.enter_maintenance(Stage::Stopped);
     }
     no_content()
+}
+
+/// Prepares a drain or a stop. Unless it is forced, this fails if it would lose messages.
+pub(super) async fn begin_hand_over(node: &Arc<Node>, is_forced: bool) -> Result<(), ApiError> {
+    let node = Arc::clone(node);
+    run_blocking(move || {
+        moves::begin_hand_over(&node, is_forced).map_err(|reason| not_movable_error(&reason))
+    })
+    .await
 }
 
 /// Deletes all virtual hosts, users and parameters of a single node, then creates the defaults and

@@ -3,15 +3,18 @@
 use axum::Extension;
 use menzil_base::config::{LogLevel, Settings};
 use menzil_base::log;
+use menzil_node::cluster::moves;
 
+use super::maintenance::begin_hand_over;
 use crate::http::Peer;
-use crate::http::cluster::cluster_operations::quorum_critical_error;
+use crate::http::cluster::cluster_operations::{not_movable_error, quorum_critical_error};
 use crate::http::prelude::*;
 
 /// Starts a graceful shutdown.
 ///
 /// Available only on the socket in the data directory, because a remote user could not start the
-/// server again. Refused if a cluster would lose a quorum, unless `force=true`.
+/// server again. Refused if a cluster would lose a quorum or transient messages, unless
+/// `force=true`. A node of a cluster responds once its leaders have moved, and names any `loss`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/stop", tag = "service"))]
 pub(crate) async fn stop(
     State(node): State<Arc<Node>>,
@@ -22,12 +25,34 @@ pub(crate) async fn stop(
         &peer,
         "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
     )?;
-    if !query.flag("force") {
+    let is_forced = query.flag("force");
+    if !is_forced {
         menzil_node::cluster::operations::quorum::check_can_stop(&node)
             .map_err(quorum_critical_error)?;
     }
+    begin_hand_over(&node, is_forced).await?;
+    // The task continues if the client disconnects.
+    tokio::spawn(hand_over_and_stop(node, is_forced))
+        .await
+        .map_err(ApiError::internal)?
+}
+
+async fn hand_over_and_stop(node: Arc<Node>, is_forced: bool) -> Reply {
+    let report = moves::hand_over_before_stop(&node).await;
+    if !is_forced && let Some(loss) = &report.loss {
+        let reason = format!("{loss}. The node is still running; repeat the command to stop it");
+        return Err(
+            ApiError::new(StatusCode::CONFLICT, "messages_lost", reason).with_possible_effect()
+        );
+    }
+    if let Some(reason) = &report.refusal {
+        return Err(not_movable_error(reason));
+    }
     node.stop_requested.notify_one();
-    no_content()
+    match report.loss {
+        Some(loss) => ok(&json!({ "loss": loss })),
+        None => no_content(),
+    }
 }
 
 #[derive(Deserialize)]

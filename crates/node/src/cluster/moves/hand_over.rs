@@ -1,21 +1,37 @@
-//! Waits for the leaderships to move, before a drain or a stop closes the node's own clients.
+//! Moves all leaderships of this node, before a drain or a stop closes the node's own clients.
 //!
 //! A *move* is the planned transfer of one virtual host to another leader. A *drain* takes the node
 //! out of service for maintenance.
+//!
+//! Invariant: a drain or a requested stop that would lose messages is cancelled, unless it is
+//! forced. A stop by a signal is never cancelled, and logs what it loses.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_cluster::NodeId;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::status::MoveStatus;
+use super::{losses, obstacles};
 use crate::cluster::state::Cluster;
+use crate::connections::maintenance::Stage;
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
+use crate::driver::move_state::{HandOverReport, VhostAtRisk};
 
-/// The wait ends if the number of virtual hosts that this node leads does not fall for this long.
+/// The wait ends if no virtual host has moved and nothing has been copied for this long.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node that is stopping waits for its moves in total, even if they make progress.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest wait for the new leaders to import their handoffs.
+const IMPORT_TIMEOUT: Duration = Duration::from_mins(1);
+const IMPORT_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The most virtual hosts that one refusal lists.
+const LISTED_VHOSTS_MAX: usize = 10;
 /// The longest wait while no move runs, because no successor has caught up or is elected.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the last output of other nodes' clients.
@@ -23,18 +39,185 @@ const TUNNELS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which progress is checked. It does not add to the pause of any client.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Transfers this node's leaderships to other nodes, and waits a limited time for that.
-pub async fn transfer_leaderships(node: &Node) {
-    if let Some(cluster) = &node.cluster {
-        node.moves.forced.lock().is_leaving = true;
-        cluster.engine().set_draining(true);
-        wait_for_moves(node, cluster, || true).await;
+/// Prepares a drain or a requested stop. Unless it is forced, this fails with the reason if a move
+/// would lose messages. Blocks the thread.
+pub fn begin_hand_over(node: &Node, is_forced: bool) -> Result<(), String> {
+    if !has_other_members(node) {
+        return Ok(());
     }
+    let at_risk = losses::find_vhosts_at_risk(node);
+    let refusals = at_risk.iter().filter_map(|vhost| {
+        let shard = node.shards.get_by_group(vhost.group)?;
+        let reason = obstacles::estimate_handoff_bytes(node, &shard).err()?;
+        Some(format!(
+            "{} would be lost, because {reason}",
+            vhost.description
+        ))
+    });
+    if !is_forced && let Some(refusals) = join_texts(refusals) {
+        return Err(refusals);
+    }
+    node.moves.failures.lock().clear();
+    node.moves.forced.lock().is_hand_over_forced = is_forced;
+    *node.moves.hand_over.lock() = HandOverReport {
+        at_risk,
+        ..HandOverReport::default()
+    };
+    Ok(())
+}
+
+/// Moves the leaderships after [`begin_hand_over`], while a requested stop can still be cancelled.
+/// Unless the stop is forced, the node stays in service after a refusal or a loss.
+pub async fn hand_over_before_stop(node: &Arc<Node>) -> HandOverReport {
+    let Some(cluster) = &node.cluster else {
+        return HandOverReport::default();
+    };
+    if node.keeps_connections() && has_other_members(node) {
+        cluster.engine().set_draining(true);
+        wait_for_moves(node, cluster, || !is_cancelled(node)).await;
+        check_outcome(node, cluster).await;
+    }
+    let report = node.moves.hand_over.lock().clone();
+    if report.loss.is_some() && !losses::are_all_forced(node) {
+        cluster
+            .engine()
+            .set_draining(node.maintenance.closes_connections());
+    }
+    report
+}
+
+/// Transfers this node's leaderships before the process ends, even if that loses messages. It waits
+/// a limited time.
+pub async fn transfer_leaderships(node: &Node) {
+    let Some(cluster) = &node.cluster else { return };
+    node.moves.forced.lock().is_leaving = true;
+    let _report = StopReport {
+        node,
+        cluster,
+        at_risk: losses::find_vhosts_at_risk(node),
+    };
+    cluster.engine().set_draining(true);
+    let _ = timeout(STOP_TIMEOUT, wait_for_moves(node, cluster, || true)).await;
+}
+
+/// Logs the messages that a stop loses. It does so when it is dropped, because a second signal
+/// abandons the wait.
+struct StopReport<'a> {
+    node: &'a Node,
+    cluster: &'a Cluster,
+    /// The virtual hosts that had transient messages when the stop began.
+    at_risk: Vec<VhostAtRisk>,
+}
+
+impl Drop for StopReport<'_> {
+    fn drop(&mut self) {
+        let remaining = losses::find_vhosts_at_risk(self.node);
+        // The shard of a move that has reached its pause is already empty.
+        let is_moving = self.node.moves.running.load(Ordering::Acquire) > 0;
+        let interrupted = self.at_risk.iter().filter(|vhost| {
+            is_moving
+                && !is_served_here(self.node, vhost)
+                && new_leader(self.cluster, vhost).is_none()
+        });
+        for vhost in remaining.iter().chain(interrupted) {
+            log::warn(
+                "stopping before a virtual host has moved, which loses its transient messages; \
+                 `menzil ctl stop` waits until they are copied",
+                &[("virtual_host", &vhost.name), ("lost", &vhost.description)],
+            );
+        }
+    }
+}
+
+/// Finds out whether the new leaders have the transient messages. It records a loss, and cancels
+/// the drain or stop if messages have not moved.
+async fn check_outcome(node: &Arc<Node>, cluster: &Cluster) {
+    if !has_other_members(node) {
+        return;
+    }
+    let at_risk = node.moves.hand_over.lock().at_risk.clone();
+    let mut not_moved = Vec::new();
+    let deadline = Instant::now() + IMPORT_TIMEOUT;
+    while !at_risk.is_empty() && Instant::now() < deadline {
+        let status = MoveStatus::query(node, cluster).await;
+        let lost = at_risk
+            .iter()
+            .filter(|vhost| status.loss_term(vhost.group) > Some(vhost.term));
+        node.moves.hand_over.lock().loss = describe(lost).map(|messages| {
+            format!("a leader changed without its messages, which lost {messages}")
+        });
+
+        not_moved.clone_from(&at_risk);
+        not_moved.retain(|vhost| is_between_leaders(node, cluster, &status, vhost));
+        // A forced command does not wait for a quorum.
+        let cannot_wait = losses::are_all_forced(node) && cluster.catalog_leader().is_err();
+        if not_moved.is_empty() || is_cancelled(node) || cannot_wait {
+            break;
+        }
+        sleep(IMPORT_POLL_INTERVAL).await;
+    }
+
+    let shared_node = Arc::clone(node);
+    let remaining = spawn_blocking(move || losses::find_vhosts_at_risk(&shared_node));
+    not_moved.extend(remaining.await.unwrap_or_default());
+    if let Some(messages) = describe(not_moved.iter()) {
+        cancel(
+            node,
+            cluster,
+            &format!("no other node has taken over {messages}"),
+        );
+    }
+}
+
+/// Whether this node has given up the virtual host, and no other node serves it yet.
+fn is_between_leaders(
+    node: &Node,
+    cluster: &Cluster,
+    status: &MoveStatus,
+    vhost: &VhostAtRisk,
+) -> bool {
+    node.has_vhost(vhost.name.as_bytes())
+        && !is_served_here(node, vhost)
+        && new_leader(cluster, vhost).is_none_or(|leader| status.is_starting(leader, vhost.group))
+}
+
+fn is_served_here(node: &Node, vhost: &VhostAtRisk) -> bool {
+    node.shards
+        .get_by_group(vhost.group)
+        .is_some_and(|shard| !shard.is_deleted())
+}
+
+/// Returns the virtual host's leader, if that is another node.
+fn new_leader(cluster: &Cluster, vhost: &VhostAtRisk) -> Option<NodeId> {
+    let leader = cluster.view().claims.get(&vhost.group)?.leader;
+    (leader != cluster.local_id()).then_some(leader)
+}
+
+fn has_other_members(node: &Node) -> bool {
+    node.cluster.is_some() && node.catalog.read().members.iter().len() > 1
+}
+
+fn is_cancelled(node: &Node) -> bool {
+    node.moves.hand_over.lock().refusal.is_some()
+}
+
+fn describe<'a>(vhosts: impl Iterator<Item = &'a VhostAtRisk>) -> Option<String> {
+    join_texts(vhosts.map(|vhost| vhost.description.clone()))
+}
+
+/// Joins one text for each virtual host. Returns `None` if there is none.
+fn join_texts(mut texts: impl Iterator<Item = String>) -> Option<String> {
+    let mut listed: Vec<_> = texts.by_ref().take(LISTED_VHOSTS_MAX).collect();
+    let omitted = texts.count();
+    if omitted > 0 {
+        listed.push(format!("the same applies to {omitted} more"));
+    }
+    (!listed.is_empty()).then(|| listed.join("; "))
 }
 
 /// Cancels the drain or the requested stop, if there is one, so that the node serves again.
 pub(super) fn cancel(node: &Node, cluster: &Cluster, reason: &str) {
-    if super::losses::are_all_forced(node) || !cluster.engine().is_draining(cluster.local_id()) {
+    if losses::are_all_forced(node) || !cluster.engine().is_draining(cluster.local_id()) {
         return;
     }
     log::warn(
@@ -42,7 +225,7 @@ pub(super) fn cancel(node: &Node, cluster: &Cluster, reason: &str) {
         &[("why", &reason)],
     );
     node.moves.hand_over.lock().refusal = Some(reason.to_owned());
-    node.enter_maintenance(crate::connections::maintenance::Stage::Serving);
+    node.enter_maintenance(Stage::Serving);
 }
 
 /// Marks the in-process clients of all shards as being closed by the broker, so that their
@@ -63,6 +246,12 @@ pub(super) async fn complete_drains(node: Arc<Node>) {
             node.maintenance.close_deferred.notified().await;
             wait_for_moves(&node, cluster, || node.maintenance.is_close_deferred()).await;
             if node.maintenance.is_close_deferred() {
+                check_outcome(&node, cluster).await;
+            }
+            if node.maintenance.is_close_deferred() && is_cancelled(&node) {
+                // A move has failed while the drain was still being started.
+                node.enter_maintenance(Stage::Serving);
+            } else if node.maintenance.is_close_deferred() {
                 node.maintenance.end_deferral();
                 node.wake_connections();
             }
@@ -76,12 +265,13 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, should_wait: impl Fn() -
     let mut move_seen_at = Instant::now();
     let mut progressed_at = move_seen_at;
     let mut led_count_min = usize::MAX;
+    let mut last_progress = 0;
     // A node that holds a leader's exported state may be about to lead that virtual host.
     let may_lead_next = || !node.moves.handoffs.lock().is_empty();
     while should_wait() {
-        if node.moves.running.load(Ordering::Acquire) > 0 {
+        if node.moves.running.load(Ordering::Acquire) > 0 || may_lead_next() {
             move_seen_at = Instant::now();
-        } else if !may_lead_next() && !cluster.engine().has_transferable_leadership() {
+        } else if !cluster.engine().has_transferable_leadership() {
             break;
         }
 
@@ -90,8 +280,10 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, should_wait: impl Fn() -
             .all()
             .filter(|shard| !shard.is_deleted())
             .count();
-        if led_count < led_count_min {
-            led_count_min = led_count;
+        let progress = node.moves.progress.load(Ordering::Relaxed);
+        if led_count < led_count_min || progress != last_progress {
+            led_count_min = led_count_min.min(led_count);
+            last_progress = progress;
             progressed_at = Instant::now();
         }
         if progressed_at.elapsed() > MOVES_TIMEOUT || move_seen_at.elapsed() > SUCCESSOR_TIMEOUT {

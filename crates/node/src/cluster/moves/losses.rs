@@ -4,13 +4,19 @@
 //! Invariant: only an operator's `--force` and the stop of the process force a move.
 
 use std::fmt;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use menzil_cluster::Leadership;
+use menzil_cluster::{GroupId, Leadership, NodeId};
+use serde::{Deserialize, Serialize};
 
+use crate::cluster::state::Cluster;
 use crate::driver::Node;
+use crate::driver::move_state::VhostAtRisk;
 use crate::driver::shard_driver::ShardDriver;
 
+const SERVICE: &str = "force-moves";
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Counting locks the shard, so it ends at this number of messages.
 const COUNT_MAX: usize = 100_000;
 /// How long a request to force one move is valid. Its sender repeats it until the leader has moved.
@@ -43,6 +49,71 @@ pub(super) fn explain(messages: Option<TransientMessages>, reason: &str) -> Stri
     match messages {
         Some(messages) => format!("{messages} would be lost, because {reason}"),
         None => reason.to_owned(),
+    }
+}
+
+/// Returns the virtual hosts that have transient messages on this node. Blocks the thread.
+pub(super) fn find_vhosts_at_risk(node: &Node) -> Vec<VhostAtRisk> {
+    node.shards
+        .all()
+        .filter_map(|shard| {
+            let leadership = shard.commit_progress.leadership()?;
+            let messages = TransientMessages::count(&shard)?;
+            Some(VhostAtRisk {
+                name: shard.name.clone(),
+                group: leadership.group,
+                term: leadership.term,
+                description: format!("{messages} in vhost '{}'", shard.name),
+            })
+        })
+        .collect()
+}
+
+/// The moves that an operator forces.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Force {
+    /// The move of one leadership.
+    Move { group: u64, term: u64 },
+    /// All moves of a node that is being removed.
+    Removal,
+}
+
+/// Tells `leader` that these moves may lose messages. Returns false if it does not answer, or runs
+/// a release before 0.4.0. Blocks the thread.
+pub(crate) fn force(node: &Node, cluster: &Cluster, leader: NodeId, request: Force) -> bool {
+    if leader == cluster.local_id() {
+        record_force(node, request);
+        return true;
+    }
+    let peers = Arc::clone(&cluster.peers);
+    let call = async move {
+        tokio::time::timeout(
+            ANSWER_TIMEOUT,
+            peers.call::<_, ()>(leader, SERVICE, &request),
+        )
+        .await
+    };
+    matches!(cluster.block_on(call), Some(Ok(Ok(()))))
+}
+
+/// Registers the service that answers [`force`].
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    cluster.peers.answer(SERVICE, move |_, request: Force| {
+        record_force(&node, request);
+        std::future::ready(())
+    });
+}
+
+fn record_force(node: &Node, request: Force) {
+    let mut forced = node.moves.forced.lock();
+    match request {
+        Force::Move { group, term } => {
+            forced
+                .requests
+                .insert((GroupId(group), term), Instant::now());
+        }
+        Force::Removal => forced.is_leaving = true,
     }
 }
 

@@ -84,6 +84,13 @@ fn find_local_obstacles(node: &Node, groups: &[u64]) -> Obstacles {
 
 fn find_obstacle(node: &Node, group: GroupId) -> Option<String> {
     let shard = node.shards.get_by_group(group)?;
+    // A move that is under way makes its own estimate. Commands ask repeatedly meanwhile, and each
+    // estimate would lock the shard.
+    let leadership = shard.commit_progress.leadership()?;
+    let is_moving = node.cluster.as_ref()?.engine().confirm_transfer(leadership);
+    if is_moving && final_failure(node, group).is_none() {
+        return None;
+    }
     let Err(reason) = estimate_handoff_bytes(node, &shard) else {
         let reason = final_failure(node, group)?;
         return Some(format!(

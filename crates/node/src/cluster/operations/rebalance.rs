@@ -14,8 +14,8 @@ use menzil_base::log;
 use menzil_cluster::{Claim, GroupId, NodeId};
 use menzil_model::Name;
 
-use super::describe_groups;
-use crate::cluster::moves::query_obstacles;
+use super::{FORCE_ADVICE, describe_groups};
+use crate::cluster::moves::{Force, force, query_obstacles};
 use crate::cluster::state::{Cluster, View};
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
@@ -189,20 +189,39 @@ fn obstacles_by_vhost(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<Stri
 }
 
 /// Asks a group's leader to transfer its leadership to `to`. Returns `Ok(false)` if that node is
-/// not in service, and an error if the move would lose messages. This blocks the thread.
+/// not in service, and an error if the move would lose messages and is not forced. This blocks the
+/// thread.
 pub fn move_leader(
     node: &Node,
     cluster: &Cluster,
     group: GroupId,
     to: NodeId,
+    is_forced: bool,
 ) -> Result<bool, String> {
     if !nodes_in_service(&node.catalog.read(), cluster).contains(&to) {
         return Ok(false);
     }
-    if let Some(reason) = query_obstacles(node, cluster, [group]).remove(&group) {
-        return Err(reason);
+    let view = cluster.view();
+    let is_force_accepted = is_forced
+        && view.claims.get(&group).is_some_and(|claim| {
+            let request = Force::Move {
+                group: group.0,
+                term: claim.term,
+            };
+            force(node, cluster, claim.leader, request)
+        });
+    if !is_force_accepted
+        && let Some(reason) = query_obstacles(node, cluster, [group]).remove(&group)
+    {
+        return Err(if is_forced {
+            format!(
+                "{reason}. A leader that runs a release before 0.4.0 ignores --force; drain it instead"
+            )
+        } else {
+            format!("{reason}. {FORCE_ADVICE}")
+        });
     }
-    request_transfers(cluster, &cluster.view(), &[(group, to)].into());
+    request_transfers(cluster, &view, &[(group, to)].into());
     Ok(true)
 }
 

@@ -12,7 +12,8 @@ use menzil_base::log;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::Name;
 
-use super::describe_groups;
+use super::{FORCE_ADVICE, describe_groups};
+use crate::cluster::moves::{Force, force, query_obstacles};
 use crate::cluster::state::{Cluster, View};
 use crate::driver::Node;
 use crate::metadata::catalog::Catalog;
@@ -34,7 +35,7 @@ pub enum Progress {
 }
 
 /// Marks the named member as leaving. Unless `is_forced` is set, this fails if a group would lose
-/// its quorum. It blocks the thread.
+/// its quorum, or a virtual host its transient messages. It blocks the thread.
 pub fn begin(
     node: &Node,
     cluster: &Cluster,
@@ -42,6 +43,9 @@ pub fn begin(
     name: &str,
     is_forced: bool,
 ) -> Result<StartedRemoval, ChangeError> {
+    if !is_forced {
+        check_leaders_can_move(node, cluster, name)?;
+    }
     let removal = change_catalog(node, user, |draft| {
         let mut member = find_member(&draft.catalog, name)?.clone();
         let id = member.peer.id;
@@ -80,7 +84,36 @@ pub fn begin(
         "removing a node from the cluster",
         &[("node", &name), ("user", user)],
     );
+    if is_forced && cluster.view().live_nodes.contains(&removal.id) {
+        force(node, cluster, removal.id, Force::Removal);
+    }
     Ok(removal)
+}
+
+/// Fails if a virtual host that the named member leads cannot move without a loss.
+fn check_leaders_can_move(node: &Node, cluster: &Cluster, name: &str) -> Result<(), String> {
+    let catalog = node.catalog.read();
+    // The change of the catalog reports an unknown name.
+    let Ok(member) = find_member(&catalog, name) else {
+        return Ok(());
+    };
+    let view = cluster.view();
+    let led = view
+        .claims
+        .values()
+        .filter(|claim| claim.leader == member.peer.id);
+    let obstacles = query_obstacles(node, cluster, led.map(|claim| claim.group));
+    let groups = describe_groups(&catalog, |group| obstacles.contains_key(&group));
+    let first_reason = catalog
+        .groups
+        .iter()
+        .find_map(|(_, group)| obstacles.get(&GroupId(group.id)));
+    match groups.zip(first_reason) {
+        Some((groups, reason)) => Err(format!(
+            "{name} cannot hand over {groups}: {reason}. {FORCE_ADVICE}"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Finds a member by name. If a replaced node and its successor share the name, returns the

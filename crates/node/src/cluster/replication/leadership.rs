@@ -127,6 +127,9 @@ fn promote(
     let should_report_loss = node.keeps_connections()
         && shard.may_have_lost_transient_messages()
         && (moved_clients.is_none() || !shard.pending_clients().is_empty());
+    if should_report_loss && moved_clients.is_none() {
+        moves::status::record_loss(node, catalog, &leadership);
+    }
 
     let driver = Arc::new(ShardDriver::new(
         leadership.shard,
