@@ -23,7 +23,7 @@
 //!
 //! A module imports only from lower layers. The layers, lowest first:
 //!
-//! 1. `api` (commands and effects of all protocols), `budget` and `statistics`
+//! 1. `api` (commands and effects of all protocols), `budget`, `feature_level` and `statistics`
 //! 2. `arguments` and `memory`
 //! 3. `headers`
 //! 4. `topology` (exchanges and bindings)
@@ -37,6 +37,8 @@ mod api;
 mod arguments;
 mod budget;
 mod delivery;
+#[doc(hidden)]
+pub mod feature_level;
 mod headers;
 mod memory;
 mod mqtt;
@@ -119,14 +121,14 @@ pub use self::{
         ClientDelivery, ClientInFlight, mqtt_properties_as_amqp, shared_filter_of_name,
         shared_queue_hint,
     },
-    policy::Inclusion,
+    policy::{Inclusion, check_policy_level},
     queue::{Arrival, OldestArrivals},
     shard::{
-        ActionStep, DryRunTotals, FullTargets, Handoff, HandoffExport, ImportTarget, ImportedLine,
-        InterceptorMode, ObjectLimit, ObjectLimits, OldestEntriesView, PublishInterceptors,
-        QueueUser, ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry, ReplayedMessage,
-        ResumedSessionClient, RetainedLevel, ShardRules, TransferOutcome, TransferSource,
-        TransferTarget, batch_split_fact, is_resume_fact,
+        ActionStep, DryRunTotals, FullTargets, Handoff, HandoffCopy, HandoffDecoder, HandoffExport,
+        ImportTarget, ImportedLine, InterceptorMode, ObjectLimit, ObjectLimits, OldestEntriesView,
+        PublishInterceptors, QueueUser, ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry,
+        ReplayedMessage, ResumedSessionClient, RetainedLevel, ShardRules, TransferOutcome,
+        TransferSource, TransferTarget, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

@@ -95,7 +95,7 @@ pub use operator::reroute::{
 };
 pub use operator::transfer::{TransferOutcome, TransferSource};
 pub use queues::age::OldestEntriesView;
-pub use replication::handoff::{Handoff, HandoffExport};
+pub use replication::handoff::{Handoff, HandoffCopy, HandoffDecoder, HandoffExport};
 pub use replication::resume::{batch_split_fact, is_resume_fact};
 pub use session::ReceiveLimits;
 pub use session::{Permitted, ResumedSessionClient, SessionClient};

@@ -6,8 +6,9 @@ mod workload;
 use std::sync::Arc;
 
 use menzil_core::{
-    Command, Consume, Effect, ExchangeDeclare, Handoff, Log as _, QueueDeclare, Request,
-    SessionOpen, SessionRequest, ShardSettings, TopicPublish, TopicRights, forwarding,
+    Command, Consume, Effect, ExchangeDeclare, Handoff, HandoffCopy, HandoffDecoder, Log as _,
+    QueueDeclare, Request, SessionOpen, SessionRequest, ShardSettings, TopicPublish, TopicRights,
+    forwarding,
 };
 use menzil_model::fact::SessionChange;
 use menzil_model::{Fact, Properties, QueueId, Table, Value};
@@ -115,6 +116,57 @@ fn the_queues_of_a_connection_without_a_record_end_with_it() {
         assert!(successor.shard.view_queue(b"own").is_none());
         assert_eq!(successor.shard.view_queue(b"used").is_some(), moved == [2]);
     }
+}
+
+/// Returns a leader whose queue `q` has this many transient messages, which are paged out.
+fn leader_with_backlog(count: usize) -> Leader {
+    let mut leader = leader();
+    let fields = [("x-queue-mode", Value::LongString(b"lazy"))];
+    leader.request((1, 1), Request::QueueDeclare(declare("q", true, &fields)));
+    for number in 0..count {
+        send(&mut leader, "q", &format!("{number:400}"), 1);
+    }
+    leader
+}
+
+#[test]
+fn a_copied_backlog_is_not_sent_again_with_the_export() {
+    let mut leader = leader_with_backlog(3_000);
+    let mut decoder = HandoffDecoder::default();
+    let mut copied_bytes = 0;
+    while let Some(part) = leader.copy_part(true).unwrap() {
+        decoder.add_part(&part).unwrap();
+        copied_bytes += part.len();
+    }
+    send(&mut leader, "q", "late", 1);
+    let remainder = leader.export(&[1]).split_off(copied_bytes);
+    assert!(remainder.len() < 400, "{} bytes", remainder.len());
+    let (successor, result) = leader.successor(decoder.finish(&remainder).unwrap(), false);
+    assert_eq!(result, Ok(()));
+    assert_eq!(successor.shard.count_transient_messages(usize::MAX), 3_001);
+}
+
+#[test]
+fn the_export_carries_what_exceeds_the_limit_of_the_copy() {
+    let mut leader = leader_with_backlog(10);
+    leader.copy = Some(HandoffCopy::new(1_000));
+    assert!(leader.copy_part(true).unwrap().unwrap().len() < 1_500);
+    assert_eq!(leader.copy_part(true), Ok(None));
+    leader.move_with(&[1], false);
+    assert_eq!(leader.shard.count_transient_messages(usize::MAX), 10);
+}
+
+#[test]
+fn a_failed_read_ends_the_copy_and_never_becomes_an_empty_message() {
+    let mut leader = leader_with_backlog(2);
+    leader.copy_part(false).unwrap();
+    assert!(leader.copy_part(false).is_err());
+    leader.move_with(&[1], false);
+    let effects = leader.request((1, 1), Request::Consume(consume("q", "c")));
+    assert_eq!(
+        seen(&effects)[2],
+        delivered(2, &format!("{:400}", 1), false)
+    );
 }
 
 #[test]

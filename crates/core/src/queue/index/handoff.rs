@@ -15,7 +15,7 @@ use crate::queue::page::IndexPageContent;
 use crate::queue::settle_batch::sequences_to_ranges;
 
 /// The state of an entry on the previous leader.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HandoffEntry {
     pub(crate) sequence: Sequence,
     pub(crate) placement: Placement,
@@ -70,6 +70,58 @@ impl QueueIndex {
         ready.chain(unacked).chain(delayed)
     }
 
+    pub(crate) fn has_entries_in_any_state(&self) -> bool {
+        self.ready_count > 0 || self.entries_held_in_memory().next().is_some()
+    }
+
+    /// Returns at most `count` entries in any state from sequence `first` onward, in order. It may
+    /// skip durable entries, but no transient one.
+    pub(crate) fn possibly_transient_entries_from(
+        &self,
+        first: Sequence,
+        count: usize,
+    ) -> Vec<LoadedItem> {
+        let may_be_transient = self.may_encode_transient_entries();
+        let head_position = self
+            .head
+            .partition_point(|loaded| loaded.sequence() < first);
+        let in_pages = self
+            .pages
+            .range(self.pages.partition_point(|page| page.last < first)..)
+            .filter(|page| may_be_transient || matches!(page.content, IndexPageContent::Decoded(_)))
+            .flat_map(|page| page.clone().into_entries(self.durable));
+        let mut entries: Vec<_> = self
+            .head
+            .range(head_position..)
+            .cloned()
+            .chain(in_pages)
+            .chain(
+                self.decoded_tail_items()
+                    .map(|item| LoadedItem::new(item, None)),
+            )
+            .chain(self.tail.iter().cloned())
+            .filter(|loaded| loaded.sequence() >= first)
+            .take(count)
+            .collect();
+
+        let (in_order, out_of_order) = self.unacked.iter_from(first);
+        entries.extend(in_order.take(count).cloned());
+        entries.extend(out_of_order.take(count).cloned());
+        let requeued = self.requeued.range(first..).take(count);
+        entries.extend(requeued.map(|(_, loaded)| loaded.clone()));
+        if let Some(delayed) = &self.delayed {
+            let delayed = delayed.iter_from(first).take(count);
+            entries.extend(delayed.map(|(_, loaded)| loaded.clone()));
+        }
+        entries.sort_by_key(LoadedItem::sequence);
+        entries.truncate(count);
+        entries
+    }
+
+    fn may_encode_transient_entries(&self) -> bool {
+        !self.durable || self.page_budget.has_paged_out_messages()
+    }
+
     /// Iterates over the ready entries to transfer. Encoded entries are decoded only if they may
     /// include such an entry.
     fn ready_entries_to_transfer(&self) -> impl Iterator<Item = LoadedItem> {
@@ -81,7 +133,7 @@ impl QueueIndex {
             .filter(|loaded| must_be_transferred(loaded))
             .cloned();
 
-        let may_be_transient = !self.durable || self.page_budget.has_paged_out_messages();
+        let may_be_transient = self.may_encode_transient_entries();
         let in_pages = self
             .pages
             .iter()

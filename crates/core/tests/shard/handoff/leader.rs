@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use menzil_core::resume::ClientId;
 use menzil_core::{
-    Body, ChannelKey, Command, Consume, Effect, Handoff, Log, Publish, QueueDeclare, Request,
-    SessionOpen, SessionRequest, Shard, ShardSettings, TopicPublish,
+    Body, ChannelKey, Command, Consume, Effect, Handoff, HandoffCopy, Log, Publish, QueueDeclare,
+    Request, SessionOpen, SessionRequest, Shard, ShardSettings, TopicPublish,
 };
 use menzil_model::fact::Content;
 use menzil_model::{ConnectionId, Fact, Properties, Table, Value};
@@ -21,6 +21,8 @@ pub(super) struct Leader {
     pub(super) offset: u64,
     /// The connections that were opened; some may be closed.
     pub(super) connections: Vec<u64>,
+    /// The copy that the next export continues.
+    pub(super) copy: Option<HandoffCopy>,
     settings: ShardSettings,
 }
 
@@ -57,6 +59,7 @@ impl Leader {
             log,
             now: 1_000,
             offset: 0,
+            copy: None,
             connections: Vec::new(),
             settings,
         }
@@ -163,10 +166,24 @@ impl Leader {
         self.settle(effects)
     }
 
+    /// Copies the next part for a later export. Disk reads fail unless `can_read` is set.
+    pub(super) fn copy_part(&mut self, can_read: bool) -> Result<Option<Vec<u8>>, String> {
+        let copy = self.copy.get_or_insert_with(|| HandoffCopy::new(u64::MAX));
+        while copy.collect(&self.shard) {}
+        let mut read = Vec::new();
+        if can_read {
+            let requests = copy.pending_disk_reads().iter();
+            read.extend(requests.map(|one| (one.sequence, self.log.message(one, None))));
+        }
+        Ok(copy.encode_part(read)?.map(<[u8]>::to_vec))
+    }
+
     /// Exports the shard with these connections.
     pub(super) fn export(&mut self, connections: &[u64]) -> Vec<u8> {
         let ids: Vec<_> = connections.iter().map(|one| self.id(*one)).collect();
-        let export = self.shard.export_handoff(&ids, &mut self.log);
+        let export = self
+            .shard
+            .export_after_copy(self.copy.take(), &ids, &mut self.log);
         let read = |one| self.log.message(one, None);
         let messages = export
             .pending_disk_reads()
@@ -208,6 +225,7 @@ impl Leader {
             log,
             now: self.now,
             offset: self.offset + OFFSET_STEP,
+            copy: None,
             connections: self.connections.clone(),
             settings: self.settings.clone(),
         };

@@ -154,6 +154,10 @@ impl Workload {
     /// Takes one random step. A seed uses only some queues, so that each of them gets many steps.
     pub(super) fn step(&mut self) {
         self.steps += 1;
+        if self.steps.is_multiple_of(20) {
+            // About half of the moves follow a copy, since which the shard has changed.
+            self.moved.copy_part(true).unwrap();
+        }
         let queue = (self.seed * 3 + self.below(3)) % QUEUES.len() as u64;
         let client = (1 + self.below(2), queue as u16 + 1);
         match self.below(100) {

@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use menzil_model::fact::SeenKey;
 use menzil_model::{ConnectionId, Sequence};
 
-use super::HandoffExport;
-use super::messages::MessageTable;
+use super::messages::{MESSAGE_OVERHEAD_BYTES, MessageTable};
 use super::state::{
     HandoffState, MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish,
     MovedQueue, MovedReader, MovedRefusedPublish, MovedSession, MovedTransaction,
 };
+use super::{HandoffCopy, HandoffExport};
 use crate::api::resume::Progress;
 use crate::api::{ChannelKey, Log};
 use crate::delivery::{Channel, ChannelMode, Delivery, RoutedPublish};
@@ -95,7 +95,9 @@ impl Shard {
             bytes += queue.arrivals.size_bytes();
             for (loaded, _) in queue.index.handoff_entries() {
                 bytes += ENTRY_BYTES;
-                if !loaded.item.durable {
+                if loaded.item.is_paged_out() {
+                    bytes += loaded.item.extent.total_bytes + MESSAGE_OVERHEAD_BYTES;
+                } else if !loaded.item.durable {
                     messages.add_entry(&loaded);
                 }
                 if bytes + messages.bytes() > bytes_max {
@@ -115,6 +117,19 @@ impl Shard {
         connections: &[ConnectionId],
         log: &mut dyn Log,
     ) -> HandoffExport {
+        self.export_after_copy(None, connections, log)
+    }
+
+    /// Like [`Shard::export_handoff`], but refers to the messages that `copy` has taken from this
+    /// shard. Release 0.3.0 can read the result only if there is no copy.
+    #[doc(hidden)]
+    pub fn export_after_copy(
+        &mut self,
+        copy: Option<HandoffCopy>,
+        connections: &[ConnectionId],
+        log: &mut dyn Log,
+    ) -> HandoffExport {
+        let (messages, parts) = copy.map(|copy| (copy.messages, copy.encoded)).unzip();
         for id in self.queues.over_limit.suspended_queues() {
             self.queues
                 .finish_deferred_requeues(&mut self.monitoring, id);
@@ -127,10 +142,10 @@ impl Shard {
         let mut exporter = Exporter {
             shard: self,
             moved: connections.iter().copied().filter(can_move).collect(),
-            messages: MessageTable::default(),
+            messages: messages.unwrap_or_default(),
         };
         let state = exporter.export_state();
-        HandoffExport::new(state, exporter.messages)
+        HandoffExport::new(state, exporter.messages, parts)
     }
 }
 
@@ -414,7 +429,8 @@ impl Exporter<'_> {
                     Placement::Unacked => groups.group_of_unacked(item.sequence),
                     Placement::Delayed(_) => groups.group_of_delayed(item.sequence),
                 }),
-                message_position: (!item.durable).then(|| self.messages.add_entry(&loaded)),
+                message_position: (!item.durable)
+                    .then(|| self.messages.export_entry(queue.definition.id, &loaded)),
                 expires_at: if item.durable { None } else { item.expires_at },
             });
         }

@@ -3,15 +3,18 @@
 //! The *driver* is the code outside this crate that performs the shard's I/O.
 //!
 //! ```text
-//! handoff := version:u8 state messages
+//! handoff := 1 state messages                      the only form that release 0.3.0 reads
+//!          | part* 2 messages state entries*       `entries` replaces those of each queue
+//! part    := 3 messages                            it is sent before the export
 //! ```
 //!
 //! # States
 //!
 //! | Type | Node | Next step |
 //! |---|---|---|
+//! | [`HandoffCopy`] | Old leader | The driver sends its parts, and calls [`Shard::export_after_copy`] |
 //! | [`HandoffExport`] | Old leader | The driver reads the messages on disk, and calls [`HandoffExport::encode`] |
-//! | Bytes | In transit | [`Handoff::decode`] |
+//! | Bytes | In transit | [`HandoffDecoder`] |
 //! | [`Handoff`] | Successor | [`Shard::start_after_move`] checks it against the recovered shard |
 //! | `ValidatedHandoff` | Successor | It is imported, which cannot fail |
 //!
@@ -23,9 +26,11 @@
 //!   has either the whole handoff or none of it, in which case it starts as after a crash.
 //! - A connection that does not move is treated as after a crash, so its deliveries are requeued.
 
+mod copy;
 mod export;
 mod import;
 mod messages;
+mod runs;
 mod state;
 mod validate;
 mod wire;
@@ -38,18 +43,32 @@ use menzil_model::{ConnectionId, Message, Name, Sequence};
 
 use crate::api::{Context, FetchRequest, Log};
 use crate::shard::Shard;
+pub use copy::HandoffCopy;
 use messages::MessageTable;
 use state::HandoffState;
 pub(crate) use state::{MovedSession, MovedSessionClient};
 use wire::HandoffCodec as _;
 
-const VERSION: u8 = 1;
+const WHOLE_TAG: u8 = 1;
+const REMAINDER_TAG: u8 = 2;
+const PART_TAG: u8 = 3;
+
+const UNREADABLE: &str = "a transient message cannot be read from disk";
+const MALFORMED: &str = "the handoff is malformed or has an unknown version";
 
 /// A handoff on the old leader. Some of its messages may still have to be read from disk.
 #[derive(Debug)]
 pub struct HandoffExport {
     state: HandoffState,
     messages: MessageTable,
+    /// The parts of the copy that preceded the export, if there was one.
+    parts: Option<Vec<u8>>,
+}
+
+/// Decodes a handoff whose parts arrive one by one.
+#[derive(Debug, Default)]
+pub struct HandoffDecoder {
+    messages: Vec<Arc<Message>>,
 }
 
 /// A handoff on the successor.
@@ -60,13 +79,17 @@ pub struct Handoff {
 }
 
 impl HandoffExport {
-    fn new(state: HandoffState, mut messages: MessageTable) -> Self {
+    fn new(state: HandoffState, mut messages: MessageTable, parts: Option<Vec<u8>>) -> Self {
         debug_assert!(
             state.queues.is_sorted_by(|a, b| a.id < b.id),
             "queues must be listed once each, in the order of their ids"
         );
         messages.sort_disk_reads();
-        Self { state, messages }
+        Self {
+            state,
+            messages,
+            parts,
+        }
     }
 
     /// The connections that move.
@@ -86,12 +109,31 @@ impl HandoffExport {
 
     /// Encodes the handoff. `read` holds the results of the requests from
     /// [`HandoffExport::pending_disk_reads`]: the sequence of each request, with its message or
-    /// `None` if the read failed.
-    pub fn encode(self, read: Vec<(Sequence, Option<Arc<Message>>)>) -> Result<Vec<u8>, String> {
-        let mut out = vec![VERSION];
-        self.state.write(&mut out);
-        out.reserve(usize::try_from(self.messages.bytes()).unwrap_or_default());
-        self.messages.encode(read, &mut out)?;
+    /// `None` if the read failed. The result begins with the parts of the copy.
+    pub fn encode(
+        mut self,
+        read: Vec<(Sequence, Option<Arc<Message>>)>,
+    ) -> Result<Vec<u8>, String> {
+        let follows_copy = self.parts.is_some();
+        let mut out = self.parts.unwrap_or_default();
+        if follows_copy {
+            out.push(REMAINDER_TAG);
+        } else {
+            out.push(WHOLE_TAG);
+            self.state.write(&mut out);
+            out.reserve(usize::try_from(self.messages.bytes()).unwrap_or_default());
+        }
+        if !self.messages.encode(read, &mut out) {
+            return Err(UNREADABLE.to_owned());
+        }
+        if follows_copy {
+            let mut entries = Vec::new();
+            for queue in &mut self.state.queues {
+                runs::write_entries(&std::mem::take(&mut queue.entries), &mut entries);
+            }
+            self.state.write(&mut out);
+            out.append(&mut entries);
+        }
         Ok(out)
     }
 }
@@ -99,15 +141,55 @@ impl HandoffExport {
 impl Handoff {
     /// The inverse of [`HandoffExport::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let reader = &mut Reader::new(bytes);
-        if reader.u8() != Ok(VERSION) {
-            return Err("the handoff has an unknown version".to_owned());
+        HandoffDecoder::default().finish(bytes)
+    }
+}
+
+impl HandoffDecoder {
+    /// Decodes the next result of [`HandoffCopy::encode_part`].
+    pub fn add_part(&mut self, part: &[u8]) -> Result<(), String> {
+        let reader = &mut Reader::new(part);
+        let is_valid = reader.u8() == Ok(PART_TAG)
+            && messages::read_messages(reader, &mut self.messages).is_some()
+            && reader.is_empty();
+        if is_valid {
+            Ok(())
+        } else {
+            Err(MALFORMED.to_owned())
         }
-        let state = HandoffState::read(reader);
-        let messages = messages::read_messages(reader);
-        match (state, messages) {
-            (Some(state), Some(messages)) if reader.is_empty() => Ok(Self { state, messages }),
-            _ => Err("the handoff is malformed".to_owned()),
+    }
+
+    /// Decodes all that follows the added parts.
+    pub fn finish(mut self, bytes: &[u8]) -> Result<Handoff, String> {
+        let reader = &mut Reader::new(bytes);
+        match self.read_remainder(reader) {
+            Some(state) if reader.is_empty() => Ok(Handoff {
+                state,
+                messages: self.messages,
+            }),
+            _ => Err(MALFORMED.to_owned()),
+        }
+    }
+
+    fn read_remainder(&mut self, reader: &mut Reader<'_>) -> Option<HandoffState> {
+        loop {
+            match reader.u8().ok()? {
+                PART_TAG => messages::read_messages(reader, &mut self.messages)?,
+                WHOLE_TAG => {
+                    let state = HandoffState::read(reader)?;
+                    messages::read_messages(reader, &mut self.messages)?;
+                    return Some(state);
+                }
+                REMAINDER_TAG => {
+                    messages::read_messages(reader, &mut self.messages)?;
+                    let mut state = HandoffState::read(reader)?;
+                    for queue in &mut state.queues {
+                        queue.entries = runs::read_entries(reader, self.messages.len())?;
+                    }
+                    return Some(state);
+                }
+                _ => return None,
+            }
         }
     }
 }
