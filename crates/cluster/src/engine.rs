@@ -91,6 +91,11 @@ pub enum Event {
         to: NodeId,
         is_optional: bool,
     },
+    /// This node has lost its majority, but keeps the shard in case it is elected again. Either
+    /// [`Event::Continued`] or [`Event::Demoted`] follows.
+    Suspended(Arc<Leadership>),
+    /// A suspended leadership commits again.
+    Continued(Arc<Leadership>),
     /// Close the clients of the shard, and drop it.
     Demoted(Arc<Leadership>),
     /// This node no longer leads the group, and must read its state from disk again. Call
@@ -173,10 +178,10 @@ impl<D: Disk> Engine<D> {
         message: Message,
         now_ms: u64,
     ) -> Result<(), ReplicaError> {
+        self.context.set_time(now_ms);
         let was_lost = self.context.nodes.record_message(from);
         if was_lost {
             // The sender needs this node's status and claims, and may lack entries.
-            self.context.now_ms = now_ms;
             self.ping(from);
             self.wake_leaders();
             self.context.has_new_claims = true;
@@ -249,7 +254,7 @@ impl<D: Disk> Engine<D> {
     /// Advances the timers. Call it every [`TICK_MS`], and do not make up for missed ticks.
     pub fn tick(&mut self, now_ms: u64) {
         let context = &mut self.context;
-        context.now_ms = now_ms;
+        context.set_time(now_ms);
         context.ticks += 1;
         context.journal_bytes_written = context.journal.counters().bytes;
         let silent_nodes = context.nodes.tick(context.options.election_ticks().start);
@@ -331,7 +336,7 @@ impl<D: Disk> Engine<D> {
     /// journal, and whenever the engine asks for it. Returns whether work is left. After an error
     /// the node must stop.
     pub fn process_pending(&mut self, now_ms: u64) -> Result<bool, ReplicaError> {
-        self.context.now_ms = now_ms;
+        self.context.set_time(now_ms);
         self.wake_notified_groups();
         let has_synced =
             |group: &&GroupId| self.replicas.get(group).is_some_and(Replica::has_synced);
@@ -375,6 +380,12 @@ impl<D: Disk> Engine<D> {
             self.ping_all();
             (self.context.notifier.wake)();
         }
+    }
+
+    /// Sets whether the node is stopping. A leadership without a majority then ends at once, so
+    /// that the stop does not wait for an election.
+    pub fn set_stopping(&mut self, is_stopping: bool) {
+        self.context.is_stopping = is_stopping;
     }
 
     /// Ends all leaderships. The host calls this before it stops calling

@@ -35,6 +35,7 @@ pub struct Placement {
 pub struct Claim {
     pub group: GroupId,
     pub leader: NodeId,
+    /// The term in which the leadership began.
     pub term: u64,
     /// The membership as of a committed entry.
     pub members: Members,

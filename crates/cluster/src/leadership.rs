@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_core::{Effect, Output, SessionOutput};
-use menzil_model::ShardId;
-use parking_lot::Mutex;
+use menzil_model::{FactIndex, RecordIndex, ShardId};
+use parking_lot::{Mutex, RwLock};
 
 use crate::checkpoint::CheckpointPosition;
 use crate::group::{GroupId, NodeId};
@@ -19,12 +19,16 @@ use crate::proposal::{Proposal, ProposalBuffer};
 /// The state that a leader's shard shares with the replication engine.
 pub struct Leadership {
     pub group: GroupId,
+    /// The term in which the leadership began. Other nodes identify the leadership by it.
     pub term: u64,
+    pub(crate) raft_term: AtomicU64,
+    /// Whether this node has lost its majority, and waits to be elected again.
+    pub(crate) is_suspended: AtomicBool,
     /// Where the previous leader's log ended.
     pub previous_log_end: LogPosition,
     /// The shard of this node's journal that stores the group.
     pub shard: ShardId,
-    pub offsets: Offsets,
+    pub(crate) offsets: RwLock<Offsets>,
     /// The group's time minus this node's clock. The group's time is the clock that its shard uses.
     /// It is set at the start of each leadership from the clocks of a majority, and is never
     /// earlier than the time of the last entry.
@@ -114,6 +118,21 @@ impl Leadership {
         Proposal::new(self)
     }
 
+    /// The term of the leadership's newest entries. It exceeds [`Leadership::term`] once this node
+    /// was elected again after a suspension.
+    pub fn raft_term(&self) -> u64 {
+        self.raft_term.load(Ordering::Acquire)
+    }
+
+    /// Where this node's journal has a committed fact.
+    pub fn locate(&self, fact: FactIndex) -> RecordIndex {
+        self.offsets.read().locate(fact)
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.is_suspended.load(Ordering::Acquire)
+    }
+
     /// The last fact index that was given out.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Acquire)
@@ -143,7 +162,9 @@ impl Leadership {
 
     /// Whether new clients are served.
     pub fn admits_clients(&self) -> bool {
-        !self.is_admission_paused.load(Ordering::Acquire) && !self.is_log_closed()
+        !self.is_admission_paused.load(Ordering::Acquire)
+            && !self.is_log_closed()
+            && !self.is_suspended()
     }
 
     /// Whether a majority has disk space for more messages.
@@ -166,6 +187,7 @@ impl Leadership {
     pub fn barrier(&self) -> Barrier {
         Barrier {
             index: self.appended() + 1,
+            delays_deliveries: self.is_suspended(),
             has_delayed_reply: false,
         }
     }
@@ -200,6 +222,7 @@ impl Leadership {
 #[derive(Clone, Copy, Debug)]
 pub struct Barrier {
     index: u64,
+    delays_deliveries: bool,
     has_delayed_reply: bool,
 }
 
@@ -207,6 +230,7 @@ impl Barrier {
     /// A barrier that delays nothing, for a node that is not in a cluster.
     pub const NONE: Self = Self {
         index: 0,
+        delays_deliveries: false,
         has_delayed_reply: false,
     };
 
@@ -221,12 +245,24 @@ impl Barrier {
         self.index
     }
 
-    /// Applies [`Barrier::reply_index`] to an effect. A delivery is not delayed, because it carries
-    /// only a committed message.
+    /// Whether deliveries wait like replies. They normally do not, because they carry only committed
+    /// messages. During a suspension they do, because another leader may deliver the same messages.
+    #[inline]
+    pub fn delays_deliveries(&self) -> bool {
+        self.delays_deliveries
+    }
+
+    /// Whether a delivery that depends on the fact index `after` must wait for the barrier instead.
+    #[inline]
+    pub fn delays_delivery(&self, after: u64) -> bool {
+        self.delays_deliveries && after < self.index
+    }
+
+    /// Applies [`Barrier::reply_index`] to an effect, unless it is a delivery that need not wait.
     pub fn delay_effect(&mut self, effect: &mut Effect) {
         match effect {
-            Effect::Fetch { .. }
-            | Effect::Channel {
+            Effect::Fetch { .. } => {}
+            Effect::Channel {
                 output: Output::Deliver { .. },
                 ..
             }
@@ -237,7 +273,7 @@ impl Barrier {
             | Effect::Stream {
                 output: menzil_core::StreamOutput::Chunk(_),
                 ..
-            } => {}
+            } if !self.delays_deliveries => {}
             Effect::Channel { after, .. }
             | Effect::Connection { after, .. }
             | Effect::Stream { after, .. }

@@ -19,6 +19,7 @@
 //!
 //! Raft runs in all three states, and the winner of an election is Following until its promotion.
 //! The catalog's leader keeps its state and follows its own entries, so it never reloads.
+//! A leader that loses its majority stays in Leading for a limited time (`suspension`).
 //!
 //! # Why this is safe
 //!
@@ -46,6 +47,7 @@ mod reads;
 mod ready;
 mod rebuild;
 mod retention;
+mod suspension;
 mod transfer;
 
 use std::cell::RefCell;
@@ -74,6 +76,8 @@ const HEARTBEAT_TICKS: usize = 2;
 const INFLIGHT_MAX: usize = 16;
 /// Ticks that an alarm may last before the node gives up its leaderships.
 const ALARM_TICKS: u64 = 60;
+/// If the engine does not run for this long, its process counts as having been paused.
+const PAUSE_MS_MIN: u64 = 1000;
 /// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
 const HASH_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
@@ -166,9 +170,20 @@ pub(crate) struct ReplicaContext<D: Disk> {
     pub(crate) requires_voter_approval: bool,
     /// See [`crate::Engine::set_prepares_transfers`].
     pub(crate) prepares_transfers: bool,
+    /// See [`crate::Engine::set_stopping`].
+    pub(crate) is_stopping: bool,
+    /// After a pause of this process, elections prefer each group's last leader until this tick.
+    pub(crate) prefers_leaders_until_tick: u64,
 }
 
 impl<D: Disk> ReplicaContext<D> {
+    pub(crate) fn set_time(&mut self, now_ms: u64) {
+        if now_ms.saturating_sub(self.now_ms) >= PAUSE_MS_MIN {
+            self.prefers_leaders_until_tick = self.ticks + election::LEADER_PREFERENCE_TICKS;
+        }
+        self.now_ms = now_ms;
+    }
+
     pub(crate) fn has_lasting_alarm(&self) -> bool {
         self.alarm_ticks >= ALARM_TICKS
     }
@@ -336,6 +351,7 @@ impl<D: Disk> Replica<D> {
         // A promotion needs the whole log to be applied, so it comes next. A node that has already
         // led a virtual host in this term may first need a new election.
         self.campaign_if_term_used(context);
+        self.prepare_reelection(context);
         self.promote(context);
 
         // New entries are written and sent in the turn that proposes them.
@@ -367,7 +383,7 @@ impl<D: Disk> Replica<D> {
         if let Some(leader) = &self.leader_state {
             let leadership = &leader.leadership;
             debug_assert!(
-                self.is_raft_leader() && self.raw_node.raft.term == leadership.term,
+                self.is_suspended() || self.may_propose(leadership.raft_term()),
                 "a leadership has outlasted its term"
             );
             debug_assert!(!leadership.has_ended(), "an ended leadership is in use");

@@ -114,6 +114,8 @@ impl<D: Disk> Engine<D> {
                 has_new_claims: false,
                 requires_voter_approval: false,
                 prepares_transfers: false,
+                is_stopping: false,
+                prefers_leaders_until_tick: 0,
             },
             replicas: BTreeMap::new(),
             placements: BTreeMap::new(),

@@ -21,17 +21,20 @@ const TURN_BYTES: u64 = 1 << 20;
 
 impl<D: Disk> Replica<D> {
     /// Whether committed entries can be applied now. They cannot while the replica waits for a read
-    /// of the log, or reloads its state.
+    /// of the log, reloads its state, or has a suspended leadership.
     pub(super) fn can_apply(&self) -> bool {
         let is_ready = match self.state {
             Some(_) => !self.is_reading(),
-            None => self.is_promoted(),
+            None => self.is_promoted() && !self.is_suspended(),
         };
         is_ready && self.applied.point.index < self.committed
     }
 
     /// Applies newly committed entries. Returns whether the state has housekeeping left.
     pub(super) fn apply(&mut self, context: &mut ReplicaContext<D>) -> Result<bool, ReplicaError> {
+        if self.is_suspended() {
+            return Ok(false);
+        }
         let previous_index = self.applied.point.index;
         let has_housekeeping = if self.state.is_some() {
             self.apply_to_state(context)?

@@ -5,9 +5,10 @@
 
 use menzil_journal::Disk;
 use raft::StateRole;
+use raft::eraftpb::Message;
 
 use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
-use crate::group::{Members, NodeId};
+use crate::group::{GroupId, Members, NodeId};
 use crate::proposal::Urgency;
 
 /// Ticks without work after which a group goes quiescent.
@@ -18,6 +19,8 @@ const EARLY_ELECTION_TRIES: u32 = 8;
 const ELECTION_RETRY_TICKS: u32 = 3;
 /// The interval between the first attempts of two nodes.
 const ELECTION_STAGGER_TICKS: u32 = 2;
+/// For how long a follower supports only its last leader, after it was paused or had no majority.
+pub(super) const LEADER_PREFERENCE_TICKS: u64 = 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
@@ -26,6 +29,10 @@ pub(crate) struct Timers {
     /// The election timeout; it comes from the seed, so that a simulation repeats.
     timeout_ticks: usize,
     early_election: Option<EarlyElection>,
+    /// The last leader that this replica knew, unless that was this node.
+    last_leader: Option<NodeId>,
+    /// The end of the preference for that leader that follows the loss of a majority.
+    prefers_leader_until_tick: u64,
 }
 
 /// An election that starts before the timeout, because the term is known to have no leader.
@@ -96,11 +103,14 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Whether this replica is a quiescent follower whose leader is alive and still claims the term.
+    /// Whether this replica is a quiescent follower whose leader is alive and still claims the group.
     pub(super) fn follows_idle_leader(&self, context: &ReplicaContext<D>) -> bool {
         let raft = &self.raw_node.raft;
         self.timers.is_quiescent
-            && context.nodes.claimed_term(raft.leader_id, self.group) == Some(raft.term)
+            && context
+                .nodes
+                .claimed_term(raft.leader_id, self.group)
+                .is_some()
     }
 
     pub(super) fn step_down(&mut self) {
@@ -125,7 +135,10 @@ impl<D: Disk> Replica<D> {
     /// on disk.
     fn may_campaign(&self) -> bool {
         let raft = &self.raw_node.raft;
-        raft.promotable() && raft.raft_log.persisted == self.last_index() && !self.is_syncing()
+        raft.promotable()
+            && raft.raft_log.persisted == self.last_index()
+            && !self.is_syncing()
+            && !self.lacks_first_entry()
     }
 
     /// Chooses an election timeout. A node with an alarm gets one of the two longest timeouts, so
@@ -145,6 +158,51 @@ impl<D: Disk> Replica<D> {
             };
         }
         ticks.start + usize::try_from(random % ticks.len() as u64).unwrap_or_default()
+    }
+
+    /// Helps the last leader to win the election after a gap, because it may still have its clients
+    /// and transient messages. That node stands as soon as it can, and the others wait for it.
+    pub(super) fn prepare_reelection(&mut self, context: &ReplicaContext<D>) {
+        let raft = &self.raw_node.raft;
+        if raft.leader_id != raft::INVALID_ID {
+            self.timers.last_leader = (raft.leader_id != raft.id).then_some(raft.leader_id);
+            self.timers.prefers_leader_until_tick = 0;
+        } else if !self.members.has_quorum(|id| context.nodes.is_alive(id)) {
+            self.timers.prefers_leader_until_tick = context.ticks + LEADER_PREFERENCE_TICKS;
+        } else if self.expects_reelection(context) && self.timers.early_election.is_none() {
+            self.schedule_election(0);
+        }
+    }
+
+    /// Whether this node has a suspended leadership and a live majority, and has voted for no other
+    /// node in this term.
+    fn expects_reelection(&self, context: &ReplicaContext<D>) -> bool {
+        let raft = &self.raw_node.raft;
+        self.is_suspended()
+            && [raft::INVALID_ID, raft.id].contains(&raft.vote)
+            && self.members.has_quorum(|id| context.nodes.is_alive(id))
+    }
+
+    /// Whether to ignore a request for a pre-vote in favour of the last leader. To Raft, that is a
+    /// lost message. The followers of a leader that crashes keep their majority, and do not wait.
+    pub(super) fn prefers_other_candidate(
+        &self,
+        request: &Message,
+        context: &ReplicaContext<D>,
+    ) -> bool {
+        if self.expects_reelection(context) {
+            // An entry of a later term shows that another node has taken over.
+            return request.log_term <= self.raw_node.raft.raft_log.last_term();
+        }
+        let timers = &self.timers;
+        let until_tick = timers
+            .prefers_leader_until_tick
+            .max(context.prefers_leaders_until_tick);
+        self.group != GroupId::CATALOG
+            && context.ticks < until_tick
+            && timers
+                .last_leader
+                .is_some_and(|leader| leader != request.from)
     }
 
     /// Stands for election after `delay_ticks` ticks, unless a leader appears.

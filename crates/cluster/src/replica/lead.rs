@@ -5,18 +5,19 @@
 //! *open* entry in a buffer. *Sealing* ends the open entry, which is then ready to be
 //! proposed to Raft.
 //!
-//! Invariant: facts are proposed only in the term in which they were decided, and without gaps. If
-//! Raft does not accept a proposal, the leadership ends.
+//! Invariant: facts are proposed only by the leadership that decided them, without gaps, and never
+//! after another leader's entry. If Raft does not accept a proposal, the leadership ends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_journal::Disk;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use raft::Progress;
 use raft::eraftpb::{self, MessageType};
 
+use super::suspension::Suspension;
 use super::{Replica, ReplicaContext};
 use crate::counts::ReferenceChanges;
 use crate::engine::Event;
@@ -40,6 +41,10 @@ pub(crate) struct LeaderState {
     pub(super) checkpoint_after: Option<u64>,
     /// The node to which the host is preparing a transfer.
     pub(super) successor: Option<NodeId>,
+    /// Whether the planned transfer began before a suspension. It can then only be cancelled,
+    /// because the successor expects a log that ends in the earlier term.
+    pub(super) is_plan_outdated: bool,
+    pub(super) suspension: Option<Suspension>,
 }
 
 pub(super) struct ProposedEntry {
@@ -51,7 +56,7 @@ pub(super) struct ProposedEntry {
 impl LeaderState {
     /// Turns sealed entries into Raft entries, and records them as proposed. The last entry carries
     /// the change of membership.
-    fn make_entries(
+    pub(super) fn make_entries(
         &mut self,
         sealed: Vec<PendingEntry>,
         mut members: Option<Members>,
@@ -121,6 +126,8 @@ impl<D: Disk> Replica<D> {
             proposed: VecDeque::new(),
             checkpoint_after: None,
             successor: None,
+            is_plan_outdated: false,
+            suspension: None,
         });
         self.promoted_term = leadership.term;
         self.update_quorum_disk_space(context);
@@ -140,7 +147,9 @@ impl<D: Disk> Replica<D> {
             term: self.raw_node.raft.term,
             previous_log_end: LogPosition::new(self.applied.previous_term, point.index, point.fact),
             shard: self.shard(),
-            offsets: self.log_entries().offsets.clone(),
+            offsets: RwLock::new(self.log_entries().offsets.clone()),
+            raft_term: AtomicU64::new(self.raw_node.raft.term),
+            is_suspended: AtomicBool::new(false),
             clock_offset_ms: start_ms.checked_signed_diff(context.now_ms).unwrap_or(0),
             clock_ahead_ms: start_ms - majority_ms,
             buffer: Mutex::new(ProposalBuffer::starting_after(point.fact)),
@@ -170,23 +179,12 @@ impl<D: Disk> Replica<D> {
         Some(shard)
     }
 
-    fn may_propose(&self, term: u64) -> bool {
+    pub(super) fn may_propose(&self, term: u64) -> bool {
         let raft = &self.raw_node.raft;
         self.is_raft_leader()
             && raft.term == term
             && raft.lead_transferee.is_none()
             && raft.promotable()
-    }
-
-    /// Ends the leadership if Raft would no longer accept its proposals.
-    pub(super) fn check_leadership(&mut self, context: &mut ReplicaContext<D>) {
-        if self
-            .leader_state
-            .as_ref()
-            .is_some_and(|leader| !self.may_propose(leader.leadership.term))
-        {
-            self.demote(context);
-        }
     }
 
     /// Ends the leadership, and discards the facts that were not proposed.
@@ -253,6 +251,9 @@ impl<D: Disk> Replica<D> {
         context: &mut ReplicaContext<D>,
     ) -> bool {
         self.check_leadership(context);
+        if self.is_suspended() {
+            return false;
+        }
         let Some(leader) = self
             .leader_state
             .as_mut()
@@ -349,8 +350,11 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Returns the claim by which this node announces its leadership to other nodes, with the Raft
-    /// index that it has applied. Returns `None` if the replica is not promoted.
+    /// index that it has applied. Returns `None` if the replica is not promoted or is suspended.
     pub(crate) fn claim(&self, context: &ReplicaContext<D>) -> Option<(Claim, u64)> {
+        if self.is_suspended() {
+            return None;
+        }
         let followers = self.followers().map(|(id, _)| id);
         let claim = Claim {
             group: self.group,

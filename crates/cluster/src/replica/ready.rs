@@ -65,6 +65,10 @@ impl<D: Disk> Replica<D> {
             return Ok(());
         }
 
+        if kind == MessageType::MsgRequestPreVote && self.prefers_other_candidate(&message, context)
+        {
+            return Ok(());
+        }
         // A node that asks for votes no longer leads.
         if kind == MessageType::MsgRequestPreVote && from == self.raw_node.raft.leader_id {
             self.raw_node.raft.leader_id = raft::INVALID_ID;

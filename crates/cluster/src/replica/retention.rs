@@ -239,7 +239,9 @@ impl<D: Disk> Replica<D> {
             .leader_state
             .as_ref()
             .is_some_and(|leader| !leader.proposed.is_empty());
+        // Just after an election the followers' progress is unknown. A suspension has its own limit.
         has_uncommitted
+            && !self.is_suspended()
             && self.members.voters.contains(&follower)
             && !self.members.has_quorum(can_catch_up_from_log)
     }

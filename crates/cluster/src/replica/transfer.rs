@@ -134,7 +134,7 @@ impl<D: Disk> Replica<D> {
         if !self.prepares_transfers(context) {
             return self.transfer(to, context);
         }
-        if !self.can_take_over(to, context) {
+        if !self.can_take_over(to, context) || self.is_suspended() {
             return false;
         }
         // An elected leader must be promoted first, because its host may hold client state from the
@@ -144,6 +144,7 @@ impl<D: Disk> Replica<D> {
         };
         if leader.successor.is_none() {
             leader.successor = Some(to);
+            leader.is_plan_outdated = false;
             context.events.push(Event::TransferPlanned {
                 leadership: Arc::clone(&leader.leadership),
                 to,
@@ -163,9 +164,13 @@ impl<D: Disk> Replica<D> {
             .is_some_and(|leader| leader.successor.is_some())
     }
 
-    /// The planned successor, unless it is lost or has fallen far behind.
+    /// The planned successor, unless it is lost or has fallen far behind, or the plan is outdated.
     pub(crate) fn successor(&self, context: &ReplicaContext<D>) -> Option<NodeId> {
-        let to = self.leader_state.as_ref()?.successor?;
+        let leader = self.leader_state.as_ref()?;
+        if leader.is_plan_outdated {
+            return None;
+        }
+        let to = leader.successor?;
         (self.members.voters.contains(&to) && self.is_within_lag_limit(to, context)).then_some(to)
     }
 
@@ -182,12 +187,16 @@ impl<D: Disk> Replica<D> {
         leadership.is_log_closed.store(true, Ordering::Release);
         let last_fact = leadership.appended();
         drop(proposal);
+        if self.is_suspended() {
+            // The buffered facts were not proposed.
+            self.demote(context);
+        }
         if !self.is_promoted() {
             return None;
         }
         Some(ClosedLog {
             last_fact,
-            position: LogPosition::new(leadership.term, self.last_index(), last_fact),
+            position: LogPosition::new(leadership.raft_term(), self.last_index(), last_fact),
         })
     }
 

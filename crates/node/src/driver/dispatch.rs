@@ -71,6 +71,18 @@ impl EffectDispatcher<'_> {
         });
     }
 
+    #[cold]
+    fn deliver_after_barrier(&mut self, delivery: &DeliveryRef<'_>) {
+        let after = self.barrier.reply_index(delivery.after);
+        self.deliver(&DeliveryRef { after, ..*delivery });
+    }
+
+    #[cold]
+    fn deliver_copy_after_barrier(&mut self, copy: &TopicDelivery<'_>) {
+        let after = self.barrier.reply_index(copy.after);
+        self.deliver_copy(&TopicDelivery { after, ..*copy });
+    }
+
     /// Sends output to an in-process client, which has no socket and waits for the commit itself.
     #[cold]
     fn send_to_client(&self, to: ConnectionId, after: u64, output: Output) {
@@ -195,6 +207,9 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn deliver(&mut self, delivery: &DeliveryRef<'_>) {
+        if self.barrier.delays_delivery(delivery.after) {
+            return self.deliver_after_barrier(delivery);
+        }
         self.outbounds.record_awaited_index(delivery.after);
         if self.adds_sent_time() {
             self.deliver_with_sent_time(delivery);
@@ -217,6 +232,7 @@ impl Effects for EffectDispatcher<'_> {
 
     fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
         if !self.adds_sent_time()
+            && !self.barrier.delays_deliveries()
             && let Some(outbound) = self
                 .outbound(run.to.connection)
                 .and_then(|outbound| outbound.amqp())
@@ -233,6 +249,9 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn deliver_copy(&mut self, copy: &TopicDelivery<'_>) {
+        if self.barrier.delays_delivery(copy.after) {
+            return self.deliver_copy_after_barrier(copy);
+        }
         self.outbounds.record_awaited_index(copy.after);
         if let Some(outbound) = self.outbound(copy.to) {
             outbound.deliver_copy(copy);

@@ -14,7 +14,7 @@ use menzil_cluster::{Leadership, Proposal};
 use menzil_core::resume::{ClientId, Progress};
 use menzil_core::{Body, Command, Effect, Effects, FetchRequest, Log, Shard, TopicPublish};
 use menzil_journal::{Journal, Space};
-use menzil_model::{ConnectionId, Fact, Name, QueueId};
+use menzil_model::{ConnectionId, Fact, FactIndex, Name, QueueId};
 
 use super::disk::NodeDisk;
 use super::resume::{Move, MovedClient};
@@ -279,7 +279,7 @@ impl Log for GroupLog<'_> {
     fn release(&mut self, index: u64, count: u32) {
         let leadership = self.leadership;
         if self.releases_early(index) {
-            let record = leadership.offsets.record_index(index);
+            let record = leadership.locate(FactIndex(index)).0;
             self.journal
                 .adjust(leadership.shard, record, 1, -i64::from(count));
         } else {
@@ -298,7 +298,7 @@ impl Log for GroupLog<'_> {
     fn retain_run(&mut self, first: u64, count: u64) {
         let leadership = self.leadership;
         if self.releases_early(first + count - 1) {
-            let record = leadership.offsets.record_index(first);
+            let record = leadership.locate(FactIndex(first)).0;
             self.journal.adjust(leadership.shard, record, count, 1);
         } else {
             self.proposal().retain_run(first, count);

@@ -4,9 +4,9 @@
 //! even across restarts. Each virtual host, and the cluster's metadata, is replicated by its own
 //! Raft *group*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use menzil_cluster::{GroupId, NodeId};
+use menzil_cluster::{Event, GroupId, NodeId};
 use menzil_model::wire::Reader;
 
 use super::{CheckResult, ensure};
@@ -25,9 +25,27 @@ pub(super) struct Elections {
     leaders: BTreeMap<(GroupId, u64), NodeId>,
     /// The candidate that received each vote, by group, voter and term.
     votes: BTreeMap<(GroupId, NodeId, u64), NodeId>,
+    /// The terms in which each group's leaderships began.
+    promotions: BTreeSet<(GroupId, u64)>,
 }
 
 impl Elections {
+    /// Checks that a leadership continues after a new election only if no other one came between.
+    pub(super) fn check_leadership(&mut self, event: &Event) -> CheckResult {
+        if let Event::Promoted { leadership, .. } = event {
+            self.promotions.insert((leadership.group, leadership.term));
+        }
+        let Event::Continued(leadership) = event else {
+            return Ok(());
+        };
+        let group = leadership.group;
+        let term = leadership.term;
+        let terms = (group, term)..=(group, leadership.raft_term());
+        ensure(self.promotions.range(terms).count() == 1, || {
+            format!("the leader of {group:?} in term {term} continues after another leader")
+        })
+    }
+
     pub(super) fn record_message(
         &mut self,
         from: NodeId,

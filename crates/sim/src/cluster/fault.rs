@@ -26,6 +26,8 @@ enum Fault {
     UnreliableNetwork,
     ClosedConnection,
     Pause,
+    /// All other nodes are paused, so a leader loses its majority and no node can take over.
+    PauseOfOthers,
     StalledDisk,
     Kill,
     PowerCut,
@@ -55,12 +57,13 @@ pub(super) enum Crash {
     PowerCut,
 }
 
-const WEIGHTS: [(Fault, u64); 19] = [
+const WEIGHTS: [(Fault, u64); 20] = [
     (Fault::Partition, 8),
     (Fault::Isolation, 2),
     (Fault::UnreliableNetwork, 4),
     (Fault::ClosedConnection, 4),
     (Fault::Pause, 4),
+    (Fault::PauseOfOthers, 4),
     (Fault::StalledDisk, 2),
     (Fault::Kill, 2),
     (Fault::PowerCut, 2),
@@ -79,13 +82,14 @@ const WEIGHTS: [(Fault, u64); 19] = [
 
 /// The weights for clients that stay connected across changes of leader. Most of these faults
 /// change a leader. A full disk is rare, because many checks are relaxed after one.
-const RESUMPTION_WEIGHTS: [(Fault, u64); 14] = [
+const RESUMPTION_WEIGHTS: [(Fault, u64); 15] = [
     (Fault::Transfer, 60),
     (Fault::Kill, 30),
     (Fault::Isolation, 20),
     (Fault::PowerCut, 6),
     (Fault::Partition, 6),
     (Fault::Pause, 6),
+    (Fault::PauseOfOthers, 12),
     (Fault::Drain, 6),
     (Fault::ClosedConnection, 6),
     (Fault::UnreliableNetwork, 4),
@@ -200,6 +204,7 @@ impl World {
                 host.paused_until = until;
                 "pauses"
             }
+            Fault::PauseOfOthers => self.pause_others(id, until),
             Fault::StalledDisk => {
                 host.stalled_until = until + prng.pick(&[0, 200]);
                 "stalled disks"
@@ -332,6 +337,15 @@ impl World {
         }
         self.partitioned_until = until;
         kind
+    }
+
+    /// Node `id` sees its connections close, so even a short pause takes its majority.
+    fn pause_others(&mut self, id: NodeId, until: u64) -> &'static str {
+        for other in self.hosts.values_mut().filter(|host| host.id != id) {
+            other.paused_until = until;
+            self.env.network.close(other.id, id, self.env.step);
+        }
+        "pauses of all nodes but one"
     }
 
     fn isolate(&mut self, id: NodeId, until: u64) -> &'static str {

@@ -169,7 +169,10 @@ impl Host {
     fn dispatch(&mut self, env: &mut Env) -> CheckResult {
         let mut frames: BTreeMap<(NodeId, bool), Vec<u8>> = BTreeMap::new();
         for event in self.engine.take_events() {
+            env.elections.check_leadership(&event)?;
             match event {
+                Event::Suspended(_) => env.report.increment("leaderships suspended", 1),
+                Event::Continued(_) => env.report.increment("leaderships continued", 1),
                 Event::Send { to, message } => {
                     let frame = frames.entry((to, message.is_bulk())).or_default();
                     let start = frame.len();

@@ -324,7 +324,7 @@ impl World {
         let leadership = &host.drivers[&group].leadership;
         let mut records = Vec::new();
         for fact in wanted.chunks.indexes().chain([wanted.origin.index]) {
-            let record = leadership.offsets.locate(FactIndex(fact));
+            let record = leadership.locate(FactIndex(fact));
             let copy = match host.journal.payload(leadership.shard, record) {
                 Ok(record) => RecordCopy::Found(record),
                 Err(_) if self.env.bug == Some(Bug::DropDamaged) => RecordCopy::Damaged,

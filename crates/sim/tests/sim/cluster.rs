@@ -55,6 +55,18 @@ fn five_nodes_keep_their_guarantees() {
 }
 
 #[test]
+fn a_leader_that_is_elected_again_keeps_its_guarantees() {
+    let mut continued = 0;
+    for seed in 10..80 {
+        continued += run_seed(seed, 800).count("leaderships continued");
+        if continued >= 10 {
+            return;
+        }
+    }
+    panic!("only {continued} leaderships continued after an election");
+}
+
+#[test]
 fn the_same_seed_gives_the_same_trace() {
     let first = run_seed(6, 150);
     assert_eq!(first, run_seed(6, 150));

@@ -109,6 +109,7 @@ fn run_step(
         .try_for_each(|input| receive(&mut engine, input, now_ms));
     if is_tick_due {
         engine.set_resources(resources(node));
+        engine.set_stopping(*node.stopping.borrow());
         engine.tick(now_ms);
     }
     let processed = received.and_then(|()| engine.process_pending(now_ms));
@@ -224,6 +225,8 @@ fn dispatch(
                 to,
                 is_optional,
             })),
+            Event::Suspended(leadership) => log_suspension(node, leadership.group),
+            Event::Continued(leadership) => log_continuation(node, leadership.group),
             Event::Demoted(leadership) => {
                 should_wake_waiters = true;
                 notify_leadership(LeadershipEvent::Demoted(leadership));
@@ -281,6 +284,24 @@ fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
         let finished = cluster.engine().finish_read(data);
         finished.unwrap_or_else(|error| stop_node(&error.to_string()));
     });
+}
+
+fn log_suspension(node: &Node, group: GroupId) {
+    if let Some(driver) = node.shards.get_by_group(group) {
+        log::warn(
+            "lost the majority of a virtual host; its clients wait for an election",
+            &[("virtual_host", &driver.name)],
+        );
+    }
+}
+
+fn log_continuation(node: &Node, group: GroupId) {
+    if let Some(driver) = node.shards.get_by_group(group) {
+        log::info(
+            "elected again; the virtual host has kept its clients and messages",
+            &[("virtual_host", &driver.name)],
+        );
+    }
 }
 
 fn log_warning(node: &Node, group: GroupId, follower: NodeId, warning: &Warning) {

@@ -101,7 +101,7 @@ impl ShardCommitProgress {
                 }
                 RecordIndex(fact.0)
             }
-            Self::Leader(leadership) => leadership.offsets.locate(fact),
+            Self::Leader(leadership) => leadership.locate(fact),
         }
     }
 }
