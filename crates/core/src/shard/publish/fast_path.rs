@@ -360,7 +360,11 @@ impl Dispatcher<'_> {
     }
 
     /// Registers a directly delivered entry as unacknowledged.
-    #[inline]
+    #[expect(
+        clippy::inline_always,
+        reason = "a call adds 1 % to a persistent message"
+    )]
+    #[inline(always)]
     fn track_direct_delivery(
         &mut self,
         now: u64,
