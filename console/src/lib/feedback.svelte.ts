@@ -16,6 +16,8 @@ export interface Confirmation {
   counted?: { noun: string; shown: number; current: () => Promise<number> };
   /** The change. If it throws, the dialog shows the error and stays open. */
   run: (bound: Bound) => Promise<unknown>;
+  /** The question to ask after an error of `run`, if the user can override that error. */
+  afterRefusal?: (error: unknown) => Confirmation | undefined;
 }
 
 export const feedback = $state<{ confirmation?: Confirmation; toast?: { text: string; tone: 'ok' | 'error' } }>({});
@@ -37,13 +39,15 @@ export async function secondQuestion(asked: Confirmation): Promise<Confirmation 
   return unboundedQuestion(asked, reason, plural(now, counted.noun));
 }
 
-/** Runs the change. Returns the next question if the server has found more than was shown. */
+/** Runs the change. Returns the next question if the server has found more than was shown, or asks for consent. */
 export async function carryOut(asked: Confirmation): Promise<Confirmation | undefined> {
   const { counted, run } = asked;
   try {
     await (counted ? withBound(counted.shown, run) : run({}));
     return undefined;
   } catch (error) {
+    const next = asked.afterRefusal?.(error);
+    if (next) return next;
     if (!counted || !isBoundExceeded(error)) throw error;
     const reason = `The deletion was stopped, because the number has grown beyond ${count(counted.shown)}.`;
     return unboundedQuestion(asked, reason, plural(await counted.current(), counted.noun));

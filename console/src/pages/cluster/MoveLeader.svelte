@@ -8,7 +8,7 @@
   import { toast } from '../../lib/feedback.svelte';
   import { visible } from '../../lib/format';
   import { DISCONNECT_LOSS } from '../../lib/losses';
-  import { effectOfMove, repeat } from './operations';
+  import { describeLoss, effectOfMove, isNotMovable, LossWatch, repeat } from './operations';
 
   interface Props {
     cluster: Schema['ClusterStatus'];
@@ -27,13 +27,24 @@
       .filter((name) => name !== group.leader),
   }));
   let node = $state(candidates[0] ?? '');
+  let wasRefused = $state(false);
+  let force = $state(false);
   let isOpen = true;
 
   async function move(): Promise<void> {
-    const body = { vhost, node };
-    const step = async () => ((await api.post('/api/cluster/transfers', {}, body)) as { moved: boolean }).moved;
+    const body = force ? { vhost, node, force } : { vhost, node };
+    const losses = new LossWatch();
+    async function step(): Promise<boolean> {
+      const answer = await api.post('/api/cluster/transfers', {}, body).catch((error: unknown) => {
+        wasRefused ||= isNotMovable(error);
+        throw error;
+      });
+      losses.observe(answer);
+      return (answer as { moved: boolean }).moved;
+    }
     if (!(await repeat(step, () => isOpen))) return;
-    toast(`${body.node} now leads virtual host ${vhost}.`);
+    if (losses.vhosts.includes(vhost)) toast(describeLoss(vhost), 'error');
+    else toast(`${body.node} now leads virtual host ${vhost}.`);
     if (isOpen) onclose();
   }
 
@@ -49,6 +60,11 @@
           {#each candidates as name (name)}<option value={name}>{visible(name)}</option>{/each}
         </select>
       </Field>
+      {#if wasRefused}
+        <label class="check">
+          <input type="checkbox" bind:checked={force} /> Force the move, even if transient messages are lost
+        </label>
+      {/if}
     {:else}
       <p class="notice warn">No other replica can lead: each is down, drained or has an alarm.</p>
     {/if}
