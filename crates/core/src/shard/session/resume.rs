@@ -6,7 +6,8 @@
 //!
 //! Nothing that the client has in flight is sent again. If the queue entry of a delivery has
 //! survived the crash, it is put back in flight. Otherwise the delivery's packet identifier is
-//! reserved until the client completes the exchange.
+//! reserved until the client completes the exchange. A clean session has lost its queue, so it gets
+//! its retained messages again, as new deliveries.
 
 use std::sync::Arc;
 
@@ -90,6 +91,9 @@ impl Shard {
             self.sessions.resent.insert(connection, resent);
         }
 
+        if !self.queues.is_session_durable(session_ref) {
+            self.resend_retained_messages(cx, session_ref);
+        }
         self.queues.recheck_queued_messages(session_ref);
         self.queues.restore_in_flight(session_ref, in_flight);
         // Attach the connection first. Otherwise a shared subscription that the topic rules deny

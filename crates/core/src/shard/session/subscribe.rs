@@ -190,8 +190,8 @@ impl SubscribePlanner<'_> {
         is_new: bool,
     ) -> Option<Fact> {
         // If the previous leader has executed this SUBSCRIBE, a durable session still has the
-        // retained messages that were queued then.
-        let has_retained = self.is_repeated && self.is_durable && !is_new;
+        // retained messages that were queued then, and a clean one got them when it resumed.
+        let has_retained = self.is_repeated && !is_new;
         if has_retained {
             return None;
         }
@@ -255,6 +255,31 @@ impl Shard {
             self.send_system_topics(cx, session_ref, &filter);
         }
         self.enqueue_more_retained_messages(cx, session_ref);
+    }
+
+    /// Starts sending the retained messages of a clean session's subscriptions again. Its queue was
+    /// lost with the previous leader, and nothing records which of them the client has received.
+    pub(super) fn resend_retained_messages(&mut self, cx: &mut Context<'_>, session_ref: QueueRef) {
+        let Some(session) = self.queues.session(session_ref) else {
+            return;
+        };
+        let facts = session
+            .subscriptions
+            .iter()
+            .filter(|(_, subscribed)| {
+                let handling = subscribed.options.retain_handling();
+                !subscribed.options.is_suspended()
+                    && matches!(handling, SEND_RETAINED | SEND_RETAINED_IF_NEW)
+            })
+            .filter_map(|(filter, subscribed)| {
+                self.sessions.retained_delivery_start_record(
+                    session_ref.id,
+                    filter,
+                    subscribed.options,
+                )
+            })
+            .collect();
+        self.journal_subscription_facts(cx, session_ref, facts);
     }
 
     /// Handles UNSUBSCRIBE. The reply says for each filter whether the subscription existed.
