@@ -70,10 +70,12 @@ enum Phase {
 }
 
 /// A period in which the connection has no leader.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct LeaderWait {
     /// The number of bytes of `untracked_input` that were searched for PINGREQ.
     searched_bytes: usize,
+    /// When the wait began, or the relay last sent PINGRESP without having read a PINGREQ.
+    unread_ping_answered_ms: u64,
 }
 
 /// Whether the relay forwards a packet to the client.
@@ -296,9 +298,12 @@ impl MqttRelay {
         self.unresumable_reason.is_none()
     }
 
-    fn start_waiting(&mut self, out: &mut RelayOutput) {
+    fn start_waiting(&mut self, now_ms: u64, out: &mut RelayOutput) {
         if self.is_resumable() {
-            self.leader_wait.get_or_insert_default();
+            self.leader_wait.get_or_insert(LeaderWait {
+                searched_bytes: 0,
+                unread_ping_answered_ms: now_ms,
+            });
             self.answer_pings(out);
         }
     }
@@ -336,6 +341,14 @@ impl MqttRelay {
         for _ in 0..count {
             out.to_client.extend([PacketType::PingResp.first_byte(), 0]);
         }
+    }
+
+    /// Returns when to send PINGRESP to a client that waits for a leader and is no longer read. Its
+    /// PINGREQ is behind the unread input, and it would disconnect without an answer.
+    fn unread_ping_due_ms(&self) -> Option<u64> {
+        let wait = self.leader_wait.as_ref()?;
+        let is_needed = self.phase == Phase::Open && self.keep_alive_s > 0 && !self.wants_input();
+        is_needed.then(|| wait.unread_ping_answered_ms + u64::from(self.keep_alive_s) * 1000 / 2)
     }
 
     /// Marks the connection as not resumable, and drops the state that was kept for resuming it.
@@ -394,9 +407,9 @@ impl Relay for MqttRelay {
         }
     }
 
-    fn set_waiting(&mut self, _now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
+    fn set_waiting(&mut self, now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
         if is_waiting {
-            self.start_waiting(out);
+            self.start_waiting(now_ms, out);
         } else {
             self.stop_waiting(out);
         }
@@ -404,7 +417,7 @@ impl Relay for MqttRelay {
 
     fn resume(
         &mut self,
-        _now_ms: u64,
+        now_ms: u64,
         progress: &Progress,
         out: &mut RelayOutput,
     ) -> Result<Vec<u8>, String> {
@@ -418,7 +431,7 @@ impl Relay for MqttRelay {
         }
 
         // Answer the pings that the old leader has left unanswered, and forget that leader.
-        self.start_waiting(out);
+        self.start_waiting(now_ms, out);
         self.pings_answered_by_relay -= self.pings_at_leader;
         self.pings_at_leader = 0;
         self.partial_output = Vec::new();
@@ -457,10 +470,19 @@ impl Relay for MqttRelay {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        self.shrink_at_ms
+        let deadlines = [self.shrink_at_ms, self.unread_ping_due_ms()];
+        deadlines.into_iter().flatten().min()
     }
 
-    fn on_timer(&mut self, now_ms: u64, _out: &mut RelayOutput) {
+    fn on_timer(&mut self, now_ms: u64, out: &mut RelayOutput) {
+        if self
+            .unread_ping_due_ms()
+            .is_some_and(|at_ms| at_ms <= now_ms)
+            && let Some(wait) = &mut self.leader_wait
+        {
+            wait.unread_ping_answered_ms = now_ms;
+            out.to_client.extend([PacketType::PingResp.first_byte(), 0]);
+        }
         if self.shrink_at_ms.is_none_or(|at_ms| now_ms < at_ms) {
             return;
         }
