@@ -156,29 +156,20 @@ impl Node {
         let mut connections = self.connections.lock();
         connections.insert(connection.id, Arc::clone(connection));
         if let Some(cluster) = &self.cluster
-            && self.is_loopback_tunnel(connection)
+            && connection.tunnel_origin.is_some()
         {
-            cluster.loopback_tunnels.fetch_add(1, Ordering::Relaxed);
+            cluster.incoming_tunnels.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Whether the connection is a tunnel that both starts and ends on this node. Such a tunnel
-    /// does not count against the connection limits, because the client's socket is already
-    /// counted.
-    pub fn is_loopback_tunnel(&self, connection: &ConnectionHandle) -> bool {
-        match (&connection.tunnel_origin, &self.cluster) {
-            (Some(origin), Some(cluster)) => origin.node == cluster.local_id(),
-            _ => false,
-        }
-    }
-
-    /// The number of connections that count against `connections_max`.
+    /// The number of connections that count against `connections_max`. A tunnelled client counts
+    /// only on the node that has its socket.
     pub fn connection_count(&self) -> usize {
         let connections = self.connections.lock();
-        let loopback_tunnels = self.cluster.as_ref().map_or(0, |cluster| {
-            cluster.loopback_tunnels.load(Ordering::Relaxed)
+        let incoming_tunnels = self.cluster.as_ref().map_or(0, |cluster| {
+            cluster.incoming_tunnels.load(Ordering::Relaxed)
         });
-        connections.len().saturating_sub(loopback_tunnels)
+        connections.len().saturating_sub(incoming_tunnels)
     }
 
     /// Forgets a closed connection, and keeps its byte counts in the node's totals.
@@ -186,9 +177,9 @@ impl Node {
         let mut connections = self.connections.lock();
         connections.remove(&connection.id);
         if let Some(cluster) = &self.cluster
-            && self.is_loopback_tunnel(connection)
+            && connection.tunnel_origin.is_some()
         {
-            let tunnels = cluster.loopback_tunnels.fetch_sub(1, Ordering::Relaxed);
+            let tunnels = cluster.incoming_tunnels.fetch_sub(1, Ordering::Relaxed);
             debug_assert!(tunnels > 0, "a tunnel has closed that was not counted");
         }
         self.bytes_in.fetch_add(
@@ -443,6 +434,9 @@ impl Node {
             && !self.keeps_connections()
         {
             self.interrupt_clients();
+        }
+        if !closes_connections {
+            self.moves.forced.lock().is_hand_over_forced = false;
         }
         if let Some(cluster) = &self.cluster {
             // Transferring a leadership closes some connections, so transfers wait for the stage

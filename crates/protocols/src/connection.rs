@@ -330,11 +330,15 @@ impl<H: Handler> Task<H> {
                     self.handler.state().flush();
                 }
                 Event::Notified => {
+                    self.extend_keep_alive(&mut events);
                     self.on_notification(&mut closing);
                     should_yield = true;
                     has_move_request = connection.has_move_request();
                 }
-                Event::Timer => on_timer(&mut self.handler),
+                Event::Timer => {
+                    self.extend_keep_alive(&mut events);
+                    on_timer(&mut self.handler);
+                }
             }
         }
 
@@ -355,6 +359,17 @@ impl<H: Handler> Task<H> {
             events.is_paused = is_paused;
             let now_ms = self.handler.state().now_ms();
             self.handler.set_paused(now_ms, is_paused);
+        }
+    }
+
+    /// Restarts the keep-alive timeout while the client's entry node is silent, and once more when
+    /// that node returns, because the client's heartbeats cannot arrive meanwhile.
+    fn extend_keep_alive(&mut self, events: &mut Events<'_, '_>) {
+        let is_silent = self.handler.state().is_entry_node_silent();
+        if is_silent || events.was_entry_node_silent {
+            events.was_entry_node_silent = is_silent;
+            let now_ms = self.handler.state().now_ms();
+            self.handler.set_paused(now_ms, events.is_paused);
         }
     }
 

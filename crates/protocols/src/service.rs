@@ -63,7 +63,10 @@ impl Incoming<'_> {
             entry_node,
         } = self;
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
-        if let Some(limit) = limit_reached.or_else(|| reached_limit_of(node, protocol)) {
+        // The entry node of a tunnelled client has applied its own limits.
+        if entry_node.is_none()
+            && let Some(limit) = limit_reached.or_else(|| reached_limit_of(node, protocol))
+        {
             count_refusal(node, peer, limit);
             return None;
         }
@@ -106,12 +109,10 @@ fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
     if connections.len() < limit {
         return None;
     }
-    // A tunnel from this same node is skipped, because its client's socket already counts.
+    // A tunnelled client counts only where its socket is.
     let count = connections
         .values()
-        .filter(|connection| {
-            connection.protocol == protocol && !node.is_loopback_tunnel(connection)
-        })
+        .filter(|connection| connection.protocol == protocol && connection.tunnel_origin.is_none())
         .count();
     (count >= limit).then_some(limit)
 }

@@ -106,7 +106,7 @@ impl Usage {
 const NODE: &str = "The node";
 
 fn node_usages(node: &Node) -> Vec<Usage> {
-    let connections = node.connections.lock().len() as u64;
+    let connections = node.connection_count() as u64;
     let usage = |name, unit, used, limit, fix: &str| Usage {
         audience: Audience::MonitoringUsers,
         owner: NODE.to_owned(),

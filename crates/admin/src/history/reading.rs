@@ -196,7 +196,7 @@ impl ObjectMetrics {
         let figures = [
             (Churn, "connection_created", created),
             (Churn, "connection_closed", created.saturating_sub(open)),
-            (Resources, "sockets_used", open),
+            (Resources, "sockets_used", node.connection_count() as u64),
             (Resources, "mem_used", resources.memory_used),
             (Resources, "disk_free", resources.disk_free),
             (Resources, "io_write_count", journal.batches),

@@ -56,9 +56,9 @@ pub struct Cluster {
     pub peers: Arc<Peers>,
     /// The shared connections that carry clients' traffic between nodes.
     pub trunks: Arc<Trunks>,
-    /// The number of tunnels that both begin and end on this node. A tunnel carries a client's
-    /// traffic to its leader, and the client of such a tunnel must not be counted twice.
-    pub(crate) loopback_tunnels: AtomicUsize,
+    /// The number of tunnels that end on this node. A tunnel carries a client's traffic to its
+    /// leader.
+    pub(crate) incoming_tunnels: AtomicUsize,
     pub(crate) drain: drain::Drain,
     /// This node's clients that can continue on another leader.
     pub relays: Arc<Relays>,
@@ -97,7 +97,7 @@ impl Cluster {
         catalog: Arc<CatalogStore>,
     ) -> Self {
         Self {
-            loopback_tunnels: AtomicUsize::new(0),
+            incoming_tunnels: AtomicUsize::new(0),
             trunks: Trunks::new(&peers, &runtime),
             drain: drain::Drain::default(),
             relays: Arc::default(),
@@ -155,13 +155,19 @@ impl Cluster {
         self.leader_of_group(group, || Some(Name::truncated_from(vhost)))
     }
 
-    /// Whether `leader` has become unreachable, or another node leads the virtual host.
+    /// Whether the tunnels to and from a node are lost. They outlast a short time in which the node
+    /// counts as down, because its trunks do.
+    pub fn is_node_lost(&self, node: NodeId) -> bool {
+        !self.view().live_nodes.contains(&node) && !self.trunks.is_connected(node)
+    }
+
+    /// Whether `leader` [is lost](Self::is_node_lost), or another node leads the virtual host.
     pub fn has_leader_changed(&self, vhost: &[u8], leader: NodeId) -> bool {
         let view = self.view();
         let claim = self
             .group_of(vhost)
             .and_then(|group| view.claims.get(&group));
-        !view.live_nodes.contains(&leader) || claim.is_some_and(|claim| claim.leader != leader)
+        self.is_node_lost(leader) || claim.is_some_and(|claim| claim.leader != leader)
     }
 
     pub fn catalog_leader(&self) -> Result<NodeId, UnavailableReason> {

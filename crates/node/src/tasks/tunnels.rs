@@ -27,8 +27,13 @@ pub(super) async fn watch(node: Arc<Node>) {
             last_view = view;
             wake_tunnels(&node);
         }
-        if !matches!(node.until_stopped(changes.changed()).await, Some(Ok(()))) {
-            return;
+        tokio::select! {
+            changed = node.until_stopped(changes.changed()) => {
+                if !matches!(changed, Some(Ok(()))) {
+                    return;
+                }
+            }
+            () = cluster.trunks.ended.notified() => wake_tunnels(&node),
         }
     }
 }

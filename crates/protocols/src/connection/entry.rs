@@ -248,10 +248,16 @@ impl ResumableTunnel {
             .filter(|group| group.0 == self.group);
         // A claim is a node's announcement that it leads the group in a certain term.
         let claim = group.and_then(|group| view.claims.get(&group));
-        let (is_replaced, expectation) = self.upstream.compare_with_view(
-            view.live_nodes.contains(&self.upstream.leader()),
-            claim.map(|claim| (claim.leader, claim.term)),
-        );
+        let leader = self.upstream.leader();
+        let is_alive = if self.upstream.can_resume() {
+            view.live_nodes.contains(&leader)
+        } else {
+            // This client cannot wait for another leader, so it stays with a silent one.
+            !cluster.is_node_lost(leader)
+        };
+        let (is_replaced, expectation) = self
+            .upstream
+            .compare_with_view(is_alive, claim.map(|claim| (claim.leader, claim.term)));
 
         let is_waiting = is_replaced || self.last_seen_stage != Stage::Serving;
         if is_waiting && group.is_none() {

@@ -42,6 +42,8 @@ pub(super) struct Events<'a, 'l> {
     pub(super) awaits_quota: bool,
     /// Whether the protocol takes no input now, so that the socket is not read.
     pub(super) is_paused: bool,
+    /// Whether the node that forwards the client counted as down at the last check.
+    pub(super) was_entry_node_silent: bool,
     /// The source to poll first.
     first_source: u8,
 }
@@ -59,6 +61,7 @@ impl<'a, 'l> Events<'a, 'l> {
             quota_wait: QuotaWait::default(),
             awaits_quota: false,
             is_paused: false,
+            was_entry_node_silent: false,
             first_source: 0,
         }
     }

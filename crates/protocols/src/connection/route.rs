@@ -134,13 +134,21 @@ impl<R> ConnectionState<R> {
         }
     }
 
-    /// Whether the client came through a node that is now unreachable.
+    /// Whether the client came through a node that counts as down, but may still return.
+    pub(super) fn is_entry_node_silent(&self) -> bool {
+        self.entry_node()
+            .is_some_and(|(cluster, node)| !cluster.view().live_nodes.contains(&node))
+    }
+
+    /// Whether the client came through a node whose tunnels are lost.
     pub(super) fn is_entry_node_lost(&self) -> bool {
-        let (Some(entry), Some(cluster)) = (&self.connection.tunnel_origin, &self.node.cluster)
-        else {
-            return false;
-        };
-        !cluster.view().live_nodes.contains(&entry.node)
+        self.entry_node()
+            .is_some_and(|(cluster, node)| cluster.is_node_lost(node))
+    }
+
+    fn entry_node(&self) -> Option<(&Cluster, u64)> {
+        let origin = self.connection.tunnel_origin.as_ref()?;
+        Some((self.node.cluster.as_ref()?, origin.node))
     }
 
     /// Decides which node serves the client. Returns [`Route::Local`] for a virtual host that does
@@ -393,7 +401,7 @@ async fn open_tcp_tunnel(
     }
 }
 
-/// Completes when the leader is unreachable, or another node leads.
+/// Completes when the leader is lost, or another node leads.
 async fn await_replacement(cluster: &Cluster, vhost: &Name, leader: u64) {
     let mut changes = cluster.view.subscribe();
     while !cluster.has_leader_changed(vhost.as_bytes(), leader) {

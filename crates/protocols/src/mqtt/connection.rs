@@ -340,8 +340,8 @@ impl Handler for Connection {
 
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
-        // If the tunnel comes from this same node, the client's socket is already counted.
-        if !state.node.is_loopback_tunnel(&state.connection) {
+        // A tunnelled client counts only where its socket is.
+        if state.connection.tunnel_origin.is_none() {
             service.open_connections.fetch_add(1, Ordering::Relaxed);
         }
         let inbound = Inbound::new(
@@ -536,7 +536,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        if !self.state.node.is_loopback_tunnel(&self.state.connection) {
+        if self.state.connection.tunnel_origin.is_none() {
             self.service
                 .open_connections
                 .fetch_sub(1, Ordering::Relaxed);

@@ -217,7 +217,7 @@ fn cluster_failure(node: &Node) -> Option<Reply> {
 
 /// Returns a failure response if the node can accept no more connections.
 fn connection_limit_failure(node: &Node) -> Option<Reply> {
-    let count = node.connections.lock().len();
+    let count = node.connection_count();
     if count < node.settings.connections_max {
         return None;
     }

@@ -2,7 +2,9 @@
 //! multiplexes *substreams*, each of which carries one client's traffic to or from a leader.
 //!
 //! A node connects [`TRUNKS_PER_NODE`] trunks to each live node ahead of need, and opens substreams
-//! only on those. Invariant: a trunk lasts only while the other node is alive in this node's view.
+//! only on those. A *gap* is a time in which the other node counts as down. A trunk outlasts a
+//! short gap, so its substreams continue where they stopped. If the other process has ended, its
+//! host closes the socket, and the trunk fails at once.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,17 +18,20 @@ use menzil_cluster::NodeId;
 use menzil_peers::{PeerStream, Peers};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{FIRST_PING_TIMEOUT, View};
+use super::View;
 
 /// The name of the service between nodes, with the version of its frames.
 const SERVICE: &str = "trunk-1";
 const TRUNKS_PER_NODE: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a trunk waits for a node that counts as down. This covers a fault of 5 seconds, and the
+/// time that the nodes need to reconnect after it.
+const GAP_TIMEOUT: Duration = Duration::from_secs(7);
 /// A trunk fails if the other host takes none of its output for this long.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MS_MAX: u32 = 30_000;
@@ -42,6 +47,8 @@ pub struct Trunks {
     /// The trunk from this node to itself, which has no socket.
     in_process: Trunk,
     connected: watch::Sender<Vec<ConnectedTrunk>>,
+    /// Notified when a trunk has ended.
+    pub(crate) ended: Notify,
     /// Counts substreams, to spread them over the trunks.
     substream_count: AtomicUsize,
     /// Queues the substreams that nodes open to this one. The channel needs no bound, because each
@@ -67,6 +74,7 @@ impl Trunks {
             runtime: runtime.clone(),
             in_process,
             connected: watch::Sender::default(),
+            ended: Notify::new(),
             substream_count: AtomicUsize::new(0),
             arrivals,
             arrival_receiver: Mutex::new(Some(arrival_receiver)),
@@ -107,6 +115,14 @@ impl Trunks {
         Some(trunk.open())
     }
 
+    /// Whether any trunk to or from another node is still open.
+    pub(super) fn is_connected(&self, node: NodeId) -> bool {
+        self.connected
+            .borrow()
+            .iter()
+            .any(|entry| entry.node == node && !entry.trunk.has_failed())
+    }
+
     /// Starts a task for each substream that a node opens, including those that came earlier.
     /// `handler` gets that node's ID. Only the first call has an effect.
     pub fn serve<F: Future<Output = ()> + Send + 'static>(
@@ -139,21 +155,22 @@ impl Trunks {
         let trunks = Arc::clone(&self);
         let shared_views = views.clone();
         self.peers.serve(SERVICE, move |from, stream| {
-            Arc::clone(&trunks).accept(from, stream, shared_views.clone())
+            Arc::clone(&trunks).run_trunk(from, stream, shared_views.clone())
         });
         let mut tasks_by_node: BTreeMap<NodeId, JoinSet<()>> = BTreeMap::new();
         loop {
             let view = Arc::clone(&views.borrow_and_update());
             // Dropping a lost node's `JoinSet` aborts the tasks of its trunks.
-            tasks_by_node.retain(|node, _| view.live_nodes.contains(node));
+            tasks_by_node
+                .retain(|node, _| view.live_nodes.contains(node) || self.is_connected(*node));
             let others = view
                 .live_nodes
                 .iter()
                 .filter(|node| **node != self.peers.me().id);
             for &node in others {
                 if !tasks_by_node.contains_key(&node) && is_enabled() {
-                    let tasks =
-                        (0..TRUNKS_PER_NODE).map(|_| Arc::clone(&self).keep_connected(node));
+                    let tasks = (0..TRUNKS_PER_NODE)
+                        .map(|_| Arc::clone(&self).keep_connected(node, views.clone()));
                     tasks_by_node.insert(node, tasks.collect());
                 }
             }
@@ -164,36 +181,23 @@ impl Trunks {
     }
 
     /// Keeps one trunk connected, until it is dropped.
-    async fn keep_connected(self: Arc<Self>, node: NodeId) {
+    async fn keep_connected(self: Arc<Self>, node: NodeId, mut views: Views) {
         loop {
+            await_liveness(&mut views, node, true).await;
             // A failure is not logged here, because the replication connections report it.
-            if let Ok(stream) = self.peers.open(node, SERVICE).await {
-                Box::pin(self.run_trunk(node, stream)).await;
+            let stream = tokio::select! {
+                opened = self.peers.open(node, SERVICE) => opened.ok(),
+                () = await_liveness(&mut views, node, false) => None,
+            };
+            if let Some(stream) = stream {
+                Box::pin(Arc::clone(&self).run_trunk(node, stream, views.clone())).await;
             }
             sleep(RETRY_AFTER).await;
         }
     }
 
-    /// Runs an incoming trunk until it fails or its node is lost.
-    async fn accept(self: Arc<Self>, from: NodeId, stream: PeerStream, mut views: Views) {
-        let lost = async {
-            // The trunk can arrive before the first ping has marked its node as alive.
-            let alive = views.wait_for(|view| view.live_nodes.contains(&from));
-            drop(timeout(FIRST_PING_TIMEOUT, alive).await);
-            drop(
-                views
-                    .wait_for(|view| !view.live_nodes.contains(&from))
-                    .await,
-            );
-        };
-        tokio::select! {
-            () = Box::pin(self.run_trunk(from, stream)) => {}
-            () = lost => {}
-        }
-    }
-
-    /// Runs a trunk until it fails.
-    async fn run_trunk(&self, node: NodeId, stream: PeerStream) {
+    /// Runs a trunk until it fails, or a gap lasts too long.
+    async fn run_trunk(self: Arc<Self>, node: NodeId, stream: PeerStream, views: Views) {
         #[cfg(target_os = "linux")]
         let _ =
             rustix::net::sockopt::set_tcp_user_timeout(stream.get_ref().0, UNACKNOWLEDGED_MS_MAX);
@@ -204,11 +208,41 @@ impl Trunks {
             connected.push(ConnectedTrunk {
                 node,
                 is_outgoing,
-                trunk,
+                trunk: trunk.clone(),
             });
         });
-        let reason = task.await;
+        let reason = tokio::select! {
+            reason = Box::pin(task) => reason.to_string(),
+            () = await_long_gap(&trunk, node, views) => "the node is unreachable".to_owned(),
+        };
+        self.ended.notify_one();
         log::debug("a trunk was closed", &[("node", &node), ("why", &reason)]);
+    }
+}
+
+/// Completes when the node has been down for too long, or the trunk does not work after its return.
+async fn await_long_gap(trunk: &Trunk, node: NodeId, mut views: Views) {
+    loop {
+        await_liveness(&mut views, node, false).await;
+        let returned = await_liveness(&mut views, node, true);
+        // The node may return as a new process on another host, which does not have this socket.
+        // The check has its own time limit, because TCP's retransmissions slow down during a gap.
+        if timeout(GAP_TIMEOUT, returned).await.is_err()
+            || timeout(GAP_TIMEOUT, trunk.flush()).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Waits until the node counts as alive, or as down if `is_alive` is false.
+async fn await_liveness(views: &mut Views, node: NodeId, is_alive: bool) {
+    let has_stopped = views
+        .wait_for(|view| view.live_nodes.contains(&node) == is_alive)
+        .await
+        .is_err();
+    if has_stopped {
+        std::future::pending::<()>().await;
     }
 }
 

@@ -296,6 +296,18 @@ async fn without_a_ticket_nothing_is_kept_and_the_client_closes_with_its_leader(
 }
 
 #[tokio::test]
+async fn a_leader_that_is_elected_again_keeps_its_tunnel_until_it_resets_it() {
+    let (mut fixture, leader) = Fixture::open(true).await;
+    let claim = Some((fixture.upstream.leader(), 9));
+    let (is_replaced, _) = fixture.upstream.compare_with_view(true, claim);
+    assert!(!is_replaced);
+    leader.reset();
+    fixture.settle().await.unwrap();
+    let later = fixture.upstream.compare_with_view(true, claim);
+    assert_eq!(later, (true, Expectation::LaterLeader(9)));
+}
+
+#[tokio::test]
 async fn a_view_that_is_older_than_an_offer_starts_no_wait() {
     let (mut fixture, _old) = Fixture::open(true).await;
     let later = fixture.upstream.compare_with_view(true, Some((2, 2)));

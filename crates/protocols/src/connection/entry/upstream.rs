@@ -181,9 +181,11 @@ impl Upstream {
         is_alive: bool,
         claim: Option<(u64, u64)>,
     ) -> (bool, Expectation) {
+        // A leader that is elected again keeps its tunnels, or else resets them. Until a reset, and
+        // while the term is unknown, only another node therefore counts as a later leader.
+        let ignores_term = self.term == UNKNOWN_TERM || !matches!(self.stage, Stage::Lost { .. });
         let later_term = match claim {
-            // Before the first ticket the term is unknown, so only another node counts as later.
-            Some((leader, _)) if self.term == UNKNOWN_TERM && leader == self.leader => None,
+            Some((leader, _)) if ignores_term && leader == self.leader => None,
             Some((_, term)) if term > self.term => Some(term),
             Some(_) | None => None,
         };
@@ -481,6 +483,10 @@ impl Upstream {
         self.stage = stage;
         self.substream = Some(offer.substream);
         self.flush = None;
+    }
+
+    pub(super) fn can_resume(&self) -> bool {
+        self.ticket_for_resume().is_ok()
     }
 
     /// Returns the ticket if the connection can be resumed, and otherwise the reason why the tunnel
