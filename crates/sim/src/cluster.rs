@@ -28,6 +28,7 @@ mod recovery;
 mod resume;
 mod scenario;
 mod single;
+mod stability;
 mod storage;
 mod stream;
 mod transfer;
@@ -36,6 +37,8 @@ mod world;
 #[doc(hidden)]
 pub use resume::RelayBug;
 pub use scenario::{Bug, Report, Settings};
+#[doc(hidden)]
+pub use stability::ElectionBug;
 
 use crate::Failure;
 
@@ -53,6 +56,15 @@ pub fn run_resuming(settings: &Settings, bug: Option<RelayBug>) -> Result<Report
     let mut world = world::World::new(settings);
     world.env.scenario.prepare_resumption(&mut world.env.prng);
     world.env.relay_bug = bug;
+    run_world(settings, world)
+}
+
+/// Runs one seed with only those faults that must cause no election.
+#[doc(hidden)]
+pub fn run_stable(settings: &Settings, bug: Option<ElectionBug>) -> Result<Report, Failure> {
+    let mut world = world::World::new(settings);
+    world.env.scenario.has_stable_leaders = true;
+    world.env.election_bug = bug;
     run_world(settings, world)
 }
 

@@ -5,6 +5,7 @@
 //! cargo run -p menzil-sim -- --seed 7 --steps 5000 --sabotage SettleLost --trace 60
 //! cargo run -p menzil-sim -- cluster --seed 1 --operations 10000000
 //! cargo run -p menzil-sim -- resume --seed 1 --seeds 100
+//! cargo run -p menzil-sim -- stable --seed 1 --seeds 100
 //! ```
 #![expect(clippy::print_stdout, reason = "a command-line tool")]
 
@@ -21,14 +22,23 @@ struct ClusterArguments {
     settings: cluster::Settings,
     seeds: u64,
     operations: u64,
-    /// Whether clients stay connected when the leader changes.
-    resumes: bool,
-    relay_bug: Option<cluster::RelayBug>,
+    mode: ClusterMode,
+}
+
+/// The kind of a cluster's simulation, with the planted bug that is specific to it.
+#[derive(Clone, Copy)]
+enum ClusterMode {
+    /// Clients reconnect when their leader changes.
+    Cluster,
+    /// Clients stay connected when their leader changes.
+    Resume(Option<cluster::RelayBug>),
+    /// No fault may change a leader.
+    Stable(Option<cluster::ElectionBug>),
 }
 
 fn main() -> ExitCode {
     let outcome = match std::env::args().nth(1).as_deref() {
-        Some(mode @ ("cluster" | "resume")) => {
+        Some(mode @ ("cluster" | "resume" | "stable")) => {
             parse_cluster(mode, std::env::args().skip(2)).map(run_cluster)
         }
         _ => parse(std::env::args().skip(1)).map(|arguments| run_single_node(&arguments)),
@@ -60,7 +70,7 @@ fn run_single_node(arguments: &Arguments) -> ExitCode {
     }
 }
 
-/// Parses the options of the modes `cluster` and `resume`.
+/// Parses the options of the modes `cluster`, `resume` and `stable`.
 fn parse_cluster(
     mode: &str,
     mut words: impl Iterator<Item = String>,
@@ -68,8 +78,11 @@ fn parse_cluster(
     let mut settings = cluster::Settings::new(1, 3000);
     let mut seeds = 1;
     let mut operations = 0;
-    let resumes = mode == "resume";
-    let mut relay_bug = None;
+    let mut mode = match mode {
+        "resume" => ClusterMode::Resume(None),
+        "stable" => ClusterMode::Stable(None),
+        _ => ClusterMode::Cluster,
+    };
     while let Some(option) = words.next() {
         let value = words
             .next()
@@ -82,12 +95,17 @@ fn parse_cluster(
             "--seeds" => seeds = number()?,
             "--operations" => operations = number()?,
             "--trace" => settings.trace_lines = usize::try_from(number()?).unwrap_or(usize::MAX),
-            "--sabotage" if resumes => {
-                relay_bug = Some(cluster::RelayBug::from_name(&value).ok_or_else(invalid)?);
-            }
-            "--sabotage" => {
-                settings.bug = Some(cluster::Bug::from_name(&value).ok_or_else(invalid)?);
-            }
+            "--sabotage" => match &mut mode {
+                ClusterMode::Cluster => {
+                    settings.bug = Some(cluster::Bug::from_name(&value).ok_or_else(invalid)?);
+                }
+                ClusterMode::Resume(bug) => {
+                    *bug = Some(cluster::RelayBug::from_name(&value).ok_or_else(invalid)?);
+                }
+                ClusterMode::Stable(bug) => {
+                    *bug = Some(cluster::ElectionBug::from_name(&value).ok_or_else(invalid)?);
+                }
+            },
             _ => return Err(format!("unknown option {option}")),
         }
     }
@@ -95,8 +113,7 @@ fn parse_cluster(
         settings,
         seeds,
         operations,
-        resumes,
-        relay_bug,
+        mode,
     })
 }
 
@@ -107,18 +124,22 @@ fn run_cluster(arguments: ClusterArguments) -> ExitCode {
         mut settings,
         seeds,
         operations,
-        resumes,
-        relay_bug,
+        mode,
     } = arguments;
     let mut total = cluster::Report::default();
     let mut failures = 0;
     let end = settings.seed + seeds;
     while settings.seed < end || (failures == 0 && total.count("operations") < operations) {
-        let (outcome, command) = if resumes {
-            let command = settings.resuming_command(relay_bug);
-            (cluster::run_resuming(&settings, relay_bug), command)
-        } else {
-            (cluster::run(&settings), settings.command())
+        let (outcome, command) = match mode {
+            ClusterMode::Cluster => (cluster::run(&settings), settings.command()),
+            ClusterMode::Resume(bug) => (
+                cluster::run_resuming(&settings, bug),
+                settings.resuming_command(bug),
+            ),
+            ClusterMode::Stable(bug) => (
+                cluster::run_stable(&settings, bug),
+                settings.stable_command(bug),
+            ),
         };
         match outcome {
             Ok(report) => total.add(&report),
@@ -238,4 +259,4 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
 }
 
 const USAGE: &str = "menzil-sim [--seed N] [--steps M] [--seeds COUNT] [--trace LINES] [--later 1|2] [--sabotage BUG]
-menzil-sim cluster|resume [--seed N] [--steps M] [--seeds COUNT] [--operations COUNT] [--trace LINES] [--sabotage BUG]";
+menzil-sim cluster|resume|stable [--seed N] [--steps M] [--seeds COUNT] [--operations COUNT] [--trace LINES] [--sabotage BUG]";

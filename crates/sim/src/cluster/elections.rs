@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use menzil_cluster::{Event, GroupId, NodeId};
+use menzil_cluster::{Event, GroupId, Message, NodeId};
 use menzil_model::wire::Reader;
 
 use super::{CheckResult, ensure};
@@ -14,6 +14,7 @@ use super::{CheckResult, ensure};
 // The first byte of a message is its kind.
 const APPEND: u8 = 0;
 const HEARTBEAT: u8 = 2;
+const REQUEST_PRE_VOTE: u8 = 4;
 const REQUEST_VOTE: u8 = 6;
 const VOTE: u8 = 7;
 
@@ -112,4 +113,14 @@ impl Elections {
     pub(super) fn terms_with_leader(&self) -> u64 {
         self.leaders.len() as u64
     }
+}
+
+/// Returns the group of a request for a pre-vote, or `None` for any other message.
+pub(super) fn pre_vote_group(message: &Message) -> Option<GroupId> {
+    let mut encoded = Vec::new();
+    message.encode(&mut encoded);
+    let [REQUEST_PRE_VOTE, _flags, rest @ ..] = encoded.as_slice() else {
+        return None;
+    };
+    Reader::new(rest).varint().ok().map(GroupId)
 }

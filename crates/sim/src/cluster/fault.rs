@@ -12,7 +12,8 @@ use menzil_cluster::NodeId;
 
 use super::Bug;
 use super::host::Host;
-use super::world::{EPOCH_MS, World};
+use super::network::SlowLink;
+use super::world::{EPOCH_MS, STEP_MS, World};
 use crate::prng::Prng;
 
 /// The maximum clock skew between two nodes at startup.
@@ -23,9 +24,16 @@ enum Fault {
     Partition,
     /// A partition that begins with closed connections, which only the other nodes notice.
     Isolation,
+    /// The link between two nodes drops all frames, in one direction or in both.
+    LinkCut,
+    SlowLink,
     UnreliableNetwork,
     ClosedConnection,
     Pause,
+    /// A pause of 1 to 10 seconds.
+    LongPause,
+    /// The node transfers its groups to a node that takes 1 to 10 seconds to start them.
+    SlowPromotion,
     /// All other nodes are paused, so a leader loses its majority and no node can take over.
     PauseOfOthers,
     StalledDisk,
@@ -57,12 +65,16 @@ pub(super) enum Crash {
     PowerCut,
 }
 
-const WEIGHTS: [(Fault, u64); 20] = [
+const WEIGHTS: [(Fault, u64); 24] = [
     (Fault::Partition, 8),
     (Fault::Isolation, 2),
     (Fault::UnreliableNetwork, 4),
     (Fault::ClosedConnection, 4),
     (Fault::Pause, 4),
+    (Fault::LongPause, 2),
+    (Fault::LinkCut, 4),
+    (Fault::SlowLink, 4),
+    (Fault::SlowPromotion, 2),
     (Fault::PauseOfOthers, 4),
     (Fault::StalledDisk, 2),
     (Fault::Kill, 2),
@@ -82,13 +94,17 @@ const WEIGHTS: [(Fault, u64); 20] = [
 
 /// The weights for clients that stay connected across changes of leader. Most of these faults
 /// change a leader. A full disk is rare, because many checks are relaxed after one.
-const RESUMPTION_WEIGHTS: [(Fault, u64); 15] = [
+const RESUMPTION_WEIGHTS: [(Fault, u64); 19] = [
     (Fault::Transfer, 60),
     (Fault::Kill, 30),
     (Fault::Isolation, 20),
     (Fault::PowerCut, 6),
     (Fault::Partition, 6),
     (Fault::Pause, 6),
+    (Fault::LongPause, 2),
+    (Fault::LinkCut, 4),
+    (Fault::SlowLink, 4),
+    (Fault::SlowPromotion, 2),
     (Fault::PauseOfOthers, 12),
     (Fault::Drain, 6),
     (Fault::ClosedConnection, 6),
@@ -188,6 +204,9 @@ impl World {
         match fault {
             Fault::Partition => self.partition(id, other, until),
             Fault::Isolation => self.isolate(id, until),
+            Fault::LinkCut => self.cut_link(id, other, until),
+            Fault::SlowLink => self.slow_down_link(id, other, until),
+            Fault::SlowPromotion => self.promote_slowly(id, other),
             Fault::UnreliableNetwork => {
                 self.env.network.loss_percent = prng.pick(&[2, 10, 30]);
                 self.unreliable_until = until;
@@ -205,6 +224,10 @@ impl World {
                 "pauses"
             }
             Fault::PauseOfOthers => self.pause_others(id, until),
+            Fault::LongPause => {
+                host.paused_until = step + long_fault_steps(prng);
+                "long pauses"
+            }
             Fault::StalledDisk => {
                 host.stalled_until = until + prng.pick(&[0, 200]);
                 "stalled disks"
@@ -348,6 +371,40 @@ impl World {
         "pauses of all nodes but one"
     }
 
+    /// Drops the frames from one node to another, and in half of the cases also the replies.
+    pub(super) fn cut_link(&mut self, from: NodeId, to: NodeId, until: u64) -> &'static str {
+        if from == to {
+            return self.partition(from, to, until);
+        }
+        self.partitioned_until = until;
+        self.env.network.blocked_links = [(from, to)].into();
+        if self.env.prng.one_in(2) {
+            return "one-way cuts of a link";
+        }
+        self.env.network.blocked_links.insert((to, from));
+        "cuts of a link"
+    }
+
+    /// Slows the frames from one node to another. If both are the same node, all of its outgoing
+    /// links become slow.
+    pub(super) fn slow_down_link(&mut self, from: NodeId, to: NodeId, until: u64) -> &'static str {
+        for &receiver in self.machines.keys().filter(|id| from == to || **id == to) {
+            let link = SlowLink::random(until, &mut self.env.prng);
+            self.env.network.slow_links.insert((from, receiver), link);
+        }
+        "slow links"
+    }
+
+    fn promote_slowly(&mut self, leader: NodeId, successor: NodeId) -> &'static str {
+        let until = self.env.step + long_fault_steps(&mut self.env.prng);
+        self.hosts
+            .get_mut(&successor)
+            .expect("it runs")
+            .slow_promotion_until = until;
+        transfer_leaderships(self.hosts.get_mut(&leader).expect("it runs"), &[successor]);
+        "periods of slow promotions"
+    }
+
     fn isolate(&mut self, id: NodeId, until: u64) -> &'static str {
         let network = &mut self.env.network;
         network.blocked_links.clear();
@@ -421,6 +478,10 @@ impl World {
         if step >= self.partitioned_until {
             self.env.network.blocked_links.clear();
         }
+        self.env
+            .network
+            .slow_links
+            .retain(|_, link| step < link.until);
         if step >= self.unreliable_until {
             self.env.network.loss_percent = 0;
         }
@@ -435,6 +496,11 @@ impl World {
             }
         }
     }
+}
+
+/// Returns a random duration of 1 to 10 seconds, in steps.
+pub(super) fn long_fault_steps(prng: &mut Prng) -> u64 {
+    (1000 + prng.below(9001)) / STEP_MS
 }
 
 /// Transfers each group of `host` to the first possible successor. Returns the number of transfers

@@ -22,7 +22,7 @@ use super::network;
 use super::resume::{Move, StoredHandoff};
 use super::storage::{Job, Storage};
 use super::world::{Env, STEP_MS};
-use super::{Bug, CheckResult, ensure, plan};
+use super::{Bug, CheckResult, ElectionBug, elections, ensure, plan};
 
 /// The length of the prefix of each message that enters the hash of the run's trace.
 const HASHED_BYTES_MAX: usize = 16;
@@ -60,6 +60,10 @@ pub(super) struct Host {
     /// The journal writer makes no progress before this step.
     pub(super) stalled_until: u64,
     pub(super) memory_alarm_until: u64,
+    /// No shard finishes its promotion before this step.
+    pub(super) slow_promotion_until: u64,
+    /// The shards stay in one batch of commands until this step.
+    pub(super) long_batch_until: u64,
 }
 
 impl Host {
@@ -119,6 +123,8 @@ impl Host {
             paused_until: 0,
             stalled_until: 0,
             memory_alarm_until: 0,
+            slow_promotion_until: 0,
+            long_batch_until: 0,
         })
     }
 
@@ -128,19 +134,60 @@ impl Host {
 
     /// Whether the node executes the commands of clients.
     pub(super) fn is_serving(&self, env: &Env) -> bool {
-        self.paused_until <= env.step && !self.journal.is_reserve_exhausted()
+        self.paused_until.max(self.long_batch_until) <= env.step
+            && !self.journal.is_reserve_exhausted()
+    }
+
+    /// Returns the leadership whose slow promotion is under way, if any.
+    fn slow_promotion(&self, env: &Env) -> Option<&Arc<Leadership>> {
+        match self.leadership_events.front()? {
+            Event::Promoted {
+                leadership,
+                shard: Some(_),
+            } if env.step < self.slow_promotion_until => Some(leadership),
+            _ => None,
+        }
+    }
+
+    /// Chooses the leaderships whose shards are in a batch of commands while the engine runs.
+    fn busy_leaderships(&self, env: &mut Env) -> Vec<Arc<Leadership>> {
+        let mut busy: Vec<_> = self.slow_promotion(env).cloned().into_iter().collect();
+        if env.step < self.long_batch_until || env.prng.one_in(8) {
+            busy.extend(
+                self.drivers
+                    .values()
+                    .map(|driver| Arc::clone(&driver.leadership)),
+            );
+        }
+        busy
+    }
+
+    fn receive(&mut self, from: NodeId, message: Message, env: &Env) -> CheckResult {
+        if env.election_bug == Some(ElectionBug::WokenFollower)
+            && let Some(group) = elections::pre_vote_group(&message)
+        {
+            // A transfer to the node itself is refused, and only wakes the replica.
+            self.engine.transfer_leadership(group, self.id);
+        }
+        self.engine
+            .receive(from, message, self.now_ms(env))
+            .map_err(|error| error.to_string())
     }
 
     pub(super) fn run_engine(&mut self, env: &mut Env) -> CheckResult {
+        let busy = self.busy_leaderships(env);
+        let _batches: Vec<_> = busy
+            .iter()
+            .map(|leadership| leadership.begin_proposal())
+            .collect();
+
         let now_ms = self.now_ms(env);
         while let Some(input) = env.network.receive(self.id, env.step) {
             match input {
                 network::Input::ConnectionLost(node) => self.engine.mark_lost(node),
                 network::Input::Frame(from, frame) => {
                     for message in Message::decode_all(from, &frame).ok_or("a malformed frame")? {
-                        self.engine
-                            .receive(from, message, now_ms)
-                            .map_err(|error| error.to_string())?;
+                        self.receive(from, message, env)?;
                     }
                 }
             }
@@ -231,6 +278,9 @@ impl Host {
 
     /// Handles the next change of leadership or of the catalog.
     pub(super) fn run_leadership(&mut self, env: &mut Env) -> CheckResult {
+        if self.slow_promotion(env).is_some() {
+            return Ok(());
+        }
         match self.leadership_events.pop_front() {
             Some(Event::Promoted { leadership, shard }) => {
                 self.become_leader(leadership, shard, env)?;

@@ -16,6 +16,34 @@ pub(super) struct Network {
     pub(super) blocked_links: BTreeSet<(NodeId, NodeId)>,
     /// The percentage of frames that are lost. The same percentage is duplicated, and delayed.
     pub(super) loss_percent: u64,
+    /// The links with a limited rate, by sender and receiver.
+    pub(super) slow_links: BTreeMap<(NodeId, NodeId), SlowLink>,
+}
+
+/// One direction of a link that delivers its frames late, but in order.
+pub(super) struct SlowLink {
+    pub(super) until: u64,
+    latency_steps: u64,
+    bytes_per_step: u64,
+    /// The time at which the link is free again, as a step multiplied by `bytes_per_step`.
+    free_at: u64,
+}
+
+impl SlowLink {
+    pub(super) fn random(until: u64, prng: &mut Prng) -> Self {
+        Self {
+            until,
+            latency_steps: prng.pick(&[2, 10, 40]),
+            bytes_per_step: prng.pick(&[100, 1000, 10_000]),
+            free_at: 0,
+        }
+    }
+
+    /// Queues a frame, and returns the step at which it arrives.
+    fn transmit(&mut self, bytes: u64, step: u64) -> u64 {
+        self.free_at = self.free_at.max(step * self.bytes_per_step) + bytes;
+        (self.free_at / self.bytes_per_step + self.latency_steps).min(self.until)
+    }
 }
 
 pub(super) enum Input {
@@ -37,6 +65,10 @@ impl Network {
         step: u64,
         prng: &mut Prng,
     ) {
+        let step = match self.slow_links.get_mut(&(from, to)) {
+            Some(link) => link.transmit(frame.len() as u64, step),
+            None => step,
+        };
         let percent = self.loss_percent;
         let copies = if prng.below(100) < percent { 2 } else { 1 };
         for _ in 0..copies {

@@ -112,7 +112,7 @@ impl World {
 
     /// Advances the simulation until `check` passes, trying it every ten steps. Fails after
     /// [`STEPS_MAX`] steps.
-    fn wait_for(&mut self, check: impl Fn(&Self) -> CheckResult) -> CheckResult {
+    pub(super) fn wait_for(&mut self, check: impl Fn(&Self) -> CheckResult) -> CheckResult {
         for _ in 0..STEPS_MAX / 10 {
             (0..10).try_for_each(|_| self.step())?;
             if check(self).is_ok() {

@@ -9,7 +9,7 @@ use std::fmt;
 use menzil_core::ShardSettings;
 use menzil_core::testing::MemoryScratch;
 
-use super::RelayBug;
+use super::{ElectionBug, RelayBug};
 use crate::prng::Prng;
 
 /// The settings of a run.
@@ -76,6 +76,8 @@ pub(super) struct Scenario {
     pub(super) checkpoint_one_in: u64,
     /// Whether the clients stay connected across changes of leader.
     pub(super) has_resuming_clients: bool,
+    /// Whether the run has only those faults that must cause no election.
+    pub(super) has_stable_leaders: bool,
 }
 
 impl Settings {
@@ -98,6 +100,12 @@ impl Settings {
     #[doc(hidden)]
     pub fn resuming_command(&self, bug: Option<RelayBug>) -> String {
         self.format_command("resume", bug)
+    }
+
+    /// The command that repeats this run with faults that must cause no election.
+    #[doc(hidden)]
+    pub fn stable_command(&self, bug: Option<ElectionBug>) -> String {
+        self.format_command("stable", bug)
     }
 
     fn format_command(&self, mode: &str, bug: Option<impl fmt::Debug>) -> String {
@@ -203,6 +211,7 @@ impl Scenario {
             fault_one_in: prng.pick(&[30, 80, 200]),
             checkpoint_one_in: prng.pick(&[10, 30, 100]),
             has_resuming_clients: false,
+            has_stable_leaders: false,
         }
     }
 }

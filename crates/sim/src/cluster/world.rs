@@ -26,7 +26,7 @@ use super::plan::{Operator, Plan};
 use super::resume::{Ledger, RelayBug, ResumingClient};
 use super::scenario::Scenario;
 use super::transfer::Transfer;
-use super::{Bug, CheckResult, Report, Settings, single};
+use super::{Bug, CheckResult, ElectionBug, Report, Settings, single};
 use crate::prng::Prng;
 use crate::trace::Trace;
 
@@ -62,6 +62,7 @@ pub(super) struct Env {
     pub(super) scenario: Scenario,
     pub(super) bug: Option<Bug>,
     pub(super) relay_bug: Option<RelayBug>,
+    pub(super) election_bug: Option<ElectionBug>,
     pub(super) network: Network,
     /// The snapshots that are being sent between nodes.
     pub(super) transfers: Vec<Transfer>,
@@ -114,6 +115,7 @@ impl World {
                 scenario,
                 bug: settings.bug,
                 relay_bug: None,
+                election_bug: None,
                 network: Network::default(),
                 transfers: Vec::new(),
                 history: History::default(),
@@ -145,11 +147,10 @@ impl World {
     pub(super) fn run(&mut self) -> CheckResult<Report> {
         self.apply_plan();
         single::write_journal(&self.machines[&1].disk, &mut self.env)?;
-        while self.env.step < self.steps {
-            self.step()?;
-            if self.env.prng.one_in(self.fault_one_in()) {
-                self.inject_fault();
-            }
+        if self.env.scenario.has_stable_leaders {
+            self.check_stability(self.steps)?;
+        } else {
+            self.run_with_faults()?;
         }
         self.recover()?;
         let mut report = self.env.report.clone();
@@ -158,6 +159,16 @@ impl World {
         report.increment("elections won", self.env.elections.terms_with_leader());
         report.trace = self.env.trace.hash();
         Ok(report)
+    }
+
+    fn run_with_faults(&mut self) -> CheckResult {
+        while self.env.step < self.steps {
+            self.step()?;
+            if self.env.prng.one_in(self.fault_one_in()) {
+                self.inject_fault();
+            }
+        }
+        Ok(())
     }
 
     /// Returns the average number of steps between faults. Faults are more frequent with a planted

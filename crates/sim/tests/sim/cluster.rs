@@ -1,7 +1,7 @@
 //! Runs the cluster simulation on a few seeds, and checks that it catches each planted bug
 //! (`PLANTED.md`).
 
-use menzil_sim::cluster::{self, Bug, Report, Settings};
+use menzil_sim::cluster::{self, Bug, ElectionBug, Report, Settings};
 
 fn run_seed(seed: u64, steps: u64) -> Report {
     let settings = Settings::new(seed, steps);
@@ -64,6 +64,38 @@ fn a_leader_that_is_elected_again_keeps_its_guarantees() {
         }
     }
     panic!("only {continued} leaderships continued after an election");
+}
+
+#[test]
+fn a_leader_with_a_majority_stays() {
+    let wanted = [
+        "cuts of a link",
+        "one-way cuts of a link",
+        "slow links",
+        "long pauses",
+        "long batches",
+    ];
+    let mut total = Report::default();
+    for seed in 1..=40 {
+        let settings = Settings::new(seed, 4000);
+        let report = cluster::run_stable(&settings, None)
+            .unwrap_or_else(|why| panic!("{why}\nrepeat: {}", settings.stable_command(None)));
+        total.add(&report);
+        if seed > 1 && wanted.iter().all(|what| total.count(what) > 0) {
+            return;
+        }
+    }
+    panic!("the seeds lack one of {wanted:?}:\n{total}");
+}
+
+#[test]
+fn an_idle_leader_that_one_cut_link_deposes_is_caught() {
+    let bug = Some(ElectionBug::WokenFollower);
+    let failure = (2..=40)
+        .step_by(2)
+        .find_map(|seed| cluster::run_stable(&Settings::new(seed, 4000), bug).err())
+        .expect("a seed shows the bug");
+    assert!(failure.what.contains("was deposed"), "{failure}");
 }
 
 #[test]
