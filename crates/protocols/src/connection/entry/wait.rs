@@ -10,8 +10,8 @@ const CHECK_INTERVAL_MS: u64 = 200;
 /// failed or was replaced, this node learns of it within this time.
 const SAME_LEADER_TIMEOUT_MS: u64 = 3000;
 /// How long to wait for the offer of a known new leader. It makes its offers only once the virtual
-/// host has started, which may be after it has announced itself.
-const LATER_LEADER_TIMEOUT_MS: u64 = 5000;
+/// host has started, which for a large one is several seconds after it has announced itself.
+const LATER_LEADER_TIMEOUT_MS: u64 = 15_000;
 /// A planned move may take this long, even if `cluster_leader_wait_seconds` is lower.
 const MOVE_TIMEOUT_MS: u64 = 30_000;
 
@@ -98,7 +98,7 @@ mod tests {
         assert_eq!(end_ms(30_000, &[(0, SameLeader)]), 3000);
         assert_eq!(end_ms(30_000, &[(0, SameLeader), (1000, Unknown)]), 30_000);
         let elections = [(0, Unknown), (2000, LaterLeader(2)), (6000, LaterLeader(3))];
-        assert_eq!(end_ms(30_000, &elections), 11_000);
+        assert_eq!(end_ms(30_000, &elections), 21_000);
         assert_eq!(end_ms(8000, &elections), 8000);
         assert_eq!(end_ms(1000, &[(0, Move)]), 30_000);
         assert_eq!(end_ms(1000, &[(0, Move), (4000, Unknown)]), 4000);
