@@ -70,6 +70,13 @@ spec:
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: menzil
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: menzil
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

@@ -108,6 +108,7 @@ podSecurityContext:
 affinity: {}
 nodeSelector: {}
 tolerations: []
+# By default, the pods of a cluster prefer different zones. Your own constraints replace that preference.
 topologySpreadConstraints: []
 priorityClassName: ""
 podAnnotations: {}

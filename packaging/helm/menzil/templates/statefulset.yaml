@@ -56,6 +56,14 @@ spec:
                 labelSelector:
                   matchLabels: {{- include "menzil.selector" . | nindent 20 }}
       {{- end }}
+      {{- if and $isCluster (not .Values.topologySpreadConstraints) }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "menzil.selector" . | nindent 14 }}
+      {{- end }}
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets:
         {{- range . }}
