@@ -2,9 +2,9 @@
 //! connection (ADR 0037).
 //!
 //! ```text
-//! old leader:  offer ─► quiesce ─► export ─► commit ─► suspend ─► handoff ─► transfer
-//! successor:   reserve memory                                     check      promotion, import
-//! clients:              ├────────────────────── pause ──────────────────────────────────────┤
+//! old leader:  offer ─► copy ─► quiesce ─► export ─► commit ─► suspend ─► handoff ─► transfer
+//! successor:   reserve  decode                                            check      import
+//! clients:                      ├────────────────────── pause ──────────────────────────────────────┤
 //! ```
 //!
 //! A *handoff* is the state that the log lacks: the shard's transient messages and the protocol
@@ -15,10 +15,11 @@
 //! | State | The old leader | After a failure |
 //! |---|---|---|
 //! | Offering | asks the successor to reserve memory. | It stays, unless the move is forced. |
+//! | Copying | serves its clients, and sends the transient messages. | As for Offering. |
 //! | Closing | admits no clients, and closes those that cannot move. | It goes on after a timeout. |
 //! | Stopping | waits for the connections to finish their requests. | It stays, unless forced. |
 //! | Quiescing | waits for the entry nodes to stop sending input. | A late one is left out. |
-//! | Exported | has closed its log, and waits for the commit. | The leadership ends. |
+//! | Exported | has closed its log, and waits for the commit. | It stands for election again. |
 //! | Sending | suspends the connections, and sends the handoff. | It transfers, or stands again. |
 //! | Settled | keeps a copy of the handoff until the next promotion. | The copy expires. |
 //!
@@ -35,10 +36,12 @@
 //!   leader either imports the handoff or resumes the clients from their progress in the log.
 
 mod connections;
+mod encoding;
 mod hand_over;
 mod losses;
 mod obstacles;
 mod outgoing;
+mod progress;
 mod promotion;
 pub mod status;
 mod transport;

@@ -137,7 +137,7 @@ pub(crate) struct Handoff {
 
 pub(crate) enum ShardState {
     /// The old leader's own copy of the state. It stays encoded, because it is seldom needed.
-    Encoded(Vec<u8>),
+    Encoded(bytes::Bytes),
     Decoded(Box<menzil_core::Handoff>),
 }
 

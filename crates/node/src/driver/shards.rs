@@ -169,9 +169,10 @@ impl Shards {
         node: &Node,
         driver: &ShardDriver,
         clients: &[(ConnectionId, ClientId)],
+        copy: Option<menzil_core::HandoffCopy>,
     ) -> Option<ShardExport> {
         let mut deleted_totals = self.deleted_totals.lock();
-        let (export, totals) = driver.export(node, clients)?;
+        let (export, totals) = driver.export(node, clients, copy)?;
         add_totals(&mut deleted_totals, &export.shard, &totals);
         Some(export)
     }

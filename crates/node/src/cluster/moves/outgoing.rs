@@ -2,31 +2,32 @@
 //! connections open. The *handoff* is the state that the log lacks: transient messages and the
 //! protocol state of connections. The parent module describes the steps.
 //!
-//! Invariant: every step has a time limit, and however the move ends, the engine's plan is
-//! completed or cancelled. The old leader keeps a copy of the handoff, in case it is elected again.
+//! Invariant: every step ends once it makes no progress, and however the move ends, the engine's
+//! plan is completed or cancelled. The old leader keeps the handoff, in case it is elected again.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use menzil_base::log;
-use menzil_cluster::{Leadership, NodeId};
-use menzil_core::HandoffExport;
+use menzil_cluster::{Leadership, LogPosition, NodeId};
+use menzil_core::{HandoffCopy, HandoffExport};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::{StoppedConnections, late_connection_reason};
 use super::losses::{self, TransientMessages};
 use super::transport::{self, Refusal, Successor};
-use super::{connections, hand_over, obstacles, promotion, step_timeout};
+use super::{connections, encoding, hand_over, obstacles, progress, promotion, step_timeout};
 use crate::cluster::state::Cluster;
+use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
 use crate::driver::shard_driver::{ShardDriver, ShardExport};
-use crate::driver::{Node, fetcher};
 
-/// How long the successor may take to accept, which includes its wait for memory.
+/// How long an offer is repeated after failures of its connection.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
 /// How long the move waits for clients that are being admitted and for read-only HTTP requests.
@@ -38,8 +39,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const LINKS_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The lowest expected transfer rate, from which the time limit for a handoff is computed.
-const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
+/// The bytes by which the copy may exceed the estimate, because publishers continue meanwhile.
+const COPY_GROWTH_BYTES_MAX: u64 = transport::GROWTH_BYTES_MAX / 2;
+const STOPPING: &str = "the server is stopping";
 
 /// A leadership transfer that the replication engine has asked this node to prepare.
 pub(crate) struct Plan {
@@ -102,8 +104,7 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
 impl Move {
     async fn run(mut self, node: &Node, cluster: &Cluster) {
         if *node.stopping.borrow() {
-            let reason = "the server is stopping";
-            return self.transfer_without_handoff(cluster, reason).await;
+            return self.transfer_without_handoff(cluster, STOPPING).await;
         }
 
         // Everything that may refuse the move comes first, while no client is affected.
@@ -118,14 +119,26 @@ impl Move {
             }
             None => return,
         };
-        let successor = match self.offer(cluster, bytes).await {
+        let mut successor = match self.offer(cluster, bytes).await {
             Some(Ok(successor)) => successor,
             Some(Err(refusal)) => return self.handle_refused_offer(cluster, &refusal).await,
             None => return,
         };
+        let copy = match self.copy_messages(cluster, &mut successor, bytes).await {
+            Ok(copy) => copy,
+            Err(refusal @ Refusal::Failed(_)) if !self.is_retry => {
+                let decision = self.handle_send_failure(cluster, &refusal);
+                self.apply_decision(cluster, decision);
+                return;
+            }
+            Err(refusal) => return self.handle_refused_offer(cluster, &refusal).await,
+        };
+        if !cluster.engine().confirm_transfer(&self.plan.leadership) {
+            return;
+        }
 
         self.finish_input(ConnectionHandle::can_move).await;
-        let local_copy = self.hand_off(node, cluster, successor).await;
+        let local_copy = self.hand_off(node, cluster, successor, copy).await;
 
         // The move stops counting as running, but its memory stays reserved for the copy.
         drop(self);
@@ -141,8 +154,10 @@ impl Move {
         let deadline = Instant::now() + OFFER_TIMEOUT;
         let is_confirmed = || cluster.engine().confirm_transfer(leadership);
         while is_confirmed() {
-            let connect = Box::pin(Successor::connect(cluster, *to, leadership, bytes));
-            let connect = async { Some(with_deadline(deadline, connect).await) };
+            let connect = Box::pin(Successor::connect(
+                &self.node, cluster, *to, leadership, bytes,
+            ));
+            let connect = async { Some(connect.await) };
             match cluster.while_alive(*to, connect).await? {
                 Err(Refusal::Failed(_)) if Instant::now() < deadline => {
                     sleep(OFFER_RETRY_AFTER).await;
@@ -151,6 +166,31 @@ impl Move {
             }
         }
         None
+    }
+
+    /// Sends the transient messages while the clients continue. Returns `None` if the successor
+    /// takes a handoff only as a whole.
+    async fn copy_messages(
+        &self,
+        cluster: &Cluster,
+        successor: &mut Successor,
+        estimated_bytes: u64,
+    ) -> Result<Option<HandoffCopy>, Refusal> {
+        if !successor.accepts_copy() {
+            return Ok(None);
+        }
+        let mut copy = HandoffCopy::new(estimated_bytes + COPY_GROWTH_BYTES_MAX);
+        while !self.plan.leadership.has_ended() {
+            let encode = move |node: &Node, shard: &ShardDriver| {
+                encoding::encode_part(node, shard, &mut copy).map(|part| (part, copy))
+            };
+            let part;
+            (part, copy) = self.try_blocking(encode).await.map_err(Refusal::Refused)?;
+            let Some(part) = part else { break };
+            self.while_successor_lives(cluster, successor.send(&self.node, &[&part]))
+                .await?;
+        }
+        Ok(Some(copy))
     }
 
     /// Cancels the move, or transfers without a handoff, after a refusal. No connection has paused
@@ -257,6 +297,7 @@ impl Move {
         node: &'a Node,
         cluster: &Cluster,
         mut successor: Successor,
+        copy: Option<HandoffCopy>,
     ) -> Option<promotion::StoredHandoff<'a>> {
         debug_assert!(
             !self.plan.leadership.admits_clients(),
@@ -285,8 +326,9 @@ impl Move {
             .collect();
 
         // Export: this closes the log, so the leadership cannot continue afterwards.
+        let copied_bytes = copy.as_ref().map_or(0, HandoffCopy::encoded_bytes);
         let export =
-            move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients);
+            move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients, copy);
         let ShardExport {
             export,
             log: closed_log,
@@ -294,34 +336,21 @@ impl Move {
             shard: old_shard,
         } = self.run_blocking(export).await??;
 
-        // Commit: the last output of the connections waits for the closed log.
-        if !self.await_commit(closed_log.last_fact).await {
-            self.report_failure(
-                cluster,
-                "the move was interrupted",
-                "the log was not committed",
-            );
-            spawn_blocking(move || old_shard.discard());
-            return None;
-        }
-
-        // Suspend: the shard's state is sent while the connections encode theirs.
+        // Commit and suspend: the last output of the connections waits for the closed log.
         let position = closed_log.position;
-        let send_shard = async {
-            let bytes = self
-                .run_blocking(move |node, shard| encode_export(node, shard, export))
-                .await
-                .unwrap_or_else(|| Err("the server is stopping".to_owned()))?;
-            let sent = self
-                .send_with_limits(cluster, bytes.len(), successor.send(&bytes))
-                .await;
-            Ok::<_, String>((bytes, sent))
+        let term = self.plan.leadership.term;
+        let suspend = async {
+            if !self.await_commit(closed_log.last_fact).await {
+                return None;
+            }
+            Some(
+                connections::suspend(quiesced, exported_connections, term, time_limit)
+                    .await,
+            )
         };
-        let suspend =
-            connections::suspend(quiesced, exported_connections, position.term, time_limit);
-        let (clients, encoded) = tokio::join!(suspend, send_shard);
-        let (bytes, mut sent) = match encoded {
-            Ok(encoded) => encoded,
+        let (clients, stored) = tokio::join!(suspend, self.store_export(node, export, position));
+        let (bytes, local_copy) = match stored {
+            Ok(stored) => stored,
             Err(reason) => {
                 self.report_failure(cluster, LOSSY_TRANSFER, &reason);
                 self.apply_decision(cluster, Decision::Transfer);
@@ -329,24 +358,25 @@ impl Move {
                 return None;
             }
         };
+        let Some(clients) = clients else {
+            self.report_failure(
+                cluster,
+                "the move was interrupted",
+                "the log was not committed",
+            );
+            spawn_blocking(move || old_shard.discard());
+            return Some(local_copy);
+        };
 
-        // Handoff: the successor acknowledges once it has decoded both parts.
+        // Handoff: the successor acknowledges once it has decoded everything.
         let encoded_clients = transport::encode_clients(position, &clients);
         let moved_count = clients.len();
+        local_copy.set_clients(clients);
         let size = bytes.len() + encoded_clients.len();
-        if sent.is_ok() {
-            sent = self
-                .send_with_limits(cluster, size, successor.finish(&encoded_clients))
-                .await;
-        }
+        let remainder = bytes.slice(copied_bytes..);
+        let send = successor.finish(node, &remainder, &encoded_clients);
+        let sent = self.while_successor_lives(cluster, send).await;
 
-        // Transfer: the copy is stored first, because this node may win the next election.
-        let handoff = Handoff {
-            position,
-            shard: ShardState::Encoded(bytes),
-            clients,
-        };
-        let local_copy = promotion::store_handoff(node, self.plan.leadership.group, handoff);
         let decision = match &sent {
             Ok(()) => Decision::Transfer,
             Err(refusal) => self.handle_send_failure(cluster, refusal),
@@ -358,8 +388,27 @@ impl Move {
         Some(local_copy)
     }
 
-    /// Waits for the commit of `fact`. Returns false if the leadership ends or the time is up
-    /// first.
+    /// Encodes the export, and stores it at once, because this node can be deposed and elected
+    /// again during any later step.
+    async fn store_export<'a>(
+        &self,
+        node: &'a Node,
+        export: HandoffExport,
+        position: LogPosition,
+    ) -> Result<(Bytes, promotion::StoredHandoff<'a>), String> {
+        let encode =
+            |node: &Node, shard: &ShardDriver| encoding::encode_export(node, shard, export);
+        let bytes = Bytes::from(self.try_blocking(encode).await?);
+        let handoff = Handoff {
+            position,
+            shard: ShardState::Encoded(bytes.clone()),
+            clients: Vec::new(),
+        };
+        let group = self.plan.leadership.group;
+        Ok((bytes, promotion::store_handoff(node, group, handoff)))
+    }
+
+    /// Waits for the commit of `fact`. Returns false if the leadership ends or commits stop first.
     async fn await_commit(&self, fact: u64) -> bool {
         let leadership = &self.plan.leadership;
         let is_committed = || leadership.committed() >= fact;
@@ -367,26 +416,17 @@ impl Move {
             .node
             .log
             .wait_until(|| is_committed() || leadership.has_ended());
-        let _ = timeout(COMMIT_TIMEOUT, decided).await;
+        let _ = progress::unless_stalled(|| leadership.committed(), decided).await;
         is_committed()
     }
 
-    /// Runs `send` with limits on size and time. `bytes` is the size of the handoff including this
-    /// part.
-    async fn send_with_limits(
+    /// Runs `send`, and fails as soon as the successor counts as down.
+    async fn while_successor_lives(
         &self,
         cluster: &Cluster,
-        bytes: usize,
         send: impl Future<Output = Result<(), Refusal>>,
     ) -> Result<(), Refusal> {
-        let bytes = bytes as u64;
-        if bytes > transport::handoff_bytes_max(&self.node) {
-            return Err(Refusal::Refused(obstacles::too_large_reason(&self.node)));
-        }
-        // The argument 0 selects the base timeout, without extra time for connections.
-        let time_limit =
-            2 * step_timeout(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
-        let send = async { Some(with_deadline(Instant::now() + time_limit, send).await) };
+        let send = Box::pin(async { Some(send.await) });
         let sent = cluster.while_alive(self.plan.to, send).await;
         sent.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::HostUnreachable).into()))
     }
@@ -496,6 +536,14 @@ impl Move {
         successor.map_or_else(|| self.plan.to.to_string(), |peer| peer.name)
     }
 
+    /// Like [`Move::run_blocking`], for work that can fail.
+    async fn try_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Node, &ShardDriver) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        self.run_blocking(work).await.ok_or(STOPPING)?
+    }
+
     /// Runs work that locks the shard or reads the disk. `None` if the runtime shuts down.
     async fn run_blocking<T: Send + 'static>(
         &self,
@@ -527,25 +575,3 @@ const LEADER_STAYS: &str =
     "a virtual host stays with its leader, because a move would lose messages";
 const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient messages; \
                               unacknowledged messages will be delivered again";
-
-/// Reads the exported messages that are not in memory from disk, and encodes the export.
-fn encode_export(
-    node: &Node,
-    shard: &ShardDriver,
-    export: HandoffExport,
-) -> Result<Vec<u8>, String> {
-    let messages = match export.pending_disk_reads() {
-        [] => Vec::new(),
-        unread => fetcher::read_direct(node, shard, unread.to_vec()).messages,
-    };
-    export.encode(messages)
-}
-
-async fn with_deadline<T>(
-    deadline: Instant,
-    work: impl Future<Output = Result<T, Refusal>>,
-) -> Result<T, Refusal> {
-    tokio::time::timeout_at(deadline, work)
-        .await
-        .map_err(io::Error::from)?
-}

@@ -46,6 +46,15 @@ pub(super) fn store_handoff(node: &Node, group: GroupId, handoff: Handoff) -> St
 }
 
 impl StoredHandoff<'_> {
+    /// Adds the connections to the handoff, unless it has been used.
+    pub(super) fn set_clients(&self, clients: Vec<MovedClient>) {
+        if let Some(handoff) = self.node.moves.handoffs.lock().get_mut(&self.group)
+            && handoff.position.term == self.term
+        {
+            handoff.clients = clients;
+        }
+    }
+
     /// Completes when this node has used the handoff, another node leads, or the time is up.
     pub(super) async fn wait_until_obsolete(self, cluster: &Cluster) {
         let mut changes = cluster.view.subscribe();

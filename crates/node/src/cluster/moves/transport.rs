@@ -1,46 +1,61 @@
 //! Sends a handoff from a virtual host's leader to its successor, on a dedicated connection. A
 //! *handoff* holds what the Raft log lacks: transient messages and the state of connections. The
-//! leader first offers it, then pauses its clients and commits its log, and then sends it.
+//! leader offers it and copies its messages in parts. It then pauses its clients, commits its log,
+//! and sends the remainder.
 //!
 //! ```text
-//! before the pause   leader: version group term estimated_bytes     successor: verdict [reason]
-//! after the commit   leader: length:u64 shard, length:u64 clients   successor: verdict [reason]
+//! offer              leader: version group term estimated_bytes     successor: answer
+//! each copied part   leader: length:u64 part                        successor: answer
+//! after the commit   leader: 0:u64, length:u64 shard,
+//!                            length:u64 clients                     successor: answer
 //!
+//! answer  := working* verdict [reason]
 //! clients := facts count (node number connection state)*            numbers are varints
 //! ```
+//! Version 1, which release 0.3.0 speaks, has no copied parts, no `0:u64` and no `working`.
+//!
 //! Invariant: the successor keeps a handoff only once it has all of it and has decoded it.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use menzil_cluster::{GroupId, Leadership, LogPosition, NodeId};
+use menzil_core::HandoffDecoder;
 use menzil_core::resume::{ClientId, put_list, put_numbers, read_list, read_numbers};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{ConnectionId, text_of};
 use menzil_peers::{PeerStream, read_frame, write_frame};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{Instant, timeout};
 
+use super::progress::{CHECK_INTERVAL, unless_stalled};
 use super::{obstacles, promotion};
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::move_state::{Handoff, MovedClient, ShardState};
+use crate::feature_level;
 
 const SERVICE: &str = "handoff";
-const VERSION: u64 = 1;
+const VERSION_WITHOUT_COPY: u64 = 1;
+const VERSION: u64 = 2;
+/// Each write of this size counts as progress.
+const WRITE_BYTES: usize = 16 << 10;
 const MESSAGE_BYTES_MAX: usize = 4096;
 /// The bytes by which a handoff may exceed `cluster_move_bytes_max`, because the state can grow
 /// after its size was estimated.
-const GROWTH_BYTES_MAX: u64 = 64 << 20;
-/// The receiver's time limit, which is longer than all steps of the sender together.
+pub(super) const GROWTH_BYTES_MAX: u64 = 64 << 20;
+/// How long the receiver waits for more data. The sender is silent while it pauses its clients.
 const RECEIVE_TIMEOUT: Duration = Duration::from_mins(2);
 
 const ACCEPTED: u8 = 0;
 const DISABLED: u8 = 1;
 const REFUSED: u8 = 2;
+/// The successor is receiving, decoding or waiting for memory, and its verdict follows.
+const WORKING: u8 = 3;
 
 /// Why a successor does not take a handoff.
 pub(super) enum Refusal {
@@ -52,47 +67,96 @@ pub(super) enum Refusal {
 }
 
 /// The connection to a successor that has reserved memory for the handoff.
-pub(super) struct Successor(Box<PeerStream>);
+pub(super) struct Successor {
+    stream: Box<PeerStream>,
+    version: u64,
+}
 
 impl Successor {
     /// Connects to the node `to`, offers a handoff of about `bytes`, and waits for its acceptance.
     pub(super) async fn connect(
+        node: &Node,
         cluster: &Cluster,
         to: NodeId,
         leadership: &Leadership,
         bytes: u64,
     ) -> Result<Self, Refusal> {
+        let version = if node.has_feature_level(feature_level::RELEASE_0_4) {
+            VERSION
+        } else {
+            VERSION_WITHOUT_COPY
+        };
         let mut stream = Box::new(cluster.peers.open(to, SERVICE).await?);
         let mut offer = Vec::new();
         put_numbers(
-            [VERSION, leadership.group.0, leadership.term, bytes],
+            [version, leadership.group.0, leadership.raft_term(), bytes],
             &mut offer,
         );
         write_frame(&mut stream, &offer).await?;
-        let mut successor = Self(stream);
-        successor.read_verdict().await?;
+        let mut successor = Self { stream, version };
+        successor.send(node, &[]).await?;
         Ok(successor)
     }
 
-    pub(super) async fn send(&mut self, part: &[u8]) -> Result<(), Refusal> {
-        self.0.write_u64(part.len() as u64).await?;
-        self.0.write_all(part).await?;
-        Ok(self.0.flush().await?)
+    /// Whether the messages can be copied before the pause.
+    pub(super) fn accepts_copy(&self) -> bool {
+        self.version == VERSION
     }
 
-    /// Sends the last part, and waits for the acknowledgement.
-    pub(super) async fn finish(&mut self, clients: &[u8]) -> Result<(), Refusal> {
-        self.send(clients).await?;
-        self.read_verdict().await
+    /// Sends the remainder of the handoff, and waits for the acknowledgement.
+    pub(super) async fn finish(
+        &mut self,
+        node: &Node,
+        shard: &[u8],
+        clients: &[u8],
+    ) -> Result<(), Refusal> {
+        if (shard.len() + clients.len()) as u64 > handoff_bytes_max(node) {
+            return Err(Refusal::Refused(obstacles::too_large_reason(node)));
+        }
+        if self.accepts_copy() {
+            // An empty part ends the copy.
+            self.send(node, &[&[], shard, clients]).await
+        } else {
+            self.send(node, &[shard, clients]).await
+        }
     }
 
-    async fn read_verdict(&mut self) -> Result<(), Refusal> {
-        let answer = read_frame(&mut self.0, MESSAGE_BYTES_MAX).await?;
+    /// Sends the parts, and waits for one verdict as long as either side makes progress.
+    pub(super) async fn send(&mut self, node: &Node, parts: &[&[u8]]) -> Result<(), Refusal> {
+        let progress = AtomicU64::new(0);
+        let note_progress = || {
+            progress.fetch_add(1, Ordering::Relaxed);
+            node.moves.progress.fetch_add(1, Ordering::Relaxed);
+        };
+        let (mut reader, mut writer) = tokio::io::split(&mut self.stream);
+        let write = async {
+            for part in parts {
+                writer.write_u64(part.len() as u64).await?;
+                for piece in part.chunks(WRITE_BYTES) {
+                    writer.write_all(piece).await?;
+                    note_progress();
+                }
+            }
+            writer.flush().await.map_err(Refusal::Failed)
+        };
+        let exchange = async { tokio::try_join!(read_verdict(&mut reader, &note_progress), write) };
+        unless_stalled(|| progress.load(Ordering::Relaxed), exchange).await??;
+        Ok(())
+    }
+}
+
+async fn read_verdict(
+    stream: &mut (impl AsyncRead + Unpin),
+    note_progress: &impl Fn(),
+) -> Result<(), Refusal> {
+    loop {
+        let answer = read_frame(stream, MESSAGE_BYTES_MAX).await?;
         match answer.split_first() {
-            Some((&ACCEPTED, _)) => Ok(()),
-            Some((&DISABLED, _)) => Err(Refusal::Disabled),
-            Some((_, reason)) => Err(Refusal::Refused(text_of(reason))),
-            None => Err(Refusal::Refused(String::new())),
+            Some((&WORKING, _)) => note_progress(),
+            Some((&ACCEPTED, _)) => return Ok(()),
+            Some((&DISABLED, _)) => return Err(Refusal::Disabled),
+            Some((_, reason)) => return Err(Refusal::Refused(text_of(reason))),
+            None => return Err(Refusal::Refused(String::new())),
         }
     }
 }
@@ -113,8 +177,8 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-/// The most bytes that one handoff may have.
-pub(super) fn handoff_bytes_max(node: &Node) -> u64 {
+/// The most bytes that the copied parts of a handoff may have, and also its remainder.
+fn handoff_bytes_max(node: &Node) -> u64 {
     node.settings.cluster_move_bytes_max.0 + GROWTH_BYTES_MAX
 }
 
@@ -168,10 +232,7 @@ async fn handle_connection(
     mut stream: Box<PeerStream>,
 ) {
     let received = async {
-        match timeout(RECEIVE_TIMEOUT, receive(node, &mut stream))
-            .await
-            .ok()?
-        {
+        match receive(node, &mut stream).await {
             Ok(received) => Some(received),
             Err(refusal) => {
                 send_refusal(&mut stream, refusal).await;
@@ -208,27 +269,44 @@ async fn receive(
     node: &Node,
     stream: &mut PeerStream,
 ) -> Result<(GroupId, Handoff, impl Send + use<>), Refusal> {
-    let unreadable = |what: &str| Refusal::Refused(format!("the next leader cannot read {what}"));
-    let offer = read_frame(stream, MESSAGE_BYTES_MAX).await?;
-    let Some([VERSION, group, term, bytes]) = read_numbers(&mut Reader::new(&offer)) else {
+    let offer = unless_silent(read_frame(stream, MESSAGE_BYTES_MAX)).await?;
+    let Some(
+        [
+            version @ (VERSION_WITHOUT_COPY | VERSION),
+            group,
+            term,
+            bytes,
+        ],
+    ) = read_numbers(&mut Reader::new(&offer))
+    else {
         return Err(unreadable("this version of the handoff"));
     };
     check_offer(node, bytes)?;
 
-    let reserved = node.moves.receive_budget.reserve(bytes).await;
-    write_frame(stream, &[ACCEPTED]).await?;
+    let mut receiver = Receiver {
+        node,
+        stream,
+        version,
+        reported_at: Instant::now(),
+    };
+    let reserved = receiver
+        .work(node.moves.receive_budget.reserve(bytes))
+        .await?;
+    receiver.answer(ACCEPTED).await?;
+    let decoder = if version == VERSION {
+        receiver.read_copy().await?
+    } else {
+        HandoffDecoder::default()
+    };
 
     // The shard's state is decoded while the clients' state arrives.
-    let shard = read_part(node, stream, handoff_bytes_max(node)).await?;
-    let remaining_bytes = handoff_bytes_max(node).saturating_sub(shard.len() as u64);
-    let decoded = spawn_blocking(move || menzil_core::Handoff::decode(&shard));
-    let clients = read_part(node, stream, remaining_bytes).await?;
+    let mut remaining_bytes = handoff_bytes_max(node);
+    let shard = receiver.read_part(&mut remaining_bytes).await?;
+    let decoding = spawn_blocking(move || decoder.finish(&shard));
+    let clients = receiver.read_part(&mut remaining_bytes).await?;
     let (position, clients) =
         decode_clients(term, &clients).ok_or_else(|| unreadable("the clients' state"))?;
-    let shard = decoded
-        .await
-        .map_err(io::Error::other)?
-        .map_err(|reason| unreadable(&format!("the handoff: {reason}")))?;
+    let shard = receiver.await_decoding(decoding).await?;
     let handoff = Handoff {
         position,
         shard: ShardState::Decoded(Box::new(shard)),
@@ -252,18 +330,85 @@ fn check_offer(node: &Node, bytes: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
-async fn read_part(
-    node: &Node,
-    stream: &mut PeerStream,
-    bytes_max: u64,
-) -> Result<Vec<u8>, Refusal> {
-    let length = match usize::try_from(stream.read_u64().await?) {
-        Ok(length) if length as u64 <= bytes_max => length,
-        _ => return Err(Refusal::Refused(obstacles::too_large_reason(node))),
-    };
-    let mut part = vec![0; length];
-    stream.read_exact(&mut part).await?;
-    Ok(part)
+/// The successor's end of the connection, after the offer.
+struct Receiver<'a> {
+    node: &'a Node,
+    stream: &'a mut PeerStream,
+    version: u64,
+    reported_at: Instant,
+}
+
+impl Receiver<'_> {
+    /// Reads, decodes and acknowledges the parts that are sent before the pause.
+    async fn read_copy(&mut self) -> Result<HandoffDecoder, Refusal> {
+        let mut decoder = HandoffDecoder::default();
+        let mut remaining_bytes = handoff_bytes_max(self.node);
+        loop {
+            let part = self.read_part(&mut remaining_bytes).await?;
+            if part.is_empty() {
+                return Ok(decoder);
+            }
+            let decoding = spawn_blocking(move || decoder.add_part(&part).map(|()| decoder));
+            decoder = self.await_decoding(decoding).await?;
+            self.answer(ACCEPTED).await?;
+        }
+    }
+
+    /// Reads a part of at most `remaining_bytes`, and subtracts its size from that.
+    async fn read_part(&mut self, remaining_bytes: &mut u64) -> Result<Vec<u8>, Refusal> {
+        let length = match usize::try_from(unless_silent(self.stream.read_u64()).await?) {
+            Ok(length) if length as u64 <= *remaining_bytes => length,
+            _ => return Err(Refusal::Refused(obstacles::too_large_reason(self.node))),
+        };
+        *remaining_bytes -= length as u64;
+        let mut part = vec![0; length];
+        for piece in part.chunks_mut(WRITE_BYTES) {
+            unless_silent(self.stream.read_exact(piece)).await?;
+            self.report_progress().await?;
+        }
+        Ok(part)
+    }
+
+    async fn await_decoding<T>(
+        &mut self,
+        task: JoinHandle<Result<T, String>>,
+    ) -> Result<T, Refusal> {
+        self.work(task)
+            .await?
+            .map_err(io::Error::other)?
+            .map_err(|reason| unreadable(&format!("the handoff: {reason}")))
+    }
+
+    /// Reports progress until `work` completes.
+    async fn work<T>(&mut self, work: impl Future<Output = T>) -> io::Result<T> {
+        let mut work = pin!(work);
+        loop {
+            if let Ok(result) = timeout(CHECK_INTERVAL, &mut work).await {
+                return Ok(result);
+            }
+            self.report_progress().await?;
+        }
+    }
+
+    async fn report_progress(&mut self) -> io::Result<()> {
+        if self.version == VERSION && self.reported_at.elapsed() >= CHECK_INTERVAL {
+            self.reported_at = Instant::now();
+            self.answer(WORKING).await?;
+        }
+        Ok(())
+    }
+
+    async fn answer(&mut self, code: u8) -> io::Result<()> {
+        unless_silent(write_frame(self.stream, &[code])).await
+    }
+}
+
+async fn unless_silent<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(RECEIVE_TIMEOUT, work).await?
+}
+
+fn unreadable(what: &str) -> Refusal {
+    Refusal::Refused(format!("the next leader cannot read {what}"))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use menzil_cluster::ClosedLog;
 use menzil_core::resume::ClientId;
-use menzil_core::{HandoffExport, Shard};
+use menzil_core::{HandoffCopy, HandoffExport, Shard};
 use menzil_model::ConnectionId;
 use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
@@ -134,6 +134,7 @@ impl ShardDriver {
         &self,
         node: &Node,
         clients: &[(ConnectionId, ClientId)],
+        copy: Option<HandoffCopy>,
     ) -> Option<(ShardExport, Totals)> {
         let cluster = node.cluster.as_ref()?;
         let leadership = self.commit_progress.leadership()?;
@@ -150,7 +151,7 @@ impl ShardDriver {
 
         // The shard stays locked until the log is closed, so no fact can follow the export.
         let ids: Vec<ConnectionId> = connections.keys().copied().collect();
-        let export = state.shard.export_handoff(&ids, &mut log);
+        let export = state.shard.export_after_copy(copy, &ids, &mut log);
         drop(log);
         let closed_log = cluster.engine().close_log(leadership)?;
         debug_assert!(
