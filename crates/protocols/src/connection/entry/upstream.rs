@@ -194,6 +194,12 @@ impl Upstream {
             Expectation::Move
         } else {
             match (self.stage, later_term) {
+                (Stage::Paused | Stage::Moved | Stage::Lost { was_paused: true }, None)
+                    if is_same_leader =>
+                {
+                    Expectation::Handoff
+                }
+                (Stage::Moved | Stage::Lost { was_paused: true }, Some(_)) => Expectation::Move,
                 (_, Some(term)) => Expectation::LaterLeader(term),
                 (Stage::Paused | Stage::Moved, None) if is_alive => Expectation::Move,
                 (Stage::Lost { was_paused: false }, None) if is_same_leader => {

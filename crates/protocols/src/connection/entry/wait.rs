@@ -12,7 +12,7 @@ const SAME_LEADER_TIMEOUT_MS: u64 = 3000;
 /// How long to wait for the offer of a known new leader. It makes its offers only once the virtual
 /// host has started, which for a large one is several seconds after it has announced itself.
 const LATER_LEADER_TIMEOUT_MS: u64 = 15_000;
-/// A planned move may take this long, even if `cluster_leader_wait_seconds` is lower.
+/// The end of a planned move may take this long, even if `cluster_leader_wait_seconds` is lower.
 const MOVE_TIMEOUT_MS: u64 = 30_000;
 
 /// What a waiting client can expect.
@@ -20,7 +20,10 @@ const MOVE_TIMEOUT_MS: u64 = 30_000;
 pub(super) enum Expectation {
     /// The client waits for an election, or for a leader to answer its request to resume.
     Unknown,
-    /// The end of a planned move.
+    /// The leader has paused the client, and is sending its handoff. This time is not counted,
+    /// because the leader ends its term once the handoff makes no progress.
+    Handoff,
+    /// The end of a planned move, which includes the next leader's import of the handoff.
     Move,
     /// The leader has dropped the tunnel but still leads. No offer comes unless that changes.
     SameLeader,
@@ -31,6 +34,8 @@ pub(super) enum Expectation {
 /// One client's wait for a leader.
 pub(super) struct LeaderWait {
     started_at_ms: u64,
+    /// The start of the wait, or the end of its handoff.
+    counted_since_ms: u64,
     checked_at_ms: u64,
     expectation: Expectation,
     expectation_since_ms: u64,
@@ -40,6 +45,7 @@ impl LeaderWait {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             started_at_ms: now_ms,
+            counted_since_ms: now_ms,
             checked_at_ms: now_ms,
             expectation: Expectation::Unknown,
             expectation_since_ms: now_ms,
@@ -65,11 +71,15 @@ impl LeaderWait {
         }
         let (total_ms_max, expectation_ms_max) = match expectation {
             Expectation::Unknown => (limit_ms, u64::MAX),
+            Expectation::Handoff => {
+                self.counted_since_ms = now_ms;
+                return false;
+            }
             Expectation::Move => (limit_ms.max(MOVE_TIMEOUT_MS), u64::MAX),
             Expectation::SameLeader => (limit_ms, SAME_LEADER_TIMEOUT_MS),
             Expectation::LaterLeader(_) => (limit_ms, LATER_LEADER_TIMEOUT_MS),
         };
-        now_ms.saturating_sub(self.started_at_ms) >= total_ms_max
+        now_ms.saturating_sub(self.counted_since_ms) >= total_ms_max
             || now_ms.saturating_sub(self.expectation_since_ms) >= expectation_ms_max
     }
 }
@@ -89,6 +99,12 @@ mod tests {
             }
             now_ms = wait.deadline_ms();
         }
+    }
+
+    #[test]
+    fn the_time_of_a_handoff_is_not_counted() {
+        let slow_move = [(0, Expectation::Handoff), (90_001, Expectation::Move)];
+        assert_eq!(end_ms(1000, &slow_move), 120_000);
     }
 
     #[test]
