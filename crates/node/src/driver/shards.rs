@@ -30,9 +30,12 @@ pub struct Shards {
     /// Shards of deleted virtual hosts. They still need checkpoints to free their segments, and new
     /// virtual hosts reuse them.
     vacant: Mutex<BTreeSet<ShardId>>,
-    /// Counters of deleted virtual hosts. Locked before any shard, and held while totals are read
-    /// or a virtual host is emptied, so that each is counted exactly once.
+    /// Counters of deleted virtual hosts.
     deleted_totals: Mutex<Totals>,
+    /// Locked before any shard: exclusively while totals are read, and shared while a virtual host
+    /// is emptied, so that each is counted exactly once. The shared lock is recursive, so that it
+    /// does not queue behind a thread that waits for another virtual host's export.
+    totals_lock: RwLock<()>,
     /// In a cluster, the same shards by the ID of their Raft group.
     by_group: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
     pub(crate) settings: ShardSettings,
@@ -51,6 +54,7 @@ impl Shards {
             by_name: RwLock::new(Arc::new(drivers)),
             vacant: Mutex::new(vacant),
             deleted_totals: Mutex::default(),
+            totals_lock: RwLock::default(),
             by_group: RwLock::default(),
             settings,
             changed: Notify::new(),
@@ -72,8 +76,8 @@ impl Shards {
 
     /// The counters of all virtual hosts, including deleted ones. Blocks; do not call from a task.
     pub fn totals(&self) -> Totals {
-        let deleted_totals = self.deleted_totals.lock();
-        let mut sum = *deleted_totals;
+        let _totals_guard = self.totals_lock.write();
+        let mut sum = *self.deleted_totals.lock();
         for driver in self.all().filter(|driver| !driver.is_deleted()) {
             sum += driver.totals();
             // Traffic is read in numbered parts, so that each lock of the shard is short.
@@ -156,9 +160,9 @@ impl Shards {
     /// Empties a shard, adds its counters to those of deleted virtual hosts, and returns its old
     /// state.
     fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
-        let mut deleted_totals = self.deleted_totals.lock();
+        let _totals_guard = self.totals_lock.read_recursive();
         let (old_shard, totals) = driver.take_state(node);
-        add_totals(&mut deleted_totals, &old_shard, &totals);
+        add_totals(&mut self.deleted_totals.lock(), &old_shard, &totals);
         old_shard
     }
 
@@ -171,9 +175,9 @@ impl Shards {
         clients: &[(ConnectionId, ClientId)],
         copy: Option<menzil_core::HandoffCopy>,
     ) -> Option<ShardExport> {
-        let mut deleted_totals = self.deleted_totals.lock();
+        let _totals_guard = self.totals_lock.read_recursive();
         let (export, totals) = driver.export(node, clients, copy)?;
-        add_totals(&mut deleted_totals, &export.shard, &totals);
+        add_totals(&mut self.deleted_totals.lock(), &export.shard, &totals);
         Some(export)
     }
 

@@ -6,6 +6,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+/// How long a Tokio worker waits for one holder before it passes its other tasks to another thread.
+const WORKER_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// A measurement is packed into one `u64`: the duration in microseconds in this many low bits, and
 /// the minute in which it ended above them. A later minute therefore compares greater.
@@ -21,6 +25,8 @@ pub(super) struct TimedMutex<T> {
 struct LongestHolds {
     created: Instant,
     by_minute: [AtomicU64; 2],
+    /// The number of holds that have ended.
+    finished: AtomicU64,
 }
 
 pub(super) struct TimedGuard<'a, T> {
@@ -50,17 +56,38 @@ impl<T> TimedMutex<T> {
             longest_holds: LongestHolds {
                 created: Instant::now(),
                 by_minute: Default::default(),
+                finished: AtomicU64::new(0),
             },
         }
     }
 
     pub(super) fn lock(&self) -> TimedGuard<'_, T> {
-        let guard = self.mutex.lock();
+        let guard = self.mutex.try_lock().unwrap_or_else(|| self.wait());
         let timer = HoldTimer {
             longest_holds: &self.longest_holds,
             locked_at: Instant::now(),
         };
         TimedGuard { timer, guard }
+    }
+
+    /// Waits for the lock. During one long hold, such as an export, a few clients of this virtual
+    /// host could otherwise block all workers, and with them the other virtual hosts.
+    #[cold]
+    fn wait(&self) -> MutexGuard<'_, T> {
+        let finished = &self.longest_holds.finished;
+        let finished_before = finished.load(Relaxed);
+        if let Some(guard) = self.mutex.try_lock_for(WORKER_WAIT_MAX) {
+            return guard;
+        }
+        // If the lock is changing hands, more threads would only make its queue longer.
+        let is_one_hold = finished.load(Relaxed) == finished_before;
+        let has_workers = Handle::try_current()
+            .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
+        if is_one_hold && has_workers {
+            tokio::task::block_in_place(|| self.mutex.lock())
+        } else {
+            self.mutex.lock()
+        }
     }
 
     /// The longest hold that ended in this minute or the one before.
@@ -117,6 +144,8 @@ impl HoldTimer<'_> {
         let slot = if minute.is_multiple_of(2) { even } else { odd };
         let measurement = minute << MICROSECOND_BITS | microseconds;
         // The mutex is still held, so no other thread can store in between.
+        let finished = &self.longest_holds.finished;
+        finished.store(finished.load(Relaxed) + 1, Relaxed);
         if measurement > slot.load(Relaxed) {
             slot.store(measurement, Relaxed);
         }
@@ -162,5 +191,29 @@ impl<T> Deref for YieldingGuard<'_, T> {
 impl<T> DerefMut for YieldingGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
         &mut self.guard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+
+    use super::*;
+
+    #[test]
+    fn other_tasks_run_while_the_only_worker_waits_for_a_long_hold() {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .build()
+            .unwrap();
+        let mutex = Arc::new(TimedMutex::new(()));
+        let shared = Arc::clone(&mutex);
+        let _guard = mutex.lock();
+        let (sender, receiver) = mpsc::channel();
+        runtime.spawn(async move {
+            tokio::spawn(async move { sender.send(()) });
+            drop(shared.lock());
+        });
+        assert_eq!(receiver.recv_timeout(Duration::from_mins(1)), Ok(()));
     }
 }
