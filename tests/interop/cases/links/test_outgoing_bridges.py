@@ -13,6 +13,8 @@ import rawmqtt
 from cluster import Cluster
 from mqtt_node import node  # noqa: F401
 from support import neighbours
+from support.cluster_traffic import move
+from support.failover import configured_cluster
 from support.links import Site, Wire, first_copies, numbers
 from support.neighbours import STATE
 from support.polling import until
@@ -286,6 +288,22 @@ def test_in_a_cluster_a_bridge_follows_the_leader(hub, tmp_path):
         cluster.leader()
         [after] = until(lambda: follower.api("GET", "mqtt/bridges"))
         assert after["node"] != before["node"]
+
+
+def test_a_planned_change_of_leader_repeats_no_bridged_message(hub, tmp_path):
+    with configured_cluster(tmp_path, bridge_to(hub, ["t out 1"], more="rate_limit = 200")) as cluster:
+        cluster.wait_until_replicated()
+        first, followers = cluster.leader(), cluster.followers()
+        until(lambda: [one for one in first.api("GET", "mqtt/bridges") if one["state"] == "running"])
+        reader = rawmqtt.Client.connect(*hub)
+        reader.subscribe(("t", 0))
+        writer = rawmqtt.Client.connect(*first.address("mqtt"))
+        for successor in followers:
+            for payload in numbers(0, 300):
+                writer.publish("t", payload, 1)
+            move("/", successor)
+            assert reader.payloads(300) == numbers(0, 300)
+        assert not any("link failed" in one.log for one in cluster)
 
 
 def test_a_bridge_to_menzil_over_tls_carries_properties_and_can_be_paused(node, pki):

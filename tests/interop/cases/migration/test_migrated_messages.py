@@ -195,6 +195,30 @@ def test_the_wait_for_an_earlier_shovel_outlasts_an_interruption_and_an_alarm(br
     assert target.bodies("q") == numbers(5)
 
 
+def test_a_shovel_waits_for_an_earlier_connection_that_has_no_consumer_yet(brokers, until):
+    source, target, _ = brokers
+    source.queue("q")
+    target.queue("q")
+    definition = {"value": {
+        "src-uri": f"amqp://guest:guest@127.0.0.1:{source.node.port}", "src-queue": "q", "src-consumer-wait": 600,
+        "dest-uri": "amqp://", "dest-queue": "q", "dest-import": True}}
+
+    def locks():
+        return [one["name"] for one in source.api.get("queues") if one["name"].startswith("menzil-shovel-lock-")]
+
+    target.api.put("parameters/shovel/%2F/s", definition)
+    [lock] = until(locks)
+    target.api.delete("parameters/shovel/%2F/s")
+    until(lambda: not locks())
+    source.put("q", *numbers(5))
+    with source.node.amqp() as conn:
+        conn.call(conn.channel(), "queue.declare", queue=lock, exclusive=True)
+        target.api.put("parameters/shovel/%2F/s", definition)
+        until(lambda: any("src-consumer-wait" in str(one.get("reason")) for one in target.api.get("shovels")))
+        assert target.bodies("q") == []
+    until(lambda: target.bodies("q") == numbers(5))
+
+
 def test_a_shovel_starts_beside_a_consumer_that_outlasts_its_wait(brokers, until):
     source, target, _ = brokers
     source.queue("q", "held", "ready")

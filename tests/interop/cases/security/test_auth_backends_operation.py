@@ -11,6 +11,7 @@ import rawmqtt
 from cluster import Cluster
 from command_line import Ctl, menzil
 from conftest import declare, get_all, put
+from management import Refused
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from support.cluster_traffic import move
@@ -267,6 +268,30 @@ def test_a_move_keeps_the_leaders_clients_that_wait_for_the_backend(nodes, backe
     assert get_all(conn, 1, "own") == [b"kept"]
     assert sorted(device.payloads(2)) == [b"amqp", b"mqtt"]
     device.silence()
+
+
+def test_a_declaration_that_waits_for_the_backend_cancels_a_move(nodes, backend, amqp):  # noqa: F811
+    leader, successor = nodes.leader(), nodes.followers()[0]
+    conn, device = transient_clients(amqp, leader)
+    is_asked, may_answer = threading.Event(), threading.Event()
+
+    def answer(_, form):
+        if form.get("name") == "slow":
+            is_asked.set()
+            may_answer.wait(60)
+        return "allow"
+
+    backend.answer = answer
+    with rawamqp.Conn.open(successor.target()) as tunnelled:
+        conn.send(1, "queue.declare", queue="slow", durable=True)
+        assert is_asked.wait(60)
+        with pytest.raises(Refused, match="unfinished request"):
+            move("/", successor)
+        may_answer.set()
+        conn.expect(1, "queue.declare-ok", timeout=60)
+        tunnelled.publish(tunnelled.channel(), "amq.topic", "t", b"after")
+        assert device.payloads(1) == [b"after"]
+    assert nodes.leader() is leader and get_all(conn, 1, "own") == [b"kept"]
 
 
 def test_the_http_api_has_its_own_backends(pki, tmp_path):
