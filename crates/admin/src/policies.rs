@@ -4,7 +4,7 @@
 //! A *shard* is the state of one virtual host, which includes its policies.
 
 use menzil_base::log;
-use menzil_core::{PolicyError, Refusal};
+use menzil_core::{PolicyError, Refusal, check_policy_level};
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
@@ -28,6 +28,12 @@ pub(crate) fn set(
         Ok(policy) => policy,
         Err(errors) => return Ok(Err(errors)),
     };
+    if let Err(error) = check_policy_level(&policy, node.catalog.read().feature_level()) {
+        return Ok(Err(vec![PolicyError {
+            text: error.to_string(),
+            plain: error.to_string(),
+        }]));
+    }
     let mut flush_list = FlushList::new();
     let result = shard
         .batch(node)

@@ -128,7 +128,7 @@ pub use self::{
         ImportTarget, ImportedLine, InterceptorMode, ObjectLimit, ObjectLimits, OldestEntriesView,
         PublishInterceptors, QueueUser, ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry,
         ReplayedMessage, ResumedSessionClient, RetainedLevel, ShardRules, TransferOutcome,
-        TransferSource, TransferTarget, batch_split_fact, is_resume_fact,
+        TransferSource, TransferTarget, TransientIdentity, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

@@ -2,6 +2,8 @@
 //! Reading a key removes it, so that unknown keys remain at the end. Every error begins with the
 //! name of its key.
 
+pub(crate) mod levels;
+
 use std::time::Duration;
 
 use menzil_base::config::edit_distance;

@@ -47,6 +47,7 @@ use serde_json::Value;
 pub use cause::ErrorCause;
 pub use endpoints::{Endpoint, Endpoints};
 pub use history::StateChange;
+pub use keys::levels::check_key_levels;
 pub use permit::authorize_definition;
 pub use pump::LOCK_QUEUE_PREFIX;
 pub use settings::{StaticLink, static_links};

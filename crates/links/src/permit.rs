@@ -12,10 +12,10 @@ use menzil_model::Name;
 use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::auth::users::Tag;
 use menzil_node::driver::Node;
-use menzil_node::feature_level;
 use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::{Map, Value};
 
+use crate::keys::levels::check_key_levels;
 use crate::keys::parse_bool;
 use crate::restrictions::Restrictions;
 use crate::shovel;
@@ -42,15 +42,12 @@ pub fn authorize_definition(
     component: &str,
     value: &Value,
 ) -> Result<(), Denial> {
+    check_key_levels(value, node.catalog.read().feature_level())
+        .map_err(|error| Denial::Refused(error.to_string()))?;
     let settings = &node.settings;
     if component == SHOVEL {
         let spec = shovel::parse_definition(value, &shovel::ShovelContext::default())
             .map_err(Denial::Refused)?;
-        if spec.rewrite.import_into.is_some() && !node.has_feature_level(feature_level::RELEASE_0_4)
-        {
-            let reason = "dest-import needs feature level 3: upgrade every node of the cluster";
-            return Err(Denial::Refused(reason.to_owned()));
-        }
         check_uris(creator, &spec.source_uris, settings)?;
         return check_uris(creator, &spec.destination_uris, settings);
     }

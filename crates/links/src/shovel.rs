@@ -5,7 +5,7 @@ use std::time::Duration;
 use menzil_model::{Name, Properties, Table, TableBuilder, Value as Field};
 use serde_json::Value;
 
-use crate::keys::{DefinitionReader, parse_bool, parse_whole_number};
+use crate::keys::{DefinitionReader, levels, parse_bool, parse_whole_number};
 use crate::rewrite::{ForwardingHeader, ImportTarget, Rewrite};
 use crate::spec::{
     Consumer, DeleteAfter, Destination, MessageLimit, Options, Queue, Source, Spec,
@@ -116,6 +116,7 @@ pub(crate) fn parse_definition(value: &Value, context: &ShovelContext<'_>) -> Re
 
     let ignored_keys = take_ignored_keys(&mut keys, destination_protocol)?;
     keys.finish("a shovel with these ends")?;
+    levels::check_declared(value)?;
     Ok(Spec {
         source_uris,
         source,

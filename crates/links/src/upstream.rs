@@ -4,7 +4,7 @@ use menzil_model::fact::{ExchangeDefinition, QueueDefinition};
 use menzil_model::{Name, Table, TableBuilder, Value as Field};
 use serde_json::{Map, Value};
 
-use crate::keys::DefinitionReader;
+use crate::keys::{DefinitionReader, levels};
 use crate::rewrite::{ForwardingHeader, Rewrite};
 use crate::spec::{
     self, Consumer, DeleteAfter, Destination, Downstream, Options, Queue, Source, Spec,
@@ -107,6 +107,7 @@ impl Upstream {
             deletes_queue_on_removal: cleanup.unwrap_or(true),
         };
         keys.finish("a federation upstream")?;
+        levels::check_declared(value)?;
         Ok(upstream)
     }
 

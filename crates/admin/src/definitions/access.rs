@@ -324,6 +324,10 @@ impl CatalogSections {
                 if !is_link {
                     return draft.set_parameter(key, &parameter.value);
                 }
+                if draft.catalog.parameters.get(key) != Some(&parameter.value) {
+                    menzil_links::check_key_levels(&parameter.value, draft.catalog.feature_level())
+                        .map_err(|error| error.to_string())?;
+                }
                 // If the file names no creator, an existing link keeps its current creator, so that
                 // the import does not widen the link's permissions.
                 let creator = parameter

@@ -188,6 +188,12 @@ pub(super) fn prepare(
             // The error is attributed to the first object that names the virtual host.
             return Err(plan.error_at(0, unknown_vhost_text(vhost)));
         }
+        if let Some((index, error)) = plan
+            .definitions
+            .find_unsupported(draft.catalog.feature_level())
+        {
+            return Err(plan.error_at(index, error.to_string()));
+        }
         let mut vhost_options = draft.catalog.vhost(vhost.as_bytes()).options();
         if parsed.catalog_sections.has_queue_limit(vhost) {
             // The file's own limit is not applied to the file's queues, because the exporting

@@ -49,6 +49,9 @@ pub(crate) struct Route {
     pub(crate) budget: Budget,
     /// The feature level that a cluster needs for this route.
     feature_level: u32,
+    /// The feature level that the answering node must support, because earlier releases lack the
+    /// route.
+    pub(crate) node_level: u32,
     /// Whether a node that is cut off from the catalog's leader still serves the route, with the
     /// users and permissions that it last knew.
     pub(crate) is_diagnostic: bool,

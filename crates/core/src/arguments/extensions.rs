@@ -222,6 +222,20 @@ mod tests {
     }
 
     #[test]
+    fn every_argument_has_a_feature_level() {
+        let extensions = EXTENSION_GROUPS.iter().flat_map(|group| group.known);
+        for name in extensions
+            .chain(STANDARD_ARGUMENTS)
+            .flat_map(|(_, names)| *names)
+        {
+            assert!(
+                crate::arguments::has_level(name),
+                "add {name} to ARGUMENT_LEVELS"
+            );
+        }
+    }
+
+    #[test]
     fn an_argument_of_another_kind_of_object_is_ignored_and_reported() {
         for group in EXTENSION_GROUPS {
             for (holder, names) in group.known {

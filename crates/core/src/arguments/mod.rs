@@ -3,6 +3,7 @@
 
 mod equivalence;
 mod extensions;
+mod levels;
 mod parser;
 mod replay;
 mod retention;
@@ -13,6 +14,9 @@ pub(crate) use equivalence::{RedeclaredObject, compare_argument, compare_flag, c
 pub(crate) use extensions::{
     ArgumentTarget, check_extension_arguments, invalid_argument, misplaced_arguments,
 };
+pub(crate) use levels::check_argument_levels;
+#[cfg(test)]
+pub(crate) use levels::has_level;
 pub(crate) use parser::{ArgumentParser, as_string};
 pub(crate) use replay::ReplayStart;
 pub(crate) use retention::Retention;

@@ -3,10 +3,12 @@
 //! The rules and error messages are those of RabbitMQ 4.3 (`rabbit_policies`,
 //! `rabbit_quorum_queue`).
 
+use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Value};
 
 use super::ObjectKind;
 use crate::arguments::{as_string, interval_to_milliseconds, parse_duration_value};
+use crate::feature_level::{self, RELEASE_0_2, RELEASE_0_3, Unsupported};
 use crate::queue::{Overflow, RequestedSettings, RetryKind};
 
 /// A policy key and its rules.
@@ -14,6 +16,8 @@ use crate::queue::{Overflow, RequestedSettings, RetryKind};
 pub(crate) struct PolicyKey {
     /// The name in a policy. The corresponding queue argument has an `x-` prefix.
     pub(crate) name: &'static str,
+    /// The feature level from which every member of a cluster applies the key.
+    feature_level: u32,
     /// Returns whether a value is valid for this key.
     pub(super) accepts: fn(Value<'_>) -> bool,
     /// RabbitMQ's error message for an invalid value.
@@ -176,6 +180,18 @@ impl PolicyKey {
     }
 }
 
+/// Fails if the policy has a key that needs a higher feature level than `cluster_level`.
+pub fn check_policy_level(
+    policy: &PolicyDefinition,
+    cluster_level: u32,
+) -> Result<(), Unsupported> {
+    let keys = policy
+        .definition
+        .fields()
+        .filter_map(|(name, _)| PolicyKey::find_by_name(name));
+    feature_level::check(keys.map(|key| (key.name, key.feature_level)), cluster_level)
+}
+
 pub(super) fn is_federation_key(key: &[u8]) -> bool {
     key.starts_with(b"federation-upstream")
 }
@@ -247,6 +263,7 @@ pub(super) static KEYS: &[PolicyKey] = {
     &[
         PolicyKey {
             name: LAYERED_KEY,
+            feature_level: RELEASE_0_2,
             accepts: |value| matches!(value, Value::Bool(_)),
             rabbitmq_error: "is not a valid layered value",
             expected: "true or false",
@@ -255,6 +272,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "alternate-exchange",
+            feature_level: RELEASE_0_2,
             accepts: is_valid_name,
             rabbitmq_error: "is not a valid alternate exchange name",
             expected: NAME,
@@ -263,6 +281,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "consumer-disconnected-timeout",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid consumer disconnected timeout",
             expected: MILLISECONDS,
@@ -271,6 +290,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "consumer-timeout",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid consumer timeout",
             expected: MILLISECONDS,
@@ -279,6 +299,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "dead-letter-exchange",
+            feature_level: RELEASE_0_2,
             accepts: is_valid_name,
             rabbitmq_error: "is not a valid dead letter exchange name",
             expected: NAME,
@@ -287,6 +308,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "dead-letter-routing-key",
+            feature_level: RELEASE_0_2,
             accepts: is_valid_name,
             rabbitmq_error: "is not a valid dead letter routing key",
             expected: NAME,
@@ -295,6 +317,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "dead-letter-strategy",
+            feature_level: RELEASE_0_2,
             accepts: |value| {
                 as_string(value)
                     .and_then(RequestedSettings::parse_dead_letter_strategy)
@@ -307,6 +330,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: RETAIN_MESSAGES,
+            feature_level: RELEASE_0_2,
             accepts: is_positive,
             rabbitmq_error: "is not a valid number of messages to retain: must be a positive integer",
             expected: POSITIVE,
@@ -315,6 +339,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: RETAIN_BYTES,
+            feature_level: RELEASE_0_2,
             accepts: is_positive,
             rabbitmq_error: "is not a valid number of bytes to retain: must be a positive integer",
             expected: POSITIVE,
@@ -323,6 +348,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: RETAIN_AGE,
+            feature_level: RELEASE_0_2,
             accepts: |value| parse_duration_value(value).is_some(),
             rabbitmq_error: "is not a valid age to retain: must be milliseconds or an interval such as 12h or 7D",
             expected: "milliseconds or an interval such as \"12h\" or \"7D\"",
@@ -331,6 +357,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "empty-matches-any",
+            feature_level: RELEASE_0_3,
             accepts: |value| matches!(value, Value::Bool(_)),
             rabbitmq_error: "is not a valid empty-matches-any value",
             expected: "true or false",
@@ -339,6 +366,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "max-weight",
+            feature_level: RELEASE_0_3,
             accepts: |value| {
                 as_unsigned(value).is_some_and(|weight| (1..=10_000).contains(&weight))
             },
@@ -349,6 +377,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "message-ttl",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid message TTL",
             expected: MILLISECONDS,
@@ -357,6 +386,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "expires",
+            feature_level: RELEASE_0_2,
             accepts: is_positive,
             rabbitmq_error: "is not a valid queue expiry",
             expected: POSITIVE_MILLISECONDS,
@@ -365,6 +395,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "max-length",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid maximum length",
             expected: COUNT,
@@ -373,6 +404,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "max-length-bytes",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid maximum length in bytes",
             expected: COUNT,
@@ -381,6 +413,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "max-in-memory-length",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: MEMORY_LIMIT_ERROR,
             expected: COUNT,
@@ -389,6 +422,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "max-in-memory-bytes",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: MEMORY_LIMIT_ERROR,
             expected: COUNT,
@@ -397,6 +431,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "queue-mode",
+            feature_level: RELEASE_0_2,
             accepts: |value| is_one_of(value, &["default", "lazy"]),
             rabbitmq_error: "is not a valid queue-mode value",
             expected: "\"default\" or \"lazy\"",
@@ -405,6 +440,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "queue-version",
+            feature_level: RELEASE_0_2,
             accepts: |value| matches!(value.as_integer(), Some(1 | 2)),
             rabbitmq_error: "is not a valid queue-version value",
             expected: "1 or 2",
@@ -413,6 +449,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "overflow",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_string(value).and_then(Overflow::from_name).is_some(),
             rabbitmq_error: "is not a valid overflow value",
             expected: "\"drop-head\", \"reject-publish\" or \"reject-publish-dlx\"",
@@ -421,6 +458,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "delivery-limit",
+            feature_level: RELEASE_0_2,
             accepts: |value| value.as_integer().is_some(),
             rabbitmq_error: "is not a valid delivery limit",
             expected: "an integer (-1 for no limit)",
@@ -429,6 +467,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "max-age",
+            feature_level: RELEASE_0_2,
             accepts: is_valid_max_age,
             rabbitmq_error: "is not a valid max age",
             expected: "a positive integer with a unit (Y, M, D, h, m or s), such as \"7D\"",
@@ -437,6 +476,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "queue-leader-locator",
+            feature_level: RELEASE_0_2,
             accepts: |value| {
                 is_one_of(
                     value,
@@ -450,6 +490,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "queue-master-locator",
+            feature_level: RELEASE_0_2,
             accepts: |value| {
                 is_one_of(
                     value,
@@ -469,6 +510,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "federation-upstream",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_string(value).is_some(),
             rabbitmq_error: "is not a valid federation upstream name",
             expected: "a string",
@@ -477,6 +519,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "federation-upstream-set",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_string(value).is_some(),
             rabbitmq_error: "is not a valid federation upstream set name",
             expected: "a string",
@@ -485,6 +528,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "federation-upstream-pattern",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_string(value).is_some(),
             rabbitmq_error: "is not a valid federation upstream pattern name",
             expected: "a string",
@@ -493,6 +537,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "initial-cluster-size",
+            feature_level: RELEASE_0_2,
             accepts: is_non_negative,
             rabbitmq_error: "is not a valid cluster size",
             expected: COUNT,
@@ -501,6 +546,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "stream-max-segment-size-bytes",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
             rabbitmq_error: "is not a valid segment size",
             expected: "an integer from 0 to 3000000000",
@@ -509,6 +555,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "stream-filter-size-bytes",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
             rabbitmq_error: "is not a valid filter size. Valid range is 16-255",
             expected: "an integer from 16 to 255",
@@ -517,6 +564,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "target-group-size",
+            feature_level: RELEASE_0_2,
             accepts: is_positive,
             rabbitmq_error: "is not a valid qq target count value",
             expected: POSITIVE,
@@ -525,6 +573,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "member-placement-tag",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_string(value).is_some_and(|tag| !tag.is_empty()),
             rabbitmq_error: "is not a valid member-placement-tag value. Must be a non-empty string",
             expected: "a non-empty string",
@@ -533,6 +582,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "delayed-retry-type",
+            feature_level: RELEASE_0_2,
             accepts: |value| as_string(value).and_then(RetryKind::from_name).is_some(),
             rabbitmq_error: "is not a valid delayed retry type. Must be one of: all, failed, returned, disabled",
             expected: "\"all\", \"failed\", \"returned\" or \"disabled\"",
@@ -541,6 +591,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "delayed-retry-min",
+            feature_level: RELEASE_0_2,
             accepts: is_positive,
             rabbitmq_error: "is not a valid delayed retry minimum delay. Must be a positive integer",
             expected: POSITIVE_MILLISECONDS,
@@ -549,6 +600,7 @@ pub(super) static KEYS: &[PolicyKey] = {
         },
         PolicyKey {
             name: "delayed-retry-max",
+            feature_level: RELEASE_0_2,
             accepts: is_positive,
             rabbitmq_error: "is not a valid delayed retry maximum delay. Must be a positive integer",
             expected: POSITIVE_MILLISECONDS,

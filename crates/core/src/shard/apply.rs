@@ -43,10 +43,12 @@ impl Shard {
     fn reset(&mut self) {
         let is_replicated = self.queues.is_replicated;
         let has_quorum_priorities = self.queues.has_quorum_priorities;
+        let feature_level = self.queues.feature_level;
         let arrival_second = self.queues.arrival_second;
         *self = Self::new(self.settings.clone());
         self.queues.arrival_second = arrival_second;
         self.queues.has_quorum_priorities = has_quorum_priorities;
+        self.queues.feature_level = feature_level;
         self.queues.is_replicated = is_replicated;
     }
 

@@ -89,6 +89,8 @@ pub(crate) struct Queues {
     pub(crate) is_replicated: bool,
     /// Whether quorum queues order their messages by priority.
     pub(crate) has_quorum_priorities: bool,
+    /// The feature level of the cluster, which limits the arguments of new objects.
+    pub(crate) feature_level: u32,
     /// Whether a message has been queued that is not in the journal, so that the next leader would
     /// lack it. The value is exact only if the shard is replicated.
     pub(crate) has_transient_messages: bool,
@@ -119,6 +121,7 @@ impl Queues {
             counters: Counters::default(),
             is_replicated: false,
             has_quorum_priorities: true,
+            feature_level: crate::feature_level::UNRESTRICTED,
             has_transient_messages: false,
             is_resent_publish: false,
             arrival_second: 0,

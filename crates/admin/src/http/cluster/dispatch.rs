@@ -29,7 +29,7 @@ use axum::body::Body as Content;
 use axum::extract::{FromRequestParts as _, Request};
 use axum::http::Uri;
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use menzil_model::Name;
 use menzil_node::auth::users::Tag;
 use menzil_node::cluster::state::{Cluster, UnavailableReason};
@@ -42,6 +42,7 @@ use crate::http::Peer;
 use crate::http::objects::queue_snapshot::LiveRequest;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
+use crate::http::request::change::not_found_with_reason;
 use crate::http::routes::{Route, matches};
 pub(crate) use rule::{DispatchRule, MergeStrategy};
 
@@ -242,6 +243,8 @@ impl Dispatcher {
                 body.take().unwrap_or_default(),
             )
             .await
+        } else if let Some(error) = missing_route_error(self.cluster().ok()?, node, parts) {
+            error.into_response()
         } else {
             let remote = forward::open(self, node, parts, vhosts).await?;
             remote.send(parts, body.take().unwrap_or_default()).await?
@@ -264,6 +267,29 @@ impl Dispatcher {
         });
         Ok(current.await?)
     }
+}
+
+/// Returns the error for a request whose route the release on `node` does not have. That node's own
+/// 404 would look as if the object were missing.
+fn missing_route_error(
+    cluster: &Cluster,
+    node: menzil_cluster::NodeId,
+    parts: &Parts,
+) -> Option<ApiError> {
+    let route = Route::find(&parts.method, parts.uri.path())?;
+    if cluster.peers.version_of(node)?.protocol_max >= route.node_level {
+        return None;
+    }
+    let peer = cluster
+        .peers
+        .members()
+        .into_iter()
+        .find(|peer| peer.id == node)?;
+    Some(not_found_with_reason(&format!(
+        "node {} must answer this request, but runs an older release without {}: upgrade it, or \
+         move its virtual hosts with `menzil ctl move_leader`",
+        peer.name, route.path
+    )))
 }
 
 fn caller_of(parts: &Parts) -> Result<&Caller, ApiError> {

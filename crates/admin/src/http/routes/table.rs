@@ -63,13 +63,17 @@ macro_rules! routes {
             effect: $effect,
             budget: $budget,
             feature_level: $feature_level,
+            node_level: routes!(@node_level $($flag)?),
             is_diagnostic: routes!(@flag $($flag)?),
             #[cfg(test)]
             describe: routes!(@$section $($handler)::+),
         },)*)*];
     };
-    (@flag) => { false };
     (@flag diagnostic) => { true };
+    (@flag $($other:ident)?) => { false };
+    (@node_level since_0_3) => { menzil_node::feature_level::RELEASE_0_3 };
+    (@node_level since_0_4) => { menzil_node::feature_level::RELEASE_0_4 };
+    (@node_level $(diagnostic)?) => { 1 };
     (@undocumented $($handler:ident)::+) => { None };
     (@documented $($handler:ident)::+) => {
         Some(|| {
@@ -94,15 +98,16 @@ routes! {
         DELETE "/api/auth/attempts/{node}" => auth::reset_attempts, Administrator, Node,
             Changes(audit("auth.attempts.reset")), Plain, 1;
         GET "/api/auth/attempts/{node}/source" => auth::attempts_by_source, Monitoring, Node,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         PUT "/api/auth/attempts/{node}/source" => auth::track_sources, Administrator, Node,
-            Changes(audit("auth.tracking.set").with_fields(fields::SOURCE_TRACKING)), Plain, 1;
+            Changes(audit("auth.tracking.set").with_fields(fields::SOURCE_TRACKING)), Plain, 1,
+            since_0_3;
         PUT "/api/auth/signing-keys/{id}" => oauth2::add_signing_key, Administrator, Local,
             Changes(audit("auth.key.added").with_fields(fields::SIGNING_KEY)), Plain, 1;
         GET "/api/auth/hash_password/{password}" => auth::hash_password, Administrator, Local,
             Reads, Plain, 1;
         DELETE "/api/auth/cache" => auth::clear_cache, Administrator, All(Each),
-            Changes(audit("auth.cache.cleared")), Plain, 1;
+            Changes(audit("auth.cache.cleared")), Plain, 1, since_0_3;
         POST "/api/auth/verify" => verify::verify, Administrator, Local, Reads, Plain, 1;
         GET "/api/rights/{vhost}" => rights::show, Login, Local, Reads, Plain, 1;
         GET "/api/users" => users::list, Administrator, Local, Reads, Plain, 1;
@@ -234,11 +239,12 @@ routes! {
             Destroys(audit("stream.offset.deleted")), Plain, 1;
         POST "/api/queues/{vhost}/{name}/stream/offsets/{consumer}/reset"
             => streams::offsets::reset, Login, Leader,
-            Changes(audit("stream.offset.reset").with_fields(fields::OFFSET_RESET)), Plain, 1;
+            Changes(audit("stream.offset.reset").with_fields(fields::OFFSET_RESET)), Plain, 1,
+            since_0_3;
         GET "/api/stream/offsets" => streams::offsets::list, Login, All(List(&["vhost"])),
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         GET "/api/stream/offsets/{vhost}" => streams::offsets::list_in, Login, Leader,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         PUT "/api/stream/super-streams/{vhost}/{name}"
             => streams::super_streams::create, Login, Leader,
             Changes(audit("stream.super.declared").with_fields(fields::SUPER_STREAM)), Plain, 1;
@@ -292,9 +298,12 @@ routes! {
         GET "/api/cluster-name" => parameters::show_cluster_name, Login, Local, Reads, Plain, 1;
         PUT "/api/cluster-name" => parameters::put_cluster_name, Administrator, Local,
             Changes(delegated_audit("parameter.set")), Plain, 1;
-        GET "/api/links" => links::overview::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
-        GET "/api/links/{vhost}" => links::overview::list_of_vhost, Login, Leader, Reads, Plain, 1;
-        GET "/api/links/{vhost}/{id}" => links::overview::show, Login, Leader, Reads, Plain, 1;
+        GET "/api/links" => links::overview::list, Login, All(List(&["vhost"])), Reads, Plain, 1,
+            since_0_3;
+        GET "/api/links/{vhost}" => links::overview::list_of_vhost, Login, Leader, Reads, Plain, 1,
+            since_0_3;
+        GET "/api/links/{vhost}/{id}" => links::overview::show, Login, Leader, Reads, Plain, 1,
+            since_0_3;
         PATCH "/api/links/{vhost}/{id}" => links::edit::edit, Policymaker, Local,
             Changes(delegated_audit("parameter.set")), Plain, 1;
         GET "/api/shovels" => links::list_shovels, Login, All(List(&["vhost"])), Reads, Plain, 1;
@@ -353,14 +362,15 @@ routes! {
         POST "/api/queues/{vhost}/{name}/replay" => replay::replay, Login, Leader,
             Destroys(audit("messages.replayed").with_fields(fields::REPLAY)), Messages, 1;
         POST "/api/queues/{vhost}/{name}/move" => transfer::move_messages, Login, Leader,
-            Destroys(audit("messages.moved").with_fields(fields::TRANSFER)), Messages, 1;
+            Destroys(audit("messages.moved").with_fields(fields::TRANSFER)), Messages, 1, since_0_3;
         POST "/api/queues/{vhost}/{name}/copy" => transfer::copy_messages, Login, Leader,
-            Changes(audit("messages.copied").with_fields(fields::TRANSFER)), Messages, 1;
+            Changes(audit("messages.copied").with_fields(fields::TRANSFER)), Messages, 1, since_0_3;
         POST "/api/queues/{vhost}/{name}/delete-messages"
             => transfer::delete_messages, Login, Leader,
-            Destroys(audit("messages.deleted").with_fields(fields::TRANSFER)), Messages, 1;
+            Destroys(audit("messages.deleted").with_fields(fields::TRANSFER)), Messages, 1,
+            since_0_3;
         GET "/api/queues/{vhost}/{name}/export" => export::export, Login, Leader,
-            Exports(audit("messages.exported").with_fields(fields::EXPORT)), Messages, 1;
+            Exports(audit("messages.exported").with_fields(fields::EXPORT)), Messages, 1, since_0_3;
         POST "/api/queues/{vhost}/{name}/import" => import::import_messages, Login, Leader,
             Changes(audit("messages.imported").with_fields(fields::MESSAGE_IMPORT).with_streamed_body()), Plain, 3;
         GET "/api/delayed-exchanges" => delays::list_exchanges, Login, All(List(&["vhost"])),
@@ -369,7 +379,7 @@ routes! {
             Reads, Plain, 1;
         GET "/api/delays/{vhost}" => delays::list, Login, Leader, Reads, Plain, 1;
         GET "/api/delays/{vhost}/{exchange}/messages" => backlogs::delayed, Login, Leader,
-            Reads, Messages, 1;
+            Reads, Messages, 1, since_0_3;
         POST "/api/delays/{vhost}/{exchange}/cancel" => delays::cancel, Login, Leader,
             Destroys(audit("delayed.deleted").with_fields(fields::CANCELLATION)), Plain, 1;
         PUT "/api/exchanges/{vhost}/{name}/capture" => capture::start, Policymaker, Leader,
@@ -435,10 +445,10 @@ routes! {
         DELETE "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::delete, Login, Leader,
             Destroys(audit("session.deleted").with_fields(fields::SESSION_DELETION)), Plain, 1;
         GET "/api/mqtt/sessions/{vhost}/{client_id}/messages"
-            => backlogs::of_session, Login, Leader, Reads, Messages, 1;
+            => backlogs::of_session, Login, Leader, Reads, Messages, 1, since_0_3;
         POST "/api/mqtt/import/{vhost}" => mqtt_import::import, Administrator, Leader,
             Changes(audit("session.imported").with_fields(fields::MQTT_IMPORT).with_body_limit(CONTENT_BYTES_MAX)),
-            Plain, 1;
+            Plain, 1, since_0_3;
         GET "/api/mqtt/retained/{vhost}" => mqtt_retained::list, Monitoring, Leader,
             Reads, Messages, 1;
         DELETE "/api/mqtt/retained/{vhost}" => mqtt_retained::delete, Administrator, Leader,
@@ -448,16 +458,17 @@ routes! {
         GET "/api/mqtt/retained/{vhost}/count" => mqtt_retained::count, Monitoring, Leader,
             Reads, Plain, 1;
         GET "/api/mqtt/retained/{vhost}/tree" => mqtt_tree::list, Monitoring, Leader,
-            Reads, Messages, 1;
+            Reads, Messages, 1, since_0_3;
         POST "/api/mqtt/publish/{vhost}"
             => mqtt_publish::publish, Login, Committing,
-            Changes(appended_audit("messages.published").with_fields(fields::MQTT_PUBLISH).with_body_limit(MESSAGES_BYTES_MAX)), Plain, 1;
+            Changes(appended_audit("messages.published").with_fields(fields::MQTT_PUBLISH).with_body_limit(MESSAGES_BYTES_MAX)), Plain, 1,
+            since_0_3;
         POST "/api/mqtt/subscriptions/{vhost}" => mqtt_subscriptions::create, Login, Committing,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         POST "/api/mqtt/subscriptions/{vhost}/{id}/get"
-            => mqtt_subscriptions::get, Login, Committing, Reads, Messages, 1;
+            => mqtt_subscriptions::get, Login, Committing, Reads, Messages, 1, since_0_3;
         DELETE "/api/mqtt/subscriptions/{vhost}/{id}" => mqtt_subscriptions::delete, Login, Leader,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
 
         // Documents
         GET "/api/ingest-rules" => ingest_rules::list, Login, All(List(&["vhost"])),
@@ -474,7 +485,7 @@ routes! {
         DELETE "/api/collections/{vhost}/{name}" => collections::delete, Login, Leader,
             Destroys(audit("collection.deleted").with_repeatable(RepeatableFields::Object)), Plain, 1;
         PUT "/api/collections/{vhost}/_owner" => collections::take_over, Administrator, Leader,
-            Changes(audit("collection.owner.changed")), Plain, 1;
+            Changes(audit("collection.owner.changed")), Plain, 1, since_0_3;
         PUT "/api/collections/{vhost}/{name}/indexes/{path}"
             => collections::create_index, Login, Leader,
             Changes(audit("collection.index.created")), Plain, 1;
@@ -491,13 +502,13 @@ routes! {
             => collections::queries::export, Login, Leader,
             Exports(audit("collection.exported").with_fields(fields::DOCUMENTS)), Documents, 1;
         GET "/api/series/{vhost}/{name}" => collections::series::buckets, Login, Leader,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         GET "/api/series/{vhost}/{name}/latest" => collections::series::latest, Login, Leader,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         GET "/api/series/{vhost}/{name}/fields" => collections::series::fields, Login, Leader,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         GET "/api/series/{vhost}/{name}/metrics" => collections::series::metrics, Login, Leader,
-            Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
         POST "/api/sql/{vhost}" => collections::sql::run, Login, Leader, Reads, Documents, 1;
 
         // Nodes
@@ -575,17 +586,18 @@ routes! {
         GET "/metrics/{scope}" => metrics::metrics_of_scope, Monitoring, Local,
             Reads, Plain, 1, diagnostic;
         GET "/api/live" => live::live, Login, Local, Reads, Plain, 1, diagnostic;
-        GET "/api/events/{vhost}" => events::list, Login, Leader, Reads, Messages, 1;
+        GET "/api/events/{vhost}" => events::list, Login, Leader, Reads, Messages, 1, since_0_4;
         GET "/api/doctor" => doctor::diagnose, Login, All(Findings), Reads, Plain, 1, diagnostic;
         POST "/api/explain" => explain::route, Login, LeaderOfBody, Reads, Plain, 1;
         GET "/api/topology/{vhost}" => topology::show, Login, Leader, Reads, Plain, 1;
         GET "/api/message-traces" => traces::list, Monitoring, All(Concatenated("vhosts", "vhost")),
-            Reads, Plain, 1;
-        GET "/api/message-traces/{vhost}" => traces::list_in, Monitoring, Leader, Reads, Plain, 1;
+            Reads, Plain, 1, since_0_3;
+        GET "/api/message-traces/{vhost}" => traces::list_in, Monitoring, Leader, Reads, Plain, 1,
+            since_0_3;
         POST "/api/message-traces/{vhost}" => traces::start, Monitoring, Leader,
             Changes(audit("trace.started").with_fields(fields::TRACE_START)), Plain, 2;
         DELETE "/api/message-traces/{vhost}" => traces::stop, Monitoring, Leader,
-            Changes(audit("trace.stopped").with_fields(fields::TRACE_STOP)), Plain, 1;
+            Changes(audit("trace.stopped").with_fields(fields::TRACE_STOP)), Plain, 1, since_0_3;
         GET "/api/unroutable"
             => unroutable::list, Login, All(List(&["-dropped_rate", "-dropped", "vhost"])),
             Reads, Plain, 1;

@@ -399,3 +399,18 @@ fn invalid_extension_arguments_get_descriptive_errors() {
         assert_invalid_argument(&[(argument, value)], argument, message);
     }
 }
+
+#[test]
+fn every_queue_argument_has_a_feature_level() {
+    let lists = [
+        super::COMPARED_CLASSIC_ARGUMENTS,
+        super::COMPARED_QUORUM_ARGUMENTS,
+        super::COMPARED_STREAM_ARGUMENTS,
+    ];
+    for name in lists.concat() {
+        assert!(
+            crate::arguments::has_level(name),
+            "add {name} to ARGUMENT_LEVELS"
+        );
+    }
+}

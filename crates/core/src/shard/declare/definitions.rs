@@ -15,7 +15,9 @@ use super::queue::{build_queue_definition, check_equivalent_settings, check_new_
 use crate::api::{
     Context, Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal,
 };
-use crate::policy::{ObjectKind, POLICIES_MAX, Policies};
+use crate::arguments::check_argument_levels;
+use crate::feature_level::Unsupported;
+use crate::policy::{ObjectKind, POLICIES_MAX, Policies, check_policy_level};
 use crate::retention::{ReplayRequester, ReplayStart, Retention};
 use crate::shard::{Queues, Shard, VirtualHostOptions};
 use crate::topology::{Topology, check_binding};
@@ -96,6 +98,22 @@ impl Definitions {
             .chain(queues)
             .chain(exchange_bindings)
             .chain(queue_bindings)
+    }
+
+    /// Finds the first definition with a key or an argument that needs a higher feature level than
+    /// `level`, and returns it with its position.
+    #[doc(hidden)]
+    pub fn find_unsupported(&self, level: u32) -> Option<(usize, Unsupported)> {
+        self.iter().enumerate().find_map(|(position, definition)| {
+            let checked = match definition {
+                Definition::Policy(policy) => check_policy_level(policy, level),
+                Definition::Exchange(declare) => check_argument_levels(&declare.arguments, level),
+                Definition::Queue(declare) => check_argument_levels(&declare.arguments, level),
+                Definition::ExchangeBinding(bind) => check_argument_levels(&bind.arguments, level),
+                Definition::QueueBinding(bind) => check_argument_levels(&bind.arguments, level),
+            };
+            Some((position, checked.err()?))
+        })
     }
 }
 

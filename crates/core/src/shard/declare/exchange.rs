@@ -9,8 +9,8 @@ use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
 use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Object, Refusal, Reply};
 use crate::arguments::{
-    ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
-    compare_text, invalid_argument,
+    ArgumentTarget, RedeclaredObject, check_argument_levels, check_extension_arguments,
+    compare_argument, compare_flag, compare_text, invalid_argument,
 };
 use crate::headers::check_delayed_exchange;
 use crate::retention::{ReplayRequester, Retention};
@@ -65,6 +65,8 @@ impl Shard {
         declare: &ExchangeDeclare,
     ) -> Result<(), Refusal> {
         let kind = check_new_exchange(declare)?;
+        check_argument_levels(&declare.arguments, self.queues.feature_level)
+            .map_err(|error| error.into_refusal(Object::Exchange(declare.exchange.clone())))?;
         let definition = build_exchange_definition(ExchangeId(self.next_exchange), kind, declare);
         ensure_disk_space(cx, declare.durable, &declare.arguments)?;
         self.journal_and_apply(cx, Fact::ExchangeDeclared(definition), declare.durable);
@@ -116,6 +118,8 @@ impl Shard {
             return Err(Refusal::InternalExchange(destination.name.clone()));
         }
         let destination_id = Destination::Exchange(destination.id);
+        check_argument_levels(&bind.arguments, self.queues.feature_level)
+            .map_err(|error| error.into_refusal(Object::Exchange(bind.source.clone())))?;
         check_binding(
             source,
             destination_id,

@@ -13,7 +13,8 @@ use crate::api::{
     ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueDeclare, Refusal, Reply, generated_name,
 };
 use crate::arguments::{
-    ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
+    ArgumentTarget, RedeclaredObject, check_argument_levels, check_extension_arguments,
+    compare_argument, compare_flag,
 };
 use crate::delivery::Consumer;
 use crate::mqtt::SHARED_QUEUE_PREFIX;
@@ -176,6 +177,8 @@ impl Shard {
         declare: &QueueDeclare,
     ) -> Result<QueueId, Refusal> {
         check_new_queue(declare)?;
+        check_argument_levels(&declare.arguments, self.queues.feature_level)
+            .map_err(|error| error.into_refusal(Object::Queue(declare.queue.clone())))?;
         let id = QueueId(self.next_queue);
         let definition = build_queue_definition(id, declare);
         let durable = definition.durable;

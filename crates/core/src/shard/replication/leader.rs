@@ -25,6 +25,13 @@ impl Shard {
         }
     }
 
+    /// Restricts the shard to the features that every member of its cluster supports.
+    #[doc(hidden)]
+    pub fn set_feature_level(&mut self, level: u32) {
+        self.queues.feature_level = level;
+        self.set_quorum_priorities(level >= crate::feature_level::RELEASE_0_3);
+    }
+
     /// Sets whether quorum queues order new messages by priority, which is the default. Turn it off
     /// while a replica runs a release before 0.3.0, which would misread their sequences.
     #[doc(hidden)]

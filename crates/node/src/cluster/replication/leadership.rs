@@ -172,8 +172,7 @@ fn configure_shard(
 ) {
     shard.set_replicated();
     shard.set_resumable(node.keeps_connections());
-    shard
-        .set_quorum_priorities(catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_3);
+    shard.set_feature_level(catalog.feature_level());
     if catalog.cluster_entry().feature_level >= feature_level::RELEASE_0_4 {
         shard.enable_durable_holds();
     }

@@ -32,9 +32,9 @@ impl ShardDriver {
         self.apply_stored_traces(&entry.message_traces);
     }
 
-    /// Makes quorum queues order new messages by priority.
-    pub(crate) fn enable_quorum_priorities(&self) {
-        self.state.lock().shard.set_quorum_priorities(true);
+    /// Enables the features of the cluster's feature level.
+    pub(crate) fn set_feature_level(&self, level: u32) {
+        self.state.lock().shard.set_feature_level(level);
     }
 
     /// Starts to store holds in the journal, including those that are only in memory so far.

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use menzil_cluster::{GroupId, Members, NodeId, Placement};
+use menzil_core::feature_level;
 use menzil_model::Name;
 use menzil_peers::{Peer, Peers};
 use serde::{Deserialize, Serialize};
@@ -102,6 +103,17 @@ impl Catalog {
     pub fn cluster_entry(&self) -> ClusterEntry {
         // This section has a single entry, whose key has no names.
         self.cluster.get([""; 0]).cloned().unwrap_or_default()
+    }
+
+    /// Returns the feature level that limits keys and arguments. A single node has no members, and
+    /// no such limit.
+    pub fn feature_level(&self) -> u32 {
+        if self.members.iter().len() == 0 {
+            return feature_level::UNRESTRICTED;
+        }
+        self.cluster_entry()
+            .feature_level
+            .max(feature_level::RELEASE_0_2)
     }
 
     /// Makes `peers` refuse nodes below the cluster's feature level. Fails if this node is below

@@ -253,7 +253,7 @@ fn enable_features(node: &Node, changed: &Catalog) {
     let level = changed.cluster_entry().feature_level;
     if level >= feature_level::RELEASE_0_3 {
         for shard in node.shards.all() {
-            shard.enable_quorum_priorities();
+            shard.set_feature_level(level);
         }
     }
     if level >= feature_level::RELEASE_0_4 {

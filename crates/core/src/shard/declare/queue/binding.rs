@@ -7,6 +7,7 @@ use menzil_model::fact::{Binding, Destination, ExchangeDefinition};
 use menzil_model::{Name, QueueId};
 
 use crate::api::{ChannelKey, Context, Object, QueueBind, Refusal, Reply};
+use crate::arguments::check_argument_levels;
 use crate::retention::ReplayRequester;
 use crate::shard::clients::direct_reply::is_direct_reply_name;
 use crate::shard::clients::method_ids::QUEUE_BIND;
@@ -41,6 +42,8 @@ impl Shard {
             self.queues
                 .build_queue_binding(&self.topology, bind, id, name)?;
         let binding = &resolved.binding;
+        check_argument_levels(&bind.arguments, self.queues.feature_level)
+            .map_err(|error| error.into_refusal(Object::Exchange(bind.exchange.clone())))?;
         check_binding(
             exchange,
             binding.destination,
