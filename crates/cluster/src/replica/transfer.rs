@@ -18,6 +18,8 @@ use crate::proposal::Urgency;
 
 /// Ticks that a write may take before the leader gives way to a follower with a faster disk.
 const STALL_TICKS: u64 = 60;
+/// The interval in ticks at which a leader with an alarm plans a transfer.
+const ALARM_PLAN_TICKS: u64 = 4;
 /// Ticks that one batch of commands may take before the leader gives way: one minute.
 const BATCH_TICKS_MAX: u64 = 1200;
 
@@ -63,6 +65,12 @@ impl<D: Disk> Replica<D> {
             .all()
             .filter(|id| !nodes.has_alarm(*id))
             .collect();
+        if !without_alarm.is_empty() && !context.ticks.is_multiple_of(ALARM_PLAN_TICKS) {
+            // The host refuses a transfer that would lose messages for as long as the alarm lasts.
+            // The ticks between the plans are left to changes of membership.
+            self.wake();
+            return false;
+        }
         self.transfer_to_best(|id| without_alarm.contains(&id), context)
     }
 
