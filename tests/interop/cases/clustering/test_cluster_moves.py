@@ -46,8 +46,8 @@ def ready(conn, name):
     return conn.call(1, "queue.declare", queue=name, passive=True, timeout=WAIT_SECONDS).message_count
 
 
-def drain(cluster, node):
-    node.ctl("drain")
+def drain(cluster, node, *flags):
+    node.ctl("drain", *flags)
     node.ctl("revive")
     cluster.wait_for(lambda all_: not any(one["being_drained"] for status in all_ for one in status["nodes"]),
                      "the revival to be known")
@@ -71,7 +71,7 @@ def test_a_drain_moves_virtual_hosts_that_exceed_the_limit_only_together(cluster
     assert metric(cluster, "menzil_cluster_transient_losses_total") == 0
 
 
-def test_above_the_limit_a_rebalance_leaves_the_leader_and_a_drain_reports_the_loss(cluster):
+def test_above_the_limit_a_rebalance_leaves_the_leader_and_a_forced_drain_reports_the_loss(cluster):
     leader, entry, _ = cluster
     names = ["large", "larger"]
     for name in "events", *names:
@@ -93,7 +93,7 @@ def test_above_the_limit_a_rebalance_leaves_the_leader_and_a_drain_reports_the_l
     assert step["balanced"] and step["leaders"][leader.name] == 2 and sorted(step["not_moved"]) == names
     assert ready(conns[0], queues[0]) == 11
 
-    drain(cluster, leader)
+    drain(cluster, leader, "--force")
     assert [ready(conn, name) for conn, name in zip(conns, queues, strict=True)] == [0, 0]
     heard = [listener.expect(1, "basic.deliver", timeout=WAIT_SECONDS).props["headers"].plain() for _ in names]
     assert sorted(one["name"] for one in heard) == names

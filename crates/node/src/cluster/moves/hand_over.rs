@@ -43,6 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// would lose messages. Blocks the thread.
 pub fn begin_hand_over(node: &Node, is_forced: bool) -> Result<(), String> {
     if !has_other_members(node) {
+        *node.moves.hand_over.lock() = HandOverReport::default();
         return Ok(());
     }
     let at_risk = losses::find_vhosts_at_risk(node);
@@ -72,13 +73,17 @@ pub async fn hand_over_before_stop(node: &Arc<Node>) -> HandOverReport {
     let Some(cluster) = &node.cluster else {
         return HandOverReport::default();
     };
-    if node.keeps_connections() && has_other_members(node) {
-        cluster.engine().set_draining(true);
-        wait_for_moves(node, cluster, || !is_cancelled(node)).await;
-        check_outcome(node, cluster).await;
+    if !has_other_members(node) {
+        return HandOverReport::default();
     }
-    let report = node.moves.hand_over.lock().clone();
-    if report.loss.is_some() && !losses::are_all_forced(node) {
+    cluster.engine().set_draining(true);
+    wait_for_moves(node, cluster, || !is_cancelled(node)).await;
+    let not_moved = check_outcome(node, cluster).await;
+    let mut report = node.moves.hand_over.lock().clone();
+    if losses::are_all_forced(node) {
+        let left_behind = not_moved.map(|messages| format!("the stop loses {messages}"));
+        report.loss = join_texts(report.loss.into_iter().chain(left_behind));
+    } else if report.loss.is_some() {
         cluster
             .engine()
             .set_draining(node.maintenance.closes_connections());
@@ -130,10 +135,10 @@ impl Drop for StopReport<'_> {
 }
 
 /// Finds out whether the new leaders have the transient messages. It records a loss, and cancels
-/// the drain or stop if messages have not moved.
-async fn check_outcome(node: &Arc<Node>, cluster: &Cluster) {
+/// the drain or stop if messages have not moved. Returns the description of those messages.
+async fn check_outcome(node: &Arc<Node>, cluster: &Cluster) -> Option<String> {
     if !has_other_members(node) {
-        return;
+        return None;
     }
     let at_risk = node.moves.hand_over.lock().at_risk.clone();
     let mut not_moved = Vec::new();
@@ -160,13 +165,10 @@ async fn check_outcome(node: &Arc<Node>, cluster: &Cluster) {
     let shared_node = Arc::clone(node);
     let remaining = spawn_blocking(move || losses::find_vhosts_at_risk(&shared_node));
     not_moved.extend(remaining.await.unwrap_or_default());
-    if let Some(messages) = describe(not_moved.iter()) {
-        cancel(
-            node,
-            cluster,
-            &format!("no other node has taken over {messages}"),
-        );
-    }
+    let messages = describe(not_moved.iter())?;
+    let reason = format!("no other node has taken over {messages}");
+    cancel(node, cluster, &reason);
+    Some(messages)
 }
 
 /// Whether this node has given up the virtual host, and no other node serves it yet.
@@ -268,10 +270,11 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, should_wait: impl Fn() -
     let mut last_progress = 0;
     // A node that holds a leader's exported state may be about to lead that virtual host.
     let may_lead_next = || !node.moves.handoffs.lock().is_empty();
+    let awaits_election = || may_lead_next() && cluster.catalog_leader().is_ok();
     while should_wait() {
-        if node.moves.running.load(Ordering::Acquire) > 0 || may_lead_next() {
+        if node.moves.running.load(Ordering::Acquire) > 0 || awaits_election() {
             move_seen_at = Instant::now();
-        } else if !cluster.engine().has_transferable_leadership() {
+        } else if !may_lead_next() && !cluster.engine().has_transferable_leadership() {
             break;
         }
 

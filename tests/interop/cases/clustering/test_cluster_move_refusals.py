@@ -1,0 +1,96 @@
+"""A move loses nothing or does not happen, unless an operator forces it or a signal stops the node."""
+
+import contextlib
+import subprocess
+
+import pytest
+
+import rawamqp
+from cluster import WAIT_SECONDS, Cluster
+from support.cluster_traffic import move
+from support.polling import until
+
+LOW_LIMIT = "cluster_move_bytes_max=100000"
+REFUSED = 69
+COUNT = 20
+NAMED = f"{COUNT} transient messages"
+# The settings of the leader and of the other nodes. A successor refuses only after a command has begun.
+OBSTACLES = {
+    "leader": ([LOW_LIMIT], []),
+    "successor": ([], [LOW_LIMIT]),
+    "disabled": (["cluster_keep_connections=false"], ["cluster_keep_connections=false"]),
+}
+
+
+@contextlib.contextmanager
+def blocked_cluster(obstacle):
+    """Yields a cluster whose first node has messages that cannot move, and a connection to that node."""
+    of_leader, of_others = OBSTACLES[obstacle]
+    with Cluster(0, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader = cluster.new_node(of_leader)
+        leader.init()
+        for _ in range(2):
+            cluster.new_node(of_others).join(leader.token())
+        cluster.wait_until_replicated()
+        move("/", leader)
+        conn = rawamqp.Conn.open(leader.target(), timeout=WAIT_SECONDS)
+        conn.call(conn.channel(), "queue.declare", queue="q", durable=True, timeout=WAIT_SECONDS)
+        for _ in range(COUNT):
+            conn.publish(1, "", "q", b"." * 10_000)
+        assert ready(conn) == COUNT
+        yield cluster, conn
+
+
+def ready(conn):
+    return conn.call(1, "queue.declare", queue="q", passive=True, timeout=WAIT_SECONDS).message_count
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_commands_name_the_loss_and_leave_the_leader_serving(obstacle):
+    with blocked_cluster(obstacle) as (cluster, conn):
+        leader, other, _ = cluster
+        for node, *command in [(other, "move_leader", other.name), (leader, "drain"), (leader, "stop_app"),
+                               (leader, "stop"), (other, "forget_cluster_node", leader.name)]:
+            said = node.ctl(*command, code=REFUSED)
+            assert NAMED in said and "--force" in said, said
+            assert not leader.api("GET", "maintenance")["being_drained"]
+            assert cluster.leader() is leader and ready(conn) == COUNT
+
+        other.ctl("forget_cluster_node", leader.name, "--force")
+        until(lambda: f"this loses {NAMED}" in leader.log and not leader.alive(), "the removal")
+
+
+@pytest.mark.parametrize("command", ["move_leader", "drain", "stop"])
+def test_a_forced_command_warns_of_its_loss(command):
+    with blocked_cluster("leader") as (cluster, conn):
+        conn.abort()
+        leader, other, _ = cluster
+        node, *words = (other, command, other.name) if command == "move_leader" else (leader, command)
+        said = subprocess.run([node.binary, "ctl", "--data-dir", node.data, *words, "--force"], check=True,
+                              capture_output=True, text=True, timeout=WAIT_SECONDS).stderr
+        assert "warning" in said and "transient messages in vhost '/'" in said, said
+        assert cluster.leader() is not leader
+
+
+def test_an_alarm_moves_the_leader_only_once_nothing_would_be_lost():
+    with blocked_cluster("leader") as (cluster, conn):
+        leader = cluster[0]
+        leader.ctl("set_disk_free_limit", "1000000GB")
+        until(lambda: f"{NAMED} would be lost" in leader.log, "the refused move")
+        assert cluster.leader() is leader and ready(conn) == COUNT
+        conn.call(1, "queue.purge", queue="q", timeout=WAIT_SECONDS)
+        until(lambda: cluster.leader() is not leader, "the move")
+        assert ready(conn) == 0
+
+
+@pytest.mark.parametrize("has_successor", [True, False])
+def test_a_signal_stops_the_node_and_logs_the_loss(has_successor):
+    with blocked_cluster("leader") as (cluster, conn):
+        leader, *others = cluster
+        conn.abort()
+        if not has_successor:
+            for other in others:
+                other.ctl("drain", "--force")
+            until(lambda: sum(one["being_drained"] for one in leader.status()["nodes"]) == 2, "the drains")
+        leader.stop()
+        assert NAMED in leader.log
