@@ -343,10 +343,7 @@ impl Move {
             if !self.await_commit(closed_log.last_fact).await {
                 return None;
             }
-            Some(
-                connections::suspend(quiesced, exported_connections, term, time_limit)
-                    .await,
-            )
+            Some(connections::suspend(quiesced, exported_connections, term, time_limit).await)
         };
         let (clients, stored) = tokio::join!(suspend, self.store_export(node, export, position));
         let (bytes, local_copy) = match stored {
