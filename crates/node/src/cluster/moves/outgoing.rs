@@ -319,6 +319,11 @@ impl Move {
             self.give_up(cluster, &late_connection_reason(node, late));
             return None;
         }
+        // The successor or the majority may have been lost while the connections stopped.
+        if !cluster.engine().confirm_transfer(&self.plan.leadership) {
+            self.shard.withdraw_move();
+            return None;
+        }
         let quiesced = connections::collect_replies(stopped.quiesce(), time_limit).await;
         let clients: Vec<_> = quiesced
             .iter()
