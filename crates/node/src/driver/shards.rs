@@ -15,7 +15,7 @@ use menzil_core::resume::ClientId;
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::Freeze;
 use menzil_model::{ConnectionId, Name, ShardId};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RecursiveRwLock, RwLock};
 use tokio::sync::Notify;
 
 use super::Node;
@@ -35,7 +35,7 @@ pub struct Shards {
     /// Locked before any shard: exclusively while totals are read, and shared while a virtual host
     /// is emptied, so that each is counted exactly once. The shared lock is recursive, so that it
     /// does not queue behind a thread that waits for another virtual host's export.
-    totals_lock: RwLock<()>,
+    totals_lock: RecursiveRwLock<()>,
     /// In a cluster, the same shards by the ID of their Raft group.
     by_group: RwLock<BTreeMap<GroupId, Arc<ShardDriver>>>,
     pub(crate) settings: ShardSettings,
@@ -54,7 +54,7 @@ impl Shards {
             by_name: RwLock::new(Arc::new(drivers)),
             vacant: Mutex::new(vacant),
             deleted_totals: Mutex::default(),
-            totals_lock: RwLock::default(),
+            totals_lock: RecursiveRwLock::default(),
             by_group: RwLock::default(),
             settings,
             changed: Notify::new(),
@@ -160,7 +160,7 @@ impl Shards {
     /// Empties a shard, adds its counters to those of deleted virtual hosts, and returns its old
     /// state.
     fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
-        let _totals_guard = self.totals_lock.read_recursive();
+        let _totals_guard = self.totals_lock.read();
         let (old_shard, totals) = driver.take_state(node);
         add_totals(&mut self.deleted_totals.lock(), &old_shard, &totals);
         old_shard
@@ -175,7 +175,7 @@ impl Shards {
         clients: &[(ConnectionId, ClientId)],
         copy: Option<menzil_core::HandoffCopy>,
     ) -> Option<ShardExport> {
-        let _totals_guard = self.totals_lock.read_recursive();
+        let _totals_guard = self.totals_lock.read();
         let (export, totals) = driver.export(node, clients, copy)?;
         add_totals(&mut self.deleted_totals.lock(), &export.shard, &totals);
         Some(export)
