@@ -31,6 +31,7 @@ mod publishes;
 mod requests;
 mod resume;
 mod settings;
+mod stale_watch;
 
 use std::collections::VecDeque;
 
@@ -41,6 +42,7 @@ use self::channels::Channels;
 use self::input::InputBuffer;
 use self::notices::ClientNotifier;
 use self::output::OutputBuffer;
+use self::stale_watch::StaleWatch;
 use crate::config::SessionConfig;
 use crate::frame::{FRAME_BYTES_MIN, HEARTBEAT_FRAME};
 use crate::sasl::Secret;
@@ -54,6 +56,7 @@ pub struct AmqpRelay {
     channels: Channels,
     /// The state of the heartbeats and blocked notices that the relay itself sends to the client.
     notifier: ClientNotifier,
+    stale_watch: StaleWatch,
     frame_bytes_max: u32,
     /// The limit on the frames of all incomplete publishes. Beyond it, a message is forwarded
     /// without keeping a copy.
@@ -107,6 +110,7 @@ impl AmqpRelay {
             output: OutputBuffer::default(),
             channels: Channels::default(),
             notifier: ClientNotifier::new(now_ms),
+            stale_watch: StaleWatch::default(),
             frame_bytes_max: config
                 .frame_bytes_max
                 .max(config.frame_bytes_max_before_tune),
@@ -252,6 +256,7 @@ impl Relay for AmqpRelay {
     fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
         let length_before = out.to_leader.len();
         self.forward_input(bytes, out);
+        self.report_stale_settlements(now_ms, out);
         if out.to_leader.len() > length_before {
             self.last_sent_to_leader_ms = now_ms;
         } else if !bytes.is_empty() && self.needs_heartbeat_for_unforwarded_input(now_ms) {
@@ -352,6 +357,7 @@ impl Relay for AmqpRelay {
             self.client_heartbeat_at_ms(),
             self.leader_heartbeat_at_ms(),
             self.block_at_ms(),
+            self.stale_watch.deadline_ms,
             self.shrink_at_ms,
         ];
         deadlines.into_iter().flatten().min()
@@ -365,6 +371,9 @@ impl Relay for AmqpRelay {
         }
         if is_due(self.leader_heartbeat_at_ms()) {
             self.send_leader_heartbeat(now_ms, out);
+        }
+        if is_due(self.stale_watch.deadline_ms) {
+            self.report_ambiguous_settlements(now_ms, out);
         }
         if is_due(self.shrink_at_ms) {
             self.input.shrink();

@@ -16,7 +16,7 @@
     reason = "all other methods are requests or their replies"
 )]
 
-use menzil_core::resume::{ChannelProgress, ChannelState};
+use menzil_core::resume::{ChannelProgress, ChannelState, RelayNotice};
 
 use super::Disposition;
 use super::answers::PublishOutcomes;
@@ -27,7 +27,7 @@ use super::publishes::Publishes;
 use super::requests::{self, INVALID_INPUT, PendingRequest, Requests};
 use super::settings::ChannelSettings;
 use crate::frame::{Frame, METHOD};
-use crate::methods::{ChannelCloseOk, Method};
+use crate::methods::{BasicCancel, ChannelCloseOk, Method};
 use crate::suspended::SentConfirms;
 
 #[derive(Debug, Default)]
@@ -102,12 +102,13 @@ impl Channel {
         // the last publish as part of that transaction makes a later resumption see that a publish
         // is missing, and close the channel.
         let transaction = state.is_transactional.then(|| Transaction {
-            preceding_publishes: if state.has_pending_work {
+            preceding_publishes: if state.pending_work.has_publishes {
                 progress.publishes.saturating_sub(1)
             } else {
                 progress.publishes
             },
-            ..Transaction::default()
+            last_settlement: (state.pending_work.settlements > 0).then_some(0),
+            settled_count: state.pending_work.settlements,
         });
         Self {
             number: progress.channel,
@@ -309,7 +310,7 @@ impl Channel {
             .iter()
             .filter(|(_, request)| matches!(request, Method::BasicCancel(_)))
             .count();
-        self.settings.consumers().len() <= pending_cancels
+        self.settings.consumer_count() <= pending_cancels
     }
 
     /// Records an ack, nack or reject.
@@ -333,6 +334,24 @@ impl Channel {
         Disposition::Forward
     }
 
+    /// Whether a method can be inserted into the channel's input now.
+    pub(super) fn can_send_notice(&self) -> bool {
+        self.is_resumable() && !self.is_closing() && !self.publishes.has_incomplete_message()
+    }
+
+    /// Sends a notice to the leader, which counts it as a request of the client.
+    pub(super) fn send_notice(&mut self, notice: RelayNotice, position: u64, out: &mut Vec<u8>) {
+        let tag = notice.to_tag();
+        let cancel = Method::BasicCancel(BasicCancel {
+            consumer_tag: tag.as_bytes(),
+            nowait: true,
+        });
+        let mut frame = Vec::new();
+        write_method(self.number, &cancel, &mut frame);
+        self.keep_request(&cancel, &frame, position);
+        out.append(&mut frame);
+    }
+
     fn keep_request(&mut self, request: &Method<'_>, bytes: &[u8], position: u64) {
         let has_reply = match requests::has_reply(request) {
             // A channel that cannot be resumed keeps no requests.
@@ -352,6 +371,9 @@ impl Channel {
                     ..Transaction::default()
                 });
             }
+            (Method::BasicRecover(_) | Method::BasicRecoverAsync(_), _) => {
+                self.deliveries.recover()
+            }
             (Method::TxCommit(_), Some(transaction)) => transaction.settled_count = 0,
             (Method::TxRollback(_), Some(transaction)) => {
                 self.deliveries.unsettled += std::mem::take(&mut transaction.settled_count);
@@ -367,11 +389,13 @@ impl Channel {
         });
     }
 
-    /// Tracks a method from the leader.
+    /// Tracks a method from the leader, which is at the start of `frames`.
     #[inline]
-    pub(super) fn on_output(&mut self, method: &Method<'_>) {
+    pub(super) fn on_output(&mut self, method: &Method<'_>, frames: &[u8]) {
         match method {
-            Method::BasicDeliver(m) => self.on_deliveries(m.consumer_tag, m.delivery_tag, 1),
+            Method::BasicDeliver(m) => {
+                self.on_deliveries(m.consumer_tag, m.delivery_tag, 1, frames);
+            }
             Method::BasicAck(m) => self
                 .outcomes
                 .on_confirm_forwarded(m.delivery_tag, m.multiple),
@@ -394,10 +418,24 @@ impl Channel {
         }
     }
 
-    /// Tracks `count` deliveries to one consumer.
-    pub(super) fn on_deliveries(&mut self, consumer_tag: &[u8], last_tag: u64, count: u64) {
-        let consumer = self.settings.consumer(consumer_tag);
-        let needs_ack = consumer.is_none_or(|consumer| !consumer.no_ack);
+    /// Tracks `count` deliveries to one consumer, the last of which is at the start of `frames`.
+    pub(super) fn on_deliveries(
+        &mut self,
+        consumer_tag: &[u8],
+        last_tag: u64,
+        count: u64,
+        frames: &[u8],
+    ) {
+        if self.requests.log.count() > 0
+            && !self.settings.has_consumer(consumer_tag)
+            && self.requests.count_through_consume(consumer_tag) > 0
+        {
+            self.settings
+                .record_early_delivery(consumer_tag, last_tag, frames);
+        }
+        let needs_ack = self
+            .settings
+            .record_delivery(consumer_tag, last_tag, frames);
         let unsettled = if needs_ack { count } else { 0 };
         self.deliveries.deliver(last_tag, unsettled);
     }
@@ -405,7 +443,7 @@ impl Channel {
     /// Removes a consumer that the leader has cancelled. If its `basic.consume` had `nowait` and no
     /// progress has covered it yet, that request is completed first.
     fn on_cancelled(&mut self, tag: &[u8]) {
-        if self.settings.consumer(tag).is_none() {
+        if !self.settings.has_consumer(tag) {
             for _ in 0..self.requests.count_through_consume(tag) {
                 self.complete_first_request();
             }
@@ -419,7 +457,14 @@ impl Channel {
             self.complete_first_request();
         }
         let request = self.requests.iter().next().map(|(_, request)| request);
+        if let Method::BasicRecoverOk(_) = reply {
+            self.deliveries.unsettled = 0;
+        }
         if let Method::BasicGetOk(get_ok) = reply {
+            if self.settings.consumer_count() == 0 {
+                // The client has asked for each delivery, so its next tag 0 includes this one.
+                self.deliveries.clear_stale();
+            }
             let needs_ack = !matches!(request, Some(Method::BasicGet(get)) if get.no_ack);
             self.deliveries
                 .deliver(get_ok.delivery_tag, needs_ack.into());

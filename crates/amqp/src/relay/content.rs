@@ -1,5 +1,6 @@
-//! Finds the end of a message among its frames, without looking at its properties or body.
+//! Finds the end of a message among its frames, and reads the few fields that the relay needs.
 
+use menzil_model::Properties;
 use menzil_model::wire::Reader;
 
 use crate::frame::{
@@ -123,6 +124,18 @@ fn has_content(method: &[u8]) -> bool {
 fn body_size(header: &[u8]) -> Option<u64> {
     let bytes = header.get(BODY_SIZE_OFFSET..)?.first_chunk()?;
     Some(u64::from_be_bytes(*bytes))
+}
+
+/// Returns the offset after the `x-stream-offset` of the delivery at the start of `frames`.
+#[inline(never)]
+pub(super) fn next_stream_offset(frames: &[u8]) -> Option<u64> {
+    let (channel, _, content) = decode_first_method(frames)?;
+    let (header, _) = split_payload(content, HEADER, channel, u32::MAX)?;
+    let properties = Properties::parse(header.get(BODY_SIZE_OFFSET + size_of::<u64>()..)?).ok()?;
+    let (_, offset) = properties
+        .header_fields()
+        .find(|(name, _)| *name == b"x-stream-offset")?;
+    u64::try_from(offset.as_integer()? + 1).ok()
 }
 
 /// Decodes a method frame.

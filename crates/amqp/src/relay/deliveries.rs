@@ -18,6 +18,13 @@ pub(super) struct Deliveries {
     stale_unsettled: u64,
     /// The number of crashes whose stale deliveries may still be unsettled.
     unsettled_crashes: u64,
+    /// The last tag at a time when the client held no delivery.
+    idle_at_tag: u64,
+    /// Whether the leader waits to learn that the stale deliveries are settled.
+    pub(super) owes_notice: bool,
+    /// The last tag that a discarded settlement of tag 0 may have covered, or 0 once a later
+    /// settlement has made that irrelevant.
+    ambiguous_through: u64,
 }
 
 /// What an acknowledgement, nack or reject refers to.
@@ -32,16 +39,11 @@ pub(super) enum SettlementTarget {
 }
 
 impl Deliveries {
-    /// Creates the state after a planned change of leader, which leaves all tags valid. If the
-    /// channel had unfinished work, every delivery so far is assumed to be unsettled.
+    /// Creates the state after a planned change of leader, which leaves all tags valid.
     pub(super) fn after_move(state: &ChannelState) -> Self {
         Self {
             last_tag: state.last_tag,
-            unsettled: if state.has_pending_work {
-                state.last_tag
-            } else {
-                0
-            },
+            unsettled: state.pending_work.deliveries,
             ..Self::default()
         }
     }
@@ -49,8 +51,36 @@ impl Deliveries {
     /// Records deliveries up to `last_tag`, of which `unsettled` need an acknowledgement.
     #[inline]
     pub(super) fn deliver(&mut self, last_tag: u64, unsettled: u64) {
+        self.idle_at_tag = self.settled_through();
         self.last_tag = last_tag;
         self.unsettled += unsettled;
+    }
+
+    /// Returns a tag up to which the client is known to have settled all deliveries.
+    #[inline]
+    pub(super) fn settled_through(&self) -> u64 {
+        if self.unsettled == 0 && self.stale_unsettled == 0 {
+            self.last_tag
+        } else {
+            self.idle_at_tag
+        }
+    }
+
+    /// Returns the last stale tag if the leader must now be told that it is settled.
+    pub(super) fn take_due_notice(&mut self) -> Option<u64> {
+        let is_due = self.stale_unsettled == 0 && std::mem::take(&mut self.owes_notice);
+        is_due.then_some(self.stale_through)
+    }
+
+    /// Whether the leader waits for a settlement that the client may believe it has sent.
+    pub(super) fn has_ambiguous_settlement(&self) -> bool {
+        self.ambiguous_through > self.settled_through()
+    }
+
+    /// Records a `basic.recover`, by which the client gives up the deliveries that it has.
+    pub(super) fn recover(&mut self) {
+        self.clear_stale();
+        self.ambiguous_through = 0;
     }
 
     /// Records an ack, nack or reject, and returns which deliveries it refers to.
@@ -71,6 +101,7 @@ impl Deliveries {
         if multiple {
             // A cumulative settlement of a current tag also covers all stale tags, which are lower.
             self.clear_stale();
+            self.ambiguous_through = 0;
         }
         let remaining =
             unsettled_after(self.unsettled, self.last_tag.saturating_sub(tag), multiple);
@@ -85,6 +116,9 @@ impl Deliveries {
     fn settle_all(&mut self) -> SettlementTarget {
         if self.unsettled_crashes > 0 {
             self.unsettled_crashes -= 1;
+            if self.unsettled > 0 {
+                self.ambiguous_through = self.last_tag;
+            }
             if self.unsettled_crashes == 0 {
                 self.stale_unsettled = 0;
             }
@@ -93,6 +127,7 @@ impl Deliveries {
             // There was a crash, and the current leader has no delivery that the client could mean.
             SettlementTarget::Ambiguous
         } else {
+            self.ambiguous_through = 0;
             SettlementTarget::Current(std::mem::take(&mut self.unsettled))
         }
     }
@@ -113,6 +148,7 @@ impl Deliveries {
     /// Marks all deliveries so far as stale, after the leader's crash.
     pub(super) fn mark_all_stale(&mut self) {
         self.stale_through = self.last_tag;
+        self.ambiguous_through = 0;
         if self.unsettled > 0 {
             self.unsettled_crashes += 1;
         }

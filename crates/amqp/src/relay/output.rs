@@ -171,6 +171,7 @@ impl AmqpRelay {
         let mut end = 0;
         let mut count = 0;
         let mut last_tags = None;
+        let mut last_frames = bytes;
         while let Some(rest) = bytes.get(end..)
             && let Some(length) =
                 simple_message_length(rest, channel_number, DELIVER_PREFIX, self.frame_bytes_max)
@@ -182,6 +183,7 @@ impl AmqpRelay {
             }
             end += length;
             count += 1;
+            last_frames = rest;
             last_tags = Some((consumer_tag, delivery_tag));
         }
 
@@ -189,7 +191,7 @@ impl AmqpRelay {
             // If the client has reused the channel number, output belongs to the oldest channel
             // with that number.
             self.channels.update_oldest(channel_number, |channel| {
-                channel.on_deliveries(consumer_tag, delivery_tag, count);
+                channel.on_deliveries(consumer_tag, delivery_tag, count, last_frames);
             });
         }
         end
@@ -216,7 +218,7 @@ impl AmqpRelay {
             }
             _ => self
                 .channels
-                .update_oldest(channel_number, |channel| channel.on_output(&method)),
+                .update_oldest(channel_number, |channel| channel.on_output(&method, bytes)),
         }
         Disposition::Forward
     }

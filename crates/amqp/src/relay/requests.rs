@@ -11,6 +11,7 @@
 )]
 
 use menzil_core::forwarding;
+use menzil_core::resume::RelayNotice;
 use menzil_model::table::Fields;
 
 use super::content::decode_first_method;
@@ -166,6 +167,7 @@ pub(super) fn is_idempotent(request: &Method<'_>, is_last_executed: bool) -> boo
     match request {
         Method::QueueDeclare(m) => is_last_executed || !is_server_named(m.queue),
         Method::BasicGet(m) => !m.no_ack,
+        Method::BasicCancel(m) => RelayNotice::from_tag(m.consumer_tag).is_some(),
         Method::ExchangeDeclare(_)
         | Method::ExchangeBind(_)
         | Method::QueueBind(_)

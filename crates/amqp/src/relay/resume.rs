@@ -15,7 +15,9 @@
 use std::collections::VecDeque;
 
 use menzil_core::DIRECT_REPLY_TO;
-use menzil_core::resume::{ChannelProgress, ChannelState, ClientState, ConsumerState, RelayOutput};
+use menzil_core::resume::{
+    ChannelProgress, ChannelState, ClientState, ConsumerState, PendingWork, RelayOutput,
+};
 
 use super::AmqpRelay;
 use super::channel::{Channel, CloseInitiator};
@@ -81,6 +83,7 @@ impl AmqpRelay {
         for channel in remaining {
             self.channels.add(channel);
         }
+        self.stale_watch.start();
         Ok(state)
     }
 
@@ -212,6 +215,9 @@ impl Channel {
         }
 
         self.deliveries.mark_all_stale();
+        self.deliveries.owes_notice = self
+            .settings
+            .update_histories(self.deliveries.settled_through());
         // The incomplete requests are sent again, so their numbers continue after the executed
         // ones.
         self.requests.completed = self.requests.executed;
@@ -345,13 +351,22 @@ impl Channel {
             last_confirm: confirm_offset
                 .map(|confirm_offset| publishes.saturating_sub(confirm_offset)),
             is_transactional: settings.is_transactional,
-            has_pending_work: false,
+            pending_work: PendingWork::default(),
+            resent_requests: self.requests_through_last_consume(),
             resent_publishes: self.publishes.log.count(),
             prefetch_next: settings.consumer_prefetch,
             prefetch_channel: settings.channel_prefetch,
             last_queue: settings.last_queue.clone(),
             consumers,
         }
+    }
+
+    fn requests_through_last_consume(&self) -> u32 {
+        (1..)
+            .zip(self.requests.iter())
+            .filter(|(_, (_, request))| matches!(request, Method::BasicConsume(_)))
+            .last()
+            .map_or(0, |(count, _)| count)
     }
 
     /// Returns the channel's input to send again, each piece with its position in the client's

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use menzil_core::resume::{ChannelState, ConsumerState};
+use menzil_core::resume::{ChannelState, ConsumerState, DeliveryHistory};
 use menzil_model::{Name, Table};
 
+use super::content::next_stream_offset;
 use crate::inbound::request::strip_line_breaks;
 use crate::methods::{BasicConsume, BasicQos, Method};
 
@@ -20,9 +21,20 @@ pub(super) struct ChannelSettings {
     pub(super) channel_prefetch: u64,
     /// The most recently declared queue, to which an empty queue name refers.
     pub(super) last_queue: Option<Name>,
-    /// The consumers by tag, each with a serial number that gives the order of their creation.
-    consumers: BTreeMap<Name, (u64, ConsumerState)>,
+    consumers: BTreeMap<Name, Consumer>,
     consumers_added: u64,
+    /// The last delivery tag and the next stream offset of each consumer whose `basic.consume` had
+    /// `nowait`, and is not complete yet.
+    early_deliveries: BTreeMap<Name, (u64, Option<u64>)>,
+}
+
+#[derive(Debug)]
+struct Consumer {
+    /// Gives the order in which the consumers were created.
+    serial: u64,
+    /// The tag of the last delivery that needs a settlement, or 0.
+    last_tag: u64,
+    state: ConsumerState,
 }
 
 impl ChannelSettings {
@@ -37,7 +49,11 @@ impl ChannelSettings {
             ..Self::default()
         };
         for consumer in &state.consumers {
-            settings.add_consumer(consumer.clone());
+            let is_unsettled = consumer.history == DeliveryHistory::Unsettled;
+            settings.add_consumer(
+                consumer.clone(),
+                if is_unsettled { state.last_tag } else { 0 },
+            );
         }
         settings
     }
@@ -76,9 +92,9 @@ impl ChannelSettings {
         let is_raised = is_higher_limit(prefetch, self.consumer_prefetch);
         self.consumer_prefetch = prefetch;
         if is_raised {
-            for (_, consumer) in self.consumers.values_mut() {
-                if is_higher_limit(prefetch, consumer.prefetch) {
-                    consumer.prefetch = prefetch;
+            for consumer in self.consumers.values_mut() {
+                if is_higher_limit(prefetch, consumer.state.prefetch) {
+                    consumer.state.prefetch = prefetch;
                 }
             }
         }
@@ -89,19 +105,28 @@ impl ChannelSettings {
             [] => self.last_queue.clone().unwrap_or_else(Name::empty),
             name => Name::truncated_from(name),
         };
-        self.add_consumer(ConsumerState {
+        let early = self.early_deliveries.remove(tag);
+        let (last_tag, next_offset) = early.unwrap_or_default();
+        let state = ConsumerState {
             tag: Name::truncated_from(tag),
             queue,
             no_ack: request.no_ack,
             exclusive: request.exclusive,
             prefetch: self.consumer_prefetch,
             arguments: Table::copy_from(request.arguments).unwrap_or_default(),
-        });
+            history: early.map_or(DeliveryHistory::Empty, |_| DeliveryHistory::Settled),
+            next_offset,
+        };
+        self.add_consumer(state, if request.no_ack { 0 } else { last_tag });
     }
 
-    fn add_consumer(&mut self, consumer: ConsumerState) {
-        self.consumers
-            .insert(consumer.tag.clone(), (self.consumers_added, consumer));
+    fn add_consumer(&mut self, state: ConsumerState, last_tag: u64) {
+        let consumer = Consumer {
+            serial: self.consumers_added,
+            last_tag,
+            state,
+        };
+        self.consumers.insert(consumer.state.tag.clone(), consumer);
         self.consumers_added += 1;
     }
 
@@ -109,18 +134,68 @@ impl ChannelSettings {
         self.consumers.remove(tag);
     }
 
+    pub(super) fn has_consumer(&self, tag: &[u8]) -> bool {
+        self.consumers.contains_key(tag)
+    }
+
+    pub(super) fn consumer_count(&self) -> usize {
+        self.consumers.len()
+    }
+
+    /// Records a consumer's latest delivery, which is at the start of `frames`. Returns whether it
+    /// needs a settlement.
     #[inline]
-    pub(super) fn consumer(&self, tag: &[u8]) -> Option<&ConsumerState> {
-        self.consumers.get(tag).map(|(_, consumer)| consumer)
+    pub(super) fn record_delivery(&mut self, consumer_tag: &[u8], tag: u64, frames: &[u8]) -> bool {
+        let Some(Consumer {
+            last_tag, state, ..
+        }) = self.consumers.get_mut(consumer_tag)
+        else {
+            return true;
+        };
+        // Every delivery from a stream has an offset, so other consumers are examined only once.
+        if state.history == DeliveryHistory::Empty || state.next_offset.is_some() {
+            state.next_offset = next_stream_offset(frames);
+            state.history = DeliveryHistory::Settled;
+        }
+        if !state.no_ack {
+            *last_tag = tag;
+        }
+        !state.no_ack
+    }
+
+    /// Records a delivery that has overtaken the progress of its `basic.consume`.
+    pub(super) fn record_early_delivery(&mut self, consumer_tag: &[u8], tag: u64, frames: &[u8]) {
+        self.early_deliveries.insert(
+            Name::truncated_from(consumer_tag),
+            (tag, next_stream_offset(frames)),
+        );
+    }
+
+    /// Updates the consumers' histories, given that all tags up to `settled_through` are settled.
+    /// Returns whether any consumer may hold a delivery.
+    pub(super) fn update_histories(&mut self, settled_through: u64) -> bool {
+        let mut has_holder = false;
+        for Consumer {
+            last_tag, state, ..
+        } in self.consumers.values_mut()
+        {
+            if *last_tag > settled_through {
+                state.history = DeliveryHistory::Unsettled;
+                has_holder = true;
+            } else if state.history == DeliveryHistory::Unsettled {
+                state.history = DeliveryHistory::Settled;
+            }
+        }
+        has_holder
     }
 
     /// The consumers, oldest first.
     pub(super) fn consumers(&self) -> Vec<ConsumerState> {
         let mut consumers: Vec<_> = self.consumers.values().collect();
-        consumers.sort_unstable_by_key(|(serial, _)| *serial);
+        consumers.sort_unstable_by_key(|consumer| consumer.serial);
         consumers
             .into_iter()
-            .map(|(_, consumer)| consumer.clone())
+            .map(|consumer| consumer.state.clone())
             .collect()
     }
 }

@@ -90,8 +90,10 @@ pub struct ChannelState {
     pub last_confirm: Option<u64>,
     /// Whether the channel is in transaction mode.
     pub is_transactional: bool,
-    /// Whether a transaction has uncommitted work, or the channel has unsettled deliveries.
-    pub has_pending_work: bool,
+    /// The unfinished work, for the relay that a planned move creates. It is not encoded.
+    pub pending_work: PendingWork,
+    /// The number of requests that are resent after a crash, up to the last `basic.consume`.
+    pub resent_requests: u32,
     /// The number of upcoming publishes that are resent after a crash, and that an earlier leader
     /// may have executed.
     pub resent_publishes: u64,
@@ -103,6 +105,17 @@ pub struct ChannelState {
     pub last_queue: Option<Name>,
     /// The consumers, oldest first.
     pub consumers: Vec<ConsumerState>,
+}
+
+/// The unfinished work of a channel.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PendingWork {
+    /// The number of deliveries that the client has not settled.
+    pub deliveries: u64,
+    /// The number of settlements in the open transaction.
+    pub settlements: u64,
+    /// Whether the open transaction has publishes.
+    pub has_publishes: bool,
 }
 
 /// A consumer of a queue, or the channel's direct reply-to consumer.
@@ -120,6 +133,57 @@ pub struct ConsumerState {
     pub prefetch: u64,
     /// As in `basic.consume`.
     pub arguments: Table,
+    /// What the consumer has received.
+    pub history: DeliveryHistory,
+    /// The offset at which a stream consumer continues, if that is known.
+    pub next_offset: Option<u64>,
+}
+
+/// What a consumer has received from earlier leaders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeliveryHistory {
+    /// The entry node runs 0.3.0, which does not report it.
+    Unknown = 0,
+    /// The consumer has received nothing.
+    Empty = 1,
+    /// The consumer has settled all that it has received.
+    Settled = 2,
+    /// The consumer may hold deliveries. The relay sends [`RelayNotice::Settled`] once it does not.
+    Unsettled = 3,
+}
+
+/// A message about a channel from an AMQP 0-9-1 relay to the leader. It is sent as the consumer tag
+/// of a `basic.cancel` with `nowait`, so it keeps its place in the input, and 0.3.0 ignores it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RelayNotice {
+    /// The client has settled all deliveries up to this tag, which preceded a crash.
+    Settled(u64),
+    /// It is unknown which deliveries the client has settled, so the channel must close.
+    AmbiguousSettlement,
+}
+
+impl RelayNotice {
+    const PREFIX: &str = "amq.menzil-relay.";
+
+    /// Returns the consumer tag that stands for the notice.
+    pub fn to_tag(self) -> String {
+        match self {
+            Self::Settled(tag) => format!("{}settled.{tag}", Self::PREFIX),
+            Self::AmbiguousSettlement => format!("{}ambiguous", Self::PREFIX),
+        }
+    }
+
+    /// The inverse of [`RelayNotice::to_tag`].
+    pub fn from_tag(tag: &[u8]) -> Option<Self> {
+        match str::from_utf8(tag).ok()?.strip_prefix(Self::PREFIX)? {
+            "ambiguous" => Some(Self::AmbiguousSettlement),
+            other => other
+                .strip_prefix("settled.")?
+                .parse()
+                .ok()
+                .map(Self::Settled),
+        }
+    }
 }
 
 /// A protocol's state machine on the entry node, between the client and its current leader.
@@ -280,20 +344,17 @@ impl ClientState {
 }
 
 impl ChannelState {
-    // The bits of the encoded flags.
+    // The layout of the encoded flags. Release 0.3.0 ignores all but the lowest two bits.
     const TRANSACTIONAL: u64 = 1;
-    const PENDING_WORK: u64 = 2;
+    const RESENT_REQUESTS_SHIFT: u32 = 8;
 
     fn encode(&self, out: &mut Vec<u8>) {
         self.progress.encode(out);
         // The number is stored plus one, so that 0 can stand for `None`.
         let confirm = self.last_confirm.map_or(0, |last| last + 1);
-        let mut flags = 0;
+        let mut flags = u64::from(self.resent_requests) << Self::RESENT_REQUESTS_SHIFT;
         if self.is_transactional {
             flags |= Self::TRANSACTIONAL;
-        }
-        if self.has_pending_work {
-            flags |= Self::PENDING_WORK;
         }
         put_numbers([self.last_tag, confirm, flags], out);
         put_numbers(
@@ -318,7 +379,8 @@ impl ChannelState {
             last_tag,
             last_confirm: confirm.checked_sub(1),
             is_transactional: flags & Self::TRANSACTIONAL != 0,
-            has_pending_work: flags & Self::PENDING_WORK != 0,
+            pending_work: PendingWork::default(),
+            resent_requests: u32::try_from(flags >> Self::RESENT_REQUESTS_SHIFT).ok()?,
             resent_publishes,
             prefetch_next,
             prefetch_channel,
@@ -329,14 +391,20 @@ impl ChannelState {
 }
 
 impl ConsumerState {
-    // The bits of the encoded flags.
+    // The layout of the encoded flags. Release 0.3.0 ignores all but the lowest two bits.
     const NO_ACK: u64 = 1;
     const EXCLUSIVE: u64 = 2;
+    const HISTORY_SHIFT: u32 = 2;
+    const OFFSET_SHIFT: u32 = 8;
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_short_string(self.tag.as_bytes());
         out.put_short_string(self.queue.as_bytes());
-        let mut flags = 0;
+        // The offset is stored plus one, so that 0 can stand for `None`.
+        let offset = self
+            .next_offset
+            .and_then(|next| next.checked_add(1)?.checked_mul(1 << Self::OFFSET_SHIFT));
+        let mut flags = offset.unwrap_or(0) | ((self.history as u64) << Self::HISTORY_SHIFT);
         if self.no_ack {
             flags |= Self::NO_ACK;
         }
@@ -358,6 +426,13 @@ impl ConsumerState {
             exclusive: flags & Self::EXCLUSIVE != 0,
             prefetch,
             arguments: Table::copy_from(reader.long_string().ok()?).ok()?,
+            history: match (flags >> Self::HISTORY_SHIFT) & 3 {
+                1 => DeliveryHistory::Empty,
+                2 => DeliveryHistory::Settled,
+                3 => DeliveryHistory::Unsettled,
+                _ => DeliveryHistory::Unknown,
+            },
+            next_offset: (flags >> Self::OFFSET_SHIFT).checked_sub(1),
         })
     }
 }

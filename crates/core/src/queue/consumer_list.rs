@@ -9,7 +9,8 @@
 //!   a waiting one is higher  [ ]          until the active one has settled its deliveries
 //! ```
 //!
-//! Invariant: `eligible` contains only consumers that may receive an entry now.
+//! Invariant: `eligible` contains only consumers that may receive an entry now. A queue with
+//! message groups must also check [`ConsumerList::is_paused`].
 
 use std::collections::{VecDeque, vec_deque};
 
@@ -31,6 +32,10 @@ struct DispatchRules {
     single_active: Option<SingleActiveConsumers>,
     /// Whether the queue has message groups.
     has_message_groups: bool,
+    /// Whether clients of the previous leader have yet to resume.
+    awaits_clients: bool,
+    /// The *holders*: consumers that have not settled their deliveries from a leader that crashed.
+    holders: Vec<ConsumerId>,
 }
 
 /// Adjacent consumers in the list that have the same priority.
@@ -61,9 +66,9 @@ impl ConsumerList {
             return Self::default();
         }
         let rules = DispatchRules {
-            levels: Vec::new(),
             single_active: is_single_active.then(SingleActiveConsumers::default),
             has_message_groups,
+            ..DispatchRules::default()
         };
         Self {
             eligible: VecDeque::new(),
@@ -102,6 +107,75 @@ impl ConsumerList {
         self.rules.as_ref()?.single_active.as_ref()
     }
 
+    /// Whether the queue has a single active consumer or message groups.
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.rules
+            .as_ref()
+            .is_some_and(|rules| rules.single_active.is_some() || rules.has_message_groups)
+    }
+
+    /// Returns the single active consumer.
+    pub(crate) fn active_consumer(&self) -> Option<ConsumerId> {
+        Some(self.single_active_state()?.active?.recipient.consumer)
+    }
+
+    /// Makes a waiting consumer the single active one. It receives entries after the next election.
+    pub(crate) fn activate(&mut self, consumer: ConsumerId) {
+        if let Some(rules) = &mut self.rules
+            && let Some(state) = &mut rules.single_active
+            && let Some(position) = state
+                .waiting
+                .iter()
+                .position(|waiting| waiting.recipient.consumer == consumer)
+        {
+            if let Some(previous) = state.active.replace(state.waiting.remove(position)) {
+                state.add_waiting_consumer(previous);
+            }
+            self.eligible.clear();
+        }
+    }
+
+    pub(crate) fn set_awaits_clients(&mut self, awaits_clients: bool) {
+        if let Some(rules) = &mut self.rules {
+            rules.awaits_clients = awaits_clients;
+        }
+    }
+
+    pub(crate) fn add_holder(&mut self, consumer: ConsumerId) {
+        if let Some(rules) = &mut self.rules {
+            rules.holders.push(consumer);
+        }
+    }
+
+    pub(crate) fn remove_holder(&mut self, consumer: ConsumerId) {
+        if let Some(rules) = &mut self.rules {
+            rules.holders.retain(|holder| *holder != consumer);
+        }
+    }
+
+    /// Whether a consumer may have unsettled deliveries from a leader that crashed.
+    pub(crate) fn may_have_holders(&self) -> bool {
+        self.rules
+            .as_ref()
+            .is_some_and(|rules| rules.awaits_clients || !rules.holders.is_empty())
+    }
+
+    /// Whether a delivery could give one consumer a message that another holds from before a crash.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.rules.as_ref().is_some_and(|rules| {
+            rules.awaits_clients
+                || rules
+                    .holders
+                    .iter()
+                    .any(|holder| self.has_recipient_other_than(*holder))
+        })
+    }
+
+    /// Whether the next entry could go to another of the queue's consumers.
+    pub(crate) fn has_recipient_other_than(&self, consumer: ConsumerId) -> bool {
+        self.count() > 1 && self.active_consumer() != Some(consumer)
+    }
+
     /// Adds a consumer. With `x-single-active-consumer`, it receives nothing until
     /// [`ConsumerList::elect_active_consumer`] selects it.
     pub(crate) fn add(&mut self, added: ConsumerRef, priority: i64) {
@@ -126,6 +200,7 @@ impl ConsumerList {
     }
 
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
+        self.remove_holder(consumer);
         if let Some(single_active) = self
             .rules
             .as_mut()
@@ -219,17 +294,21 @@ impl ConsumerList {
     /// consumer has unacknowledged deliveries.
     #[cold]
     pub(crate) fn elect_active_consumer(&mut self, has_unacked: impl Fn(ConsumerRef) -> bool) {
-        let Some(single_active) = self
-            .rules
-            .as_mut()
-            .and_then(|rules| rules.single_active.as_mut())
-        else {
+        let Some(rules) = self.rules.as_deref_mut() else {
             return;
         };
+        let Some(single_active) = &mut rules.single_active else {
+            return;
+        };
+        if rules.awaits_clients {
+            return self.eligible.clear();
+        }
         let active = single_active
             .elect_active_consumer(has_unacked)
             .map(|candidate| candidate.recipient);
-        if self.eligible.front().copied() != active {
+        if self.is_paused() {
+            self.eligible.clear();
+        } else if self.eligible.front().copied() != active {
             self.eligible.clear();
             self.eligible.extend(active);
         }

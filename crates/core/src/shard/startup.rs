@@ -121,6 +121,7 @@ impl Shard {
         // Unclaimed queues are auto-delete queues whose consumers did not return after a change of
         // leader.
         self.delete_unclaimed_queues(cx);
+        self.start_awaiting_clients();
         self.resumption.record_possible_session_loss();
         // A crash would lose the deliveries in transit to `no-ack` consumers, so they count as
         // transient messages. Consumers exist at this point only if the previous leader has handed

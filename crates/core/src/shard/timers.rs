@@ -42,6 +42,7 @@ impl Shard {
             .into_iter()
             .chain(consumer_deadline)
             .chain(channel_deadline)
+            .chain(self.resumption.ordered_queues.deadline)
             .chain(self.queues.content_memory.page_out_retry_at())
             .chain(self.topology.cleanup_deadline())
             .chain(self.sessions.retained_deadline())
@@ -55,7 +56,7 @@ impl Shard {
             || !self.streams.pending_streams.is_empty()
             || self.replays.can_advance()
             || self.is_applying_policies()
-            || self.resumption.has_unclaimed_queues()
+            || self.has_unclaimed_queues()
             || self.lockout.has_timers_to_restart()
     }
 
@@ -84,6 +85,7 @@ impl Shard {
             self.queues.schedule_queue(stream);
         }
         self.time_out_consumers(&mut cx);
+        self.time_out_holders(&mut cx);
         self.time_out_unacked_basic_gets(&mut cx);
         self.expire_retained(&mut cx);
         self.resume_retained_searches(&mut cx);

@@ -1,6 +1,7 @@
 //! Resumable clients: what a new leader knows after a crash, and what it rebuilds.
 
 mod channels;
+mod holders;
 mod objects;
 mod progress;
 mod random;

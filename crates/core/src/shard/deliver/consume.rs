@@ -11,6 +11,7 @@ use menzil_model::{Name, QueueId};
 
 use super::NO_COMMIT_WAIT;
 use super::settle::DeliverySettler;
+use crate::api::resume::RelayNotice;
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
     generated_name,
@@ -281,6 +282,11 @@ impl Shard {
         consumer_tag: Name,
         nowait: bool,
     ) {
+        if let Some(notice) = RelayNotice::from_tag(consumer_tag.as_bytes())
+            && nowait
+        {
+            return self.handle_relay_notice(cx, key, notice);
+        }
         // A link that was deleted cancels this special tag to report that it no longer needs its
         // queue.
         if consumer_tag.as_bytes() == forwarding::RELEASE_TAG.as_bytes()

@@ -120,6 +120,11 @@ impl Shard {
             return GetStatus::Empty;
         };
 
+        // After a leader's crash, any group may still belong to a consumer.
+        if queue.message_groups.is_some() && queue.consumers.may_have_holders() {
+            return GetStatus::Empty;
+        }
+
         // An expired head stays in the queue while too many dead letters are pending, but must not
         // be delivered. If full target queues block those dead letters, the wait could be long, so
         // the queue is reported as empty.

@@ -253,6 +253,9 @@ impl Queues {
         slot: SlotIndex,
     ) -> Option<GroupDispatchStep> {
         let queue = self.by_id.get_by_slot(slot, id)?;
+        if queue.consumers.is_paused() {
+            return None;
+        }
         let lookup = clients.consumer_lookup();
         // Stop if no consumer has capacity. The recipient is chosen later.
         lookup.find_available_consumer(queue)?;

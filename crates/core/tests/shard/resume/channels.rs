@@ -131,6 +131,7 @@ fn a_consumer_that_cannot_return_is_cancelled_or_closes_its_channel() {
         world.consume(key(1, 1), "stream", "reader");
         world.consume(key(1, 1), "q", "late");
         let mut state = describe(&world, 1);
+        state.channels[0].consumers[0].next_offset = None;
         state.channels[0].consumers[1].queue = name("deleted");
         fail_over(&mut world);
         let seen = resume(&mut world, 1, &state, cancel_notify);

@@ -70,6 +70,24 @@ fn an_auto_delete_queue_waits_for_its_consumers_until_no_client_is_pending() {
 }
 
 #[test]
+fn an_auto_delete_queue_waits_for_a_consume_that_is_sent_again() {
+    let mut world = leader();
+    for queue in ["returns", "leaves"] {
+        declare_auto_delete(&mut world, queue);
+        world.consume(key(1, 1), queue, queue);
+    }
+    let mut state = describe(&world, 1);
+    state.channels[0].consumers.clear();
+    state.channels[0].resent_requests = 1;
+    fail_over(&mut world);
+    resume(&mut world, 1, &state, true);
+    world.pass_time(1000);
+    world.consume(key(1, 1), "returns", "");
+    world.pass_time(0);
+    assert!(has_queue(&world, "returns") && !has_queue(&world, "leaves"));
+}
+
+#[test]
 fn many_unclaimed_queues_are_deleted_in_several_batches() {
     let mut world = leader();
     world.checks_each = false;

@@ -13,7 +13,7 @@ use super::change::ResumeChange;
 use super::progress::{ChannelCounts, MQTT_CHANNEL, TrackedClient};
 use super::record::{ChannelExtras, CleanSession, ClientRecord};
 use crate::api::resume::{
-    ChannelProgress, ChannelState, ClientId, ClientState, ConsumerState, Progress,
+    ChannelProgress, ChannelState, ClientId, ClientState, ConsumerState, DeliveryHistory, Progress,
 };
 use crate::api::{ChannelKey, DIRECT_REPLY_TO, Log};
 use crate::delivery::{Channel, ChannelMode};
@@ -120,19 +120,19 @@ impl Shard {
         let mut state = ChannelState {
             progress: counts.progress_at(Some(channel.publishes.published)),
             last_tag: channel.last_tag,
-            has_pending_work: channel.deliveries.len() > 0,
             prefetch_next: channel.prefetch_next,
             prefetch_channel: channel.prefetch_channel,
             last_queue: channel.last_queue.clone(),
             ..ChannelState::default()
         };
+        state.pending_work.deliveries = channel.deliveries.len() as u64;
         match &channel.mode {
             ChannelMode::Plain => {}
             ChannelMode::Confirm { last } => state.last_confirm = Some(*last),
             ChannelMode::Transaction(transaction) => {
                 state.is_transactional = true;
-                state.has_pending_work |=
-                    !transaction.publishes.is_empty() || !transaction.settlements.is_empty();
+                state.pending_work.settlements = transaction.settlements.len() as u64;
+                state.pending_work.has_publishes = !transaction.publishes.is_empty();
             }
         }
 
@@ -148,6 +148,14 @@ impl Shard {
         let consumers = ids.into_iter().filter_map(|id| {
             let consumer = self.clients.consumers.get(id)?;
             let queue = self.queues.by_id.get(&consumer.queue)?;
+            let history = if consumer.unsettled > 0 {
+                DeliveryHistory::Unsettled
+            } else if queue.consumers.active_consumer() == Some(*id) {
+                DeliveryHistory::Settled
+            } else {
+                DeliveryHistory::Empty
+            };
+            let readers = self.streams.readers.get(&consumer.queue);
             Some(ConsumerState {
                 tag: consumer.tag.clone(),
                 queue: queue.definition.name.clone(),
@@ -155,6 +163,8 @@ impl Shard {
                 exclusive: consumer.exclusive,
                 prefetch: consumer.prefetch,
                 arguments: consumer.arguments.clone(),
+                history,
+                next_offset: readers.and_then(|readers| Some(readers.get(id)?.cursor.next_offset)),
             })
         });
         let reply_consumer = channel.reply_consumer.iter().map(|consumer| ConsumerState {
@@ -164,6 +174,8 @@ impl Shard {
             exclusive: false,
             prefetch: 0,
             arguments: Table::empty(),
+            history: DeliveryHistory::Empty,
+            next_offset: None,
         });
         consumers.chain(reply_consumer).collect()
     }
@@ -254,7 +266,7 @@ impl Shard {
         }
     }
 
-    fn tracked_client(&self, connection: ConnectionId) -> Option<&TrackedClient> {
+    pub(super) fn tracked_client(&self, connection: ConnectionId) -> Option<&TrackedClient> {
         self.clients
             .progress_tracker
             .as_ref()?

@@ -33,6 +33,7 @@
 mod bindings;
 mod change;
 mod client;
+mod holders;
 mod progress;
 mod promotion;
 mod rebuild;
@@ -50,8 +51,8 @@ use menzil_model::{ExchangeId, Fact, Map, QueueId};
 use self::change::ResumeChange;
 use self::record::ClientRecord;
 use self::table::ResumeTable;
-use crate::api::Log;
 use crate::api::resume::ClientId;
+use crate::api::{ChannelKey, Log};
 use crate::shard::Shard;
 
 pub use change::{batch_split_fact, is_resume_fact};
@@ -76,8 +77,12 @@ pub(crate) struct ResumeState {
     /// The owners of the MQTT sessions in `pending`.
     pending_sessions: Map<QueueId, ClientId>,
     /// The restored auto-delete queues that had a consumer under an earlier leader. Once no client
-    /// is pending, those that still have no consumer are deleted.
+    /// is pending or resends a `basic.consume`, those that still have no consumer are deleted.
     unclaimed_queues: BTreeSet<QueueId>,
+    /// The resumed channels that resend a `basic.consume`.
+    resent_consumes: Vec<ResentConsume>,
+    /// The queues that wait for the consumers of an earlier leader.
+    pub(crate) ordered_queues: holders::OrderedQueues,
     /// The journal index that must be committed before any client's progress is reported to its
     /// entry node.
     report_after_index: u64,
@@ -85,6 +90,15 @@ pub(crate) struct ResumeState {
     closed_index: u64,
     /// Schedules the next attempt to write a table that did not fit on the disk.
     retry: snapshot::TableStartRetry,
+}
+
+/// A `basic.consume` that an entry node sends again after a crash.
+#[derive(Debug)]
+struct ResentConsume {
+    channel: ChannelKey,
+    open_ordinal: u64,
+    /// The channel's count of requests once it is executed.
+    requests: u64,
 }
 
 impl ResumeState {

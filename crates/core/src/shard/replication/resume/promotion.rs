@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, QueueId};
 
-use super::ResumeState;
 use super::change::ResumeChange;
 use super::record::ClientRecord;
 use super::table::TableState;
+use super::{ResentConsume, ResumeState};
 use crate::api::resume::{ClientId, Progress};
 use crate::api::{Context, Effects, Log};
 use crate::shard::Shard;
@@ -34,10 +34,9 @@ impl ResumeState {
         self.may_have_lost_messages |= !self.pending_sessions.is_empty();
     }
 
-    /// Whether [`Shard::delete_unclaimed_queues`] has work to do.
-    #[inline]
-    pub(crate) fn has_unclaimed_queues(&self) -> bool {
-        !self.unclaimed_queues.is_empty() && self.pending.is_empty()
+    /// Whether a client without an MQTT session is pending.
+    pub(super) fn has_pending_amqp_clients(&self) -> bool {
+        self.pending.len() > self.pending_sessions.len()
     }
 
     /// Returns the pending client that owns an MQTT session.
@@ -211,13 +210,39 @@ impl Shard {
         for queue in &record.exclusive_queues {
             self.delete_queue(cx, *queue);
         }
+        self.stop_awaiting_clients();
         self.delete_unclaimed_queues(cx);
+    }
+
+    /// Whether [`Shard::delete_unclaimed_queues`] has work to do.
+    #[inline]
+    pub(crate) fn has_unclaimed_queues(&self) -> bool {
+        let state = &self.resumption;
+        !state.unclaimed_queues.is_empty()
+            && state.pending.is_empty()
+            && !state
+                .resent_consumes
+                .iter()
+                .any(|resent| self.awaits_consume(resent))
+    }
+
+    /// Whether the request has yet to be executed, and its channel is still open.
+    fn awaits_consume(&self, resent: &ResentConsume) -> bool {
+        let key = resent.channel;
+        let counts = self
+            .tracked_client(key.connection)
+            .and_then(|client| client.counts(key.channel.number()));
+        self.clients.channels.contains_key(&key)
+            && counts.is_some_and(|counts| {
+                counts.progress.open_ordinal == resent.open_ordinal
+                    && counts.progress.requests < resent.requests
+            })
     }
 
     /// Once no client is pending, deletes the auto-delete queues whose consumers have not returned.
     /// [`Shard::expire`] continues if there are many.
     pub(crate) fn delete_unclaimed_queues(&mut self, cx: &mut Context<'_>) {
-        if !self.resumption.has_unclaimed_queues() {
+        if !self.has_unclaimed_queues() {
             return;
         }
         for _ in 0..UNCLAIMED_PER_CALL {

@@ -6,13 +6,14 @@
 
 use std::sync::Arc;
 
-use menzil_model::{ChannelId, ConnectionId, Name, Set};
+use menzil_model::{ChannelId, ConnectionId, Name, Set, Table, TableBuilder, Value};
 
+use super::ResentConsume;
 use super::change::ResumeChange;
 use super::progress::{ChannelCounts, TrackedClient};
 use super::record::{ClientRecord, trim_outcomes};
 use crate::api::resume::{
-    ChannelState, ClientId, ClientState, ConsumerState, Progress, ResumedClient,
+    ChannelState, ClientId, ClientState, ConsumerState, DeliveryHistory, Progress, ResumedClient,
 };
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Effects, Log, Object, Output, Refusal,
@@ -22,10 +23,13 @@ use crate::delivery::{Channel, ChannelMode, DirectReplyConsumer, Transaction};
 use crate::shard::Shard;
 use crate::shard::clients::lifecycle::{NACK_ON_CLOSE, has_nack_on_close};
 use crate::shard::clients::method_ids::NO_METHOD;
+use crate::stream::{StartOffset, StreamConsumerArguments};
 
 /// The limit for the counts that an entry node reports. No real count gets this high, and adding to
 /// a lower one cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
+
+const STREAM_OFFSET: &str = "x-stream-offset";
 
 const STATE_LOST: &str = "its state was lost when the virtual host's leader changed";
 
@@ -77,6 +81,7 @@ impl Shard {
         for (key, channel) in channels_of(connection, state) {
             self.resume_channel(cx, key, channel, &record, cancel_notify);
         }
+        self.stop_awaiting_clients();
         self.delete_unclaimed_queues(cx);
         self.process_pending_work(cx);
         Ok(())
@@ -190,6 +195,13 @@ impl Shard {
         {
             tracker.resent_publishes.insert(key, state.resent_publishes);
         }
+        if state.resent_requests > 0 && !self.resumption.unclaimed_queues.is_empty() {
+            self.resumption.resent_consumes.push(ResentConsume {
+                channel: key,
+                open_ordinal: state.progress.open_ordinal,
+                requests: state.progress.requests + u64::from(state.resent_requests),
+            });
+        }
 
         let address = extras.and_then(|extras| extras.reply_address.as_ref());
         let is_global_qos_disabled = self.settings.rules.is_feature_disabled("global_qos");
@@ -200,9 +212,10 @@ impl Shard {
             }
             let restored = self
                 .check_consumer_can_resume(&consumer)
+                .and_then(|()| self.set_stream_start(&mut consumer))
                 .and_then(|()| self.restore_consumer(cx, key, &consumer, address));
             match restored {
-                Ok(()) => {}
+                Ok(()) => self.restore_holder(cx.now, key, &consumer),
                 Err(_) if cancel_notify => {
                     let output = Output::Cancelled {
                         consumer_tag: consumer.tag,
@@ -214,8 +227,8 @@ impl Shard {
         }
     }
 
-    /// Refuses a consumer that depends on what it was sent before the crash. That applies to stream
-    /// consumers, shovels, federation links and some consumers with the `NACK_ON_CLOSE` argument.
+    /// Refuses a consumer that depends on what it was sent before the crash. That applies to
+    /// shovels, federation links and some consumers with the `NACK_ON_CLOSE` argument.
     /// The refusal names the argument concerned.
     fn check_consumer_can_resume(&self, consumer: &ConsumerState) -> Result<(), Refusal> {
         let queue = self
@@ -227,9 +240,7 @@ impl Shard {
             .is_some();
         let queue_outlives_consumers = queue
             .is_some_and(|queue| !queue.definition.auto_delete && queue.settings.expires.is_none());
-        let argument = if queue.is_some_and(|queue| queue.role.is_stream()) {
-            "x-stream-offset"
-        } else if is_forwarding {
+        let argument = if is_forwarding {
             forwarding::ARGUMENT
         } else if has_nack_on_close(&consumer.arguments) && queue_outlives_consumers {
             // Only a cancellation tells this consumer that its acknowledgements may be lost. It is
@@ -242,6 +253,32 @@ impl Shard {
         Err(state_lost_refusal(
             Object::Queue(consumer.queue.clone()),
             argument,
+        ))
+    }
+
+    /// Makes a stream consumer start after its last delivery, unless it has a stored offset. Refuses
+    /// one whose position only the previous leader knew.
+    fn set_stream_start(&self, consumer: &mut ConsumerState) -> Result<(), Refusal> {
+        let id = self.queue_id(consumer.queue.as_bytes());
+        let Some(stream) = id.and_then(|id| self.queues.by_id.get(&id)?.role.stream()) else {
+            return Ok(());
+        };
+        if let Some(offset) = consumer.next_offset {
+            consumer.arguments = with_stream_offset(&consumer.arguments, offset);
+            return Ok(());
+        }
+        let arguments = StreamConsumerArguments::parse(&consumer.queue, &consumer.arguments, 0)?;
+        let has_stored_offset = arguments
+            .name
+            .is_some_and(|name| stream.consumer_offsets.contains_key(&name));
+        let has_fixed_start =
+            matches!(arguments.start, StartOffset::First | StartOffset::Offset(_));
+        if has_stored_offset || (has_fixed_start && consumer.history == DeliveryHistory::Empty) {
+            return Ok(());
+        }
+        Err(state_lost_refusal(
+            Object::Queue(consumer.queue.clone()),
+            STREAM_OFFSET,
         ))
     }
 
@@ -291,6 +328,14 @@ impl Shard {
         }
         added
     }
+}
+
+fn with_stream_offset(arguments: &Table, offset: u64) -> Table {
+    let start = TableBuilder::new()
+        .field(STREAM_OFFSET, Value::I64(offset.cast_signed()))
+        .build();
+    let others = arguments.without(STREAM_OFFSET.as_bytes());
+    Table::copy_from(&[start.as_bytes(), others.as_bytes()].concat()).unwrap_or(start)
 }
 
 fn channels_of(
