@@ -10,6 +10,7 @@ mod listener;
 mod listeners;
 pub mod log;
 pub mod member;
+mod recovery;
 pub mod refounding;
 mod reload;
 mod server;

@@ -24,7 +24,7 @@ use menzil_peers::{Credentials, Peers, Refusal};
 use tokio::runtime::Runtime;
 
 use crate::error::StartErrorKind;
-use crate::server::recover_node;
+use crate::recovery::recover_node;
 use crate::signals::Signals;
 
 pub(crate) use joining::wait_for_second_voter;

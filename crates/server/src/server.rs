@@ -28,6 +28,7 @@ use tokio::task::JoinHandle;
 
 use crate::error::StartErrorKind;
 use crate::listeners::Listeners;
+use crate::recovery::{finish_single_server_recovery, recover_node};
 use crate::reload::reload;
 use crate::signals::Signals;
 use crate::{backup, member, standby};
@@ -332,30 +333,6 @@ fn build_runtime() -> Result<Runtime, String> {
 /// Whether the server is not in a cluster, and its data directory has no data yet.
 fn is_new_single_server(settings: &Settings) -> bool {
     settings.cluster.is_empty() && menzil_backup::needs_restore(&settings.data_dir)
-}
-
-/// Recovers the journal and starts the node. Fails if `definitions` conflict with the recovered
-/// data.
-pub(crate) fn recover_node(
-    startup: Startup,
-    definitions: Option<&mut ParsedDefinitions>,
-) -> Result<(Arc<Node>, Threads), String> {
-    startup.open(|settings, users, recovered| match definitions {
-        Some(parsed) => at_start::check(settings, users, parsed, recovered),
-        None => Ok(()),
-    })
-}
-
-/// Completes a preceding restore and imports the definitions. It does nothing in a cluster.
-fn finish_single_server_recovery(
-    node: &Arc<Node>,
-    definitions: Option<ParsedDefinitions>,
-) -> Result<(), String> {
-    if node.cluster.is_none() {
-        menzil_ingest::backup::finish_restore(node)?;
-        at_start::import_configured_files(node, definitions)?;
-    }
-    Ok(())
 }
 
 fn start_backup(
