@@ -95,7 +95,9 @@ pub use operator::reroute::{
 };
 pub use operator::transfer::{TransferOutcome, TransferSource};
 pub use queues::age::OldestEntriesView;
-pub use replication::handoff::{Handoff, HandoffCopy, HandoffDecoder, HandoffExport};
+pub use replication::handoff::{
+    Handoff, HandoffCopy, HandoffDecoder, HandoffExport, TransientIdentity,
+};
 pub use replication::resume::{batch_split_fact, is_resume_fact};
 pub use session::ReceiveLimits;
 pub use session::{Permitted, ResumedSessionClient, SessionClient};
@@ -151,6 +153,7 @@ pub struct Shard {
     /// The identifiers of messages from shovels and federation links, by which resends are
     /// detected.
     forwarded_ids: publish::forwarded::ForwardedIds,
+    transient_identity: Option<TransientIdentity>,
     /// The bytes that operators' moves, copies, replays and imports have stored in streams.
     action_stream_bytes: operator::destination::ActionStreamBytes,
     /// Deletions of users are numbered. The shard has ended the MQTT sessions of all deleted users
@@ -197,6 +200,7 @@ impl Shard {
             budget: CpuBudget::default(),
             links: clients::amqp1_link::Amqp1Links::default(),
             forwarded_ids: publish::forwarded::ForwardedIds::default(),
+            transient_identity: None,
             action_stream_bytes: operator::destination::ActionStreamBytes::default(),
             users_deleted_through: 0,
             transiently_bound_exchanges: BTreeSet::new(),

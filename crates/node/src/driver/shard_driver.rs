@@ -22,10 +22,11 @@ mod viewer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use menzil_base::entropy::entropy;
 use menzil_cluster::CheckpointPosition;
 use menzil_core::{
     Counters, Delay, DelaySummary, Effective, Frozen, Object, Output, QUEUES_COUNTED,
-    QUEUES_PER_SCAN, QueueSummary, SessionStats, Shard, Summary,
+    QUEUES_PER_SCAN, QueueSummary, SessionStats, Shard, Summary, TransientIdentity,
 };
 use menzil_journal::Freeze;
 use menzil_model::fact::PolicyDefinition;
@@ -63,6 +64,7 @@ pub struct ShardDriver {
     links: tokio::sync::watch::Sender<()>,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
+    pub(crate) transient_identity: TransientIdentity,
     /// Connections whose output waits for a commit.
     pub(crate) commit_waiters: Mutex<Vec<Arc<ConnectionHandle>>>,
     /// Notified when the shard's next deadline is earlier than the one its timer is set to.
@@ -126,6 +128,7 @@ impl ShardDriver {
         Self {
             id,
             name,
+            transient_identity: shard.ensure_transient_identity((entropy() >> u64::BITS) as u64),
             serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
             commit_progress,
             state: TimedMutex::new(State {

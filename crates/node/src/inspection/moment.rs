@@ -4,13 +4,12 @@
 //! A *sequence* is an entry's position in its queue. A *shard driver* runs one virtual host, and is
 //! replaced at every restart and every change of leader.
 //!
-//! A sequence is unique only while one shard driver runs. It is used again after a crash has lost
-//! transient messages, after a restore, and in a queue or virtual host that is created again.
+//! A sequence is unique only while one shard driver runs, and across planned changes of leader. It
+//! is used again after a crash has lost transient messages, after a restore, and in a queue or
+//! virtual host that is created again.
 
 use std::fmt;
-use std::sync::LazyLock;
 
-use menzil_base::entropy::entropy;
 use menzil_core::{ActionStep, PeekedEntry};
 use menzil_model::QueueId;
 
@@ -72,6 +71,13 @@ impl QueueVersion {
         self.driver_key == driver_key(shard)
     }
 
+    /// Whether every change of leader since this version has kept the transient messages and their
+    /// sequences, and there was no restart.
+    pub fn has_same_messages(&self, shard: &ShardDriver) -> bool {
+        let identity = shard.transient_identity;
+        self.driver_key.wrapping_sub(identity.key) <= identity.move_count
+    }
+
     /// Whether this version was taken for the given queue.
     pub fn is_for_queue(&self, shard: &ShardDriver, queue: QueueId) -> bool {
         self.queue_key == queue_key(shard, queue)
@@ -80,10 +86,10 @@ impl QueueVersion {
     /// Whether it is certain that the entry's sequence belonged to no other message at this
     /// version.
     pub fn can_verify_entry(&self, shard: &ShardDriver, entry: &PeekedEntry) -> bool {
-        if self.has_same_driver(shard) {
+        if self.has_same_messages(shard) {
             return true;
         }
-        // With another driver, only a durable entry that was stored before this version qualifies.
+        // Otherwise, only a durable entry that was stored before this version qualifies.
         let stored = entry.stored();
         entry.is_durable()
             && stored.is_some_and(|stored| stored.origin.index <= self.last_fact)
@@ -98,7 +104,7 @@ impl QueueVersion {
         shard: &ShardDriver,
         time_ms: u64,
     ) -> bool {
-        self.has_same_driver(shard) || time_ms <= shard.to_system_time(node, self.time_ms)
+        self.has_same_messages(shard) || time_ms <= shard.to_system_time(node, self.time_ms)
     }
 }
 
@@ -119,15 +125,19 @@ pub(crate) fn entry_key(shard: &ShardDriver, queue: QueueId, entry: &PeekedEntry
             entry.body_bytes(),
             arrival_ms(entry),
         ]),
-        Some(_) | None => driver_key(shard),
+        Some(_) | None => shard.transient_identity.key,
     };
     digest(&[queue_key(shard, queue), entry.sequence().0, source])
 }
 
-/// Returns a key that differs between queues and, for transient entries, between shard drivers.
+/// Returns a key that differs between queues and, for transient entries, after a crash or restart.
 pub(crate) fn sequence_scramble_key(shard: &ShardDriver, queue: QueueId, is_durable: bool) -> u64 {
-    let driver = if is_durable { 0 } else { driver_key(shard) };
-    digest(&[queue_key(shard, queue), driver])
+    let state_key = if is_durable {
+        0
+    } else {
+        shard.transient_identity.key
+    };
+    digest(&[queue_key(shard, queue), state_key])
 }
 
 /// Returns the entry's arrival time, or 0 if the exact time is unknown.
@@ -151,8 +161,8 @@ fn queue_key(shard: &ShardDriver, queue: QueueId) -> u64 {
 
 /// Returns a key that changes with every restart and every change of leader.
 fn driver_key(shard: &ShardDriver) -> u64 {
-    static PROCESS_NONCE: LazyLock<u64> = LazyLock::new(|| (entropy() >> u64::BITS) as u64);
-    digest(&[*PROCESS_NONCE, shard.instance_id().serial])
+    let identity = shard.transient_identity;
+    identity.key.wrapping_add(identity.move_count)
 }
 
 /// Mixes numbers with the finalizer of `SplitMix64`, which is the same in every release.

@@ -133,7 +133,7 @@ fn initial_result(
         None => ImportPosition::new(current_version),
     };
     let mut result = MessagesImported::new(earlier);
-    let has_restarted = || !earlier.destination_state.has_same_driver(&request.shard);
+    let has_restarted = || !earlier.destination_state.has_same_messages(&request.shard);
     if !earlier
         .destination_state
         .is_for_queue(&request.shard, queue)

@@ -46,8 +46,6 @@ const FACT_BYTES: usize = 64;
 pub(crate) struct ForwardedIds {
     /// The random number that identifies this virtual host as a source. It is created on first use.
     identity: Option<u64>,
-    /// A hash seed for the identifiers of transient messages, which changes at every restart.
-    transient_seed: Option<u64>,
     epochs: Vec<RestartEpoch>,
     /// The recent identifiers of each link, by the link's id.
     windows: Map<u64, RecentForwardedIds>,
@@ -295,7 +293,7 @@ impl Shard {
         let source = self.queue_identity(cx, queue, entropy);
         MessageIdGenerator {
             source: reader.map_or(source, |name| hash_with_seed(source, name.as_bytes())),
-            transient_seed: *self.forwarded_ids.transient_seed.get_or_insert(random),
+            transient_seed: self.ensure_transient_identity(random).key,
             epochs: self.forwarded_ids.epochs.as_slice().into(),
         }
     }

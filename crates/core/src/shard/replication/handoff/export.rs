@@ -56,6 +56,9 @@ impl Shard {
             return Some(OTHER_PROTOCOL);
         }
 
+        if self.has_blocking_holder(connection) {
+            return Some("it has not settled its deliveries from before a leader's crash");
+        }
         if self.dead_letter_state.has_deferred_nack_for(connection) {
             // A nack for one of the connection's publishes is still waiting for dead-lettering.
             return Some(REQUEST_IN_PROGRESS);
@@ -145,7 +148,7 @@ impl Shard {
             messages: messages.unwrap_or_default(),
         };
         let state = exporter.export_state();
-        HandoffExport::new(state, exporter.messages, parts)
+        HandoffExport::new(state, exporter.messages, parts, self.transient_identity)
     }
 }
 

@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! handoff := 1 state messages                      the only form that release 0.3.0 reads
-//!          | part* 2 messages state entries*       `entries` replaces those of each queue
+//!          | part* 2 identity messages state entries*
+//!                                                  `entries` replaces those of each queue
 //! part    := 3 messages                            it is sent before the export
 //! ```
 //!
@@ -28,6 +29,7 @@
 
 mod copy;
 mod export;
+mod identity;
 mod import;
 mod messages;
 mod runs;
@@ -44,6 +46,7 @@ use menzil_model::{ConnectionId, Message, Name, Sequence};
 use crate::api::{Context, FetchRequest, Log};
 use crate::shard::Shard;
 pub use copy::HandoffCopy;
+pub use identity::TransientIdentity;
 use messages::MessageTable;
 use state::HandoffState;
 pub(crate) use state::{MovedSession, MovedSessionClient};
@@ -63,23 +66,31 @@ pub struct HandoffExport {
     messages: MessageTable,
     /// The parts of the copy that preceded the export, if there was one.
     parts: Option<Vec<u8>>,
+    identity: Option<TransientIdentity>,
 }
 
 /// Decodes a handoff whose parts arrive one by one.
 #[derive(Debug, Default)]
 pub struct HandoffDecoder {
+    identity: Option<TransientIdentity>,
     messages: Vec<Arc<Message>>,
 }
 
 /// A handoff on the successor.
 #[derive(Debug)]
 pub struct Handoff {
+    identity: Option<TransientIdentity>,
     state: HandoffState,
     messages: Vec<Arc<Message>>,
 }
 
 impl HandoffExport {
-    fn new(state: HandoffState, mut messages: MessageTable, parts: Option<Vec<u8>>) -> Self {
+    fn new(
+        state: HandoffState,
+        mut messages: MessageTable,
+        parts: Option<Vec<u8>>,
+        identity: Option<TransientIdentity>,
+    ) -> Self {
         debug_assert!(
             state.queues.is_sorted_by(|a, b| a.id < b.id),
             "queues must be listed once each, in the order of their ids"
@@ -89,6 +100,7 @@ impl HandoffExport {
             state,
             messages,
             parts,
+            identity,
         }
     }
 
@@ -118,6 +130,7 @@ impl HandoffExport {
         let mut out = self.parts.unwrap_or_default();
         if follows_copy {
             out.push(REMAINDER_TAG);
+            TransientIdentity::write_next(self.identity, &mut out);
         } else {
             out.push(WHOLE_TAG);
             self.state.write(&mut out);
@@ -164,6 +177,7 @@ impl HandoffDecoder {
         let reader = &mut Reader::new(bytes);
         match self.read_remainder(reader) {
             Some(state) if reader.is_empty() => Ok(Handoff {
+                identity: self.identity,
                 state,
                 messages: self.messages,
             }),
@@ -181,6 +195,7 @@ impl HandoffDecoder {
                     return Some(state);
                 }
                 REMAINDER_TAG => {
+                    TransientIdentity::read(reader, &mut self.identity)?;
                     messages::read_messages(reader, &mut self.messages)?;
                     let mut state = HandoffState::read(reader)?;
                     for queue in &mut state.queues {

@@ -35,7 +35,12 @@ pub(super) struct ValidatedHandoff {
 impl ValidatedHandoff {
     /// Adds the handoff to the shard that it was validated against.
     pub(super) fn import(self, shard: &mut Shard, cx: &mut Context<'_>) {
-        let Handoff { state, messages } = self.handoff;
+        let Handoff {
+            identity,
+            state,
+            messages,
+        } = self.handoff;
+        shard.transient_identity = identity;
         Importer::new(shard, &messages, &self.holders).import(cx, state);
     }
 }
