@@ -2,6 +2,7 @@
 
 import contextlib
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,7 +14,7 @@ from cluster import WAIT_SECONDS, Cluster
 from conftest import declare, get_all, put, ready_count
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
-from support.cluster_traffic import metric, move
+from support.cluster_traffic import move
 from support.expiry import session
 from support.http_backend import PATIENT, backend  # noqa: F401
 from support.polling import until
@@ -78,14 +79,19 @@ def internal_client(nodes, connect):
 
 @contextlib.contextmanager
 def paused_move(nodes, gate, conn, behind=b""):
-    """A waiting declaration cannot be handed over, so the pause lasts until the gate opens or for 5 seconds."""
-    entry, successor = nodes.followers()
+    """A waiting declaration cannot be handed over, so a forced move pauses until the gate opens or for 5 seconds."""
+    leader, successor = nodes.leader(), nodes.followers()[1]
+    # The pause begins as soon as the connections of other protocols have ended.
+    witness = amqp1_session(leader.address("amqp"))
+    request = {"vhost": "/", "node": successor.name, "force": True}
     declaration = rawamqp.encode_method("queue.declare", queue="slow", durable=True)
     conn.send_bytes(rawamqp.encode_frame(1, 1, declaration) + behind)
     gate.await_check()
     with ThreadPoolExecutor() as pool:
-        moved = pool.submit(move, "/", successor)
-        until(lambda: moved.done() or metric([entry], "menzil_cluster_connections_waiting"), "the pause")
+        moved = pool.submit(until, lambda: successor.api("POST", "cluster/transfers", request)["moved"], "the move")
+        witness.conn.expect("close")
+        witness.conn.sock.close()
+        time.sleep(0.5)
         yield
         moved.result()
 
