@@ -32,7 +32,7 @@
 //! - A new leader imports a handoff only if its leadership directly follows that position. No other
 //!   leader can then have delivered the same transient messages.
 //! - Durable state travels only in the log, so a lost handoff is no worse than a leader's crash.
-//! - A move can be cancelled only before the pause. After that the leadership ends, and the next
+//! - A move can be cancelled only before Quiescing. After that the leadership ends, and the next
 //!   leader either imports the handoff or resumes the clients from their progress in the log.
 
 mod connections;
