@@ -66,6 +66,8 @@ pub(crate) struct NodeStatus {
     pub(crate) id: u64,
     /// The address to which the other nodes connect.
     pub(crate) address: String,
+    /// The node's `cluster_zone`. It is null without one, and until every node runs 0.4.0 or later.
+    pub(crate) zone: Option<String>,
     /// Whether the answering node has heard from it within `cluster_node_timeout_ms`.
     pub(crate) running: bool,
     /// `member`, or `leaving` while it is being removed.
@@ -150,6 +152,7 @@ impl ClusterStatus {
             name: name.clone(),
             id,
             address: member.peer.address.clone(),
+            zone: member.zone.clone(),
             running,
             state: if member.is_leaving {
                 "leaving"

@@ -77,6 +77,7 @@ pub(crate) enum Kind {
     TopologyChurn,
     ConnectionChurn,
     RoutingCost,
+    BusyVhost,
     CertificateExpiry,
     UnusableCa,
     BackupRetention,
@@ -84,6 +85,7 @@ pub(crate) enum Kind {
     ClockSkew,
     OneVoter,
     TwoVoters,
+    ZoneMajority,
     MixedVersions,
     UnbalancedLeaders,
 }

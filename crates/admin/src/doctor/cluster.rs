@@ -23,6 +23,8 @@ use crate::cluster_status::{
 const CLOCK_OFFSET_MS_MAX: u64 = 2000;
 /// A node that leads all virtual hosts is reported only if there are at least this many.
 const BALANCED_VHOSTS_MIN: usize = 3;
+/// The fewest nodes, or zones, of which one can fail without the loss of a majority.
+const FAILURE_DOMAINS_MIN: usize = 3;
 const NAMES_MAX: usize = 3;
 
 /// The kind and object of each problem in the last examination. A problem is reported only when two
@@ -72,6 +74,7 @@ pub(crate) fn findings(status: &ClusterStatus) -> Vec<Finding> {
     findings.extend(nodes().filter_map(|node| check_lagging(status, node)));
     findings.extend(nodes().filter_map(|node| check_clock_skew(status, node)));
     findings.extend(check_few_voters(status));
+    findings.extend(check_zone_majority(status));
     findings.extend(check_mixed_versions(status));
     findings.extend(nodes().find_map(|node| check_unbalanced(status, node)));
     findings
@@ -242,6 +245,59 @@ fn check_few_voters(status: &ClusterStatus) -> Option<Finding> {
         "cluster",
         format!("The cluster has {text}."),
         &fix,
+    ))
+}
+
+fn check_zone_majority(status: &ClusterStatus) -> Option<Finding> {
+    let zones: BTreeSet<_> = status
+        .nodes
+        .iter()
+        .filter_map(|node| node.zone.as_deref())
+        .collect();
+    let sentences: Vec<_> = zones
+        .iter()
+        .filter_map(|zone| describe_zone_loss(status, zone))
+        .collect();
+    if sentences.is_empty() {
+        return None;
+    }
+    let fix = if zones.len() < FAILURE_DOMAINS_MIN {
+        "Run nodes in at least three zones, and set cluster_zone on each. Then run \
+         `menzil ctl rebalance`."
+    } else {
+        "Run `menzil ctl rebalance` while every zone has a node in service. It moves replicas to \
+         distinct zones."
+    };
+    Some(cluster_finding(
+        Kind::ZoneMajority,
+        "cluster",
+        sentences.join(" "),
+        fix,
+    ))
+}
+
+/// Names the groups that have no majority without `zone`. Groups that are too small to survive any
+/// failure have their own findings.
+fn describe_zone_loss(status: &ClusterStatus, zone: &str) -> Option<String> {
+    let nodes: BTreeSet<_> = status
+        .nodes
+        .iter()
+        .filter(|node| node.zone.as_deref() == Some(zone))
+        .map(|node| &node.name)
+        .collect();
+    let needs_zone = |group: &&GroupStatus| {
+        let voters = &group.members;
+        let lost = voters.iter().filter(|name| nodes.contains(name)).count();
+        voters.len() >= FAILURE_DOMAINS_MIN && 2 * lost >= voters.len()
+    };
+    let groups: Vec<_> = status.groups().filter(needs_zone).collect();
+    if groups.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "The loss of zone {} would leave {} without a majority of replicas.",
+        quoted(zone),
+        group_names(&groups)
     ))
 }
 

@@ -35,15 +35,20 @@ impl Settings {
         ))
     }
 
-    /// Checks the node's name, and that the secret has only one source.
+    /// Checks the node's name and zone, and that the secret has only one source.
     pub(super) fn check_cluster(&self) -> Result<(), SettingError> {
         let is_unprintable = |c: char| c.is_control() || c.is_whitespace();
-        if self.node_name.len() > NAME_BYTES_MAX || self.node_name.contains(is_unprintable) {
-            let message = format!(
-                "node_name must be at most {NAME_BYTES_MAX} bytes, without spaces or control \
-                 characters, such as menzil@node1"
-            );
-            return Err(SettingError::new("node_name", message));
+        for (setting, value, example) in [
+            ("node_name", &self.node_name, "menzil@node1"),
+            ("cluster_zone", &self.cluster_zone, "eu-west-1a"),
+        ] {
+            if value.len() > NAME_BYTES_MAX || value.contains(is_unprintable) {
+                let message = format!(
+                    "{setting} must be at most {NAME_BYTES_MAX} bytes, without spaces or control \
+                     characters, such as {example}"
+                );
+                return Err(SettingError::new(setting, message));
+            }
         }
         if !self.cluster_secret.is_empty() && !self.cluster_secret_file.as_os_str().is_empty() {
             let message = "cluster_secret and cluster_secret_file are both set: remove one of them";

@@ -530,6 +530,8 @@ declare_settings! {
     node_name: String = String::new(), Rule::Text;
     /// The node's tags in the API, each `NAME=VALUE`.
     node_tags: Vec<String> = Vec::new(), Rule::Headers;
+    /// The node's availability zone. Replicas are placed in distinct zones.
+    cluster_zone: String = String::new(), Rule::Text;
     /// The cluster name, which is set at every start.
     cluster_name: String = String::new(), Rule::Text;
     /// The cluster's tags, each `NAME=VALUE`, which are set at every start.

@@ -64,6 +64,7 @@ fn member_status(context: &Context, cluster: Value) -> Result<(Value, Vec<Sectio
             .map(resources_line)
             .collect(),
     ));
+    sections.extend(zone_section(&cluster));
     sections.extend(group_sections(&cluster));
     merge_fields(&mut status, cluster);
     Ok((status, sections))
@@ -174,6 +175,17 @@ fn node_sections(status: &Value) -> [Section; 4] {
         ("Alarms", alarms.collect()),
         ("Listeners", listeners.collect()),
     ]
+}
+
+/// Lists the nodes' zones, unless no node has one.
+fn zone_section(cluster: &Value) -> Option<Section> {
+    let nodes = array_items(field(cluster, "nodes"));
+    let lines = nodes.iter().map(|node| {
+        let zone = field(node, "zone").as_str().unwrap_or("(none)");
+        format!("Node: {}, zone: {zone}", text_field(node, "name"))
+    });
+    let has_zones = nodes.iter().any(|node| field(node, "zone").is_string());
+    has_zones.then(|| ("Zones", lines.collect()))
 }
 
 fn resources_line(node: &Value) -> String {

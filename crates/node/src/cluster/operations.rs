@@ -15,6 +15,7 @@ pub mod quorum;
 pub mod rebalance;
 pub mod recovery;
 pub mod removal;
+mod zone;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +37,8 @@ const UPKEEP_EVERY: Duration = Duration::from_millis(250);
 /// The most virtual hosts that one error or status text lists.
 const LISTED_GROUPS_MAX: usize = 10;
 
-/// Registers the services that other nodes call, and starts the periodic task in which the
-/// catalog's leader completes removals and raises the feature level.
+/// Registers the services that other nodes call, and starts the periodic task in which each node
+/// stores its zone, and the catalog's leader completes removals and raises the feature level.
 pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     catch_up::serve(node, cluster);
     rebalance::serve(node, cluster);
@@ -49,6 +50,7 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
                 let node = Arc::clone(&node);
                 let _ = tokio::task::spawn_blocking(move || run_upkeep(&node)).await;
             }
+            zone::update(&node).await;
         }
     });
 }

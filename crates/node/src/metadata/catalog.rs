@@ -14,6 +14,7 @@ pub mod link;
 pub(crate) mod section;
 mod store;
 mod trace;
+pub(crate) mod zones;
 
 use menzil_base::config::IngestRule;
 use menzil_model::{Fact, Name};

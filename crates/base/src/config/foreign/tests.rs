@@ -96,6 +96,16 @@ fn the_format_is_recognised_by_content() {
 }
 
 #[test]
+fn the_placement_tag_selects_the_zone() {
+    let tags = "node_tags.az = west 1\nnode_tags.rack = r1";
+    assert_gives(tags, "cluster_zone = ''");
+    assert_gives(
+        &format!("{tags}\nquorum_queue.member_placement_tag = az"),
+        "cluster_zone = 'west-1'",
+    );
+}
+
+#[test]
 fn rabbitmq_values_are_converted() {
     assert_gives(
         "channel_max = 0\nhandshake_timeout = 1500 # ms\nconnection_max = infinity\n\

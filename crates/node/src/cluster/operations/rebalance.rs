@@ -6,6 +6,7 @@
 //! *obstacle*. A *claim* is a leader's announcement of its group's current members.
 
 mod plan;
+mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -265,7 +266,7 @@ fn move_replicas(
         .iter()
         .map(|(key, group)| (key.clone(), group.clone()))
         .unzip();
-    let has_moved = plan::balance_replicas(&mut groups, nodes, pinned_replicas);
+    let has_moved = replicas::balance(&mut groups, nodes, &catalog.zones(), pinned_replicas);
     for (key, group) in keys.into_iter().zip(groups) {
         catalog.groups.set(key, group);
     }

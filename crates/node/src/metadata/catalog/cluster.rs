@@ -13,19 +13,21 @@ use menzil_peers::{Peer, Peers};
 use serde::{Deserialize, Serialize};
 
 use super::Catalog;
+use super::zones::Zones;
 
 /// The most voters in the Raft group of a virtual host.
 pub const VHOST_VOTERS_MAX: usize = 3;
-/// The most voters in the Raft group of the catalog.
-const CATALOG_VOTERS_MAX: usize = 5;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Member {
     pub peer: Peer,
-    /// Members that joined earlier have lower ranks, and vote in the catalog.
+    /// Members that joined earlier have lower ranks, and are preferred as the catalog's voters.
     pub rank: u64,
     /// The member's replicas are moving to other nodes, so that it can be removed.
     pub is_leaving: bool,
+    /// The member's setting `cluster_zone`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// The group of a virtual host.
@@ -79,6 +81,13 @@ impl Catalog {
             .collect()
     }
 
+    pub(crate) fn zones(&self) -> Zones {
+        self.members
+            .iter()
+            .filter_map(|(_, member)| Some((member.peer.id, member.zone.clone()?)))
+            .collect()
+    }
+
     pub fn add_member(&mut self, peer: Peer) {
         let last = self
             .members_in_join_order()
@@ -87,6 +96,7 @@ impl Catalog {
         let member = Member {
             rank: last.map_or(0, |last| last + 1),
             is_leaving: false,
+            zone: None,
             peer,
         };
         self.members.set(node_key(member.peer.id), member);
@@ -131,11 +141,7 @@ impl Catalog {
     /// Returns the intended membership of every group. Every member has a replica of the catalog,
     /// as a voter or as a learner.
     pub fn placements(&self) -> BTreeMap<GroupId, Placement> {
-        let voters: Vec<NodeId> = self
-            .eligible_nodes()
-            .into_iter()
-            .take(CATALOG_VOTERS_MAX)
-            .collect();
+        let voters = self.zones().choose_catalog_voters(&self.eligible_nodes());
         let nodes = self.members.iter().map(|(_, member)| member.peer.id);
         let learners = nodes.filter(|id| !voters.contains(id)).collect();
         let catalog = Placement {

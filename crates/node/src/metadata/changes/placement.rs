@@ -13,10 +13,12 @@ use menzil_cluster::NodeId;
 use super::CatalogDraft;
 use crate::cluster::state::View;
 use crate::metadata::catalog::cluster::{Group, VHOST_VOTERS_MAX};
+use crate::metadata::catalog::zones::Zones;
 
 /// For each node that may get replicas, the numbers of groups that it leads and votes in.
 struct Load<'a> {
     view: &'a View,
+    zones: Zones,
     leader_counts: BTreeMap<NodeId, usize>,
     replica_counts: BTreeMap<NodeId, usize>,
 }
@@ -26,7 +28,7 @@ impl CatalogDraft<'_> {
     /// virtual host.
     pub(crate) fn place_groups(&mut self, view: &View) {
         let nodes = self.catalog.eligible_nodes();
-        let mut load = Load::new(view, &nodes);
+        let mut load = Load::new(view, self.catalog.zones(), &nodes);
         let mut misplaced: BTreeMap<_, Group> = BTreeMap::new();
         for ([name], group) in self.catalog.groups.iter() {
             load.count_group(group);
@@ -62,10 +64,11 @@ impl CatalogDraft<'_> {
 }
 
 impl<'a> Load<'a> {
-    fn new(view: &'a View, nodes: &[NodeId]) -> Self {
+    fn new(view: &'a View, zones: Zones, nodes: &[NodeId]) -> Self {
         let zero_counts: BTreeMap<NodeId, usize> = nodes.iter().map(|id| (*id, 0)).collect();
         Self {
             view,
+            zones,
             leader_counts: zero_counts.clone(),
             replica_counts: zero_counts,
         }
@@ -91,8 +94,8 @@ impl<'a> Load<'a> {
     /// The voters of a new group, beginning with the live node that leads the fewest.
     fn choose_founders(&mut self) -> Vec<NodeId> {
         // No node is excluded from the choice of the leader.
-        let mut voters =
-            Vec::from_iter(assign_least_loaded(&mut self.leader_counts, self.view, &[]));
+        let leader = assign_least_loaded(&mut self.leader_counts, self.view, &self.zones, &[]);
+        let mut voters = Vec::from_iter(leader);
         for voter in &voters {
             self.replica_counts
                 .entry(*voter)
@@ -104,25 +107,32 @@ impl<'a> Load<'a> {
 
     fn add_voters(&mut self, voters: &mut Vec<NodeId>) {
         while voters.len() < VHOST_VOTERS_MAX
-            && let Some(node) = assign_least_loaded(&mut self.replica_counts, self.view, voters)
+            && let Some(node) =
+                assign_least_loaded(&mut self.replica_counts, self.view, &self.zones, voters)
         {
             voters.push(node);
         }
     }
 }
 
-/// Chooses the node with the lowest count, and increments that count. Live nodes without an alarm
-/// are preferred.
+/// Chooses a node to add to `voters`, and increments its count. It prefers live nodes without an
+/// alarm, then the zone with the fewest of the voters, and then the lowest count.
 fn assign_least_loaded(
     counts: &mut BTreeMap<NodeId, usize>,
     view: &View,
-    excluded: &[NodeId],
+    zones: &Zones,
+    voters: &[NodeId],
 ) -> Option<NodeId> {
-    let candidates = counts.iter_mut().filter(|(id, _)| !excluded.contains(id));
+    let candidates = counts.iter_mut().filter(|(id, _)| !voters.contains(id));
     let (node, count) = candidates.min_by_key(|(id, count)| {
         let is_down = !view.live_nodes.contains(*id);
         let has_alarm = view.nodes_with_alarm.contains(*id);
-        (is_down, has_alarm, **count)
+        (
+            is_down,
+            has_alarm,
+            zones.count_sharing(**id, voters),
+            **count,
+        )
     })?;
     *count += 1;
     Some(*node)

@@ -28,13 +28,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     translate_interceptors(entries, out)?;
-
-    for setting in ["cluster_tags", "node_tags"] {
-        for (name, entry) in entries.take_with_prefix(setting) {
-            out.push(setting, &format!("{name}={}", entry.value));
-        }
-    }
-
+    translate_tags(entries, out)?;
     translate_limits(entries, out)?;
 
     if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
@@ -45,6 +39,22 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         };
         out.set_derived("mqtt_acknowledges_denied", true);
         out.set("mqtt_denied_before_5", response, &entry)?;
+    }
+    Ok(())
+}
+
+/// Translates the tags. The node tag by which RabbitMQ places replicas also becomes the zone.
+fn translate_tags(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (name, entry) in entries.take_with_prefix("cluster_tags") {
+        out.push("cluster_tags", &format!("{name}={}", entry.value));
+    }
+    let zone_tag = entries.take("quorum_queue.member_placement_tag");
+    for (name, entry) in entries.take_with_prefix("node_tags") {
+        out.push("node_tags", &format!("{name}={}", entry.value));
+        if zone_tag.as_ref().is_some_and(|tag| tag.value == name) {
+            let zone = entry.value.replace(char::is_whitespace, "-");
+            out.set("cluster_zone", zone.as_str(), &entry)?;
+        }
     }
     Ok(())
 }
