@@ -11,7 +11,7 @@ import broker
 from cluster import Cluster
 from command_line import binary
 from support.cluster_traffic import PERSISTENT, channel
-from support.doctor_repairs import LINGER_SECONDS, WAIT_SECONDS, clears
+from support.doctor_repairs import LINGER_SECONDS, WAIT_SECONDS, clears, follow
 
 
 def findings(api, kind):
@@ -61,3 +61,35 @@ def test_the_report_of_a_possible_loss_ends_and_persistent_messages_stay():
         wait(lambda: findings(entry.api(), "transient_loss"), WAIT_SECONDS)
         wait(lambda: not findings(entry.api(), "transient_loss"), WAIT_SECONDS + LINGER_SECONDS)
         assert entry.api().get("queues/%2F/jobs")["messages"] == 1
+
+
+@clears("busy_vhost")
+def test_a_second_virtual_host_takes_half_of_the_load():
+    with contextlib.closing(broker.Menzil(binary(), [])) as node:
+        node.fresh()
+        api, numbers = node.api(), itertools.count()
+
+        def application(vhost):
+            """Its bindings are costly to match, so one publisher keeps the virtual host locked."""
+            opened = pika.BlockingConnection(pika.ConnectionParameters(node.host, node.port, vhost)).channel()
+            opened.queue_declare("jobs", durable=True)
+            for number in range(1000):
+                opened.queue_bind("jobs", "amq.topic", f"#.{number % 32}.#.{number // 32}.#.z")
+            return opened
+
+        def publish_until(is_reported, *applications):
+            deadline, words = time.monotonic() + WAIT_SECONDS, ".".join(map(str, [*range(32)] * 2))
+            while bool(found := findings(api, "busy_vhost")) != is_reported:
+                assert time.monotonic() < deadline, found
+                for opened in applications:
+                    for number in itertools.islice(numbers, 200):
+                        opened.basic_publish("amq.topic", f"{words}.{number}.z", b"")
+                    assert opened.queue_purge("jobs").method.message_count == 200
+            return found
+
+        first = application("/")
+        (finding,) = publish_until(True, first)
+        assert finding["vhost"] == "/"
+        follow(finding["fix"], node.data, NAME="second")
+        api.put("permissions/second/guest", dict.fromkeys(("configure", "write", "read"), ".*"))
+        publish_until(False, first, application("second"))

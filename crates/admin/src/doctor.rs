@@ -20,6 +20,7 @@ mod exchanges;
 mod holds;
 mod limits;
 mod links;
+mod lock;
 mod owners;
 mod paths;
 mod progress;
@@ -87,6 +88,7 @@ struct HostState {
     exchanges: exchanges::ExchangeCheck,
     unroutable: unroutable::UnroutableCheck,
     churn: churn::TopologyChurn,
+    lock: lock::LockCheck,
 }
 
 /// One run of all checks on a node.
@@ -191,6 +193,7 @@ impl Examination<'_> {
             host_state.queues.examine(&host, &causes, &mut report);
             host_state.unroutable.examine(&host, &mut report);
             host_state.churn.examine(&host, &mut report);
+            host_state.lock.examine(&host, &mut report);
             run_stateless_checks(&host, ingest, &mut report);
             consumers.insert(shard.id, trackers);
             hosts.insert(shard.id, host_state);

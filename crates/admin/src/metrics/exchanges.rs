@@ -45,6 +45,14 @@ pub(super) fn write(writer: &mut MetricsWriter<'_>, shards: &[Arc<ShardDriver>],
         let labels = Labels::new("vhost", shard.name.as_bytes());
         writer.write_sample(&labels, shard.longest_lock_time().as_secs_f64());
     }
+    writer.begin_family(
+        "menzil_vhost_lock_hold_seconds_total",
+        "Time for which the virtual host was locked. At a rate of 1, it can do no more work.",
+    );
+    for shard in shards {
+        let labels = Labels::new("vhost", shard.name.as_bytes());
+        writer.write_sample(&labels, shard.total_lock_time().as_secs_f64());
+    }
     if writer.scope.detail().is_some() {
         write_detailed(writer, shards, exchanges);
     }

@@ -113,7 +113,7 @@ def test_consumers_of_a_stream_cost_about_as_much_as_those_of_a_queue(broker):
     assert len({conn.expect(channel, "basic.deliver").consumer_tag for _ in range(6000)}) == 6000
 
 
-def test_each_virtual_host_reports_its_longest_lock_hold(broker):
+def test_each_virtual_host_reports_its_longest_and_total_lock_hold(broker):
     broker.api().put("vhosts/idle")
     conn = costly.amqp(broker)
     declare(conn, conn.channel(), "q")
@@ -122,3 +122,5 @@ def test_each_virtual_host_reports_its_longest_lock_hold(broker):
     holds = dict(line.split()[:2] for line in lines if line.startswith("menzil_vhost_lock_hold_max_seconds"))
     assert holds.keys() == {f'menzil_vhost_lock_hold_max_seconds{{vhost="{name}"}}' for name in ("/", "idle")}
     assert float(holds['menzil_vhost_lock_hold_max_seconds{vhost="/"}']) > 0
+    (total,) = (line for line in lines if line.startswith('menzil_vhost_lock_hold_seconds_total{vhost="/"}'))
+    assert float(total.split()[1]) > float(holds['menzil_vhost_lock_hold_max_seconds{vhost="/"}'])

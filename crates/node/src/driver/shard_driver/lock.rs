@@ -18,13 +18,15 @@ const MICROSECONDS_MAX: u64 = (1 << MICROSECOND_BITS) - 1;
 
 pub(super) struct TimedMutex<T> {
     mutex: Mutex<T>,
-    longest_holds: LongestHolds,
+    holds: Holds,
 }
 
-/// The longest holds that ended in the last even and the last odd minute.
-struct LongestHolds {
+/// The measurements of the holds that have ended.
+struct Holds {
     created: Instant,
-    by_minute: [AtomicU64; 2],
+    total_nanoseconds: AtomicU64,
+    /// The longest holds that ended in the last even and the last odd minute.
+    longest_by_minute: [AtomicU64; 2],
     /// The number of holds that have ended.
     finished: AtomicU64,
 }
@@ -45,7 +47,7 @@ pub(super) struct YieldingGuard<'a, T> {
 
 /// Measures one period of holding the lock, and records it when dropped.
 struct HoldTimer<'a> {
-    longest_holds: &'a LongestHolds,
+    holds: &'a Holds,
     locked_at: Instant,
 }
 
@@ -53,9 +55,10 @@ impl<T> TimedMutex<T> {
     pub(super) fn new(value: T) -> Self {
         Self {
             mutex: Mutex::new(value),
-            longest_holds: LongestHolds {
+            holds: Holds {
                 created: Instant::now(),
-                by_minute: Default::default(),
+                total_nanoseconds: AtomicU64::new(0),
+                longest_by_minute: Default::default(),
                 finished: AtomicU64::new(0),
             },
         }
@@ -64,7 +67,7 @@ impl<T> TimedMutex<T> {
     pub(super) fn lock(&self) -> TimedGuard<'_, T> {
         let guard = self.mutex.try_lock().unwrap_or_else(|| self.wait());
         let timer = HoldTimer {
-            longest_holds: &self.longest_holds,
+            holds: &self.holds,
             locked_at: Instant::now(),
         };
         TimedGuard { timer, guard }
@@ -74,7 +77,7 @@ impl<T> TimedMutex<T> {
     /// host could otherwise block all workers, and with them the other virtual hosts.
     #[cold]
     fn wait(&self) -> MutexGuard<'_, T> {
-        let finished = &self.longest_holds.finished;
+        let finished = &self.holds.finished;
         let finished_before = finished.load(Relaxed);
         if let Some(guard) = self.mutex.try_lock_for(WORKER_WAIT_MAX) {
             return guard;
@@ -90,12 +93,17 @@ impl<T> TimedMutex<T> {
         }
     }
 
+    /// The sum of all holds that have ended.
+    pub(super) fn total_lock_time(&self) -> Duration {
+        Duration::from_nanos(self.holds.total_nanoseconds.load(Relaxed))
+    }
+
     /// The longest hold that ended in this minute or the one before.
     pub(super) fn longest_lock_time(&self) -> Duration {
-        let minute = self.longest_holds.minute(Instant::now());
+        let minute = self.holds.minute(Instant::now());
         let longest = self
-            .longest_holds
-            .by_minute
+            .holds
+            .longest_by_minute
             .iter()
             .map(|measurement| measurement.load(Relaxed))
             .filter(|measurement| (measurement >> MICROSECOND_BITS) + 1 >= minute)
@@ -127,7 +135,7 @@ impl<'a, T> TimedGuard<'a, T> {
     }
 }
 
-impl LongestHolds {
+impl Holds {
     fn minute(&self, at: Instant) -> u64 {
         at.duration_since(self.created).as_secs() / 60
     }
@@ -136,16 +144,18 @@ impl LongestHolds {
 impl HoldTimer<'_> {
     fn record(&self) {
         let now = Instant::now();
-        let microseconds = u64::try_from(now.duration_since(self.locked_at).as_micros())
-            .unwrap_or(u64::MAX)
-            .min(MICROSECONDS_MAX);
-        let minute = self.longest_holds.minute(now);
-        let [even, odd] = &self.longest_holds.by_minute;
+        let held = now.duration_since(self.locked_at);
+        let nanoseconds = u64::try_from(held.as_nanos()).unwrap_or(u64::MAX);
+        let microseconds = (nanoseconds / 1000).min(MICROSECONDS_MAX);
+        let minute = self.holds.minute(now);
+        let [even, odd] = &self.holds.longest_by_minute;
         let slot = if minute.is_multiple_of(2) { even } else { odd };
         let measurement = minute << MICROSECOND_BITS | microseconds;
         // The mutex is still held, so no other thread can store in between.
-        let finished = &self.longest_holds.finished;
+        let finished = &self.holds.finished;
         finished.store(finished.load(Relaxed) + 1, Relaxed);
+        let total = &self.holds.total_nanoseconds;
+        total.store(total.load(Relaxed).saturating_add(nanoseconds), Relaxed);
         if measurement > slot.load(Relaxed) {
             slot.store(measurement, Relaxed);
         }

@@ -56,6 +56,11 @@ impl ShardDriver {
         self.state.longest_lock_time()
     }
 
+    /// The total time for which the shard has been locked.
+    pub fn total_lock_time(&self) -> Duration {
+        self.state.total_lock_time()
+    }
+
     /// Turns the firehose on or off.
     pub(crate) fn set_tracing(&self, is_tracing: bool) {
         self.state.lock().shard.set_tracing(is_tracing);
