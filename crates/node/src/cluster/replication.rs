@@ -11,6 +11,7 @@ mod engine_loop;
 mod joining;
 mod leadership;
 mod release;
+mod shard_jobs;
 mod snapshots;
 mod space;
 mod stale_catalog;
@@ -71,7 +72,16 @@ pub(crate) fn start(
         };
         spawn(name, Box::new(body))
     };
-    Ok(vec![
+    let jobs = Arc::new(shard_jobs::ShardJobs::default());
+    let mut threads = Vec::new();
+    for _ in 0..shard_jobs::THREADS {
+        let jobs = Arc::clone(&jobs);
+        threads.push(spawn_thread(
+            "shard-jobs",
+            Box::new(move |node, cluster| jobs.run(node, cluster)),
+        )?);
+    }
+    threads.extend([
         spawn_thread(
             "replication",
             Box::new(|node, cluster| engine_loop::run(node, cluster, workers)),
@@ -82,13 +92,14 @@ pub(crate) fn start(
         )?,
         spawn_thread(
             "leadership",
-            Box::new(|node, cluster| leadership::run(node, cluster, change_receiver)),
+            Box::new(move |node, cluster| leadership::run(node, cluster, &jobs, change_receiver)),
         )?,
         spawn_thread(
             "reload",
             Box::new(|node, cluster| reload_loop(node, cluster, reload_receiver)),
         )?,
-    ])
+    ]);
+    Ok(threads)
 }
 
 /// Registers the services that other nodes call, and spawns the periodic tasks.

@@ -11,7 +11,7 @@ use std::time::Instant;
 use menzil_cluster::{GroupId, LogPosition};
 use menzil_core::resume::{ClientId, Progress};
 use menzil_model::{ConnectionId, Name};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Node;
@@ -22,12 +22,12 @@ use crate::feature_level;
 const MOVES_MAX: usize = 8;
 
 /// The function that creates the connections for the clients that a new leader takes over.
-pub(crate) type PromotionHook = Box<dyn Fn(&Arc<Node>, Promotion) + Send>;
+pub(crate) type PromotionHook = Box<dyn Fn(&Arc<Node>, Promotion) + Send + Sync>;
 
 pub struct MoveState {
-    /// The promotion hook. The mutex stays locked while a shard starts, so that the hook sees each
+    /// The promotion hook. A read lock is held while a shard starts, so that the hook sees each
     /// shard once.
-    pub(crate) hook: Mutex<Option<PromotionHook>>,
+    pub(crate) hook: RwLock<Option<PromotionHook>>,
     pub(crate) has_hook: AtomicBool,
     /// The moves that run or wait for their turn.
     pub(crate) running: AtomicUsize,
@@ -150,7 +150,7 @@ pub(crate) struct HandoffBudget {
 impl MoveState {
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self {
-            hook: Mutex::default(),
+            hook: RwLock::default(),
             has_hook: AtomicBool::new(false),
             running: AtomicUsize::new(0),
             progress: AtomicU64::new(0),

@@ -71,7 +71,7 @@ struct Move {
     is_retry: bool,
 }
 
-/// Starts the move. Call it on the thread that starts shards.
+/// Starts the move. Call it only after the group's promotion has finished.
 pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
     let Some(shard) = node.shards.get_by_group(plan.leadership.group) else {
         cluster.engine().complete_transfer(&plan.leadership);

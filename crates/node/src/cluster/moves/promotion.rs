@@ -153,13 +153,16 @@ fn assign_connection_ids(
 /// Sets the function that creates the connections of a new leader's clients. The hook is also
 /// called for the shards that have already started.
 ///
-/// The hook runs before the shard serves anything else, and other promotions wait for it. It must
-/// therefore only add the moved connections to the shard, and leave all other work to tasks.
-pub fn set_promotion_hook(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Send + 'static) {
+/// The hook runs before the shard serves anything else, and changes of the catalog wait for it. It
+/// must therefore only add the moved connections to the shard, and leave all other work to tasks.
+pub fn set_promotion_hook(
+    node: &Arc<Node>,
+    hook: impl Fn(&Arc<Node>, Promotion) + Send + Sync + 'static,
+) {
     let Some(cluster) = &node.cluster else { return };
     let node = Arc::clone(node);
     cluster.runtime.spawn_blocking(move || {
-        let mut hook_guard = node.moves.hook.lock();
+        let mut hook_guard = node.moves.hook.write();
         if *node.stopping.borrow() {
             return;
         }

@@ -1,16 +1,19 @@
 //! Starts and drops the shards that this node leads, and applies committed changes of the catalog.
 //!
-//! Invariant: one thread does both, so a shard gets every change of the catalog, either when it
-//! starts or afterwards. A shard starts only while the catalog is current.
+//! Invariant: apart from its audit trail, the catalog changes only while no shard is being started
+//! or dropped. A shard therefore gets every change, either when it starts or afterwards. A shard
+//! starts only while the catalog is current.
 //!
 //! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
 //! members, users and permissions. The catalog is *current* if this node has recently confirmed
 //! that it has all changes.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Receiver;
+use std::time::Duration;
 
 use menzil_base::fatal::stop_node;
 use menzil_base::log;
@@ -19,6 +22,7 @@ use menzil_core::Shard;
 use menzil_model::{Fact, Name};
 
 use super::engine_loop::update_view;
+use super::shard_jobs::ShardJobs;
 use crate::auth::{owners, sessions};
 use crate::cluster::moves;
 use crate::cluster::state::Cluster;
@@ -46,7 +50,12 @@ pub(super) enum LeadershipEvent {
     CatalogIsCurrent(u64),
 }
 
-pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, events: Receiver<LeadershipEvent>) {
+pub(super) fn run(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    jobs: &ShardJobs,
+    events: Receiver<LeadershipEvent>,
+) {
     // The shards that wait to be started until the catalog is current and lists their virtual
     // hosts.
     let mut pending_shards: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
@@ -62,17 +71,25 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, events: Receiver<Leadersh
                     .lock()
                     .insert(leadership.group, leadership);
             }
-            LeadershipEvent::TransferPlanned(plan) => moves::begin(node, cluster, plan),
+            LeadershipEvent::TransferPlanned(plan) => {
+                jobs.push(plan.leadership.group, |node, cluster| {
+                    moves::begin(node, cluster, plan);
+                });
+            }
+            LeadershipEvent::Demoted(leadership) if leadership.group == GroupId::CATALOG => {
+                demote(node, cluster, GroupId::CATALOG);
+            }
             LeadershipEvent::Demoted(leadership) => {
-                pending_shards.remove(&leadership.group);
-                demote(node, cluster, leadership.group);
+                let group = leadership.group;
+                pending_shards.remove(&group);
+                jobs.push(group, move |node, cluster| demote(node, cluster, group));
             }
             LeadershipEvent::CatalogCommitted {
                 facts,
                 is_whole,
                 through,
             } => {
-                apply_catalog(node, cluster, facts, is_whole)
+                apply_catalog(node, cluster, jobs, facts, is_whole)
                     .unwrap_or_else(|reason| stop_node(&reason));
                 cluster.catalog_applied.send_replace(through);
             }
@@ -89,15 +106,20 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, events: Receiver<Leadersh
             let catalog = node.catalog.read();
             for ([name], group) in catalog.groups.iter() {
                 if let Some((leadership, shard)) = pending_shards.remove(&GroupId(group.id)) {
-                    promote(node, cluster, name, &catalog, leadership, *shard);
+                    let name = name.clone();
+                    jobs.push(leadership.group, move |node, cluster| {
+                        let catalog = node.catalog.read();
+                        promote(node, cluster, &name, &catalog, leadership, *shard);
+                    });
                 }
             }
         }
         cluster.notify_view_changed();
     }
+    jobs.close();
     // The promotion hook is the callback that creates the connections of a new leader's clients. It
     // may hold a reference to the node, which would keep the node alive.
-    drop(node.moves.hook.lock().take());
+    drop(node.moves.hook.write().take());
 }
 
 /// Starts the shard of a virtual host that this node now leads, and takes over its clients.
@@ -109,6 +131,7 @@ fn promote(
     leadership: Arc<Leadership>,
     mut shard: Shard,
 ) {
+    delay_promotion_for_test(name, &leadership);
     let commit_progress = ShardCommitProgress::Leader(Arc::clone(&leadership));
     let now_ms = leadership.time_ms(node.clock.now_ms());
     let rules = owners::rule_checker(node).effective_rules(name);
@@ -141,7 +164,7 @@ fn promote(
     // The hook creates the connections of the previous leader's clients. It may publish MQTT wills,
     // so the sessions' permissions are reviewed first.
     sessions::review::after_promotion(node, &driver);
-    let hook = node.moves.hook.lock();
+    let hook = node.moves.hook.read();
     if let Some(hook) = &*hook {
         moves::run_promotion_hook(node, hook, &driver, moved_clients.unwrap_or_default());
     }
@@ -160,6 +183,22 @@ fn promote(
         .leaderships
         .lock()
         .insert(leadership.group, leadership);
+}
+
+/// In debug builds, `MENZIL_TEST_SLOW_PROMOTIONS` names a directory. While that has a file with the
+/// virtual host's name, the promotion keeps the log locked, as the import of a large handoff would.
+fn delay_promotion_for_test(name: &Name, leadership: &Leadership) {
+    let Some(directory) = std::env::var_os("MENZIL_TEST_SLOW_PROMOTIONS") else {
+        return;
+    };
+    let file = Path::new(&directory).join(name.to_string());
+    if cfg!(debug_assertions) && file.is_file() {
+        let _proposal = leadership.begin_proposal();
+        log::warn("delaying a promotion for a test", &[("virtual_host", name)]);
+        while file.is_file() {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
 }
 
 /// Prepares a shard for leading, with the features that all members of the cluster support.
@@ -200,6 +239,7 @@ fn demote(node: &Node, cluster: &Cluster, group: GroupId) {
 fn apply_catalog(
     node: &Node,
     cluster: &Cluster,
+    jobs: &ShardJobs,
     facts: Vec<Fact>,
     is_whole: bool,
 ) -> Result<(), String> {
@@ -216,6 +256,14 @@ fn apply_catalog(
         new_catalog.apply_as_change(fact)?;
     }
     new_catalog.enforce_feature_level(&cluster.peers)?;
+
+    // Every requested move is recorded in the audit trail, which no shard depends on.
+    if !is_whole && facts.iter().flat_map(Fact::parts).all(is_audit_fact) {
+        node.catalog.replace(&new_catalog, &facts);
+        node.catalog_changed.notify_one();
+        return Ok(());
+    }
+    jobs.wait_until_idle();
 
     let was_keeping_connections = node.keeps_connections();
     sessions::review::before_change(node, &new_catalog);
@@ -242,6 +290,10 @@ fn apply_catalog(
     demote_closed_shards(node, cluster);
     changes::apply_committed_change(node, &new_catalog);
     Ok(())
+}
+
+fn is_audit_fact(fact: &Fact) -> bool {
+    matches!(fact, Fact::Catalogued { section, .. } if section.as_bytes().starts_with(b"audit"))
 }
 
 /// Passes the catalog's members to the peer connections and the replication engine.

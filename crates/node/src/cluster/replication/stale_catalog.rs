@@ -19,6 +19,9 @@ use crate::feature_level;
 
 const SERVICE: &str = "catalog-is-current";
 const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// For how many checks in a row the node may be unable to apply a catalog that it has received, as
+/// when a shard is stuck: one minute.
+const UNAPPLIED_CHECKS_MAX: u64 = 120;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Gives up this node's leaderships whenever its catalog is stale, until the server stops.
@@ -33,12 +36,16 @@ pub(super) async fn watch(node: Arc<Node>) {
         std::future::ready(can_take_over)
     });
 
+    let mut failed_checks = 0;
     while let Some(_round) = node.wait_for_next_run(CHECK_EVERY).await {
         let Err(reason) = cluster.check_catalog_current(node.clock.uptime_ms()) else {
+            failed_checks = 0;
             continue;
         };
+        failed_checks += 1;
         // The check also fails just after a pause of this process, or while a large change applies.
-        if cluster.engine().is_up_to_date(GroupId::CATALOG) {
+        if failed_checks <= UNAPPLIED_CHECKS_MAX && cluster.engine().is_up_to_date(GroupId::CATALOG)
+        {
             continue;
         }
         let is_serving = node

@@ -1,0 +1,63 @@
+"""A node that is busy with one virtual host stays a member, and goes on serving the others."""
+
+import concurrent.futures
+import time
+from pathlib import Path
+
+import pytest
+
+import rawamqp
+from cluster import Cluster, group
+from command_line import binary
+from support.cluster_traffic import add_vhost, metric, move
+from support.failover import PERSISTENT, WAIT, confirmed, ready
+from support.polling import until
+
+DELAYED = "delaying a promotion for a test"
+
+
+def with_transient_message(node, vhost):
+    until(lambda: any(one["vhost"] == vhost for one in node.api("GET", "permissions")), "the permissions")
+    conn = rawamqp.Conn.open(node.target(vhost), timeout=WAIT)
+    conn.channel(1)
+    conn.call(1, "confirm.select", timeout=WAIT)
+    name = conn.call(1, "queue.declare", exclusive=True, timeout=WAIT).queue
+    confirmed(conn, "", name, b"transient")
+    return conn, name
+
+
+def test_a_promotion_of_five_seconds_closes_nothing_and_delays_no_other_virtual_host(monkeypatch, tmp_path):
+    if DELAYED.encode() not in Path(binary()).read_bytes():
+        pytest.skip("only a debug build can delay a promotion")
+    monkeypatch.setenv("MENZIL_TEST_SLOW_PROMOTIONS", str(tmp_path))
+    with concurrent.futures.ThreadPoolExecutor() as pool, Cluster(3, ["cluster_node_timeout_ms=3000"]) as cluster:
+        for vhost in "moved", "slow":
+            add_vhost(cluster[0], vhost)
+        cluster.wait_until_replicated()
+        leader, successor = cluster.leader("slow"), cluster.followers("slow")[0]
+        move("/", successor)
+        move("moved", leader)
+        owners = [with_transient_message(node, vhost) for node in cluster for vhost in ("/", "slow")]
+        others = [with_transient_message(successor, vhost)[0] for vhost in ("/", "moved")]
+        for conn in others:
+            conn.call(1, "queue.declare", queue="stored", durable=True, timeout=WAIT)
+        terms = {vhost: group(successor.status(), vhost)["term"] for vhost in ("/", "slow")}
+
+        (tmp_path / "slow").touch()
+        slow_move = pool.submit(move, "slow", successor)
+        until(lambda: DELAYED in successor.log, "the promotion to begin")
+        end = time.monotonic() + 5
+        move("moved", successor)
+        is_over = False
+        while not is_over:
+            time.sleep(0.1)
+            is_over = time.monotonic() > end
+            for conn in others:
+                confirmed(conn, "", "stored", **PERSISTENT)
+        (tmp_path / "slow").unlink()
+
+        slow_move.result()
+        assert [ready(conn, name) for conn, name in owners] == [1] * len(owners)
+        assert cluster.leader("slow") is successor
+        assert [group(successor.status(), vhost)["term"] - term for vhost, term in terms.items()] == [0, 1]
+        assert metric(cluster, "menzil_cluster_transient_losses_total") == 0
