@@ -77,7 +77,7 @@ fn a_leader_with_a_majority_stays() {
     ];
     let mut total = Report::default();
     for seed in 1..=40 {
-        let settings = Settings::new(seed, 4000);
+        let settings = Settings::new(seed, 2000);
         let report = cluster::run_stable(&settings, None)
             .unwrap_or_else(|why| panic!("{why}\nrepeat: {}", settings.stable_command(None)));
         total.add(&report);

@@ -1,15 +1,12 @@
 """What a cluster does behind a partial partition. Each case runs in network namespaces of its own."""
 
-import contextlib
 import functools
 import os
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
-import pika
 import pytest
 
 import install
@@ -18,7 +15,7 @@ from cluster import WAIT_SECONDS, group
 from command_line import binary
 from faults import network
 from management import Api
-from support.cluster_traffic import add_vhost, channel, publish, stored
+from support.cluster_traffic import add_vhost, publish, stored
 from support.polling import until
 
 EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
@@ -71,22 +68,6 @@ def serves(node, vhost):
     return True
 
 
-@contextlib.contextmanager
-def repeating(work):
-    """Keeps a group busy. An idle one would soon elect the node that reaches both others."""
-    def repeat():
-        while not is_done.wait(0.05):
-            with contextlib.suppress(pika.exceptions.AMQPError):
-                work()
-
-    is_done = threading.Event()
-    thread = threading.Thread(target=repeat, daemon=True)
-    thread.start()
-    yield
-    is_done.set()
-    thread.join()
-
-
 @in_namespaces(5)
 def test_a_deleted_user_stops_behind_a_partition(cluster):
     api = cluster[0].api()
@@ -118,20 +99,23 @@ def test_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
     cluster.wait_until_replicated()
     first, leader = cluster.leader(None), cluster.leader("a")
     (third,) = set(cluster) - {first, leader}
-    with channel(leader, "a") as busy, repeating(lambda: busy.basic_publish("", "nowhere", b"")):
-        cut([leader], [third])
-        until(lambda: readiness(third) == 503, "the readiness check to fail")
-        assert not serves(third, "a") and serves(third, "/")
-        assert readiness(first) == readiness(leader) == 200
-        heal([leader], [third])
-        until(lambda: readiness(third) == 200, "the readiness check to pass")
+    conn = rawamqp.Conn.open(leader.target("a"), timeout=WAIT_SECONDS)
+    conn.channel(1)
+    term = group(leader.status(), "a")["term"]
+    time.sleep(1)  # The group becomes idle.
+    cut([leader], [third])
+    until(lambda: readiness(third) == 503, "the readiness check to fail")
+    assert not serves(third, "a") and serves(third, "/")
+    assert readiness(first) == readiness(leader) == 200
+    heal([leader], [third])
+    until(lambda: readiness(third) == 200, "the readiness check to pass")
+    assert group(leader.status(), "a")["term"] == term, "an idle leader with a majority was deposed"
 
-        # A leader without the current catalog gives its virtual host to a node that has it.
-        with repeating(lambda: first.api().put("global-parameters/busy", {"value": time.time()})):
-            cut([leader], [first])
-            until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")
-            assert serves(third, "a")
-        until(lambda: busy.connection.is_closed, "the old leader to close its client's connection")
+    # A leader without the current catalog gives its virtual host to a node that has it.
+    cut([leader], [first])
+    until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")
+    assert serves(third, "a")
+    conn.expect_connection_close(320, timeout=WAIT_SECONDS)
 
 
 if __name__ == "__main__":
