@@ -25,6 +25,7 @@ mod moves;
 mod mqtt;
 mod protocol;
 mod served;
+mod workers;
 
 use std::collections::BTreeMap;
 
@@ -50,12 +51,14 @@ pub enum RelayBug {
     ResentPublish,
     /// A delivery tag from before a crash is treated as a tag that the new leader issued.
     StaleTag,
+    /// The new leader is not told which consumers hold deliveries from before a crash.
+    ForgottenHolder,
 }
 
 impl RelayBug {
     /// Looks up a bug by its variant name.
     pub fn from_name(name: &str) -> Option<Self> {
-        [Self::ResentPublish, Self::StaleTag]
+        [Self::ResentPublish, Self::StaleTag, Self::ForgottenHolder]
             .into_iter()
             .find(|bug| format!("{bug:?}") == name)
     }

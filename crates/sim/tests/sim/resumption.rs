@@ -68,3 +68,8 @@ fn a_publish_that_is_sent_again_after_it_was_executed_is_caught() {
 fn a_stale_tag_that_settles_another_message_is_caught() {
     assert_caught(RelayBug::StaleTag, 6, &["settles another message"]);
 }
+
+#[test]
+fn a_second_worker_of_an_ordered_queue_is_caught() {
+    assert_caught(RelayBug::ForgottenHolder, 2, &["two workers"]);
+}

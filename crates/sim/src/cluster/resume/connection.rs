@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use menzil_cluster::{GroupId, NodeId};
-use menzil_core::resume::{ClientId, ClientState, Progress, Relay, RelayOutput};
+use menzil_core::resume::{ClientId, ClientState, DeliveryHistory, Progress, Relay, RelayOutput};
 use menzil_model::wire::Reader;
 
 use super::ledger::Ledger;
@@ -49,8 +49,8 @@ pub(super) struct Connection {
 }
 
 enum ClientEvent {
-    /// Whole messages from the broker.
-    Output(Vec<u8>),
+    /// Whole messages from the leader of a term.
+    Output(u64, Vec<u8>),
     LeaderCrashed,
 }
 
@@ -144,7 +144,10 @@ impl Connection {
         };
         for unread in self.unread.drain(..count.min(self.unread.len())) {
             match unread {
-                ClientEvent::Output(bytes) => self.application.read(&bytes, env)?,
+                ClientEvent::Output(term, bytes) => {
+                    env.ledger.workers.output_term = term;
+                    self.application.read(&bytes, env)?;
+                }
                 ClientEvent::LeaderCrashed => self.application.on_leader_crash(&env.ledger),
             }
         }
@@ -252,7 +255,8 @@ impl Connection {
     pub(super) fn send(&mut self, mut out: RelayOutput) {
         self.leader_side.input.append(&mut out.to_leader);
         if !out.to_client.is_empty() {
-            self.unread.push_back(ClientEvent::Output(out.to_client));
+            self.unread
+                .push_back(ClientEvent::Output(self.leader_side.term, out.to_client));
         }
     }
 
@@ -340,6 +344,7 @@ impl Connection {
             .as_mut()
             .expect("a client with a ticket has a relay");
         let state = match relay.resume(env.step * STEP_MS, &progress, &mut out) {
+            Ok(state) if env.relay_bug == Some(RelayBug::ForgottenHolder) => forget_holders(&state),
             Ok(state) => state,
             Err(reason) => {
                 env.report.increment("connections closed by a relay", 1);
@@ -388,6 +393,21 @@ fn decode_last_tags(state: &[u8]) -> BTreeMap<u16, u64> {
     channels
         .map(|channel| (channel.progress.channel, channel.last_tag))
         .collect()
+}
+
+/// Plants [`RelayBug::ForgottenHolder`] in an encoded [`ClientState`].
+fn forget_holders(state: &[u8]) -> Vec<u8> {
+    let mut state = ClientState::decode(&mut Reader::new(state)).expect("an AMQP state");
+    for consumer in state
+        .channels
+        .iter_mut()
+        .flat_map(|channel| &mut channel.consumers)
+    {
+        consumer.history = DeliveryHistory::Unknown;
+    }
+    let mut encoded = Vec::new();
+    state.encode(&mut encoded);
+    encoded
 }
 
 /// Plants [`RelayBug::StaleTag`]. If `frame` acknowledges a delivery from before the last crash,

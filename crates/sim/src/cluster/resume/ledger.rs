@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use menzil_cluster::GroupId;
 
+use super::workers::Workers;
 use crate::body::{self, MessageNumber};
 use crate::cluster::{CheckResult, ensure};
 
@@ -35,15 +36,16 @@ pub(in crate::cluster) struct Ledger {
     pub(super) bound_groups: BTreeSet<GroupId>,
     /// The numbers of the connected clients that a new leader can resume.
     pub(super) resumable_clients: BTreeSet<u64>,
+    pub(super) workers: Workers,
     last_id: u64,
 }
 
 /// Where a message is published to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// Both work queues, and the archive.
+    /// Both work queues, both ordered queues, and the archive.
     FanOut,
-    /// The same queues, and the MQTT subscribers.
+    /// Both work queues, the archive, and the MQTT subscribers.
     Topic,
     /// A queue that refuses messages beyond its length limit.
     Limited,
@@ -58,9 +60,19 @@ pub(super) enum Route {
 pub(super) enum Queue {
     FirstWork,
     SecondWork,
+    /// A queue with a single active consumer.
+    SingleActive,
+    /// A queue whose messages are all in one group.
+    Grouped,
     Limited,
     /// The transient queue of a client that sends messages to itself.
     Own,
+}
+
+impl Queue {
+    pub(super) fn is_ordered(self) -> bool {
+        matches!(self, Self::SingleActive | Self::Grouped)
+    }
 }
 
 /// What the publisher knows of a message.
@@ -84,7 +96,7 @@ pub(super) struct SentMessage {
     outcome: PublishOutcome,
     is_archived: bool,
     /// The state of the message in each queue, indexed by [`Queue`].
-    copies: [QueuedCopy; 4],
+    copies: [QueuedCopy; 6],
 }
 
 /// The channel that received the last delivery of a message.
@@ -99,6 +111,8 @@ pub(super) struct Holder {
 #[derive(Clone, Copy, Default)]
 pub(super) struct QueuedCopy {
     was_delivered: bool,
+    /// Whether every delivery that a client reads from now on must have the redelivered flag.
+    needs_flag: bool,
     pub(super) holder: Option<Holder>,
     pub(super) is_acknowledged: bool,
     /// Whether a transaction with the acknowledgement was committed.
@@ -192,12 +206,15 @@ impl Ledger {
             "although it is refused or not committed"
         } else if copy.is_removed {
             "after its acknowledgement was committed"
-        } else if copy.was_delivered && !is_redelivered {
+        } else if copy.needs_flag && !is_redelivered {
             "again without the redelivered flag"
         } else if copy.holder == Some(holder) {
             "again although no leader has crashed"
         } else {
             copy.was_delivered = true;
+            // An ordered queue has two clients, and one can read a redelivery before the other has
+            // read the first delivery.
+            copy.needs_flag |= !is_redelivered || !queue.is_ordered();
             copy.holder = Some(holder);
             return Ok(());
         };
@@ -253,6 +270,8 @@ impl Ledger {
                     sent.is_archived
                         && is_consumed(Queue::FirstWork)
                         && is_consumed(Queue::SecondWork)
+                        && (sent.route == Route::Topic
+                            || (is_consumed(Queue::SingleActive) && is_consumed(Queue::Grouped)))
                 }
                 Route::Limited => is_consumed(Queue::Limited),
                 Route::Nowhere | Route::Echo => true,

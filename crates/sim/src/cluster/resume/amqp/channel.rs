@@ -149,6 +149,10 @@ impl Channel {
             (Method::BasicNack(fields), _) => {
                 self.on_confirm(fields.delivery_tag, fields.multiple, Confirm::Nack, env)
             }
+            // An ordered queue cancels a consumer that keeps deliveries from before a crash too long.
+            (Method::BasicCancel(_), _) if self.role.queue().is_ordered() && self.crashes > 0 => {
+                Ok(())
+            }
             // The old leader may have executed the client's `channel.close`, and so deleted an
             // auto-delete queue. The new leader then cannot restore the consumer, and cancels it.
             (Method::BasicCancel(_), _) => {
@@ -256,6 +260,11 @@ impl Channel {
         };
         env.ledger
             .record_delivery(number, queue, holder, is_redelivered)?;
+        if queue.is_ordered() && !self.is_closing() {
+            env.ledger
+                .workers
+                .record_delivery(self.group, queue, self.id, tag)?;
+        }
         env.report.increment("redeliveries", is_redelivered.into());
         self.expected_messages.remove(&number);
         // Direct replies are consumed without acknowledgements.

@@ -19,6 +19,7 @@ use crate::cluster::resume::ledger::Queue;
 pub(super) const ARCHIVE: &[u8] = b"archive";
 pub(super) const FAN_OUT: &[u8] = b"amq.fanout";
 pub(super) const DIRECT: &[u8] = b"amq.direct";
+pub(super) const GROUP_HEADER: &str = "group";
 
 // The values of a method's `nowait` flag.
 pub(super) const WITH_REPLY: bool = false;
@@ -63,6 +64,8 @@ pub(super) fn name_of(queue: Queue) -> &'static [u8] {
     match queue {
         Queue::FirstWork => b"first",
         Queue::SecondWork => b"second",
+        Queue::SingleActive => b"single",
+        Queue::Grouped => b"grouped",
         Queue::Limited => b"limited",
         // An empty name refers to the queue that the channel declared last.
         Queue::Own => b"",
@@ -78,6 +81,25 @@ pub(super) fn topology(nowait: bool) -> Vec<Request> {
         .build();
     let limited = declare(name_of(Queue::Limited), limit.as_bytes(), WITHOUT_REPLY);
     let mut requests = vec![Request::new(&limited)];
+    for (queue, argument, value) in [
+        (
+            Queue::SingleActive,
+            "x-single-active-consumer",
+            Value::Bool(true),
+        ),
+        (
+            Queue::Grouped,
+            "x-group-header",
+            Value::LongString(GROUP_HEADER.as_bytes()),
+        ),
+    ] {
+        let arguments = TableBuilder::new().field(argument, value).build();
+        let methods = [
+            declare(name_of(queue), arguments.as_bytes(), WITHOUT_REPLY),
+            bind(name_of(queue), FAN_OUT, b"", WITHOUT_REPLY),
+        ];
+        requests.extend(methods.iter().map(Request::new));
+    }
     for queue in [
         name_of(Queue::FirstWork),
         name_of(Queue::SecondWork),

@@ -10,12 +10,13 @@ use menzil_amqp::methods::{
     ConfirmSelect, Method, TxCommit, TxRollback, TxSelect,
 };
 use menzil_core::DIRECT_REPLY_TO;
-use menzil_model::Properties;
 use menzil_model::wire::Writer as _;
+use menzil_model::{Properties, TableBuilder, Value};
 
 use super::channel::Channel;
 use super::requests::{
-    self, ARCHIVE, AckMode, DIRECT, FAN_OUT, Request, WITH_REPLY, method_frame, name_of,
+    self, ARCHIVE, AckMode, DIRECT, FAN_OUT, GROUP_HEADER, Request, WITH_REPLY, method_frame,
+    name_of,
 };
 use crate::body::{self, MessageNumber};
 use crate::cluster::CheckResult;
@@ -28,6 +29,8 @@ pub(in crate::cluster::resume) const CLIENTS: [&[Role]; 3] = [
         Role::Confirms,
         Role::Plain,
         Role::Consumer(Queue::FirstWork),
+        Role::Consumer(Queue::SingleActive),
+        Role::Consumer(Queue::Grouped),
     ],
     &[
         Role::Transactions,
@@ -37,6 +40,8 @@ pub(in crate::cluster::resume) const CLIENTS: [&[Role]; 3] = [
     &[
         Role::TransactionalConsumer(Queue::SecondWork),
         Role::Confirms,
+        Role::Consumer(Queue::SingleActive),
+        Role::Consumer(Queue::Grouped),
     ],
 ];
 
@@ -80,7 +85,9 @@ impl Style {
     pub(super) fn random(role: Role, env: &mut Env) -> Self {
         let styles = [Self::Usual, Self::Usual, Self::AcknowledgesAll, Self::Polls];
         match role {
-            Role::Consumer(_) if !env.is_recovering => env.prng.pick(&styles),
+            Role::Consumer(queue) if !queue.is_ordered() && !env.is_recovering => {
+                env.prng.pick(&styles)
+            }
             _ => Self::Usual,
         }
     }
@@ -203,7 +210,11 @@ impl Channel {
                 queue: name_of(self.role.queue()),
                 no_ack: false,
             })
-        } else if self.role.queue() != Queue::Own && !env.is_recovering && env.prng.one_in(12) {
+        } else if self.role.queue() != Queue::Own
+            && !self.role.queue().is_ordered()
+            && !env.is_recovering
+            && env.prng.one_in(12)
+        {
             self.check_or_replace_consumer(env);
             return Ok(());
         } else if (has_work || !env.is_recovering) && env.prng.one_in(12) {
@@ -315,7 +326,11 @@ impl Channel {
             (Route::Nowhere, _) => (DIRECT, b"nowhere"),
             (Route::Echo, _) => (resource_name.as_bytes(), b""),
         };
+        let headers = TableBuilder::new()
+            .field(GROUP_HEADER, Value::Bool(true))
+            .build();
         let properties = Properties {
+            headers: (route == Route::FanOut).then_some(headers.as_bytes()),
             delivery_mode: Some(if sent.is_persistent { 2 } else { 1 }),
             reply_to: (route == Route::Echo && reply_address.is_none()).then_some(DIRECT_REPLY_TO),
             ..Properties::default()
@@ -388,6 +403,7 @@ impl Channel {
                 } else {
                     copy.is_acknowledged = true;
                 }
+                env.ledger.workers.record_settlement(self.id, tag);
                 env.ledger.settled.insert((self.number, tag, number));
                 if matches!(self.role, Role::TransactionalConsumer(_)) {
                     self.acknowledged.push(number);
