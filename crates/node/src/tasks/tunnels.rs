@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::cluster::state::View;
 use crate::driver::Node;
+use crate::driver::connection::ConnectionHandle;
 use crate::feature_level;
 
 pub(super) async fn watch(node: Arc<Node>) {
@@ -19,29 +21,39 @@ pub(super) async fn watch(node: Arc<Node>) {
     // The trunks outlive this task, because a stopping node's clients still need them.
     tokio::spawn(Arc::clone(&cluster.trunks).run(cluster.view.subscribe(), is_enabled));
     let mut changes = cluster.view.subscribe();
-    let mut last_view = Arc::default();
+    let mut last_view = Arc::<View>::default();
     loop {
         let view = cluster.view();
-        // Watchers are also notified of other changes, which leave the view as it is.
-        if !Arc::ptr_eq(&last_view, &view) {
-            last_view = view;
-            wake_tunnels(&node);
+        // Waking many tunnels is costly, so each end is woken only for the changes that it acts on.
+        if view.live_nodes != last_view.live_nodes {
+            wake(&node, is_tunnel);
+        } else if !view.has_same_leaders(&last_view) {
+            wake(&node, is_forwarded);
         }
+        last_view = view;
         tokio::select! {
             changed = node.until_stopped(changes.changed()) => {
                 if !matches!(changed, Some(Ok(()))) {
                     return;
                 }
             }
-            () = cluster.trunks.ended.notified() => wake_tunnels(&node),
+            () = cluster.trunks.ended.notified() => wake(&node, is_tunnel),
         }
     }
 }
 
-fn wake_tunnels(node: &Node) {
+fn wake(node: &Node, is_selected: fn(&ConnectionHandle) -> bool) {
     for connection in node.connections.lock().values() {
-        if connection.tunnel_origin.is_some() || connection.is_forwarded.load(Ordering::Acquire) {
+        if is_selected(connection) {
             connection.wake.notify_one();
         }
     }
+}
+
+fn is_tunnel(connection: &ConnectionHandle) -> bool {
+    connection.tunnel_origin.is_some() || is_forwarded(connection)
+}
+
+fn is_forwarded(connection: &ConnectionHandle) -> bool {
+    connection.is_forwarded.load(Ordering::Acquire)
 }

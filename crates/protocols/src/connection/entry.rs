@@ -268,7 +268,7 @@ impl ResumableTunnel {
         }
         self.upstream.set_leader_replaced(now_ms, is_replaced)?;
         if self.upstream.take_resumed() {
-            self.registration.count_resumed();
+            self.registration.count_resumed(now_ms);
             self.wait = None;
             // The new leader gets the whole interval to read the client's input.
             if let Some(at_ms) = &mut self.stall_check_ms {
@@ -283,6 +283,7 @@ impl ResumableTunnel {
         }
         let limit_ms = node.settings.cluster_leader_wait_seconds * 1000;
         let wait = self.wait.get_or_insert_with(|| LeaderWait::new(now_ms));
+        wait.observe(self.registration.waiting_clients());
         if wait.is_over(now_ms, expectation, limit_ms) {
             return Err(End::Lost);
         }

@@ -2,8 +2,8 @@
 //!
 //! In a move, a virtual host changes its leader and keeps its connections. A connection *stops* by
 //! no longer executing input, *quiesces* once its entry node sends no more, and *suspends* by
-//! encoding its protocol state. The connections share one deadline in each step. A late connection
-//! can cancel the move in the first step, and is left out in the others.
+//! encoding its protocol state. A connection is *late* once a step has made no progress for its
+//! time limit. It can then cancel the move in the first step, and is left out in the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,18 +37,17 @@ impl StoppedConnections {
         pending: Vec<(ConnectionId, oneshot::Receiver<StoppedConnection>)>,
         time_limit: Duration,
     ) -> Self {
-        let deadline = Instant::now() + time_limit;
+        let mut deadline = StepDeadline::new(time_limit);
         let mut result = Self::default();
         for (id, receiver) in pending {
-            // Without `unconstrained`, a reply that has arrived could count as late.
-            match timeout_at(deadline, tokio::task::unconstrained(receiver)).await {
-                Ok(Ok(stopped)) => result.stopped.push((id, stopped)),
-                Ok(Err(_)) => {}
-                Err(_) => result.late = Some(id),
+            match deadline.receive(receiver).await {
+                Ok(stopped) => result.stopped.push((id, stopped)),
+                Err(TryRecvError::Closed) => {}
+                Err(TryRecvError::Empty) => result.late = Some(id),
             }
         }
         while let Some(id) = result.find_waiting(shard) {
-            if Instant::now() >= deadline {
+            if deadline.has_passed() {
                 result.late = Some(id);
                 break;
             }
@@ -120,27 +119,52 @@ pub(super) async fn suspend(
         .collect()
 }
 
-/// Waits for the replies, and returns those that arrive within the time limit.
+/// Waits for the replies, and returns those that are not late.
 pub(super) async fn collect_replies<K, T>(
     pending: Vec<(K, oneshot::Receiver<T>)>,
     time_limit: Duration,
 ) -> Vec<(K, T)> {
-    let deadline = Instant::now() + time_limit;
+    let mut deadline = StepDeadline::new(time_limit);
     let mut replies = Vec::with_capacity(pending.len());
-    for (key, mut receiver) in pending {
-        let reply = match receiver.try_recv() {
-            Ok(reply) => Some(reply),
-            Err(TryRecvError::Closed) => None,
-            Err(TryRecvError::Empty) => timeout_at(deadline, receiver)
-                .await
-                .ok()
-                .and_then(Result::ok),
-        };
-        if let Some(reply) = reply {
+    for (key, receiver) in pending {
+        if let Ok(reply) = deadline.receive(receiver).await {
             replies.push((key, reply));
         }
     }
     replies
+}
+
+/// The deadline of one step. Each reply that was awaited postpones it, until it has passed.
+struct StepDeadline {
+    at: Instant,
+    time_limit: Duration,
+}
+
+impl StepDeadline {
+    fn new(time_limit: Duration) -> Self {
+        Self {
+            at: Instant::now() + time_limit,
+            time_limit,
+        }
+    }
+
+    fn has_passed(&self) -> bool {
+        Instant::now() >= self.at
+    }
+
+    /// Waits for one reply. The error is `Empty` if the reply is late.
+    async fn receive<T>(&mut self, mut receiver: oneshot::Receiver<T>) -> Result<T, TryRecvError> {
+        match receiver.try_recv() {
+            Err(TryRecvError::Empty) if !self.has_passed() => {}
+            result => return result,
+        }
+        // Without `unconstrained`, a reply that has arrived could count as late.
+        let reply = timeout_at(self.at, tokio::task::unconstrained(receiver))
+            .await
+            .map_err(|_| TryRecvError::Empty)?;
+        self.at = Instant::now() + self.time_limit;
+        reply.map_err(|_| TryRecvError::Closed)
+    }
 }
 
 #[cfg(test)]
@@ -163,6 +187,23 @@ mod tests {
             exported.suspend(vec![number]);
         }
         true
+    }
+
+    #[tokio::test]
+    async fn a_reply_postpones_the_deadline_unless_that_has_passed() {
+        let mut deadline = StepDeadline::new(Duration::from_hours(1));
+        deadline.at = Instant::now() + Duration::from_mins(10);
+        let first = deadline.at;
+        let (sender, receiver) = oneshot::channel();
+        tokio::spawn(async move { sender.send(1) });
+        assert_eq!(deadline.receive(receiver).await, Ok(1));
+        assert!(deadline.at > first);
+
+        deadline.at = Instant::now();
+        let (sender, receiver) = oneshot::channel();
+        sender.send(2).unwrap();
+        assert_eq!(deadline.receive(receiver).await, Ok(2));
+        assert!(deadline.has_passed());
     }
 
     #[tokio::test]

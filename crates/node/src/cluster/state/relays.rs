@@ -59,6 +59,14 @@ pub struct Registration {
     is_waiting: bool,
 }
 
+/// The clients of one virtual host that wait for a leader on this node.
+#[derive(Clone, Copy, Default)]
+pub struct WaitingClients {
+    pub count: u64,
+    /// When a client last resumed during this change of leader, or 0 if none has.
+    pub last_resumed_ms: u64,
+}
+
 struct Client {
     notifier: Arc<Notify>,
     offer: Option<Box<Offer>>,
@@ -71,7 +79,7 @@ struct Client {
 /// The numbers of clients that one leader change has affected, for a single log line.
 #[derive(Default)]
 struct LeaderChange {
-    waiting: u64,
+    waiting: WaitingClients,
     resumed: u64,
     not_resumed: u64,
     /// Why the first client was not resumed.
@@ -148,7 +156,7 @@ impl Relays {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
             let finished = match self.leader_changes.lock().entry(vhost.clone()) {
-                Entry::Occupied(change) if change.get().waiting == 0 => Some(change.remove()),
+                Entry::Occupied(change) if change.get().waiting.count == 0 => Some(change.remove()),
                 Entry::Occupied(_) | Entry::Vacant(_) => None,
             };
             if let Some(change) = finished {
@@ -239,17 +247,27 @@ impl Registration {
         let vhost = &self.vhost;
         if is_waiting {
             relays.waiting.fetch_add(1, Ordering::Relaxed);
-            relays.update_leader_change(vhost, |change| change.waiting += 1);
+            relays.update_leader_change(vhost, |change| change.waiting.count += 1);
         } else {
             relays.waiting.fetch_sub(1, Ordering::Relaxed);
-            relays.update_leader_change(vhost, |change| change.waiting -= 1);
+            relays.update_leader_change(vhost, |change| change.waiting.count -= 1);
         }
     }
 
-    pub fn count_resumed(&self) {
+    pub fn waiting_clients(&self) -> WaitingClients {
+        let changes = self.relays.leader_changes.lock();
+        changes
+            .get(&self.vhost)
+            .map(|change| change.waiting)
+            .unwrap_or_default()
+    }
+
+    pub fn count_resumed(&self, now_ms: u64) {
         self.relays.resumed.fetch_add(1, Ordering::Relaxed);
-        self.relays
-            .update_leader_change(&self.vhost, |change| change.resumed += 1);
+        self.relays.update_leader_change(&self.vhost, |change| {
+            change.resumed += 1;
+            change.waiting.last_resumed_ms = now_ms;
+        });
     }
 
     pub fn count_not_resumed(&self, reason: &str) {

@@ -16,6 +16,19 @@ pub struct View {
     pub claims: BTreeMap<GroupId, Claim>,
 }
 
+impl View {
+    /// Whether both views have the same leader and term for each group.
+    pub(crate) fn has_same_leaders(&self, other: &Self) -> bool {
+        let leadership = |claim: &Claim| (claim.group, claim.leader, claim.term);
+        std::ptr::eq(self, other)
+            || self
+                .claims
+                .values()
+                .map(leadership)
+                .eq(other.claims.values().map(leadership))
+    }
+}
+
 /// Why a group has been out of service through this node for longer than an election takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {

@@ -4,8 +4,12 @@
 //! or hands over (a *move*), the client waits for the next leader's *offer* to continue the
 //! connection.
 
-/// How often a wait is checked, which bounds the delay of each of its limits.
-const CHECK_INTERVAL_MS: u64 = 200;
+use menzil_node::cluster::state::WaitingClients;
+
+/// The range of the interval at which a wait is checked, which bounds the delay of its limits.
+/// Offers and changes of the cluster are handled at once.
+const CHECK_INTERVAL_MS_MIN: u64 = 200;
+const CHECK_INTERVAL_MS_MAX: u64 = 5000;
 /// How long to wait after a tunnel's reset while its leader still seems to lead. If the leader has
 /// failed or was replaced, this node learns of it within this time.
 const SAME_LEADER_TIMEOUT_MS: u64 = 3000;
@@ -34,9 +38,10 @@ pub(super) enum Expectation {
 /// One client's wait for a leader.
 pub(super) struct LeaderWait {
     started_at_ms: u64,
-    /// The start of the wait, or the end of its handoff.
+    /// The start of the wait, the end of its handoff, or the last resumption of another client.
     counted_since_ms: u64,
     checked_at_ms: u64,
+    check_interval_ms: u64,
     expectation: Expectation,
     expectation_since_ms: u64,
 }
@@ -47,6 +52,7 @@ impl LeaderWait {
             started_at_ms: now_ms,
             counted_since_ms: now_ms,
             checked_at_ms: now_ms,
+            check_interval_ms: CHECK_INTERVAL_MS_MIN,
             expectation: Expectation::Unknown,
             expectation_since_ms: now_ms,
         }
@@ -58,23 +64,34 @@ impl LeaderWait {
 
     /// When [`LeaderWait::is_over`] is to be called next.
     pub(super) fn deadline_ms(&self) -> u64 {
-        self.checked_at_ms + CHECK_INTERVAL_MS
+        self.checked_at_ms + self.check_interval_ms
+    }
+
+    /// Adapts the wait to the other clients of the virtual host. The limits start again whenever
+    /// one of them resumes. Each that waits adds a millisecond to the interval, because frequent
+    /// checks by many clients would take the processor time that the change of leader needs.
+    pub(super) fn observe(&mut self, others: WaitingClients) {
+        self.check_interval_ms = others
+            .count
+            .clamp(CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX);
+        self.counted_since_ms = self.counted_since_ms.max(others.last_resumed_ms);
+        self.expectation_since_ms = self.expectation_since_ms.max(others.last_resumed_ms);
     }
 
     /// Records the current expectation. Returns whether the whole wait has reached `limit_ms`, or
     /// the expected event is overdue.
     pub(super) fn is_over(&mut self, now_ms: u64, expectation: Expectation, limit_ms: u64) -> bool {
         self.checked_at_ms = now_ms;
+        if self.expectation == Expectation::Handoff {
+            self.counted_since_ms = now_ms;
+        }
         if self.expectation != expectation {
             self.expectation = expectation;
             self.expectation_since_ms = now_ms;
         }
         let (total_ms_max, expectation_ms_max) = match expectation {
             Expectation::Unknown => (limit_ms, u64::MAX),
-            Expectation::Handoff => {
-                self.counted_since_ms = now_ms;
-                return false;
-            }
+            Expectation::Handoff => return false,
             Expectation::Move => (limit_ms.max(MOVE_TIMEOUT_MS), u64::MAX),
             Expectation::SameLeader => (limit_ms, SAME_LEADER_TIMEOUT_MS),
             Expectation::LaterLeader(_) => (limit_ms, LATER_LEADER_TIMEOUT_MS),
@@ -102,8 +119,22 @@ mod tests {
     }
 
     #[test]
+    fn a_wait_continues_while_other_clients_resume() {
+        let expectation = Expectation::LaterLeader(2);
+        let mut wait = LeaderWait::new(0);
+        assert!(!wait.is_over(0, expectation, 30_000));
+        wait.observe(WaitingClients {
+            count: 18_000,
+            last_resumed_ms: 50_000,
+        });
+        assert!(!wait.is_over(60_000, expectation, 30_000));
+        assert_eq!(wait.deadline_ms(), 65_000);
+        assert!(wait.is_over(65_000, expectation, 30_000));
+    }
+
+    #[test]
     fn the_time_of_a_handoff_is_not_counted() {
-        let slow_move = [(0, Expectation::Handoff), (90_001, Expectation::Move)];
+        let slow_move = [(0, Expectation::Handoff), (90_000, Expectation::Move)];
         assert_eq!(end_ms(1000, &slow_move), 120_000);
     }
 
