@@ -17,7 +17,7 @@ mod former_leaders;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use menzil_base::config::Protocol;
@@ -34,17 +34,23 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::time::timeout;
 
 use self::former_leaders::FormerLeaders;
-use crate::connection::{OfferedClient, PendingStart, ResumeSource, ResumingClient, StartBarrier};
+use crate::connection::{
+    OfferedClient, PendingStart, ResumeSource, ResumingClient, StartBarrier, StartQueue,
+};
 use crate::handover::{MovedConnection, Ticket};
 use crate::service::Services;
 
 /// How long an entry node may be unreachable before its clients are *abandoned*, which removes
 /// their records and their state from the shard.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a reachable entry node may take to answer an offer.
+/// How long a reachable entry node may take to answer an offer, counted from the last answer to
+/// any offer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a move waits for the trunks of a node that has just become reachable.
 const TRUNK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The offers of a move are sent in groups of this size, so that they share writes to the trunks.
+const OFFERS_PER_GROUP: usize = 128;
 
 const UNVERIFIABLE: &str = "the new leader cannot verify the connection; reconnect";
 
@@ -55,6 +61,9 @@ struct Takeover {
     shard: Arc<ShardDriver>,
     /// The Raft term of this leadership.
     term: u64,
+    starts: StartQueue,
+    /// The uptime at which an entry node last answered an offer.
+    last_answer_ms: AtomicU64,
 }
 
 /// Takes over the clients of each virtual host that this node leads, now or later.
@@ -72,6 +81,8 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
         let takeover = Arc::new(Takeover {
             node: Arc::clone(node),
             services: Arc::clone(&services),
+            starts: StartQueue::new(Arc::clone(node), Arc::clone(&shard)),
+            last_answer_ms: AtomicU64::new(0),
             shard,
             term,
         });
@@ -86,9 +97,16 @@ impl Takeover {
     /// be reconnecting, and would find their exclusive queues locked.
     fn resume_pending_clients(
         self: &Arc<Self>,
-        pending_clients: Vec<(ClientId, Progress)>,
+        mut pending_clients: Vec<(ClientId, Progress)>,
         lost_leader: Option<u64>,
     ) {
+        // The clients that have published come first, because they may be waiting for confirms.
+        pending_clients.sort_by_cached_key(|(_, progress)| {
+            progress
+                .channels
+                .iter()
+                .all(|channel| channel.publishes == 0)
+        });
         // The barrier delays the input of each restored connection until the others are ready.
         let barrier = StartBarrier::new();
         let mut abandoned = Vec::new();
@@ -132,16 +150,14 @@ impl Takeover {
 
         let substream = cluster.trunks.open(client.node).await.ok()?;
         let offered = self.offer(client, Some(progress), substream);
-        let Ok(Some(answer)) = timeout(ANSWER_TIMEOUT, offered.substream.recv_control()).await
-        else {
-            return None;
-        };
+        let answer = self.await_answer(&offered.substream).await?;
         let TunnelMessage::Resume { ticket, state } = TunnelMessage::decode(&answer)? else {
             return None;
         };
 
         let start = PendingStart {
             offered: offered.clone(),
+            queue: self.starts.clone(),
             barrier,
             ticket: Some(ticket.clone()),
             input: Vec::new(),
@@ -152,6 +168,23 @@ impl Takeover {
             offered.refuse(&self.node, &reason);
         }
         Some(())
+    }
+
+    /// Waits for the answer to an offer, for as long as other offers are being answered.
+    async fn await_answer(&self, substream: &Substream) -> Option<Vec<u8>> {
+        let clock = &self.node.clock;
+        let mut remaining = ANSWER_TIMEOUT;
+        while !remaining.is_zero() {
+            if let Ok(answer) = timeout(remaining, substream.recv_control()).await {
+                self.last_answer_ms
+                    .fetch_max(clock.uptime_ms(), Ordering::Relaxed);
+                return answer;
+            }
+            let last_answer_ms = self.last_answer_ms.load(Ordering::Relaxed);
+            let silence = Duration::from_millis(clock.uptime_ms().saturating_sub(last_answer_ms));
+            remaining = ANSWER_TIMEOUT.saturating_sub(silence);
+        }
+        None
     }
 
     fn next_connection_id(&self) -> ConnectionId {
@@ -173,7 +206,14 @@ impl Takeover {
             await_trunk(cluster, node);
         }
         let barrier = StartBarrier::new();
-        for moved_client in moved_clients {
+        for group in moved_clients.chunks(OFFERS_PER_GROUP) {
+            self.restore_group(cluster, group, &barrier);
+        }
+    }
+
+    fn restore_group(&self, cluster: &Cluster, group: &[MovedClient], barrier: &StartBarrier) {
+        let mut offers = Vec::with_capacity(group.len());
+        for moved_client in group {
             let Some(substream) = cluster.trunks.try_open(moved_client.client.node) else {
                 self.shard
                     .close_imported(&self.node, moved_client.connection);
@@ -181,7 +221,10 @@ impl Takeover {
             };
             // An offer without progress tells the entry node that this is a planned move.
             let offered = self.offer(moved_client.client, None, substream);
-            if let Err(reason) = self.restore_moved(&moved_client, offered.clone(), barrier.clone())
+            offers.push((moved_client, offered));
+        }
+        for (moved_client, offered) in offers {
+            if let Err(reason) = self.restore_moved(moved_client, offered.clone(), barrier.clone())
             {
                 self.shard
                     .close_imported(&self.node, moved_client.connection);
@@ -199,6 +242,7 @@ impl Takeover {
         let moved = MovedConnection::decode(&client.state).ok_or(UNVERIFIABLE)?;
         let start = PendingStart {
             offered,
+            queue: self.starts.clone(),
             barrier,
             ticket: None,
             input: moved.input,

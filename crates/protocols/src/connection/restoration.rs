@@ -5,7 +5,8 @@
 //! connection between nodes. A *ticket* describes the client's login. The *shard* is the state of
 //! the virtual host, and its *promotion* makes it the active copy on this node.
 //!
-//! 1. The protocol builds its handler from a [`ResumingClient`].
+//! 1. The protocol builds its handler from a [`ResumingClient`], and adds it to the
+//!    [`StartQueue`].
 //! 2. The client's access to the virtual host is checked.
 //! 3. After a crash, the handler restores the client's state in the shard.
 //! 4. The current permissions are applied, and deliveries start.
@@ -35,7 +36,7 @@ use menzil_node::driver::connection::{ConnectionHandle, Resumption};
 use menzil_node::driver::connection_view::{ClientInfo, ConnectionInfo, Handshake};
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::driver::shard_driver::ShardDriver;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{ConnectionState, Handler, RestoredConnection, ResumeSource, Task};
@@ -43,6 +44,7 @@ use crate::handover::Handover;
 
 /// The longest time for which connections wait for each other.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
+const STARTS_PER_TURN: usize = 32;
 /// How long a connection waits for its shard's promotion, which ends soon after the takeover.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long and how often a failed check of the access to the virtual host is repeated.
@@ -76,6 +78,7 @@ pub(crate) struct OfferedClient {
 /// The steps between the creation of a restored connection and its loop.
 pub(crate) struct PendingStart {
     pub(crate) offered: OfferedClient,
+    pub(crate) queue: StartQueue,
     pub(crate) barrier: StartBarrier,
     /// After a crash, the entry node sends the ticket in `Resume`, and this node confirms the
     /// takeover by sending the ticket back. This field is `Some` after a crash, and `None` after a
@@ -85,6 +88,16 @@ pub(crate) struct PendingStart {
     pub(crate) input: Vec<u8>,
     /// After a move: the reason, if an operator has asked to close the connection.
     pub(crate) close_reason: Option<String>,
+}
+
+/// Starts the tasks of restored connections once their shard is promoted. Idle MQTT clients come
+/// last. The queue holds at most one item for each client of the previous leader.
+#[derive(Clone)]
+pub(crate) struct StartQueue(mpsc::UnboundedSender<QueuedStart>);
+
+struct QueuedStart {
+    connection: Arc<ConnectionHandle>,
+    start: Box<dyn FnOnce() + Send>,
 }
 
 /// Delays the input of restored connections. Each connection has a clone, and the barrier opens
@@ -169,16 +182,28 @@ impl OfferedClient {
 }
 
 impl PendingStart {
-    /// Starts the connection's task. A moved connection is in its shard when this returns.
-    pub(crate) fn spawn(mut self, handler: impl RestoredConnection) {
+    /// Queues the connection's task. A moved connection is in its shard when this returns.
+    pub(crate) fn spawn(self, handler: impl RestoredConnection) {
         let mut task = Task { handler };
+        let state = task.handler.state();
+        let is_move = self.ticket.is_none();
+        if is_move {
+            self.offered
+                .shard
+                .batch(&state.node)
+                .add_connection(&state.connection);
+        }
+        let queue = self.queue.clone();
+        let connection = Arc::clone(&state.connection);
+        let start = Box::new(move || self.start(task));
+        // This fails only while the runtime shuts down.
+        let _ = queue.0.send(QueuedStart { connection, start });
+    }
+
+    fn start(mut self, mut task: Task<impl RestoredConnection>) {
         let state = task.handler.state();
         let node = Arc::clone(&state.node);
         let connection = Arc::clone(&state.connection);
-        let is_move = self.ticket.is_none();
-        if is_move {
-            self.offered.shard.batch(&node).add_connection(&connection);
-        }
         tokio::spawn(async move {
             if let Err(reason) = self.prepare(&mut task.handler, &node, &connection).await {
                 return self.abort(&mut task.handler, &node, &connection, &reason);
@@ -227,7 +252,6 @@ impl PendingStart {
         connection: &Arc<ConnectionHandle>,
     ) -> Result<(), String> {
         let shard = &self.offered.shard;
-        await_promotion(node, shard).await;
         check_access(node, connection, &shard.name).await?;
         let ticket = self.ticket.take();
         if let Some(ticket) = ticket
@@ -252,6 +276,34 @@ impl PendingStart {
     }
 }
 
+impl StartQueue {
+    pub(crate) fn new(node: Arc<Node>, shard: Arc<ShardDriver>) -> Self {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let queue = Self(sender);
+        tokio::spawn(async move {
+            await_promotion(&node, &shard).await;
+            let mut starts = Vec::new();
+            while receiver.recv_many(&mut starts, usize::MAX).await > 0 {
+                start_in_turns(std::mem::take(&mut starts)).await;
+            }
+        });
+        queue
+    }
+}
+
+async fn start_in_turns(mut starts: Vec<QueuedStart>) {
+    starts.sort_by_cached_key(|QueuedStart { connection, .. }| {
+        connection.protocol.is_mqtt() && connection.unread_bytes() == 0
+    });
+    for (index, queued) in starts.into_iter().enumerate() {
+        (queued.start)();
+        if (index + 1).is_multiple_of(STARTS_PER_TURN) {
+            // The connections that have started are served before more of them start.
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
 impl StartBarrier {
     pub(crate) fn new() -> Self {
         let (sender, receiver) = watch::channel(());
@@ -269,7 +321,9 @@ impl StartBarrier {
 
     async fn wait(&mut self) {
         self.arrive();
-        let _ = timeout_at(self.deadline, self.sender.closed()).await;
+        if Instant::now() < self.deadline {
+            let _ = timeout_at(self.deadline, self.sender.closed()).await;
+        }
     }
 }
 

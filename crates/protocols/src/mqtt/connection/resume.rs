@@ -86,6 +86,7 @@ impl Connection {
         }
 
         handler.restore_authorization(identity);
+        handler.compact();
         start.spawn(handler);
         Ok(())
     }
