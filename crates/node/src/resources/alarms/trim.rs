@@ -1,5 +1,5 @@
-//! Returns the allocator's free memory to the system: near the watermark, and when the node is
-//! idle.
+//! Returns the allocator's free memory to the system: near the watermark, when the node is idle,
+//! and after a change of leader.
 //!
 //! A busy node far from its watermark keeps it, because it would fault the pages in again at once.
 
@@ -17,6 +17,9 @@ pub(crate) struct HeapTrimmer {
     period_start: Instant,
     /// The CPU ticks that the process had used at `period_start`.
     period_start_ticks: u64,
+    /// When to trim even if the node is busy.
+    requested_at: Option<Instant>,
+    sum_of_terms: u64,
 }
 
 impl HeapTrimmer {
@@ -27,6 +30,16 @@ impl HeapTrimmer {
             next_urgent_trim_at: now,
             period_start: now,
             period_start_ticks: 0,
+            requested_at: None,
+            sum_of_terms: 0,
+        }
+    }
+
+    /// Requests a trim after each change of leader, which changes the sum of the leaders' terms.
+    pub(crate) fn observe_terms(&mut self, sum: u64) {
+        if self.sum_of_terms != sum {
+            self.sum_of_terms = sum;
+            self.requested_at = Some(Instant::now() + LEADER_CHANGE_DELAY);
         }
     }
 
@@ -37,7 +50,10 @@ impl HeapTrimmer {
         let resident = || resources::resident_bytes().unwrap_or_default();
         let used = resident();
         let started_at = Instant::now();
-        let should_trim = used > near_bytes || (used > IDLE_BYTES_MIN && self.was_idle(started_at));
+        let is_requested = self.requested_at.is_some_and(|at| at <= started_at);
+        let should_trim = is_requested
+            || used > near_bytes
+            || (used > IDLE_BYTES_MIN && self.was_idle(started_at));
         let next_trim_at = if alarm_bytes.is_some_and(|limit| used > limit) {
             self.next_urgent_trim_at
         } else {
@@ -47,6 +63,9 @@ impl HeapTrimmer {
             return used;
         }
         menzil_heap::trim();
+        if is_requested {
+            self.requested_at = None;
+        }
 
         // Trimming blocks other threads' allocations, so it may take at most 2 % of the time.
         self.next_trim_at = started_at + TRIM_INTERVAL_MIN.max(started_at.elapsed() * 50);
@@ -69,6 +88,8 @@ impl HeapTrimmer {
 }
 
 const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// This covers the restoration of the connections, and the next compaction of idle sessions.
+const LEADER_CHANGE_DELAY: Duration = Duration::from_secs(10);
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
 /// A tenth of one core during the period.
 const IDLE_TICKS_MAX: u64 = 30;

@@ -57,6 +57,10 @@ fn take_reading(watermarks: &mut Watermarks, node: &Node) -> Reading {
     let memory_limit = watermarks.memory.bytes(memory_total);
     let disk_free_limit = watermarks.disk.bytes(memory_total);
 
+    if let Some(cluster) = &node.cluster {
+        let sum = cluster.view().claims.values().map(|claim| claim.term).sum();
+        watermarks.trimmer.observe_terms(sum);
+    }
     // The heap is trimmed while memory use is above the level at which throttling would end.
     let throttle_bytes = memory_throttle_bytes(memory_limit);
     let trim_above_bytes = throttle_bytes - margin_while_raised(throttle_bytes);
