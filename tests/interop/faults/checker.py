@@ -17,6 +17,14 @@ A history has one JSON object per line, in the order in which one process observ
     isolate    node                                          recorded after the node was cut off from all others
     reconnect  node                                          recorded before that ends
     fault      name
+    backlog    vhost, count, leader                          transient messages 0 to count - 1 were confirmed
+    remains    vhost, numbers                                what is left of them after the fault; null is a wrong body
+    excuse     nodes, reason                                 these nodes may lose the backlogs that they lead
+    stall      node                                          a node, or the disk (null), did not answer in time
+    exited     node                                          it was stopped in order, so its restart is not a stall
+    hold       queue, worker                                 a single active consumer got a message, which it keeps
+    consuming  worker, queues                                the leader answered, and has not cancelled these consumers
+    inspected                                                ends the scope of the seven kinds above
 
 A message without a confirm, and an operation without a return, may take effect at any later time or never.
 """
@@ -62,6 +70,21 @@ class Message:
         return self.number < other.number and (self.connection == other.connection or confirmed_before)
 
 
+@dataclass
+class Episode:
+    """What is known about the transient messages and single active consumers around one fault."""
+
+    fault: str = "no fault"
+    backlogs: dict[str, Event] = field(default_factory=dict)
+    remains: dict[str, list[int | None]] = field(default_factory=dict)
+    excused: set[str] = field(default_factory=set)
+    exited: set[str] = field(default_factory=set)
+    stalled: set[str | None] = field(default_factory=set)
+    holders: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    # For each queue, the holders that were still consuming after its last new holder got the message.
+    working: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+
+
 class Checker:
     def __init__(self, history: Iterable[Event]) -> None:
         self.violations: list[Violation] = []
@@ -76,6 +99,7 @@ class Checker:
         self.offsets: dict[tuple[str, int], Message] = {}
         self.invoked: dict[int, Event] = {}
         self.registers: dict[str, list[tuple[int, Event]]] = defaultdict(list)
+        self.episode = Episode()
         for self.line, event in enumerate(history, 1):
             getattr(self, f"_on_{event['kind']}")(event)
         self._check_destinations()
@@ -96,8 +120,60 @@ class Checker:
         self.destinations, self.expiring = event["destinations"], set(event["expiring"])
         self.early_delivery = event["early_delivery"]
 
-    def _on_fault(self, _: Event) -> None:
+    def _on_fault(self, event: Event) -> None:
         self.progress["faults"] += 1
+        self.episode.fault = event["name"]
+
+    def _on_backlog(self, event: Event) -> None:
+        self.episode.backlogs[event["vhost"]] = event
+        self.episode.stalled.clear()
+
+    def _on_remains(self, event: Event) -> None:
+        self.episode.remains[event["vhost"]] = event["numbers"]
+
+    def _on_excuse(self, event: Event) -> None:
+        self.episode.excused.update(event["nodes"])
+
+    def _on_stall(self, event: Event) -> None:
+        if event["node"] not in self.episode.exited:
+            self.episode.stalled.add(event["node"])
+
+    def _on_exited(self, event: Event) -> None:
+        self.episode.exited.add(event["node"])
+
+    def _on_hold(self, event: Event) -> None:
+        queue, worker = event["queue"], event["worker"]
+        if worker not in self.episode.holders[queue]:
+            self.episode.holders[queue].add(worker)
+            self.episode.working[queue].clear()
+
+    def _on_consuming(self, event: Event) -> None:
+        for queue in event["queues"]:
+            if event["worker"] in self.episode.holders[queue]:
+                self.episode.working[queue].add(event["worker"])
+
+    def _on_inspected(self, _: Event) -> None:
+        where = f"at line {self.line}, after {self.episode.fault}"
+        for vhost, backlog in self.episode.backlogs.items():
+            self._check_backlog(backlog, self.episode.remains[vhost], f"in virtual host {vhost} {where}")
+        for queue, workers in self.episode.working.items():
+            self.progress["single active consumers"] += bool(workers)
+            if len(workers) > 1:
+                self._found("two active consumers", f"{sorted(workers)} hold the message of {queue} {where}")
+        self.episode = Episode()
+
+    def _check_backlog(self, backlog: Event, numbers: list[int | None], where: str) -> None:
+        sent = range(backlog["count"])
+        if numbers != [number for number in sent if number in numbers]:
+            self._found("transient messages changed", f"{numbers} {where}")
+        elif len(numbers) == len(sent):
+            self.progress["transient backlogs kept"] += 1
+        elif backlog["leader"] in self.episode.excused:
+            self.progress["transient backlogs lost with their leader"] += 1
+        elif self.episode.stalled - self.episode.excused:  # Any other node may be the majority or the successor.
+            self.progress["transient backlogs lost after a stall"] += 1
+        else:
+            self._found("transient message lost", f"{len(numbers)} of {len(sent)} remain {where}")
 
     def _on_isolate(self, event: Event) -> None:
         self.isolated[event["node"]] = self.line

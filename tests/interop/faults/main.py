@@ -18,7 +18,7 @@ import install
 
 from . import checker, network
 from .history import History
-from .schedule import Schedule
+from .schedule import FAULTS, Schedule
 from .workload import Workload
 
 
@@ -28,7 +28,7 @@ def main() -> int:
         network.enter_namespaces()
     network.become_router()
     # A stock client waits without limit for a broker that sends heartbeats but no answer.
-    faulthandler.dump_traceback_later(2 * arguments.seconds + 900, exit=True)
+    faulthandler.dump_traceback_later(2 * arguments.seconds + 1800, exit=True)
     seed = [] if "--seed" in sys.argv else ["--seed", str(arguments.seed)]
     repeat = shlex.join(["tests/interop/faults/run", *sys.argv[1:], *seed])
     print(repeat, flush=True)
@@ -50,6 +50,8 @@ def parse() -> argparse.Namespace:
     add("--binary", type=Path, default=install.TARGET / "debug" / "menzil", help="the Menzil to test")
     add("--seconds", type=int, default=30, help="inject faults for this long, but each at least once (default: 30)")
     add("--seed", type=int, default=random.randrange(10**9), help="chooses the faults (default: random)")
+    add("--faults", nargs="+", choices=FAULTS, default=FAULTS, metavar="FAULT",
+        help=f"inject only some of these faults: {', '.join(FAULTS)}")
     add("--nodes", type=int, default=3, choices=(1, 3), help="a single node is only paused and killed (default: 3)")
     add("--unclustered", action="store_true", help="start independent brokers, to test the checker")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for all nodes")
@@ -62,7 +64,7 @@ def run(arguments: argparse.Namespace, out: Path) -> bool:
     try:
         with network.Hosts(arguments.nodes, arguments.set, arguments.binary, not arguments.unclustered) as cluster:
             try:
-                exercise(cluster, history, arguments.seed, arguments.seconds)
+                exercise(cluster, history, arguments.seed, arguments.seconds, arguments.faults)
             finally:
                 for host in cluster.hosts:
                     (out / f"{host.label}.log").write_text(host.log)
@@ -74,12 +76,12 @@ def run(arguments: argparse.Namespace, out: Path) -> bool:
     return True
 
 
-def exercise(cluster: network.Hosts, history: History, seed: int, seconds: int) -> None:
+def exercise(cluster: network.Hosts, history: History, seed: int, seconds: int, faults: list[str]) -> None:
     ttl_seconds = seconds + 3600  # Longer than the run, and shorter than the skew.
     workload = Workload(cluster.hosts, history, seed)
     workload.start(ttl_seconds)
     schedule = Schedule(cluster, workload, history, seed, 2 * ttl_seconds)
-    schedule.run(seconds)
+    schedule.run(seconds, faults)
     workload.stop_writing()
     # Killing all nodes also ends abandoned connections, which could still publish or hold deliveries.
     schedule.check_running()

@@ -50,7 +50,11 @@ class Host(cluster.Node):
         super().__init__(binary, settings)
         self.label, self.host, self.ports = f"node{number}", f"10.77.{number}.2", dict(PORTS)
         self.cluster_address = f"{self.host}:{CLUSTER_PORT}"
-        command = [*self._create_namespace(f"10.77.{number}.1"), *(self._fake_clock() if skewable else [])]
+        self.inside = self._create_namespace(f"10.77.{number}.1")
+        self.slow_promotions = self.folder / "slow-promotions"  # A file here delays the virtual host of its name.
+        self.slow_promotions.mkdir()
+        command = [*self.inside, "env", f"MENZIL_TEST_SLOW_PROMOTIONS={self.slow_promotions}",
+                   *(self._fake_clock() if skewable else [])]
         script = self.folder / "menzil"
         script.write_text(f'#!/bin/sh\nexec {shlex.join([*command, str(self.binary)])} "$@"\n')
         script.chmod(0o755)
@@ -102,5 +106,5 @@ class Hosts(cluster.Cluster):
             for _ in range(self.size):
                 self.new_node().start()
 
-    def leading_host(self) -> Host:
-        return self.hosts[self.nodes.index(self.leader()) if self.clustered else 0]
+    def leading_host(self, vhost: str = "/") -> Host:
+        return self.hosts[self.nodes.index(self.leader(vhost)) if self.clustered else 0]

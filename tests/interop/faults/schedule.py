@@ -2,56 +2,120 @@
 
 import contextlib
 import random
+import subprocess
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 
-from .history import History, Stuck
+from . import stalls
+from .history import WAIT_SECONDS, History, Stuck, wait_for_all
 from .network import CLUSTER_PORT, Host, Hosts, ip
+from .probe import IDLE_VHOST, Probe
 from .workload import Workload
 
 Fault = Callable[[Host], AbstractContextManager[None]]
+PROCESS_FAULTS = ["pause", "kill"]
+PARTITIONS = ["clean_partition", "bridge_partition", "one_way_cut", "cannot_send", "cannot_receive", "cannot_connect"]
+MOVES = ["slow_drain", "slow_promotion", "forced_move", "terminate"]
+FAULTS = [*PARTITIONS, *PROCESS_FAULTS, *MOVES, "slow_link", "skew_clock"]
+
+SLOW_LINK = "tbf rate 20mbit burst 128kb latency 50ms"
+SLOW_DRAIN_PADDING_BYTES = 500_000  # A probe's backlogs then need 4 s on the slow link.
+IDLE_SECONDS = 1
+SIGNAL_DEADLINE_SECONDS = 30
+# A node gives up its leaderships after 10 s without the catalog's leader. TCP's backoff can double the length of a cut.
+LONG_CUT_SECONDS = 5
 
 
 class Schedule:
     def __init__(self, cluster: Hosts, workload: Workload, history: History, seed: int, skew_seconds: int) -> None:
         self.cluster, self.workload, self.history, self.skew_seconds = cluster, workload, history, skew_seconds
         self.hosts, self.random, self.began = cluster.hosts, random.Random(seed), time.monotonic()
-        self.process_faults: list[Fault] = [self.pause, self.kill]
-        self.partitions: list[Fault] = [self.clean_partition, self.bridge_partition, self.cannot_send,
-                                        self.cannot_receive, self.cannot_connect] if len(self.hosts) > 1 else []
+        self.replicated = cluster.clustered and len(self.hosts) > 1
 
-    def run(self, seconds: float) -> None:
+    def run(self, seconds: float, names: list[str]) -> None:
         """The first round has every fault once, however long that takes. Later rounds have longer and double faults."""
+        if self.replicated:
+            self._add_idle_vhost()
+            stalls.watch(self.hosts, self.history)
+        names = [name for name in names if self._applies(name)]
+        if not names:
+            raise Stuck("the chosen faults need a cluster of three nodes")
+        shuffled = [name for name in names if name != "skew_clock"]
         first = True
         while first or time.monotonic() < self.began + seconds:
-            if self.partitions:
+            if "skew_clock" in names:
                 self.skew_clock(self.skew_seconds * (1 if first else self.random.choice([1, 0, -1])))
-            faults = self.partitions + self.process_faults
-            for fault in self.random.sample(faults, len(faults)):
+            for name in self.random.sample(shuffled, len(shuffled)):
                 if first or time.monotonic() < self.began + seconds:
-                    self._inject(fault, first)
+                    with self._probed(SLOW_DRAIN_PADDING_BYTES if name == "slow_drain" else 0):
+                        self._inject(name, first)
             first = False
         self._recover()
 
-    def _inject(self, fault: Fault, first_round: bool) -> None:
+    def _applies(self, name: str) -> bool:
+        return self.replicated or name in PROCESS_FAULTS or (len(self.hosts) > 1 and name not in MOVES)
+
+    def _add_idle_vhost(self) -> None:
+        for words in (["add_vhost", IDLE_VHOST], ["set_permissions", "-p", IDLE_VHOST, "guest", ".*", ".*", ".*"]):
+            wait_for_all(lambda: [] if self._ctl(self.hosts[0], *words) else [words[0]], "the idle virtual host")
+
+    @contextlib.contextmanager
+    def _probed(self, padding_bytes: int = 0) -> Iterator[None]:
+        """Surrounds a fault with a probe. Both virtual hosts get the same leader, so that the fault hits them alike."""
         leader = self._recover()
-        followers = [host for host in self.hosts if host is not leader] or [leader]
-        follower = self.random.choice(followers)
-        target = leader if self.random.random() < 0.7 else follower
-        seconds = self.random.uniform(2, 3) if first_round else self.random.choice([0.2, 1, 2, 3, 5, 15])
-        double = not first_round and fault in self.partitions and self.random.random() < 0.25
-        self._announce(f"{fault.__name__} {target.label} for {seconds:.1f} s; {leader.label} leads")
+        if not self.replicated:
+            yield
+            return
+        self.cluster.wait_until_replicated()
+        if self.cluster.leading_host(IDLE_VHOST) is not leader:
+            self._ctl(leader, "move_leader", "-p", IDLE_VHOST, leader.name)
+        probe = Probe(self.cluster, self.history, padding_bytes)
+        probe.set_up()
+        time.sleep(IDLE_SECONDS)
+        yield
+        self._recover()
+        probe.inspect()
+
+    def _inject(self, name: str, first_round: bool) -> None:
+        fault: Fault = getattr(self, name)
+        leader = self.cluster.leading_host()
+        follower = self.random.choice(self._others(leader) or [leader])
+        target = leader if self.random.random() < 0.7 or name in MOVES else follower
+        seconds = self._choose_seconds(name, first_round)
+        double = not first_round and name in PARTITIONS and self.random.random() < 0.25
+        self._announce(f"{name} {target.label} for {seconds:.1f} s; {leader.label} leads")
         with fault(target):
             end = time.monotonic() + seconds
-            if self.partitions and seconds >= 2:
+            if len(self.hosts) > 1 and seconds >= 2:
                 self.workload.wait_for_confirms(from_all=False)  # The majority must stay available.
             time.sleep(max(0, end - time.monotonic()))
             if double:
-                second, other = self.random.choice(self.process_faults), self.random.choice(self.hosts)
+                second, other = self.random.choice([self.pause, self.kill]), self.random.choice(self.hosts)
                 self._announce(f"also {second.__name__} {other.label}")
+                self._excuse(self.hosts, "two faults can leave no majority")
                 with second(other):
                     time.sleep(seconds)
+
+    def _choose_seconds(self, name: str, first_round: bool) -> float:
+        if first_round:
+            return self.random.uniform(2, 3)
+        if name in ("pause", "slow_promotion"):
+            return self.random.uniform(1, 10)
+        return self.random.choice([0.2, 1, 2, 3, 4, 5, 15])
+
+    def _excuse(self, hosts: list[Host], reason: str) -> None:
+        """Allows the loss of the transient messages in the virtual hosts that these nodes lead."""
+        self.history.record("excuse", nodes=[host.label for host in hosts], reason=reason)
+
+    def _ctl(self, host: Host, *words: str) -> bool:
+        """Returns whether the command succeeded. A move may be refused, but must then lose nothing."""
+        done = subprocess.run([host.binary, "ctl", "--data-dir", host.data, *words], stdin=subprocess.DEVNULL,
+                              capture_output=True, text=True, timeout=2 * WAIT_SECONDS)
+        if done.returncode:
+            print(f"{words[0]} failed on {host.label}: {done.stderr.strip()}", flush=True)
+        return done.returncode == 0
 
     def _recover(self) -> Host:
         """Waits until all publishers get confirms, and returns the leader."""
@@ -72,16 +136,17 @@ class Schedule:
         """Steps the first node's clock and restarts the node. The skew lasts through the faults that follow.
 
         It is always the same node, because a majority of wrong clocks may rightly expire messages."""
-        self._recover()
-        self._announce(f"skew_clock {self.hosts[0].label} by {offset_seconds:+} s")
-        self.hosts[0].set_clock(offset_seconds)
-        time.sleep(1.5)  # libfaketime rereads the offset once a second.
-        with self.kill(self.hosts[0]):
-            pass
+        with self._probed():
+            self._announce(f"skew_clock {self.hosts[0].label} by {offset_seconds:+} s")
+            self.hosts[0].set_clock(offset_seconds)
+            time.sleep(1.5)  # libfaketime rereads the offset once a second.
+            with self.kill(self.hosts[0]):
+                pass
 
     @contextlib.contextmanager
     def pause(self, host: Host) -> Iterator[None]:
         self.check_running()
+        self._excuse([host], "paused")
         host.pause()
         yield
         host.resume()
@@ -89,9 +154,55 @@ class Schedule:
     @contextlib.contextmanager
     def kill(self, host: Host) -> Iterator[None]:
         self.check_running()
+        self._excuse([host], "killed")
         host.kill()
         yield
         host.start()
+
+    @contextlib.contextmanager
+    def terminate(self, host: Host) -> Iterator[None]:
+        self.check_running()
+        deadline = time.monotonic() + SIGNAL_DEADLINE_SECONDS
+        host.stop()
+        self.history.record("exited", node=host.label)
+        if time.monotonic() >= deadline:
+            self._excuse([host], "the signal's deadline passed")
+        yield
+        host.start()
+
+    @contextlib.contextmanager
+    def slow_link(self, host: Host) -> Iterator[None]:
+        qdisc = [*host.inside, "tc", "qdisc"]
+        subprocess.run([*qdisc, "add", "dev", "eth0", "root", *SLOW_LINK.split()], check=True)
+        yield
+        subprocess.run([*qdisc, "delete", "dev", "eth0", "root"], check=True)
+
+    @contextlib.contextmanager
+    def slow_drain(self, host: Host) -> Iterator[None]:
+        with self.slow_link(host):
+            self._ctl(host, "drain")
+        yield
+        wait_for_all(lambda: [] if self._ctl(host, "revive") else [host.label], "the end of a drain")
+
+    @contextlib.contextmanager
+    def slow_promotion(self, host: Host) -> Iterator[None]:
+        """Moves the idle virtual host to a node that cannot start it until the fault ends."""
+        successor = self.random.choice(self._others(host))
+        marker = successor.slow_promotions / IDLE_VHOST
+        marker.touch()
+        with ThreadPoolExecutor() as pool:
+            move = pool.submit(self._ctl, host, "move_leader", "-p", IDLE_VHOST, successor.name)
+            try:
+                yield
+            finally:
+                marker.unlink()
+            move.result()
+
+    @contextlib.contextmanager
+    def forced_move(self, host: Host) -> Iterator[None]:
+        self._excuse([host], "--force")
+        self._ctl(host, "move_leader", "--force", self.random.choice(self._others(host)).name)
+        yield
 
     def clean_partition(self, host: Host) -> AbstractContextManager[None]:
         return self._drop(self._outgoing(host) + self._incoming(host), isolated=host)
@@ -99,7 +210,11 @@ class Schedule:
     def bridge_partition(self, host: Host) -> AbstractContextManager[None]:
         """Two nodes lose each other, and both still reach the rest."""
         other = self.random.choice(self._others(host))
-        return self._drop([f"from {host.host} to {other.host}", f"from {other.host} to {host.host}"])
+        return self._cut([f"from {host.host} to {other.host}", f"from {other.host} to {host.host}"], [host, other])
+
+    def one_way_cut(self, host: Host) -> AbstractContextManager[None]:
+        source, destination = self.random.sample([host, self.random.choice(self._others(host))], 2)
+        return self._cut([f"from {source.host} to {destination.host}"], [source, destination])
 
     def cannot_send(self, host: Host) -> AbstractContextManager[None]:
         return self._drop(self._outgoing(host), isolated=host)
@@ -109,13 +224,24 @@ class Schedule:
 
     def cannot_connect(self, host: Host) -> AbstractContextManager[None]:
         """Dropped packets soon stall TCP in both directions. Here the connections that others opened keep working."""
-        return self._drop([f"{rule} ipproto 6 dport {CLUSTER_PORT}" for rule in self._outgoing(host)])
+        self._excuse([host], "cannot connect to a majority")
+        return self._cut([f"{rule} ipproto 6 dport {CLUSTER_PORT}" for rule in self._outgoing(host)], self.hosts)
+
+    @contextlib.contextmanager
+    def _cut(self, rules: list[str], ends: list[Host]) -> Iterator[None]:
+        """Drops packets on some links, without isolating a node."""
+        began = time.monotonic()
+        with self._drop(rules):
+            yield
+        if time.monotonic() - began >= LONG_CUT_SECONDS:
+            self._excuse(ends, "the catalog may have become stale")
 
     @contextlib.contextmanager
     def _drop(self, rules: list[str], isolated: Host | None = None) -> Iterator[None]:
         for rule in rules:
             ip(f"rule add {rule} blackhole")
         if isolated:
+            self._excuse([isolated], "isolated")
             self.history.record("isolate", node=isolated.label)
         yield
         if isolated:

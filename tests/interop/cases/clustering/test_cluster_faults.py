@@ -1,10 +1,12 @@
-"""A short run of the fault test, with each fault once. Clocks are skewed with faketime."""
+"""A short run of the fault test, with each of its main faults once. Clocks are skewed with faketime."""
 
 from support.fault_run import fault_run
 
-SEED = 7  # Most of its faults hit the leader.
+SEED = 7
+FAULTS = ["clean_partition", "bridge_partition", "cannot_send", "cannot_receive", "cannot_connect", "pause", "kill",
+          "skew_clock"]
 
 
 def test_clients_see_no_violation_under_faults():
-    status, output = fault_run(seconds=1, seed=SEED)
+    status, output = fault_run("--faults", *FAULTS, seconds=1, seed=SEED)
     assert status == 0, output

@@ -49,6 +49,28 @@ def read(operation, value, register="r"):
     return [invoke(operation, None, register), returns(operation, value)]
 
 
+def backlog(remains, *events):
+    return [{"kind": "backlog", "vhost": "/", "count": 2, "leader": "n1"}, *events,
+            {"kind": "remains", "vhost": "/", "numbers": remains}, INSPECTED]
+
+
+def excuse(node):
+    return {"kind": "excuse", "nodes": [node], "reason": "killed"}
+
+
+def stall(node):
+    return {"kind": "stall", "node": node}
+
+
+def hold(worker):
+    return [{"kind": "hold", "queue": "q", "worker": worker}, consuming(worker, "q")]
+
+
+def consuming(worker, *queues):
+    return {"kind": "consuming", "worker": worker, "queues": queues}
+
+
+INSPECTED = {"kind": "inspected"}
 ISOLATE, RECONNECT = {"kind": "isolate", "node": "n1"}, {"kind": "reconnect", "node": "n1"}
 DRAINED = [{"kind": "drained", "destination": name} for name in QUEUES + SESSIONS]
 
@@ -82,8 +104,23 @@ LEGAL = {
     "the majority confirms": [ISOLATE, send(1), send(2, node="n2"), confirm(2, node="n2"), *deliver(2)],
     "reads overlap a write": [invoke(1, True), *read(2, False), *read(3, True), returns(1, True)],
     "an unanswered write takes effect late": [invoke(1, True), *write(2, False), *read(3, False), *read(4, True)],
+    "transient messages stay": backlog([0, 1]),
+    "transient messages are lost with their leader": backlog([], excuse("n1")),
+    "transient messages are lost after a stall": backlog([], excuse("n2"), stall("n3")),
+    "a worker gets its message again": [*hold("n1"), *hold("n1"), consuming("n2", "q"), INSPECTED],
+    "a worker follows a closed one": [*hold("n1"), *hold("n2"), INSPECTED],
+    "a worker follows a cancelled one": [*hold("n1"), *hold("n2"), consuming("n1"), INSPECTED],
 }
 ILLEGAL = [
+    ("transient message lost", backlog([0])),
+    ("transient message lost", backlog([], {"kind": "exited", "node": "n1"}, stall("n1"))),
+    ("transient message lost", [stall("n1"), *backlog([])]),
+    ("transient message lost", backlog([], excuse("n2"), stall("n2"))),
+    ("transient message lost", [*backlog([], excuse("n1")), *backlog([])]),
+    ("transient messages changed", backlog([1, 0])),
+    ("transient messages changed", backlog([0, None])),
+    ("transient messages changed", backlog([0, 0, 1], excuse("n1"))),
+    ("two active consumers", [*hold("n1"), *hold("n2"), consuming("n1", "q"), INSPECTED]),
     ("doubled in a stream", [send(1), at(0, 1), *deliver(1, QUEUES[1:]), at(1, 1)]),
     ("offset reused", [send(1), send(2), at(0, 1), at(0, 2), *deliver(1, QUEUES[1:]), *deliver(2, QUEUES[1:])]),
     ("confirmed message lost", [send(1), confirm(1)]),
