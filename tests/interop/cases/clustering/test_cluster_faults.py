@@ -2,7 +2,7 @@
 
 from support.fault_run import fault_run
 
-SEED = 7
+SEED = 7  # Most of its faults hit the leader.
 FAULTS = ["clean_partition", "bridge_partition", "cannot_send", "cannot_receive", "cannot_connect", "pause", "kill",
           "skew_clock"]
 
