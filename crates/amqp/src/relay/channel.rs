@@ -372,7 +372,7 @@ impl Channel {
                 });
             }
             (Method::BasicRecover(_) | Method::BasicRecoverAsync(_), _) => {
-                self.deliveries.recover()
+                self.deliveries.recover();
             }
             (Method::TxCommit(_), Some(transaction)) => transaction.settled_count = 0,
             (Method::TxRollback(_), Some(transaction)) => {

@@ -201,7 +201,7 @@ impl Tunnel {
                 }
                 Some(TunnelResponse::Failed(error)) => return Err(error),
                 Some(TunnelResponse::Event(Event::LeaderChanging)) => {
-                    self.is_leader_changing = true
+                    self.is_leader_changing = true;
                 }
                 Some(TunnelResponse::Event(_) | TunnelResponse::Blocked(_)) => {}
                 None => self.connection.read_and_write().await?,

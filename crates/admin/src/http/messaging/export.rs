@@ -66,7 +66,7 @@ struct Export {
 /// The body of the response, as a state machine that sends one chunk and then reads the next.
 enum ExportBody {
     Sending(Box<Export>),
-    Reading(Pin<Box<dyn Future<Output = io::Result<ExportBody>> + Send>>),
+    Reading(Pin<Box<dyn Future<Output = io::Result<Self>> + Send>>),
     /// The leader has changed, and only the line with the position is left to send.
     Interrupted(Bytes),
     Ended,
