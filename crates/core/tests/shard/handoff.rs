@@ -130,6 +130,24 @@ fn leader_with_backlog(count: usize) -> Leader {
 }
 
 #[test]
+fn an_unreadable_message_is_the_only_one_that_an_export_loses() {
+    let mut leader = leader_with_backlog(5);
+    let ids = [leader.id(1)];
+    let mut export = leader.shard.export_handoff(&ids, &mut leader.log);
+    let mut read: Vec<_> = export
+        .pending_disk_reads()
+        .iter()
+        .map(|one| (one.sequence, leader.log.message(one, None)))
+        .collect();
+    read.last_mut().unwrap().1 = None;
+    assert_eq!(export.remove_unreadable(&mut read), 1);
+    let handoff = Handoff::decode(&export.encode(read).unwrap()).unwrap();
+    let (successor, result) = leader.successor(handoff, false);
+    assert_eq!(result, Ok(()));
+    assert_eq!(successor.shard.view_queue(b"q").unwrap().ready, 4);
+}
+
+#[test]
 fn a_copied_backlog_is_not_sent_again_with_the_export() {
     let mut leader = leader_with_backlog(3_000);
     let mut decoder = HandoffDecoder::default();

@@ -31,6 +31,7 @@ mod copy;
 mod export;
 mod identity;
 mod import;
+mod losses;
 mod messages;
 mod runs;
 mod state;
