@@ -16,14 +16,15 @@
 //! |---|---|---|
 //! | Offering | asks the successor to reserve memory. | It stays, unless the move is forced. |
 //! | Copying | serves its clients, and sends the transient messages. | As for Offering. |
-//! | Closing | admits no clients, and closes those that cannot move. | It goes on after a timeout. |
+//! | Closing | admits no clients, and closes those that cannot move. | It stays, unless forced. |
 //! | Stopping | waits for the connections to finish their requests. | It stays, unless forced. |
 //! | Quiescing | waits for the entry nodes to stop sending input. | A late one is left out. |
 //! | Exported | has closed its log, and waits for the commit. | It stands for election again. |
 //! | Sending | suspends the connections, and sends the handoff. | It transfers, or stands again. |
 //! | Settled | keeps a copy of the handoff until the next promotion. | The copy expires. |
 //!
-//! `outgoing` takes these steps, `transport` carries the handoff, and `promotion` imports it.
+//! `outgoing` takes these steps, `transport` carries the handoff, and `promotion` imports it. If
+//! another node than the successor is elected, `retrieval` gets it the old leader's copy.
 //!
 //! # Why this is safe
 //!
@@ -35,6 +36,7 @@
 //! - A move can be cancelled only before Quiescing. After that the leadership ends, and the next
 //!   leader either imports the handoff or resumes the clients from their progress in the log.
 
+mod closing;
 mod connections;
 mod encoding;
 mod hand_over;
@@ -43,6 +45,7 @@ mod obstacles;
 mod outgoing;
 mod progress;
 mod promotion;
+mod retrieval;
 pub mod status;
 mod transport;
 
@@ -59,6 +62,7 @@ pub(crate) use obstacles::query_obstacles;
 pub(crate) use outgoing::{Plan, begin};
 pub use promotion::set_promotion_hook;
 pub(crate) use promotion::{report_transient_loss, run_promotion_hook, start_shard};
+pub(crate) use retrieval::retrieve_handoff;
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
@@ -71,6 +75,7 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     transport::serve(node, cluster);
     obstacles::serve(node, cluster);
     losses::serve(node, cluster);
+    retrieval::serve(node, cluster);
     status::serve(node, cluster);
     cluster
         .runtime

@@ -3,7 +3,7 @@
 //! In such a *move*, the leader sends its successor a [`Handoff`] with its transient messages and
 //! connections. *Promotion* is the moment at which the new leader starts its shard.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Instant;
@@ -39,6 +39,8 @@ pub struct MoveState {
     pub(crate) receive_budget: HandoffBudget,
     /// The handoffs that wait for this node's promotion.
     pub(crate) handoffs: Mutex<BTreeMap<GroupId, Handoff>>,
+    /// The handoffs that this node is making, by group and Raft term.
+    pub(crate) pending_exports: Mutex<BTreeSet<(GroupId, u64)>>,
     /// When and why a move was last cancelled.
     pub(crate) failures: Mutex<BTreeMap<GroupId, MoveFailure>>,
     pub(crate) forced: Mutex<ForcedMoves>,
@@ -158,6 +160,7 @@ impl MoveState {
             send_budget: HandoffBudget::new(bytes_max),
             receive_budget: HandoffBudget::new(bytes_max),
             handoffs: Mutex::default(),
+            pending_exports: Mutex::default(),
             failures: Mutex::default(),
             loss_terms: Mutex::default(),
             forced: Mutex::default(),

@@ -1,11 +1,14 @@
 """A move loses nothing or does not happen, unless an operator forces it or a signal stops the node."""
 
+import base64
 import contextlib
+import http.client
 import subprocess
 
 import pytest
 
 import rawamqp
+import rawamqp1
 from cluster import WAIT_SECONDS, Cluster
 from support.cluster_traffic import move
 from support.polling import until
@@ -94,3 +97,44 @@ def test_a_signal_stops_the_node_and_logs_the_loss(has_successor):
             until(lambda: sum(one["being_drained"] for one in leader.status()["nodes"]) == 2, "the drains")
         leader.stop()
         assert NAMED in leader.log
+
+
+@pytest.mark.parametrize("kind", ["exclusive", "auto_delete"])
+def test_messages_that_would_be_deleted_with_a_closed_connection_prevent_a_move(kind):
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader, other = cluster.leader(), cluster.followers()[0]
+        conn = rawamqp1.Conn.open(other.address("amqp"))
+        conn.sock.settimeout(WAIT_SECONDS)
+        session = conn.session()
+        address = session.declare("own", durable=False, **{kind: True})
+        receiver = session.receiver(address, 0)
+        session.sender(address).publish(b"kept")
+        leader.ctl("set_disk_free_limit", "1000000GB")
+        until(lambda: "queue 'own' would be lost" in leader.log, "the refused move")
+        said = leader.ctl("drain", code=REFUSED)
+        assert "queue 'own'" in said and "--force" in said, said
+        assert cluster.leader() is leader
+        receiver.grant(1)
+        message = receiver.receive()
+        assert message.body == b"kept"
+        receiver.settle(message)
+        until(lambda: cluster.leader() is not leader, "the move")
+
+
+def test_an_unfinished_http_request_prevents_a_move():
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader = cluster.leader()
+        conn = rawamqp.Conn.open(leader.target(), timeout=WAIT_SECONDS)
+        conn.call(conn.channel(), "queue.declare", queue="q", durable=True, timeout=WAIT_SECONDS)
+
+        def lines():
+            yield b'{"payload": "m"}\n' * 1000
+            until(lambda: ready(conn), "the first batch")
+            assert "HTTP request" in leader.ctl("drain", code=REFUSED)
+
+        upload = http.client.HTTPConnection(*leader.address("http"), timeout=WAIT_SECONDS)
+        upload.request("POST", "/api/queues/%2F/q/import", lines(), {
+            "Authorization": f"Basic {base64.b64encode(b'guest:guest').decode()}",
+            "Content-Type": "application/x-ndjson"})
+        assert upload.getresponse().status == 200
+        assert cluster.leader() is leader and ready(conn) == 1000

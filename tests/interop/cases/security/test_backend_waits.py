@@ -4,6 +4,7 @@ import contextlib
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -14,7 +15,7 @@ from cluster import WAIT_SECONDS, Cluster
 from conftest import declare, get_all, put, ready_count
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
-from support.cluster_traffic import move
+from support.cluster_traffic import add_vhost, metric, move
 from support.expiry import session
 from support.http_backend import PATIENT, backend  # noqa: F401
 from support.polling import until
@@ -24,6 +25,7 @@ from test_catalog import ADA
 from tls_fixtures import pki  # noqa: F401
 
 APP = {"user": "app", "password": "secret"}
+DELAYED = "delaying a promotion for a test"
 
 
 class Gate:
@@ -58,9 +60,30 @@ def nodes(backend, tmp_path, monkeypatch, request):  # noqa: F811
     config = tmp_path / "backend.toml"
     config.write_text(backend.settings)
     monkeypatch.setenv("MENZIL_CONFIG", str(config))
+    monkeypatch.setenv("MENZIL_TEST_SLOW_PROMOTIONS", str(tmp_path))
     settings = PATIENT | {"cluster_node_timeout_ms": 5000} | getattr(request, "param", {})
     with Cluster(3, [f"{key}={value}" for key, value in settings.items()], binary()) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def promotion_hold(nodes, tmp_path):
+    """The next leader of the virtual host `held` does not start until this file is removed."""
+    if DELAYED.encode() not in Path(binary()).read_bytes():
+        pytest.skip("only a debug build can delay a promotion")
+    add_vhost(nodes[0], "held")
+    nodes[0].ctl("add_user", "app", "secret")
+    nodes[0].ctl("set_permissions", "-p", "held", "app", ".*", ".*", ".*")
+    nodes.wait_until_replicated()
+    nodes[0].api("PUT", "queues/held/q", {"durable": True})
+    hold = tmp_path / "held"
+    hold.touch()
+    yield hold
+    hold.unlink(missing_ok=True)
+
+
+def await_waiting_relay(entry):
+    until(lambda: metric([entry], "menzil_cluster_connections_waiting"), "the relay to wait")
 
 
 def device_of(entry, **options):
@@ -181,6 +204,51 @@ def test_a_close_during_a_move_executes_the_arrived_input(nodes, gate, amqp):  #
     conn.expect(1, "basic.ack", timeout=WAIT_SECONDS)
     conn.expect_connection_close(320, timeout=WAIT_SECONDS)
     assert ready_count(amqp(entry), 1, "q") == 1
+
+
+def test_a_close_while_the_relay_waits_executes_the_arrived_input(nodes, promotion_hold, amqp):  # noqa: F811
+    entry, successor = nodes.followers("held")
+    conn = amqp(entry, vhost="held", **APP)
+    conn.call(1, "confirm.select")
+    with ThreadPoolExecutor() as pool:
+        moved = pool.submit(move, "held", successor)
+        until(lambda: DELAYED in successor.log, "the promotion to begin")
+        await_waiting_relay(entry)
+        conn.publish(1, "", "q")
+        entry.api("DELETE", "connections/username/app")
+        promotion_hold.unlink()
+        moved.result()
+    conn.expect(1, "basic.ack", timeout=WAIT_SECONDS)
+    conn.expect_connection_close(320, timeout=WAIT_SECONDS)
+    assert ready_count(amqp(entry, vhost="held", **APP), 1, "q") == 1
+
+
+def test_a_leader_that_is_elected_in_place_of_the_successor_gets_the_handoff(
+        nodes, gate, promotion_hold, amqp):  # noqa: F811
+    leader = nodes.leader("held")
+    entry, successor = nodes.followers("held")
+    conn = amqp(entry, vhost="held", **ADA)
+    conn.publish(1, "", "q", b"transient")
+    witness = amqp1_session(leader.address("amqp"), "held")
+    conn.send(1, "queue.declare", queue="slow", durable=True)
+    gate.await_check()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(leader.api, "POST", "cluster/transfers", {"vhost": "held", "node": successor.name})
+        witness.conn.expect("close")
+        witness.conn.sock.close()
+        successor.pause()
+        gate.opened.set()
+        await_waiting_relay(entry)
+        # The old leader exports its state, and is then absent from the election.
+        time.sleep(2)
+        leader.pause()
+        successor.kill()
+        successor.start()
+        until(lambda: DELAYED in entry.log + successor.log, "the election")
+        leader.resume()
+    nodes.wait_for(lambda statuses: all(one["running"] for status in statuses for one in status["nodes"]), "all nodes")
+    promotion_hold.unlink()
+    assert get_all(amqp(entry, vhost="held", **APP), 1, "q") == [b"transient"]
 
 
 def test_the_messages_behind_a_denied_backlog_need_no_check_after_connack(node, backend, gate):  # noqa: F811

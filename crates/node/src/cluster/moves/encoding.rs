@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use menzil_base::log;
 use menzil_core::{FetchRequest, HandoffCopy, HandoffExport};
 use menzil_model::{Message, Sequence};
 
+use super::promotion;
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::{Node, fetcher};
 
@@ -25,12 +27,23 @@ pub(super) fn encode_part(
     Ok(copy.encode_part(messages)?.map(<[u8]>::to_vec))
 }
 
+/// The move can no longer be cancelled, so this leaves out and reports unreadable messages.
 pub(super) fn encode_export(
     node: &Node,
     shard: &ShardDriver,
-    export: HandoffExport,
+    mut export: HandoffExport,
 ) -> Result<Vec<u8>, String> {
-    let messages = read_messages(node, shard, export.pending_disk_reads());
+    let mut messages = read_messages(node, shard, export.pending_disk_reads());
+    let lost_count = export.remove_unreadable(&mut messages);
+    if lost_count > 0
+        && let Some(leadership) = shard.commit_progress.leadership()
+    {
+        log::error(
+            "a virtual host moves without the transient messages that cannot be read from disk",
+            &[("virtual_host", &shard.name), ("messages", &lost_count)],
+        );
+        promotion::count_transient_loss(node, &shard.name, leadership.term);
+    }
     export.encode(messages)
 }
 

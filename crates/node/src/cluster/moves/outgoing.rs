@@ -3,7 +3,7 @@
 //! protocol state of connections. The parent module describes the steps.
 //!
 //! Invariant: every step ends once it makes no progress, and however the move ends, the engine's
-//! plan is completed or cancelled. The old leader keeps the handoff, in case it is elected again.
+//! plan is completed or cancelled. The old leader keeps the handoff, in case the successor fails.
 
 use std::io;
 use std::sync::Arc;
@@ -17,8 +17,10 @@ use menzil_core::{HandoffCopy, HandoffExport};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::closing::{self, Survives};
 use super::connections::{StoppedConnections, late_connection_reason};
 use super::losses::{self, TransientMessages};
+use super::retrieval::PendingExport;
 use super::transport::{self, Refusal, Successor};
 use super::{connections, encoding, hand_over, obstacles, progress, promotion, step_timeout};
 use crate::cluster::state::Cluster;
@@ -30,14 +32,6 @@ use crate::driver::shard_driver::{ShardDriver, ShardExport};
 /// How long an offer is repeated after failures of its connection.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
-/// How long the move waits for clients that are being admitted and for read-only HTTP requests.
-const ADMISSION_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long HTTP requests and the connections that cannot move to the successor may take to execute
-/// their input. No other connection pauses yet.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long shovels, federation links and bridges may take to settle their messages and disconnect.
-const LINKS_TIMEOUT: Duration = Duration::from_secs(5);
-const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes by which the copy may exceed the estimate, because publishers continue meanwhile.
 const COPY_GROWTH_BYTES_MAX: u64 = transport::GROWTH_BYTES_MAX / 2;
@@ -69,6 +63,8 @@ struct Move {
     is_force_requested: bool,
     /// The previous attempt has just failed.
     is_retry: bool,
+    /// The successor, once it has acknowledged the handoff.
+    recipient: Option<NodeId>,
 }
 
 /// Starts the move. Call it only after the group's promotion has finished.
@@ -91,6 +87,7 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         shard,
         plan,
         is_decided: false,
+        recipient: None,
         is_force_requested,
         is_retry: obstacles::recent_failure(&node, group).is_some(),
     };
@@ -137,13 +134,16 @@ impl Move {
             return;
         }
 
-        self.finish_input(ConnectionHandle::can_move).await;
+        if !self.finish_input(cluster, ConnectionHandle::can_move).await {
+            return;
+        }
         let local_copy = self.hand_off(node, cluster, successor, copy).await;
 
         // The move stops counting as running, but its memory stays reserved for the copy.
+        let recipient = self.recipient;
         drop(self);
         if let Some(local_copy) = local_copy {
-            local_copy.wait_until_obsolete(cluster).await;
+            local_copy.keep_for_next_leader(cluster, recipient).await;
         }
     }
 
@@ -155,7 +155,12 @@ impl Move {
         let is_confirmed = || cluster.engine().confirm_transfer(leadership);
         while is_confirmed() {
             let connect = Box::pin(Successor::connect(
-                &self.node, cluster, *to, leadership, bytes,
+                &self.node,
+                cluster,
+                *to,
+                leadership.group,
+                leadership.raft_term(),
+                bytes,
             ));
             let connect = async { Some(connect.await) };
             match cluster.while_alive(*to, connect).await? {
@@ -222,17 +227,18 @@ impl Move {
         // Closing a connection deletes its exclusive queues, so their messages are counted first.
         let count = |_: &Node, shard: &ShardDriver| TransientMessages::count(shard);
         let messages_before = self.run_blocking(count).await.flatten();
-        self.finish_input(ConnectionHandle::can_resume).await;
+        if !self
+            .finish_input(cluster, ConnectionHandle::can_resume)
+            .await
+        {
+            return;
+        }
         let prepare = |node: &Node, shard: &ShardDriver| {
             shard.with_batch(node, |batch, _| batch.prepare_transfer());
         };
         self.run_blocking(prepare).await;
         // The closed connections get no confirm once the leadership has ended.
-        let _ = timeout(
-            COMMIT_TIMEOUT,
-            self.node.log.sync(&self.shard.commit_progress),
-        )
-        .await;
+        self.sync_log().await;
 
         if self.is_forced() {
             let messages = self.run_blocking(count).await.flatten();
@@ -265,29 +271,19 @@ impl Move {
         self.is_decided
     }
 
-    /// Stops admitting clients, which also suspends expiry in the shard. Then waits for HTTP
-    /// requests, stops the links, and closes the connections for which `survives` is false.
-    async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
-        self.plan.leadership.pause_admission();
-        let _ = timeout(ADMISSION_TIMEOUT, self.shard.wait_for_admissions()).await;
-        let requests = timeout(CLOSE_TIMEOUT, self.shard.wait_for_requests());
-        let close = async {
-            // The links stop first, because they can use connections to this virtual host.
-            let _ = timeout(LINKS_TIMEOUT, self.shard.stop_links()).await;
-            self.close_connections(survives).await;
-        };
-        let _ = tokio::join!(requests, close);
+    /// Ends the work that cannot move. Returns false if the leader must stay instead.
+    async fn finish_input(&self, cluster: &Cluster, survives: Survives) -> bool {
+        let is_forced = || self.is_forced();
+        closing::finish_input(&self.shard, &self.plan.leadership, survives, is_forced)
+            .await
+            .inspect_err(|reason| self.give_up(cluster, reason))
+            .is_ok()
     }
 
-    /// Closes the connections for which `survives` is false, while this node can still execute
-    /// their input.
-    async fn close_connections(&self, survives: fn(&ConnectionHandle) -> bool) {
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
-        let close = move |_: &Node, shard: &ShardDriver| shard.close_for_transfer(survives);
-        // `close_for_transfer` returns true while such connections remain.
-        while self.run_blocking(close).await == Some(true) && Instant::now() < deadline {
-            sleep(CLOSE_CHECK_INTERVAL).await;
-        }
+    /// Waits for the commit of all facts so far. Returns false if that fails or times out.
+    async fn sync_log(&self) -> bool {
+        let synced = self.node.log.sync(&self.shard.commit_progress);
+        matches!(timeout(COMMIT_TIMEOUT, synced).await, Ok(Ok(())))
     }
 
     /// Pauses the connections, sends the handoff and ends the leadership. Returns this node's copy
@@ -319,8 +315,10 @@ impl Move {
             self.give_up(cluster, &late_connection_reason(node, late));
             return None;
         }
-        // The successor or the majority may have been lost while the connections stopped.
-        if !cluster.engine().confirm_transfer(&self.plan.leadership) {
+        // The successor or the majority may have been lost while the connections stopped. A
+        // commit shows that sooner than the node timeout does.
+        let can_commit = self.is_forced() || self.sync_log().await;
+        if !can_commit || !cluster.engine().confirm_transfer(&self.plan.leadership) {
             self.shard.withdraw_move();
             return None;
         }
@@ -331,6 +329,7 @@ impl Move {
             .collect();
 
         // Export: this closes the log, so the leadership cannot continue afterwards.
+        let pending_export = PendingExport::begin(node, &self.plan.leadership);
         let copied_bytes = copy.as_ref().map_or(0, HandoffCopy::encoded_bytes);
         let export =
             move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients, copy);
@@ -374,10 +373,12 @@ impl Move {
         let encoded_clients = transport::encode_clients(position, &clients);
         let moved_count = clients.len();
         local_copy.set_clients(clients);
+        drop(pending_export);
         let size = bytes.len() + encoded_clients.len();
         let remainder = bytes.slice(copied_bytes..);
         let send = successor.finish(node, &remainder, &encoded_clients);
         let sent = self.while_successor_lives(cluster, send).await;
+        self.recipient = sent.is_ok().then_some(self.plan.to);
 
         let decision = match &sent {
             Ok(()) => Decision::Transfer,

@@ -13,17 +13,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_cluster::{GroupId, Leadership};
+use menzil_cluster::{GroupId, Leadership, NodeId};
 use menzil_core::{Log, Shard};
 use menzil_model::{ConnectionId, Name};
 
+use super::status::MoveStatus;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::move_state::{Handoff, MovedClient, Promotion, PromotionHook, ShardState};
 use crate::driver::shard_driver::ShardDriver;
+use crate::feature_level;
 
 /// How long a handoff waits for the next leader's promotion.
-const PROMOTION_TIMEOUT: Duration = Duration::from_mins(1);
+pub(super) const PROMOTION_TIMEOUT: Duration = Duration::from_mins(1);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A guard for a handoff that waits for this node's promotion. Dropping it discards the handoff.
 pub(super) struct StoredHandoff<'a> {
@@ -56,7 +59,7 @@ impl StoredHandoff<'_> {
     }
 
     /// Completes when this node has used the handoff, another node leads, or the time is up.
-    pub(super) async fn wait_until_obsolete(self, cluster: &Cluster) {
+    pub(super) async fn wait_until_obsolete(&self, cluster: &Cluster) {
         let mut changes = cluster.view.subscribe();
         let local_id = cluster.local_id();
         let is_replaced = || {
@@ -73,6 +76,30 @@ impl StoredHandoff<'_> {
             }
         };
         let _ = tokio::time::timeout(PROMOTION_TIMEOUT, self.node.until_stopped(obsolete)).await;
+    }
+
+    /// Keeps the old leader's copy until the next leader has started, because that node may ask for
+    /// it. `recipient` is the node that has acknowledged the handoff.
+    pub(super) async fn keep_for_next_leader(self, cluster: &Cluster, recipient: Option<NodeId>) {
+        self.wait_until_obsolete(cluster).await;
+        if !self.node.has_feature_level(feature_level::RELEASE_0_4) {
+            return;
+        }
+        let leader_without_handoff = || {
+            let leader = cluster.view().claims.get(&self.group)?.leader;
+            let is_stored = self.is_in(&self.node.moves.handoffs.lock());
+            (is_stored && Some(leader) != recipient).then_some(leader)
+        };
+        let started = async {
+            while let Some(leader) = leader_without_handoff() {
+                let status = MoveStatus::query(self.node, cluster).await;
+                if status.has_started(leader, self.group) {
+                    break;
+                }
+                tokio::time::sleep(START_POLL_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(PROMOTION_TIMEOUT, self.node.until_stopped(started)).await;
     }
 
     fn is_in(&self, handoffs: &BTreeMap<GroupId, Handoff>) -> bool {
@@ -204,6 +231,11 @@ pub(crate) fn report_transient_loss(node: &Node, name: &Name, term: u64) {
          in durable queues survive the failure of a node",
         &[("virtual_host", name), ("term", &term)],
     );
+    count_transient_loss(node, name, term);
+}
+
+/// Raises the event and increases the metrics for a loss of transient messages.
+pub(super) fn count_transient_loss(node: &Node, name: &Name, term: u64) {
     node.events
         .raise("vhost.transient_loss", &[("name", name), ("term", &term)]);
     node.moves.counters.lock().transient_losses += 1;

@@ -60,6 +60,11 @@ impl MoveStatus {
             .is_some_and(|status| !status.serving.contains(&group.0))
     }
 
+    /// Whether `leader` is known to have started the group's shard.
+    pub(super) fn has_started(&self, leader: NodeId, group: GroupId) -> bool {
+        self.0.contains_key(&leader) && !self.is_starting(leader, group)
+    }
+
     /// Returns the last term that began without the previous leader's transient messages.
     pub(super) fn loss_term(&self, group: GroupId) -> Option<u64> {
         self.0

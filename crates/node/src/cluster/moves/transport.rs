@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use menzil_cluster::{GroupId, Leadership, LogPosition, NodeId};
+use menzil_cluster::{GroupId, LogPosition, NodeId};
 use menzil_core::HandoffDecoder;
 use menzil_core::resume::{ClientId, put_list, put_numbers, read_list, read_numbers};
 use menzil_model::wire::{Reader, Writer as _};
@@ -78,7 +78,8 @@ impl Successor {
         node: &Node,
         cluster: &Cluster,
         to: NodeId,
-        leadership: &Leadership,
+        group: GroupId,
+        term: u64,
         bytes: u64,
     ) -> Result<Self, Refusal> {
         let version = if node.has_feature_level(feature_level::RELEASE_0_4) {
@@ -88,10 +89,7 @@ impl Successor {
         };
         let mut stream = Box::new(cluster.peers.open(to, SERVICE).await?);
         let mut offer = Vec::new();
-        put_numbers(
-            [version, leadership.group.0, leadership.raft_term(), bytes],
-            &mut offer,
-        );
+        put_numbers([version, group.0, term, bytes], &mut offer);
         write_frame(&mut stream, &offer).await?;
         let mut successor = Self { stream, version };
         successor.send(node, &[]).await?;

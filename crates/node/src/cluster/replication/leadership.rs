@@ -132,6 +132,7 @@ fn promote(
     mut shard: Shard,
 ) {
     delay_promotion_for_test(name, &leadership);
+    moves::retrieve_handoff(node, cluster, &leadership);
     let commit_progress = ShardCommitProgress::Leader(Arc::clone(&leadership));
     let now_ms = leadership.time_ms(node.clock.now_ms());
     let rules = owners::rule_checker(node).effective_rules(name);

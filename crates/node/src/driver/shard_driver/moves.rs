@@ -9,7 +9,7 @@ use std::sync::Arc;
 use menzil_cluster::ClosedLog;
 use menzil_core::resume::ClientId;
 use menzil_core::{HandoffCopy, HandoffExport, Shard};
-use menzil_model::ConnectionId;
+use menzil_model::{ConnectionId, Name};
 use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
 use super::{ShardDriver, State};
@@ -77,6 +77,21 @@ impl ShardDriver {
     /// Completes when no [`AdmissionGuard`] is held.
     pub(crate) async fn wait_for_admissions(&self) {
         drop(self.admissions.write().await);
+    }
+
+    /// Returns a queue whose messages [`Self::close_for_transfer`] would lose.
+    pub(crate) fn find_backlog_lost_by_closing(
+        &self,
+        survives: fn(&ConnectionHandle) -> bool,
+    ) -> Option<Name> {
+        let state = self.state.lock();
+        let closed = state
+            .connections
+            .values()
+            .filter(|connection| !survives(connection))
+            .map(|connection| connection.id)
+            .collect();
+        state.shard.find_backlog_ending_with(&closed)
     }
 
     /// Asks the connections that would not survive a change of leader to close. Returns whether
