@@ -20,7 +20,8 @@ use crate::engine::{Event, TICK_MS};
 use crate::group::GroupId;
 use crate::proposal::Urgency;
 
-/// The longest suspension. It covers a gap of 5 seconds, new connections and an election.
+/// The longest suspension. It covers a gap of 5 seconds, new connections and an election. The host
+/// must wait longer than this before it drops the clients of an unreachable node.
 const SUSPENSION_TICKS_MAX: u64 = 8000 / TICK_MS;
 
 pub(super) struct Suspension {

@@ -59,6 +59,16 @@ def test_clients_and_transient_messages_survive_a_pause_of_both_followers(scene,
     assert metric(scene.cluster, "menzil_cluster_transient_losses_total") == 0
 
 
+def test_the_clients_of_followers_stay_if_the_majority_returns_at_the_end_of_a_suspension(scene):
+    owners = [with_transient_message(scene, node) for node in (scene.entry, scene.third)]
+    pause_majority(scene, scene.entry, scene.third)
+    time.sleep(7.1)
+    scene.entry.resume()
+    scene.third.resume()
+    assert [confirmed(conn, "", name) for conn, name in owners] == [2, 2]
+    assert all(ready(conn, name) for conn, name in owners)
+
+
 def test_nothing_is_confirmed_or_delivered_until_the_majority_returns(scene):
     publisher, consumer, subscriber = scene.amqp(scene.leader), scene.amqp(scene.leader), scene.mqtt(scene.leader)
     publisher.call(1, "queue.declare", queue="stored", durable=True, timeout=WAIT)

@@ -29,9 +29,10 @@ const SERVICE: &str = "trunk-1";
 const TRUNKS_PER_NODE: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a trunk waits for a node that counts as down. This covers a fault of 5 seconds, and the
-/// time that the nodes need to reconnect after it.
-const GAP_TIMEOUT: Duration = Duration::from_secs(7);
+/// How long a trunk waits for a node that counts as down. This must exceed the 8 seconds for which
+/// a leader without a majority keeps its shard. Otherwise, that leader would drop the clients of
+/// the other nodes, and commit their removal when it is elected again.
+const GAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A trunk fails if the other host takes none of its output for this long.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MS_MAX: u32 = 30_000;
