@@ -29,6 +29,7 @@ use menzil_node::auth::voucher;
 use menzil_node::cluster::moves::{MovedClient, Promotion, set_promotion_hook};
 use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::time::timeout;
@@ -48,6 +49,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a move waits for the trunks of a node that has just become reachable.
 const TRUNK_TIMEOUT: Duration = Duration::from_millis(500);
+/// A lost leader that returns within this time is told which of its clients were abandoned.
+const RETURN_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The offers of a move are sent in groups of this size, so that they share writes to the trunks.
 const OFFERS_PER_GROUP: usize = 128;
@@ -125,6 +128,40 @@ impl Takeover {
             });
         }
         self.shard.abandon_clients(&self.node, &abandoned);
+        if let Some(entry_node) = lost_leader
+            && !abandoned.is_empty()
+        {
+            self.refuse_on_return(entry_node, abandoned);
+        }
+    }
+
+    /// Has an unreachable entry node close its abandoned clients when it returns, because they
+    /// would otherwise wait for an offer. Only an offer names a client, so each refusal follows one.
+    fn refuse_on_return(&self, entry_node: u64, clients: Vec<ClientId>) {
+        let Some(cluster) = &self.node.cluster else {
+            return;
+        };
+        let trunks = Arc::clone(&cluster.trunks);
+        let mut views = cluster.view.subscribe();
+        let term = self.term;
+        let refusal = TunnelMessage::Refused(lost_leader_text(&self.shard.name)).encode();
+        tokio::spawn(timeout(RETURN_TIMEOUT, async move {
+            while !views.borrow_and_update().live_nodes.contains(&entry_node) {
+                views.changed().await.ok()?;
+            }
+            for client in clients {
+                let substream = trunks.open(entry_node).await.ok()?;
+                let offer = TunnelMessage::Offer {
+                    client,
+                    term,
+                    progress: None,
+                };
+                substream.send_control(&offer.encode());
+                substream.send_control(&refusal);
+                substream.close();
+            }
+            Some(())
+        }));
     }
 
     /// Offers to resume one client. Returns `None` if its entry node does not accept the offer.
