@@ -104,9 +104,13 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Whether this replica is a quiescent follower whose leader is alive and still claims the group.
+    ///
+    /// The catalog is excluded, so that its leadership moves to a node that all others can reach.
+    /// That loses nothing, whereas a node without the catalog must give up its virtual hosts.
     pub(super) fn follows_idle_leader(&self, context: &ReplicaContext<D>) -> bool {
         let raft = &self.raw_node.raft;
-        self.timers.is_quiescent
+        self.group != GroupId::CATALOG
+            && self.timers.is_quiescent
             && context
                 .nodes
                 .claimed_term(raft.leader_id, self.group)

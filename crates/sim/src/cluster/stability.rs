@@ -1,4 +1,4 @@
-//! Checks that leaders stay through faults that leave them a majority.
+//! Checks that the leaders of virtual hosts stay through faults that leave them a majority.
 //!
 //! The run has one fault at a time: a cut or slow link, a paused follower, or a long batch of
 //! commands on the leader. Clients are idle in most rounds, because an idle Raft group sends no
@@ -113,12 +113,13 @@ impl World {
         ensure(has_caught_up, || "a follower stays behind".into())
     }
 
-    /// Returns the term of each group that the founding node leads.
+    /// Returns the term of each virtual host that the founding node leads.
     fn led_terms(&self) -> BTreeMap<GroupId, u64> {
         let engine = &self.hosts[&LEADER].engine;
         let led_term = |group| {
             let status = engine.status(group)?;
-            (status.leader == Some(LEADER)).then_some((group, status.term))
+            (group != GroupId::CATALOG && status.leader == Some(LEADER))
+                .then_some((group, status.term))
         };
         engine.groups().into_iter().filter_map(led_term).collect()
     }

@@ -1,9 +1,11 @@
 """What a cluster does behind a partial partition. Each case runs in network namespaces of its own."""
 
+import contextlib
 import functools
 import os
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -68,6 +70,21 @@ def serves(node, vhost):
     return True
 
 
+@contextlib.contextmanager
+def busy_catalog(leader):
+    """Keeps the catalog on its leader. An idle catalog would elect the node that reaches both others."""
+    def change():
+        while not is_done.wait(0.05):
+            leader.api().put("global-parameters/busy", {"value": time.time()})
+
+    is_done = threading.Event()
+    thread = threading.Thread(target=change, daemon=True)
+    thread.start()
+    yield
+    is_done.set()
+    thread.join()
+
+
 @in_namespaces(5)
 def test_a_deleted_user_stops_behind_a_partition(cluster):
     api = cluster[0].api()
@@ -112,10 +129,26 @@ def test_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
     assert group(leader.status(), "a")["term"] == term, "an idle leader with a majority was deposed"
 
     # A leader without the current catalog gives its virtual host to a node that has it.
-    cut([leader], [first])
-    until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")
-    assert serves(third, "a")
+    with busy_catalog(first):
+        cut([leader], [first])
+        until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")
+        assert serves(third, "a")
     conn.expect_connection_close(320, timeout=WAIT_SECONDS)
+
+
+@in_namespaces(3)
+def test_an_idle_catalog_moves_to_the_node_that_reaches_both_others(cluster):
+    add_vhost(cluster[0], "a")
+    cluster.wait_until_replicated()
+    first, leader = cluster.leader(None), cluster.leader("a")
+    (third,) = set(cluster) - {first, leader}
+    conn = rawamqp.Conn.open(leader.target("a"), timeout=WAIT_SECONDS)
+    time.sleep(1)  # The catalog becomes idle.
+    cut([leader], [first])
+    until(lambda: group(third.status(), None)["leader"] == third.name, "the catalog to move")
+    time.sleep(12)  # A node without the catalog would close its virtual hosts in this time.
+    conn.channel(1)
+    assert serves(leader, "a") and serves(first, "/")
 
 
 if __name__ == "__main__":
