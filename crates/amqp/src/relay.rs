@@ -24,6 +24,7 @@ mod channels;
 mod content;
 mod deliveries;
 mod frame_log;
+mod held_tags;
 mod input;
 mod notices;
 mod output;

@@ -433,10 +433,15 @@ impl Channel {
             self.settings
                 .record_early_delivery(consumer_tag, last_tag, frames);
         }
-        let needs_ack = self
+        let holder = self
             .settings
             .record_delivery(consumer_tag, last_tag, frames);
-        let unsettled = if needs_ack { count } else { 0 };
+        let unsettled = if let Some(holder) = holder {
+            self.deliveries.held.add(holder, last_tag, count);
+            count
+        } else {
+            0
+        };
         self.deliveries.deliver(last_tag, unsettled);
     }
 

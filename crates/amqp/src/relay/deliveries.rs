@@ -3,15 +3,19 @@
 //! does not know the tag.
 //!
 //! The relay, which forwards a connection to the leader, uses this state to recognize settlements
-//! (acks, nacks and rejects) of stale tags. It stores only counts, not the tags.
+//! (acks, nacks and rejects) of stale tags.
 
 use menzil_core::resume::ChannelState;
+
+use super::held_tags::HeldTags;
 
 #[derive(Debug, Default)]
 pub(super) struct Deliveries {
     pub(super) last_tag: u64,
     /// An upper bound on the deliveries that the client has yet to settle, without stale ones.
     pub(super) unsettled: u64,
+    /// The unsettled tags of consumers, including stale ones.
+    pub(super) held: HeldTags,
     /// Tags up to this one are stale.
     stale_through: u64,
     /// An upper bound on the stale deliveries that the client has yet to settle.
@@ -44,6 +48,7 @@ impl Deliveries {
         Self {
             last_tag: state.last_tag,
             unsettled: state.pending_work.deliveries,
+            held: HeldTags::starting_after(state.last_tag),
             ..Self::default()
         }
     }
@@ -68,7 +73,9 @@ impl Deliveries {
 
     /// Returns the last stale tag if the leader must now be told that it is settled.
     pub(super) fn take_due_notice(&mut self) -> Option<u64> {
-        let is_due = self.stale_unsettled == 0 && std::mem::take(&mut self.owes_notice);
+        let is_settled =
+            self.stale_unsettled == 0 || !self.held.may_have_any_through(self.stale_through);
+        let is_due = is_settled && std::mem::take(&mut self.owes_notice);
         is_due.then_some(self.stale_through)
     }
 
@@ -88,6 +95,11 @@ impl Deliveries {
     pub(super) fn settle(&mut self, tag: u64, multiple: bool) -> SettlementTarget {
         if multiple && tag == 0 {
             return self.settle_all();
+        }
+        if multiple {
+            self.held.remove_through(tag);
+        } else {
+            self.held.remove(tag);
         }
         if (1..=self.stale_through).contains(&tag) {
             let later_deliveries = self.stale_through - tag;
@@ -128,6 +140,7 @@ impl Deliveries {
             SettlementTarget::Ambiguous
         } else {
             self.ambiguous_through = 0;
+            self.held.remove_through(self.last_tag);
             SettlementTarget::Current(std::mem::take(&mut self.unsettled))
         }
     }
@@ -147,6 +160,11 @@ impl Deliveries {
 
     /// Marks all deliveries so far as stale, after the leader's crash.
     pub(super) fn mark_all_stale(&mut self) {
+        // The counts also cover untracked tags, `basic.recover` and discarded settlements of tag 0.
+        self.held.remove_through(self.settled_through());
+        if self.stale_unsettled == 0 {
+            self.held.remove_through(self.stale_through);
+        }
         self.stale_through = self.last_tag;
         self.ambiguous_through = 0;
         if self.unsettled > 0 {

@@ -215,9 +215,7 @@ impl Channel {
         }
 
         self.deliveries.mark_all_stale();
-        self.deliveries.owes_notice = self
-            .settings
-            .update_histories(self.deliveries.settled_through());
+        self.deliveries.owes_notice = self.settings.update_histories(&self.deliveries);
         // The incomplete requests are sent again, so their numbers continue after the executed
         // ones.
         self.requests.completed = self.requests.executed;

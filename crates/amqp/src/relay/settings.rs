@@ -8,6 +8,8 @@ use menzil_core::resume::{ChannelState, ConsumerState, DeliveryHistory};
 use menzil_model::{Name, Table};
 
 use super::content::next_stream_offset;
+use super::deliveries::Deliveries;
+use super::held_tags::Recipient;
 use crate::inbound::request::strip_line_breaks;
 use crate::methods::{BasicConsume, BasicQos, Method};
 
@@ -142,25 +144,33 @@ impl ChannelSettings {
         self.consumers.len()
     }
 
-    /// Records a consumer's latest delivery, which is at the start of `frames`. Returns whether it
-    /// needs a settlement.
+    /// Records a consumer's latest delivery, which is at the start of `frames`. Returns its
+    /// recipient if it needs a settlement.
     #[inline]
-    pub(super) fn record_delivery(&mut self, consumer_tag: &[u8], tag: u64, frames: &[u8]) -> bool {
+    pub(super) fn record_delivery(
+        &mut self,
+        consumer_tag: &[u8],
+        tag: u64,
+        frames: &[u8],
+    ) -> Option<Recipient> {
         let Some(Consumer {
-            last_tag, state, ..
+            serial,
+            last_tag,
+            state,
         }) = self.consumers.get_mut(consumer_tag)
         else {
-            return true;
+            return Some(Recipient::Unknown);
         };
         // Every delivery from a stream has an offset, so other consumers are examined only once.
         if state.history == DeliveryHistory::Empty || state.next_offset.is_some() {
             state.next_offset = next_stream_offset(frames);
             state.history = DeliveryHistory::Settled;
         }
-        if !state.no_ack {
-            *last_tag = tag;
+        if state.no_ack {
+            return None;
         }
-        !state.no_ack
+        *last_tag = tag;
+        Some(Recipient::Consumer(*serial))
     }
 
     /// Records a delivery that has overtaken the progress of its `basic.consume`.
@@ -171,15 +181,16 @@ impl ChannelSettings {
         );
     }
 
-    /// Updates the consumers' histories, given that all tags up to `settled_through` are settled.
-    /// Returns whether any consumer may hold a delivery.
-    pub(super) fn update_histories(&mut self, settled_through: u64) -> bool {
+    /// Updates the consumers' histories. Returns whether any consumer may hold a delivery.
+    pub(super) fn update_histories(&mut self, deliveries: &Deliveries) -> bool {
         let mut has_holder = false;
         for Consumer {
-            last_tag, state, ..
+            serial,
+            last_tag,
+            state,
         } in self.consumers.values_mut()
         {
-            if *last_tag > settled_through {
+            if *last_tag > deliveries.settled_through() && deliveries.held.may_be_held_by(*serial) {
                 state.history = DeliveryHistory::Unsettled;
                 has_holder = true;
             } else if state.history == DeliveryHistory::Unsettled {

@@ -67,6 +67,31 @@ def test_a_group_continues_when_its_holder_has_acknowledged(scene):
         assert holder.call(1, "queue.declare", queue=name, passive=True, timeout=WAIT).consumer_count == 2
 
 
+def test_a_group_does_not_wait_for_a_consumer_that_has_settled_its_deliveries(scene):
+    conn, other = scene.amqp(scene.entry), scene.amqp(scene.third)
+    # Tags 1 to 3 are from the queue with groups, and tag 4 is from another queue.
+    cases = [(2, True, [(3, True)]), (3, False, [(4, False), (3, True)]),
+             (4, False, [(2, False), (3, False), (1, False)])]
+    for channel, no_ack, acks in cases:
+        name = f"{scene.name}-{channel}"
+        fill(conn, name, numbered(3), {"x-group-header": "group"})
+        fill(conn, f"{name}-plain", numbered(1), {})
+        consume(conn, channel, name, 3)
+        delivered(conn, 3, channel)
+        conn.call(channel, "basic.consume", queue=f"{name}-plain", no_ack=no_ack, timeout=WAIT)
+        delivered(conn, 1, channel)
+        for tag, multiple in acks:
+            conn.send(channel, "basic.ack", delivery_tag=tag, multiple=multiple)
+        consume(other, channel, name, 3)
+    confirmed(conn, "", f"{scene.name}-2-plain", b"commits the acknowledgements", **PERSISTENT)
+    scene.kill_leader()
+    for channel, _, _ in cases:
+        name = f"{scene.name}-{channel}"
+        confirmed(conn, "", name, b"later", headers={"group": "a"}, **PERSISTENT)
+        until(lambda name=name: ready(conn, name) == 0)
+        assert conn.call(1, "queue.declare", queue=name, passive=True, timeout=WAIT).consumer_count == 2
+
+
 def test_acknowledging_everything_continues_or_closes_the_channel_without_loss(scene):
     conn, twice, once = scene.amqp(scene.entry), 2, 3
     for channel in twice, once:
