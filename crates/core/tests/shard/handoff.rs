@@ -175,6 +175,19 @@ fn the_export_carries_what_exceeds_the_limit_of_the_copy() {
 }
 
 #[test]
+fn the_copy_ends_once_publishers_have_filled_the_shard_beyond_its_limit() {
+    let mut leader = leader_with_backlog(3_000);
+    leader.copy = Some(HandoffCopy::new(4 << 20));
+    assert!(leader.copy_part(true).unwrap().is_some());
+    for number in 0..150 {
+        send(&mut leader, "q", &format!("{number:60000}"), 1);
+    }
+    assert!(leader.copy_part(true).unwrap().is_none());
+    leader.move_with(&[1], false);
+    assert_eq!(leader.shard.count_transient_messages(usize::MAX), 3_150);
+}
+
+#[test]
 fn a_failed_read_ends_the_copy_and_never_becomes_an_empty_message() {
     let mut leader = leader_with_backlog(2);
     leader.copy_part(false).unwrap();

@@ -22,6 +22,8 @@ const PART_BYTES: u64 = 1 << 20;
 const SLICE_ENTRIES: usize = 2048;
 /// Publishers can be faster than the copy, so the number of passes is limited.
 const PASSES_MAX: u32 = 4;
+/// An estimate visits every entry, so it is repeated only after the queues have grown this much.
+const ESTIMATE_AFTER_BYTES: u64 = 8 << 20;
 
 /// The messages that are copied before the export, and the position of the current pass.
 #[derive(Debug)]
@@ -39,10 +41,14 @@ pub struct HandoffCopy {
     part_start_bytes: u64,
     /// A message could not be read, although its entry still exists.
     is_damaged: bool,
+    /// Whether the shard's growth has been checked for the current part.
+    is_growth_checked: bool,
+    /// The smallest total size of the queues since the last estimate.
+    queued_bytes_min: u64,
 }
 
 impl HandoffCopy {
-    /// Begins a copy, which ends early once it has exceeded `bytes_max`.
+    /// Begins a copy, which ends early once it or the growing shard has exceeded `bytes_max`.
     pub fn new(bytes_max: u64) -> Self {
         Self {
             messages: MessageTable::default(),
@@ -53,13 +59,15 @@ impl HandoffCopy {
             pass_start_bytes: 0,
             part_start_bytes: 0,
             is_damaged: false,
+            is_growth_checked: false,
+            queued_bytes_min: u64::MAX,
         }
     }
 
     /// Adds a limited number of messages to the current part. Returns whether to call this again
     /// before [`HandoffCopy::encode_part`]. The shard may change between calls.
     pub fn collect(&mut self, shard: &Shard) -> bool {
-        if self.is_part_full() {
+        if self.is_part_full() || (!self.is_growth_checked && self.check_growth(shard)) {
             return false;
         }
         let Some((id, first)) = self.remaining.pop() else {
@@ -94,6 +102,7 @@ impl HandoffCopy {
         // A read also fails if its message has just been consumed. The next pass finds out which.
         self.messages.encode(read, &mut self.encoded);
         self.part_start_bytes = self.messages.bytes();
+        self.is_growth_checked = false;
         Ok(self.encoded.get(start..))
     }
 
@@ -104,6 +113,23 @@ impl HandoffCopy {
 
     fn is_part_full(&self) -> bool {
         self.messages.bytes() > self.bytes_max.min(self.part_start_bytes + PART_BYTES)
+    }
+
+    /// Returns whether the shard has grown beyond `bytes_max`. The copy must then end, so that
+    /// publishers are paused while the export still fits into a handoff.
+    fn check_growth(&mut self, shard: &Shard) -> bool {
+        self.is_growth_checked = true;
+        let queues = shard.queues.by_id.iter_non_dormant();
+        let queued_bytes: u64 = queues
+            .filter(|queue| is_exported(queue))
+            .map(|queue| queue.index.ready_total_bytes() + queue.index.unsettled_bytes())
+            .sum();
+        self.queued_bytes_min = self.queued_bytes_min.min(queued_bytes);
+        if queued_bytes - self.queued_bytes_min < ESTIMATE_AFTER_BYTES {
+            return false;
+        }
+        self.queued_bytes_min = queued_bytes;
+        shard.handoff_bytes(self.bytes_max) > self.bytes_max
     }
 
     /// Begins a pass, or returns false if no further one is needed.
