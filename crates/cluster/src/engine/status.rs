@@ -153,6 +153,13 @@ impl<D: Disk> Engine<D> {
             .any(|replica| replica.members.voters.iter().any(can_take_over))
     }
 
+    /// Whether a leadership has lost its majority, and could be transferred if that returns.
+    pub fn awaits_majority(&self) -> bool {
+        self.replicas
+            .values()
+            .any(|replica| replica.awaits_majority(&self.context))
+    }
+
     /// Whether a group that this node leads lacks a majority with disk space.
     pub fn lacks_quorum_disk_space(&self) -> bool {
         let mut leader_states = self

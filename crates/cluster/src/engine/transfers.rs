@@ -50,6 +50,14 @@ impl<D: Disk> Engine<D> {
             .is_some_and(|to| !self.context.nodes.is_draining(to))
     }
 
+    /// Chooses another successor after a refusal. Returns `None` and keeps the plan if the transfer
+    /// is optional, or if all suitable voters have been tried.
+    pub fn replace_successor(&mut self, leadership: &Leadership) -> Option<NodeId> {
+        self.with_planned_transfer(leadership, |replica, context| {
+            replica.replace_successor(context)
+        })?
+    }
+
     /// Proposes all that was appended, and discards whatever is appended later. The leader then
     /// serves no more requests, but its commit index still advances. Call it with the shard locked,
     /// and without a [`crate::Proposal`].

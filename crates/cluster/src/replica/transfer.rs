@@ -95,7 +95,33 @@ impl<D: Disk> Replica<D> {
         context: &mut ReplicaContext<D>,
     ) -> bool {
         let best = self.best_successor(|id, _| is_candidate(id), context);
-        best.is_some_and(|to| self.plan_transfer(to, TransferKind::Required, context))
+        let was_planned = self.is_transfer_planned();
+        if !best.is_some_and(|to| self.plan_transfer(to, TransferKind::Required, context)) {
+            return false;
+        }
+        if !was_planned && let Some(leader) = &mut self.leader_state {
+            let voters = self.members.voters.iter().copied();
+            leader.other_successors = voters
+                .filter(|id| Some(*id) != best && is_candidate(*id))
+                .collect();
+        }
+        true
+    }
+
+    /// Changes the plan to a voter that it has not tried yet, and returns that voter.
+    pub(crate) fn replace_successor(&mut self, context: &ReplicaContext<D>) -> Option<NodeId> {
+        let others = &self.leader_state.as_ref()?.other_successors;
+        let nodes = &context.nodes;
+        let to = others
+            .iter()
+            .copied()
+            .filter(|id| *id != nodes.local_id && !nodes.is_draining(*id))
+            .filter(|id| self.is_within_lag_limit(*id, context))
+            .min_by_key(|id| (nodes.has_alarm(*id), nodes.outdated.contains(id)))?;
+        let leader = self.leader_state.as_mut()?;
+        leader.other_successors.retain(|id| *id != to);
+        leader.successor = Some(to);
+        Some(to)
     }
 
     /// Chooses the voter that has the longest log, among those that have caught up. Upgraded nodes
@@ -152,6 +178,7 @@ impl<D: Disk> Replica<D> {
         };
         if leader.successor.is_none() {
             leader.successor = Some(to);
+            leader.other_successors.clear();
             leader.is_plan_outdated = false;
             context.events.push(Event::TransferPlanned {
                 leadership: Arc::clone(&leader.leadership),
@@ -164,6 +191,15 @@ impl<D: Disk> Replica<D> {
 
     pub(super) fn prepares_transfers(&self, context: &ReplicaContext<D>) -> bool {
         context.prepares_transfers && self.group != GroupId::CATALOG
+    }
+
+    /// Whether the leadership has lost its majority, and could be transferred if that returns.
+    pub(crate) fn awaits_majority(&self, context: &ReplicaContext<D>) -> bool {
+        let nodes = &context.nodes;
+        let may_take_over = |id: &NodeId| *id != nodes.local_id && !nodes.is_draining(*id);
+        self.leader_state.is_some()
+            && (self.is_suspended() || !self.members.has_quorum(|id| nodes.is_alive(id)))
+            && self.members.voters.iter().any(may_take_over)
     }
 
     pub(crate) fn is_transfer_planned(&self) -> bool {

@@ -38,7 +38,12 @@ pub(crate) async fn stop(
 }
 
 async fn hand_over_and_stop(node: Arc<Node>, is_forced: bool) -> Reply {
-    let report = moves::hand_over_before_stop(&node).await;
+    let Some(report) = moves::hand_over_before_stop(&node).await else {
+        let reason = "the node was revived during the stop; repeat the command to stop it";
+        return Err(
+            ApiError::new(StatusCode::CONFLICT, "not_movable", reason).with_possible_effect()
+        );
+    };
     if !is_forced && let Some(loss) = &report.loss {
         let reason = format!("{loss}. The node is still running; repeat the command to stop it");
         return Err(

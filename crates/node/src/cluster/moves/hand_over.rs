@@ -6,8 +6,8 @@
 //! Invariant: a drain or a requested stop that would lose messages is cancelled, unless it is
 //! forced. A stop by a signal is never cancelled, and logs what it loses.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use menzil_base::log;
@@ -68,18 +68,27 @@ pub fn begin_hand_over(node: &Node, is_forced: bool) -> Result<(), String> {
 }
 
 /// Moves the leaderships after [`begin_hand_over`], while a requested stop can still be cancelled.
-/// Unless the stop is forced, the node stays in service after a refusal or a loss.
-pub async fn hand_over_before_stop(node: &Arc<Node>) -> HandOverReport {
+/// Unless the stop is forced, the node stays in service after a refusal or a loss. Returns `None`
+/// if an operator has revived the node meanwhile, and nothing was lost.
+pub async fn hand_over_before_stop(node: &Arc<Node>) -> Option<HandOverReport> {
     let Some(cluster) = &node.cluster else {
-        return HandOverReport::default();
+        return Some(HandOverReport::default());
     };
     if !has_other_members(node) {
-        return HandOverReport::default();
+        return Some(HandOverReport::default());
     }
     cluster.engine().set_draining(true);
-    wait_for_moves(node, cluster, || !is_cancelled(node)).await;
+    wait_for_moves(node, cluster, || {
+        !is_cancelled(node) && is_draining(cluster)
+    })
+    .await;
     let not_moved = check_outcome(node, cluster).await;
+    // A refusal is recorded before it ends the drain, so the report is read last.
+    let is_in_service = !is_draining(cluster);
     let mut report = node.moves.hand_over.lock().clone();
+    if is_in_service && report.refusal.is_none() && report.loss.is_none() {
+        return None;
+    }
     if losses::are_all_forced(node) {
         let left_behind = not_moved.map(|messages| format!("the stop loses {messages}"));
         report.loss = join_texts(report.loss.into_iter().chain(left_behind));
@@ -88,7 +97,7 @@ pub async fn hand_over_before_stop(node: &Arc<Node>) -> HandOverReport {
             .engine()
             .set_draining(node.maintenance.closes_connections());
     }
-    report
+    Some(report)
 }
 
 /// Transfers this node's leaderships before the process ends, even if that loses messages. It waits
@@ -101,8 +110,12 @@ pub async fn transfer_leaderships(node: &Node) {
         cluster,
         at_risk: losses::find_vhosts_at_risk(node),
     };
-    cluster.engine().set_draining(true);
-    let _ = timeout(STOP_TIMEOUT, wait_for_moves(node, cluster, || true)).await;
+    // Reviving the node cannot cancel this stop, so it must not end the moves either.
+    let keep_draining = || {
+        cluster.engine().set_draining(true);
+        true
+    };
+    let _ = timeout(STOP_TIMEOUT, wait_for_moves(node, cluster, keep_draining)).await;
 }
 
 /// Logs the messages that a stop loses. It does so when it is dropped, because a second signal
@@ -119,8 +132,10 @@ impl Drop for StopReport<'_> {
         let remaining = losses::find_vhosts_at_risk(self.node);
         // The shard of a move that has reached its pause is already empty.
         let is_moving = self.node.moves.running.load(Ordering::Acquire) > 0;
+        // So is the shard of a leader whose majority has not returned in time.
+        let lacks_majority = self.cluster.catalog_leader().is_err();
         let interrupted = self.at_risk.iter().filter(|vhost| {
-            is_moving
+            (is_moving || lacks_majority)
                 && !is_served_here(self.node, vhost)
                 && new_leader(self.cluster, vhost).is_none()
         });
@@ -199,6 +214,10 @@ fn has_other_members(node: &Node) -> bool {
     node.cluster.is_some() && node.catalog.read().members.iter().len() > 1
 }
 
+fn is_draining(cluster: &Cluster) -> bool {
+    cluster.engine().is_draining(cluster.local_id())
+}
+
 fn is_cancelled(node: &Node) -> bool {
     node.moves.hand_over.lock().refusal.is_some()
 }
@@ -219,7 +238,7 @@ fn join_texts(mut texts: impl Iterator<Item = String>) -> Option<String> {
 
 /// Cancels the drain or the requested stop, if there is one, so that the node serves again.
 pub(super) fn cancel(node: &Node, cluster: &Cluster, reason: &str) {
-    if losses::are_all_forced(node) || !cluster.engine().is_draining(cluster.local_id()) {
+    if losses::are_all_forced(node) || !is_draining(cluster) {
         return;
     }
     log::warn(
@@ -271,10 +290,21 @@ async fn wait_for_moves(node: &Node, cluster: &Cluster, should_wait: impl Fn() -
     // A node that holds a leader's exported state may be about to lead that virtual host.
     let may_lead_next = || !node.moves.handoffs.lock().is_empty();
     let awaits_election = || may_lead_next() && cluster.catalog_leader().is_ok();
+    // Counting locks every shard, so it is done only once, when the majority is lost.
+    let has_messages = LazyLock::new(|| !losses::find_vhosts_at_risk(node).is_empty());
     while should_wait() {
-        if node.moves.running.load(Ordering::Acquire) > 0 || awaits_election() {
+        let is_moving = node.moves.running.load(Ordering::Acquire) > 0;
+        let has_handoff = may_lead_next();
+        let (awaits_majority, can_transfer) = {
+            let engine = cluster.engine();
+            (
+                engine.awaits_majority(),
+                engine.has_transferable_leadership(),
+            )
+        };
+        if is_moving || awaits_election() || (awaits_majority && *has_messages) {
             move_seen_at = Instant::now();
-        } else if !may_lead_next() && !cluster.engine().has_transferable_leadership() {
+        } else if !has_handoff && !can_transfer {
             break;
         }
 

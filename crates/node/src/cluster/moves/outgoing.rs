@@ -116,7 +116,7 @@ impl Move {
             }
             None => return,
         };
-        let mut successor = match self.offer(cluster, bytes).await {
+        let mut successor = match self.find_successor(cluster, bytes).await {
             Some(Ok(successor)) => successor,
             Some(Err(refusal)) => return self.handle_refused_offer(cluster, &refusal).await,
             None => return,
@@ -124,7 +124,7 @@ impl Move {
         let copy = match self.copy_messages(cluster, &mut successor, bytes).await {
             Ok(copy) => copy,
             Err(refusal @ Refusal::Failed(_)) if !self.is_retry => {
-                let decision = self.handle_send_failure(cluster, &refusal);
+                let decision = self.handle_send_failure(cluster, &refusal, None);
                 self.apply_decision(cluster, decision);
                 return;
             }
@@ -144,6 +144,24 @@ impl Move {
         drop(self);
         if let Some(local_copy) = local_copy {
             local_copy.keep_for_next_leader(cluster, recipient).await;
+        }
+    }
+
+    /// Repeats [`Move::offer`] with other voters until one accepts, or returns the last refusal.
+    async fn find_successor(
+        &mut self,
+        cluster: &Cluster,
+        bytes: u64,
+    ) -> Option<Result<Successor, Refusal>> {
+        loop {
+            let answer = self.offer(cluster, bytes).await?;
+            if answer.is_ok() {
+                return Some(answer);
+            }
+            let Some(to) = cluster.engine().replace_successor(&self.plan.leadership) else {
+                return Some(answer);
+            };
+            self.plan.to = to;
         }
     }
 
@@ -328,6 +346,8 @@ impl Move {
             .map(|(id, paused)| (*id, paused.client))
             .collect();
 
+        let at_risk = self.count_if_forced().await;
+
         // Export: this closes the log, so the leadership cannot continue afterwards.
         let pending_export = PendingExport::begin(node, &self.plan.leadership);
         let copied_bytes = copy.as_ref().map_or(0, HandoffCopy::encoded_bytes);
@@ -382,13 +402,22 @@ impl Move {
 
         let decision = match &sent {
             Ok(()) => Decision::Transfer,
-            Err(refusal) => self.handle_send_failure(cluster, refusal),
+            Err(refusal) => self.handle_send_failure(cluster, refusal, at_risk),
         };
         if self.apply_decision(cluster, decision) && sent.is_ok() {
             self.report_success(cluster, moved_count, requested_count, size, started_at);
         }
         spawn_blocking(move || old_shard.discard());
         Some(local_copy)
+    }
+
+    /// Counts the messages that a forced move loses if its handoff fails.
+    async fn count_if_forced(&self) -> Option<TransientMessages> {
+        if !self.is_forced() {
+            return None;
+        }
+        self.run_blocking(|_, shard| TransientMessages::count(shard))
+            .await?
     }
 
     /// Encodes the export, and stores it at once, because this node can be deposed and elected
@@ -446,7 +475,12 @@ impl Move {
     }
 
     /// Reports that the handoff was not delivered, and decides whether to transfer regardless.
-    fn handle_send_failure(&self, cluster: &Cluster, refusal: &Refusal) -> Decision {
+    fn handle_send_failure(
+        &self,
+        cluster: &Cluster,
+        refusal: &Refusal,
+        at_risk: Option<TransientMessages>,
+    ) -> Decision {
         let reason = refusal.to_string();
         if matches!(refusal, Refusal::Failed(_)) && !self.is_retry {
             // This node still has everything, so it stays the leader for one more attempt.
@@ -455,6 +489,10 @@ impl Move {
             self.report_failure(cluster, LEADER_STAYS, &reason);
             Decision::Stay
         } else if self.is_forced() {
+            let reason = match at_risk {
+                Some(lost) => format!("{reason}; this loses {lost}"),
+                None => reason,
+            };
             self.report_failure(cluster, LOSSY_TRANSFER, &reason);
             Decision::Transfer
         } else {
