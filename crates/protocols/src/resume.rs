@@ -90,7 +90,7 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
             term,
         });
         takeover.resume_pending_clients(pending_clients, lost_leader);
-        takeover.restore_moved_clients(cluster, moved_clients);
+        takeover.restore_moved_clients(cluster, &moved_clients);
     });
 }
 
@@ -234,7 +234,7 @@ impl Takeover {
 
     /// Restores the connections of a planned move. They do not wait for the pending clients, whose
     /// entry nodes may be slow to answer.
-    fn restore_moved_clients(&self, cluster: &Cluster, moved_clients: Vec<MovedClient>) {
+    fn restore_moved_clients(&self, cluster: &Cluster, moved_clients: &[MovedClient]) {
         let nodes: BTreeSet<u64> = moved_clients
             .iter()
             .map(|moved_client| moved_client.client.node)
