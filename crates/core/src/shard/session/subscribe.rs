@@ -268,7 +268,10 @@ impl Shard {
             .iter()
             .filter(|(_, subscribed)| {
                 let handling = subscribed.options.retain_handling();
+                // A retained message does not name its publisher, so it could be the client's own,
+                // which No Local forbids (MQTT-3.8.3-3).
                 !subscribed.options.is_suspended()
+                    && !subscribed.options.no_local()
                     && matches!(handling, SEND_RETAINED | SEND_RETAINED_IF_NEW)
             })
             .filter_map(|(filter, subscribed)| {
