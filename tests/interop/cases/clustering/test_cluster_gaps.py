@@ -14,6 +14,7 @@ from support.failover import WAIT, Scene, confirmed, place, ready
 from support.polling import until
 
 RECEIVE_FIVE = b"\x21\0\x05"
+NO_LOCAL = 0x04
 NO_RETAINED_MESSAGES = 0x20
 CONNECTIONS_MAX = 8
 
@@ -68,6 +69,9 @@ def test_a_clean_session_ends_with_the_retained_values_after_a_crash(scene):
     for value in values:
         publisher.publish(f"{scene.name}/{value.decode()}", value, 1, retain=True)
     declining.subscribe((f"{scene.name}/#", 1 | NO_RETAINED_MESSAGES))
+    no_local = scene.mqtt(scene.entry)
+    no_local.subscribe((f"own-{scene.name}", 1 | NO_LOCAL))
+    no_local.publish(f"own-{scene.name}", b"own", 1, retain=True)
     subscriber = scene.mqtt(scene.entry, properties=RECEIVE_FIVE)
     subscriber.subscribe((f"{scene.name}/#", 1))
     held = [subscriber.message() for _ in range(5)]
@@ -77,6 +81,8 @@ def test_a_clean_session_ends_with_the_retained_values_after_a_crash(scene):
     assert set(subscriber.payloads(len(values))) == values
     publisher.publish(f"{scene.name}/live", b"live", 1)
     assert declining.payloads(1) == [b"live"]
+    publisher.publish(f"own-{scene.name}", b"live", 1)
+    assert no_local.payloads(1) == [b"live"]
 
 
 def test_a_revoked_subscription_gets_no_retained_value_after_a_crash(scene):
