@@ -52,6 +52,8 @@ def send_traffic(conn):
 
 def decreased(before, after):
     counters = [series for series in before if series.split("{")[0].endswith(("_total", "_count", "_sum", "_bucket"))]
+    # This series is not a total of the node, so it ends with its virtual host.
+    counters = set(counters) - {'menzil_vhost_lock_hold_seconds_total{vhost="v"}'}
     return {series: (before[series], after[series]) for series in counters if after[series] < before[series]}
 
 
