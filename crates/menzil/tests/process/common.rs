@@ -315,6 +315,10 @@ impl Client {
     pub(crate) fn await_confirms(&mut self, until: u64) {
         while self.confirmed < until {
             let came = self.next().unwrap();
+            // The server blocks publishers while a write takes longer than a second.
+            if let Method::ConnectionBlocked(_) | Method::ConnectionUnblocked(_) = came.method() {
+                continue;
+            }
             let Method::BasicAck(ack) = came.method() else {
                 panic!("{came:?}");
             };
