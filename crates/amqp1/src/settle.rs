@@ -92,7 +92,7 @@ impl UnsettledDeliveries {
         self.remove_settled_entries();
     }
 
-    /// Removes the settled entries at the front. The others need a pass over all entries, so they
+    /// Removes the settled entries at the front. The others need a scan of all entries, so they
     /// are removed only when there are many.
     #[inline]
     fn remove_settled_entries(&mut self) {

@@ -1,4 +1,4 @@
-//! Turns the inconsistencies that a pass over the log finds into errors for the operator.
+//! Turns the inconsistencies that a scan of the log finds into errors for the operator.
 //!
 //! When the journal is being opened, the first error ends the pass. The offline tools use *lenient*
 //! mode, in which errors are added to the report and the pass continues.

@@ -1,4 +1,4 @@
-//! The callbacks through which a pass over the log reports its findings.
+//! The callbacks through which a scan of the log reports its findings.
 
 use menzil_model::{Class, Position};
 
@@ -7,7 +7,7 @@ use crate::recovery::continuity::LostRecords;
 use crate::recovery::replay::Replay;
 use crate::recovery::scan::{MissingRecords, ScanEvent, ScanSummary};
 
-/// Receives the records and the damage found by a pass over the log.
+/// Receives the records and the damage found by a scan of the log.
 pub(crate) trait LogVisitor {
     /// Receives an intact record that follows the checkpoint of its shard.
     fn on_record(&mut self, position: Position, class: Class, payload: &[u8])
