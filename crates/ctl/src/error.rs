@@ -45,6 +45,8 @@ pub(crate) enum Cause {
     UnexplainedNotFound,
     /// The operating system denied access to a socket or file that leads to the server.
     PermissionDenied,
+    /// No Menzil server listens on the socket or port.
+    NoServer,
     Other,
 }
 
@@ -52,6 +54,13 @@ impl Cause {
     pub(crate) fn from_io_error(error: &io::Error) -> Self {
         if Errno::from_io_error(error) == Some(Errno::ACCESS) {
             Self::PermissionDenied
+        } else if matches!(
+            error.kind(),
+            io::ErrorKind::ConnectionRefused
+                | io::ErrorKind::NotFound
+                | io::ErrorKind::NotADirectory
+        ) {
+            Self::NoServer
         } else {
             Self::Other
         }
@@ -72,11 +81,10 @@ impl Cause {
 }
 
 impl Error {
-    /// Whether the error shows that no server is running. A denied access does not show that,
-    /// because a server may be running that this user cannot reach.
+    /// Whether the error shows that no server is running. After any other failure, such as a denied
+    /// access or a failed TLS handshake, a server may be running that this command cannot reach.
     pub(crate) fn is_server_not_running(&self) -> bool {
-        let is_absent = self.exit == Exit::Unavailable && self.status.is_none();
-        is_absent && self.cause != Cause::PermissionDenied
+        self.cause == Cause::NoServer
     }
 
     /// Whether the same request may succeed later. The server may have executed the failed request,

@@ -10,7 +10,7 @@ use std::sync::{Once, OnceLock};
 
 use super::Client;
 use super::socket::connect;
-use crate::error::{Cause, Error, Exit};
+use crate::error::{Error, Exit};
 use crate::output::print_warning;
 
 pub(super) const CONTROL_SOCKET: &str = "menzil.sock";
@@ -82,18 +82,9 @@ pub(super) fn data_directory_from_env() -> Result<Option<PathBuf>, Error> {
 }
 
 fn settings_error(reason: &str) -> Error {
-    // A `SettingsReader` reports its failure only as text.
-    let cause = if reason.contains("Permission denied") {
-        Cause::PermissionDenied
-    } else {
-        Cause::Other
-    };
-
-    Exit::Unavailable
-        .with_message(format!(
-            "MENZIL_CONFIG: {reason}\nCorrect it, or select the server with --url or --data-dir."
-        ))
-        .with_cause(cause)
+    Exit::Unavailable.with_message(format!(
+        "MENZIL_CONFIG: {reason}\nCorrect it, or select the server with --url or --data-dir."
+    ))
 }
 
 /// Prints once which server the search found, if an environment variable was set but selected none.

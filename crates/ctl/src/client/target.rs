@@ -188,10 +188,12 @@ impl Target {
             return Ok(client_for_data_dir(&dir, timeout));
         }
         failures.push(match response {
-            Ok(_) => Exit::Unavailable.with_message(format!(
-                "{}: the server is not Menzil",
-                client.display_address
-            )),
+            Ok(_) => Exit::Unavailable
+                .with_message(format!(
+                    "{}: the server is not Menzil",
+                    client.display_address
+                ))
+                .with_cause(Cause::NoServer),
             Err(error) if error.exit == Exit::Denied => {
                 return Err(Exit::Denied.with_message(format!(
                     "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root \
@@ -247,14 +249,11 @@ impl Target {
     }
 }
 
-/// Combines the failures of a search. If access was denied anywhere, a server may be running there,
-/// so the result keeps that cause.
+/// Combines the failures of a search. The result shows that no server is running only if each
+/// failure does.
 fn no_server_error(failures: &[Error]) -> Error {
-    let is_denied = failures
-        .iter()
-        .any(|error| error.cause == Cause::PermissionDenied);
-    let cause = if is_denied {
-        Cause::PermissionDenied
+    let cause = if failures.iter().all(Error::is_server_not_running) {
+        Cause::NoServer
     } else {
         Cause::Other
     };

@@ -344,9 +344,12 @@ def test_disk_monitoring_is_turned_off_and_on_and_stop_can_be_repeated(node):
         ctl(f"{verb}_free_disk_space_monitoring")
         assert ctl("alarms") == f"Alarms: {alarms}\n"
     assert "event_virtual_host" in ctl("consume_event_stream", code=69)
+    over_tls = ["ctl", "--url", f"https://{ctl.node.host}:{ctl.node.ports['http']}", "stop", "--idempotent"]
+    assert "cannot reach" in menzil(*over_tls, code=69)
     ctl("stop", "--idempotent")
     assert ctl.node.process.wait(60) == 0
     assert "not running" in ctl("stop", "--idempotent")
+    assert "not running" in menzil(*over_tls)
 
 
 def test_logins_are_counted_by_protocol_and_by_source(ctl):
