@@ -76,7 +76,7 @@ impl Tunnel {
             .await
             .map_err(|reason| format!("cannot reach the leader of vhost '{vhost}': {reason}"))?;
         let mut tunnel = Self {
-            connection: FramedStream::new(cluster, leader, stream),
+            connection: FramedStream::new(node, cluster, leader, stream),
             cluster_name: Name::truncated_from(node.catalog.read().cluster_name().as_bytes()),
             declared_stream: None,
             unconfirmed: 0,

@@ -45,7 +45,7 @@ pub(crate) fn serve(node: &Arc<Node>) {
         let node = Arc::clone(&node);
         async move {
             let Some(cluster) = &node.cluster else { return };
-            let mut connection = FramedStream::new(cluster, from, stream);
+            let mut connection = FramedStream::new(&node, cluster, from, stream);
             let final_response = match Box::pin(serve_end(&node, &mut connection)).await {
                 Ok(()) => DONE,
                 Err(error) => TunnelResponse::Failed(error),

@@ -4,12 +4,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use menzil_node::cluster::state::{Cluster, View};
+use menzil_node::driver::Node;
 use menzil_peers::PeerStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::end::LinkError;
 
@@ -17,12 +19,15 @@ const LENGTH_BYTES: usize = 4;
 const READ_BYTES: usize = 64 << 10;
 /// The size at which a buffer counts as full. It can exceed that by one batch of messages.
 const BUFFER_BYTES: usize = 1 << 20;
+/// How often a stream checks whether a node that counts as down is lost.
+const LOSS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct FramedStream {
     /// The ID of the other node.
     peer: u64,
-    /// This node's view of the cluster, which shows when the other node becomes unreachable.
-    view: watch::Receiver<Arc<View>>,
+    node: Arc<Node>,
+    /// This node's view of the cluster when the stream was opened.
+    first_view: Arc<View>,
     reader: ReadHalf<PeerStream>,
     writer: WriteHalf<PeerStream>,
     input: BytesMut,
@@ -33,11 +38,12 @@ pub(super) struct FramedStream {
 }
 
 impl FramedStream {
-    pub(super) fn new(cluster: &Cluster, peer: u64, stream: PeerStream) -> Self {
+    pub(super) fn new(node: &Arc<Node>, cluster: &Cluster, peer: u64, stream: PeerStream) -> Self {
         let (reader, writer) = tokio::io::split(stream);
         Self {
             peer,
-            view: cluster.view.subscribe(),
+            node: Arc::clone(node),
+            first_view: cluster.view(),
             reader,
             writer,
             input: BytesMut::new(),
@@ -110,7 +116,6 @@ impl FramedStream {
     /// Writes pending output and, if `should_read` is set, reads input. Completes when all output
     /// is written or when something was read. It is cancel safe.
     pub(super) async fn drive_io(&mut self, should_read: bool) -> Result<(), LinkError> {
-        let peer = self.peer;
         let has_output = !self.output.is_empty();
         let write = async {
             while let Some(rest @ [_, ..]) = self.output.get(self.written_bytes..) {
@@ -132,13 +137,7 @@ impl FramedStream {
                 _ => Ok(()),
             }
         };
-        let peer_lost = async {
-            drop(
-                self.view
-                    .wait_for(|view| !view.live_nodes.contains(&peer))
-                    .await,
-            );
-        };
+        let peer_lost = wait_until_lost(&self.node, self.peer, &self.first_view);
         let result: io::Result<()> = tokio::select! {
             result = write, if has_output => result,
             result = read, if should_read => result,
@@ -147,5 +146,23 @@ impl FramedStream {
         result.map_err(|reason| {
             format!("the connection to the virtual host's leader failed: {reason}").into()
         })
+    }
+}
+
+/// Completes when a stream to `peer` must end. Like a client's tunnel, it outlasts a short time in
+/// which that node counts as down. It ends at once if another node takes over, because the link
+/// would otherwise overtake the messages that this stream holds.
+async fn wait_until_lost(node: &Node, peer: u64, first_view: &View) {
+    let Some(cluster) = &node.cluster else { return };
+    let mut views = cluster.view.subscribe();
+    while views
+        .wait_for(|view| !view.live_nodes.contains(&peer))
+        .await
+        .is_ok()
+    {
+        if cluster.is_node_lost(peer) || cluster.view().has_replaced(peer, first_view) {
+            return;
+        }
+        let _ = timeout(LOSS_POLL_INTERVAL, views.changed()).await;
     }
 }

@@ -17,6 +17,16 @@ pub struct View {
 }
 
 impl View {
+    /// Whether `node` is down, and another node leads a virtual host that it led in `earlier`.
+    pub fn has_replaced(&self, node: NodeId, earlier: &Self) -> bool {
+        !self.live_nodes.contains(&node)
+            && earlier.claims.values().any(|claim| {
+                claim.leader == node
+                    && claim.group != GroupId::CATALOG
+                    && self.claims.contains_key(&claim.group)
+            })
+    }
+
     /// Whether both views have the same leader and term for each group.
     pub(crate) fn has_same_leaders(&self, other: &Self) -> bool {
         let leadership = |claim: &Claim| (claim.group, claim.leader, claim.term);
@@ -78,5 +88,43 @@ impl fmt::Display for UnavailableReason {
             f,
             ": this node reaches {reachable} of {nodes} cluster nodes"
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_cluster::Members;
+
+    use super::*;
+
+    fn view(live_nodes: &[NodeId], leaders: &[(GroupId, NodeId)]) -> View {
+        let claim = |group, leader| Claim {
+            group,
+            leader,
+            term: 1,
+            members: Members::from_voters(vec![1, 2, 3]),
+            lagging_members: Vec::new(),
+        };
+        View {
+            live_nodes: live_nodes.to_vec(),
+            claims: leaders
+                .iter()
+                .map(|&(group, leader)| (group, claim(group, leader)))
+                .collect(),
+            ..View::default()
+        }
+    }
+
+    #[test]
+    fn a_node_that_is_down_is_replaced_only_by_a_new_leader_of_its_virtual_host() {
+        let earlier = view(
+            &[1, 2, 3],
+            &[(GroupId::CATALOG, 2), (GroupId(1), 2), (GroupId(2), 1)],
+        );
+        assert!(
+            !view(&[1, 3], &[(GroupId::CATALOG, 3), (GroupId(2), 1)]).has_replaced(2, &earlier)
+        );
+        assert!(!view(&[1, 2, 3], &[(GroupId(1), 3)]).has_replaced(2, &earlier));
+        assert!(view(&[1, 3], &[(GroupId(1), 3)]).has_replaced(2, &earlier));
     }
 }
