@@ -23,7 +23,7 @@ use serde_json::Value;
 use self::address::Address;
 use self::topic::{Direction, Route};
 use crate::endpoints::Endpoint;
-use crate::keys::DefinitionReader;
+use crate::keys::{DefinitionReader, levels};
 
 pub(crate) use task::run;
 
@@ -158,6 +158,7 @@ impl Bridge {
             rate_limit: keys.take_number("rate-limit", 1, u32::MAX)?,
         };
         definition.finish("a bridge")?;
+        levels::check_declared(value)?;
         Ok(bridge)
     }
 

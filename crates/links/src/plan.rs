@@ -115,8 +115,9 @@ impl Planner<'_> {
             .iter()
             .filter(|link| link.vhost == self.shard.name)
         {
-            if link.is_bridge {
+            let kind = if link.is_bridge {
                 self.add_bridge(link, &mut plans);
+                Kind::Bridge
             } else {
                 self.add_shovel(
                     Kind::StaticShovel,
@@ -125,6 +126,13 @@ impl Planner<'_> {
                     self.stored_state(STATIC_SHOVEL, &link.name),
                     &mut plans,
                 );
+                Kind::StaticShovel
+            };
+            // The settings are read before the cluster's level is known, so it is checked here.
+            if let Err(reason) = link.check_key_levels(self.catalog.feature_level())
+                && let Some((plan, _)) = plans.get_mut(&self.link_key(kind, &link.name))
+            {
+                plan.task_kind = Err(reason);
             }
         }
         if self.has_upstreams() {

@@ -6,6 +6,7 @@ use menzil_node::metadata::catalog::link::{BRIDGE, SHOVEL};
 use serde_json::{Map, Value};
 
 use crate::bridge::Bridge;
+use crate::keys::levels;
 use crate::shovel::{self, ShovelContext};
 
 /// An entry of `[[shovels]]` or `[[mqtt_bridges]]`.
@@ -26,6 +27,18 @@ impl StaticLink {
             self.name.as_bytes(),
         ]
         .map(text_of)
+    }
+
+    /// Fails if the link has a key that some member of the cluster cannot apply.
+    pub(crate) fn check_key_levels(&self, cluster_level: u32) -> Result<(), String> {
+        levels::check_key_levels(&self.definition, cluster_level).map_err(|error| {
+            let text = error.to_string();
+            if self.is_bridge {
+                text.replace('-', "_")
+            } else {
+                text
+            }
+        })
     }
 }
 

@@ -522,6 +522,7 @@ impl Inputs {
             && self.shard == old.shard
             && self.federation_inputs == old.federation_inputs
             && catalog.has_same_rights(&old.catalog)
+            && catalog.feature_level() == old.catalog.feature_level()
             && catalog.global_parameters.get([CLUSTER_NAME])
                 == old.catalog.global_parameters.get([CLUSTER_NAME])
     }

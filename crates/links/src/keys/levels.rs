@@ -1,4 +1,4 @@
-//! The feature level of each key of a shovel or a federation upstream.
+//! The feature level of each key of a shovel, a federation upstream or an MQTT bridge.
 //!
 //! A link runs on the leader of its virtual host, and a release cannot run a link with a key that
 //! it does not know. A definition is therefore refused a key that some member lacks.
@@ -62,9 +62,43 @@ const KEY_LEVELS: &[(&str, u32)] = &[
     ("dest-import", RELEASE_0_4),
     ("src-consumer-wait", RELEASE_0_4),
     ("src-disconnects-max", RELEASE_0_4),
+    // The keys of MQTT bridges, which also have `rate-limit`.
+    ("address", RELEASE_0_2),
+    ("bridge-cafile", RELEASE_0_2),
+    ("bridge-certfile", RELEASE_0_2),
+    ("bridge-keyfile", RELEASE_0_2),
+    ("bridge-outgoing-retain", RELEASE_0_2),
+    ("bridge-protocol-version", RELEASE_0_2),
+    ("bridge-tls-use-os-certs", RELEASE_0_2),
+    ("cleansession", RELEASE_0_2),
+    ("keepalive-interval", RELEASE_0_2),
+    ("local-cleansession", RELEASE_0_2),
+    ("local-clientid", RELEASE_0_2),
+    ("notification-topic", RELEASE_0_2),
+    ("notifications", RELEASE_0_2),
+    ("notifications-local-only", RELEASE_0_2),
+    ("remote-clientid", RELEASE_0_2),
+    ("remote-password", RELEASE_0_2),
+    ("remote-username", RELEASE_0_2),
+    ("restart-timeout", RELEASE_0_2),
+    ("topic", RELEASE_0_2),
+    ("try-private", RELEASE_0_2),
+    ("bridge-alpn", RELEASE_0_3),
+    ("bridge-attempt-unsubscribe", RELEASE_0_3),
+    ("bridge-bind-address", RELEASE_0_3),
+    ("bridge-capath", RELEASE_0_3),
+    ("bridge-fatal-sub-errors", RELEASE_0_3),
+    ("bridge-insecure", RELEASE_0_3),
+    ("bridge-key-password", RELEASE_0_3),
+    ("bridge-max-packet-size", RELEASE_0_3),
+    ("bridge-receive-maximum", RELEASE_0_3),
+    ("bridge-session-expiry-interval", RELEASE_0_3),
+    ("bridge-tls-version", RELEASE_0_3),
+    ("round-robin", RELEASE_0_3),
+    ("start-type", RELEASE_0_3),
 ];
 
-/// Fails if a shovel, an upstream or a member of an upstream set has a key that needs a higher
+/// Fails if a shovel, a bridge, an upstream or a member of an upstream set has a key that needs a higher
 /// feature level than `cluster_level`.
 pub fn check_key_levels(definition: &Value, cluster_level: u32) -> Result<(), Unsupported> {
     let members = definition.as_array().into_iter().flatten();

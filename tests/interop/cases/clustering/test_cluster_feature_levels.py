@@ -17,9 +17,24 @@ CHANGES = [
     ("dest-drop-unroutable", "POST", "definitions",
      {"parameters": [IMPORTED | {"component": "shovel", "value": SHOVEL}]}),
 ]
+STATIC_LINKS = """
+[[shovels]]
+name = "static"
+src-uri = "amqp://"
+src-queue = "in"
+dest-uri = "amqp://"
+dest-exchange = "amq.topic"
+dest-drop-unroutable = true
+
+[[mqtt_bridges]]
+name = "static"
+address = "127.0.0.1:PORT"
+topic = "unused"
+round_robin = true
+"""
 
 
-def test_newer_keys_and_routes_are_refused_until_the_last_member_is_upgraded(monkeypatch):
+def test_newer_keys_and_routes_are_refused_until_the_last_member_is_upgraded(monkeypatch, tmp_path):
     with Cluster(0, ["cluster_node_timeout_ms=5000"]) as cluster:
         with monkeypatch.context() as patch:
             patch.setenv("MENZIL_TEST_CLUSTER_PROTOCOL", "1-1")
@@ -27,10 +42,13 @@ def test_newer_keys_and_routes_are_refused_until_the_last_member_is_upgraded(mon
             old.init()
         if old.status()["feature_level"] != 1:
             pytest.skip("only a debug build can announce an older cluster protocol")
-        cluster.join()
+        config = tmp_path / "menzil.toml"
+        config.write_text(STATIC_LINKS.replace("PORT", str(old.mqtt_port)))
+        new = cluster.new_node()
+        new.settings += ["--config", config]
+        new.join(old.token())
         cluster.join()
         cluster.wait_until_replicated()
-        new = cluster[1]
 
         move("/", old)
         new.api("PUT", "queues/%2F/q", {"durable": True, "arguments": {"x-max-length": 5}})
@@ -40,7 +58,8 @@ def test_newer_keys_and_routes_are_refused_until_the_last_member_is_upgraded(mon
         assert "runs an older release" in said, said
 
         move("/", new)
-        assert new.api("GET", "links/%2F") == []
+        for key in "dest-drop-unroutable", "round_robin":
+            until(lambda key=key: f"{key} needs feature level 2" in str(new.api("GET", "links/%2F")), key)
         for key, *request in CHANGES:
             assert f"{key} needs feature level 2" in new.api().request(*request).json["reason"]
 
@@ -49,3 +68,5 @@ def test_newer_keys_and_routes_are_refused_until_the_last_member_is_upgraded(mon
         until(lambda: all(node.status()["feature_level"] > 1 for node in cluster), "the feature level")
         for _, *request in CHANGES:
             new.api(*request)
+        move("/", new)
+        until(lambda: ("static", "running") in [(one["name"], one["state"]) for one in new.api("GET", "shovels")])
