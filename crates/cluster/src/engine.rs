@@ -270,6 +270,11 @@ impl<D: Disk> Engine<D> {
         if self.context.ticks.is_multiple_of(BATCH_CHECK_EVERY_TICKS) {
             self.hand_over_stuck_groups();
         }
+        if let Some(catalog) = self.replicas.get_mut(&GroupId::CATALOG)
+            && catalog.hand_over_if_cut_off(&mut self.context)
+        {
+            self.dirty.insert(GroupId::CATALOG);
+        }
         self.schedule_claims_if_due();
     }
 
@@ -439,6 +444,7 @@ impl<D: Disk> Engine<D> {
             has_disk_space: self.context.nodes.resources.has_disk_space,
             has_memory_alarm: self.context.nodes.resources.has_memory_alarm,
             is_draining: self.context.nodes.is_draining,
+            lost_nodes: self.context.nodes.lost_count(self.context.nodes.local_id),
         };
         self.send(to, Body::Ping(ping));
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::engine::Resources;
 use crate::group::{Claim, GroupId, Members, NodeId};
-use crate::message::Ping;
+use crate::message::{LOST_NODES_MAX, Ping};
 
 pub(crate) struct Nodes {
     pub(crate) local_id: NodeId,
@@ -93,6 +93,17 @@ impl Nodes {
         self.ping(node).is_some_and(|ping| ping.is_draining)
     }
 
+    /// How many nodes that node cannot reach, up to [`LOST_NODES_MAX`].
+    pub(crate) fn lost_count(&self, node: NodeId) -> u8 {
+        if node != self.local_id {
+            return self
+                .ping(node)
+                .map_or(LOST_NODES_MAX, |ping| ping.lost_nodes);
+        }
+        let lost = self.others.values().filter(|peer| !peer.is_alive()).count();
+        u8::try_from(lost).unwrap_or(u8::MAX).min(LOST_NODES_MAX)
+    }
+
     fn ping(&self, node: NodeId) -> Option<Ping> {
         self.others.get(&node)?.ping.map(|(ping, _)| ping)
     }
@@ -103,13 +114,14 @@ impl Nodes {
         peer.silent_ticks.replace(0).is_none()
     }
 
-    /// Records a ping. Returns whether it differs from the previous one in more than its time.
+    /// Records a ping. Returns whether the node's alarms or its drain have changed.
     pub(crate) fn record_ping(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
         let peer = self.others.entry(node).or_default();
         let Some((mut previous, _)) = peer.ping.replace((ping, now_ms)) else {
             return true;
         };
         previous.time_ms = ping.time_ms;
+        previous.lost_nodes = ping.lost_nodes;
         previous != ping
     }
 

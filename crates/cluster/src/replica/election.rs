@@ -31,8 +31,12 @@ pub(crate) struct Timers {
     early_election: Option<EarlyElection>,
     /// The last leader that this replica knew, unless that was this node.
     last_leader: Option<NodeId>,
+    /// The last other node that this replica has followed, and its term.
+    followed: Option<(NodeId, u64)>,
     /// The end of the preference for that leader that follows the loss of a majority.
     prefers_leader_until_tick: u64,
+    /// For how long another voter has reached more nodes than this leader.
+    pub(super) cut_off_ticks: u32,
 }
 
 /// An election that starts before the timeout, because the term is known to have no leader.
@@ -104,13 +108,9 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Whether this replica is a quiescent follower whose leader is alive and still claims the group.
-    ///
-    /// The catalog is excluded, so that its leadership moves to a node that all others can reach.
-    /// That loses nothing, whereas a node without the catalog must give up its virtual hosts.
     pub(super) fn follows_idle_leader(&self, context: &ReplicaContext<D>) -> bool {
         let raft = &self.raw_node.raft;
-        self.group != GroupId::CATALOG
-            && self.timers.is_quiescent
+        self.timers.is_quiescent
             && context
                 .nodes
                 .claimed_term(raft.leader_id, self.group)
@@ -164,12 +164,21 @@ impl<D: Disk> Replica<D> {
         ticks.start + usize::try_from(random % ticks.len() as u64).unwrap_or_default()
     }
 
+    /// Returns the other node that led in `term`, if this replica still knows it.
+    pub(super) fn leader_of_term(&self, term: u64) -> Option<NodeId> {
+        let (leader, followed_term) = self.timers.followed?;
+        (followed_term == term).then_some(leader)
+    }
+
     /// Helps the last leader to win the election after a gap, because it may still have its clients
     /// and transient messages. That node stands as soon as it can, and the others wait for it.
     pub(super) fn prepare_reelection(&mut self, context: &ReplicaContext<D>) {
         let raft = &self.raw_node.raft;
         if raft.leader_id != raft::INVALID_ID {
             self.timers.last_leader = (raft.leader_id != raft.id).then_some(raft.leader_id);
+            if let Some(leader) = self.timers.last_leader {
+                self.timers.followed = Some((leader, raft.term));
+            }
             self.timers.prefers_leader_until_tick = 0;
         } else if !self.members.has_quorum(|id| context.nodes.is_alive(id)) {
             self.timers.prefers_leader_until_tick = context.ticks + LEADER_PREFERENCE_TICKS;

@@ -14,6 +14,7 @@ use super::{HASH_MULTIPLIER, Replica, ReplicaContext};
 use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, LogPosition};
+use crate::nodes::Nodes;
 use crate::proposal::Urgency;
 
 /// Ticks that a write may take before the leader gives way to a follower with a faster disk.
@@ -22,6 +23,9 @@ const STALL_TICKS: u64 = 60;
 const ALARM_PLAN_TICKS: u64 = 4;
 /// Ticks that one batch of commands may take before the leader gives way: one minute.
 const BATCH_TICKS_MAX: u64 = 1200;
+/// For how long another voter must reach more nodes before it gets the catalog. Nodes do not notice
+/// a crash or a restart at the same moment.
+const CUT_OFF_TICKS: u32 = 40;
 
 /// Whether a transfer is planned again if the host cancels it. Only a required transfer is planned
 /// again.
@@ -63,7 +67,7 @@ impl<D: Disk> Replica<D> {
         let without_alarm: Vec<_> = self
             .members
             .all()
-            .filter(|id| !nodes.has_alarm(*id))
+            .filter(|id| !nodes.has_alarm(*id) && !self.would_hand_back(*id, nodes))
             .collect();
         if !without_alarm.is_empty() && !context.ticks.is_multiple_of(ALARM_PLAN_TICKS) {
             // The host refuses a transfer that would lose messages for as long as the alarm lasts.
@@ -85,6 +89,29 @@ impl<D: Disk> Replica<D> {
         }
         let best = self.best_successor(|_, _| true, context);
         best.is_some_and(|to| self.transfer(to, context))
+    }
+
+    /// Transfers the catalog to a voter that reaches more nodes. That loses nothing, whereas a node
+    /// that cannot reach the catalog's leader must give up its virtual hosts. Returns whether a
+    /// transfer has begun.
+    pub(crate) fn hand_over_if_cut_off(&mut self, context: &mut ReplicaContext<D>) -> bool {
+        let nodes = &context.nodes;
+        let lost_count = nodes.lost_count(nodes.local_id);
+        let is_better = |id| nodes.lost_count(id) < lost_count && nodes.has_disk_space(id);
+        let Some(to) = self.best_successor(|id, _| is_better(id), context) else {
+            self.timers.cut_off_ticks = 0;
+            return false;
+        };
+        self.timers.cut_off_ticks += 1;
+        self.timers.cut_off_ticks.is_multiple_of(CUT_OFF_TICKS) && self.transfer(to, context)
+    }
+
+    /// Whether [`Replica::hand_over_if_cut_off`] would undo a transfer to that node.
+    fn would_hand_back(&self, node: NodeId, nodes: &Nodes) -> bool {
+        self.group == GroupId::CATALOG
+            && nodes.resources.has_disk_space
+            && !nodes.outdated.contains(&node)
+            && nodes.lost_count(node) > nodes.lost_count(nodes.local_id)
     }
 
     /// Starts or plans a required transfer to the best voter that satisfies

@@ -1,11 +1,9 @@
 """What a cluster does behind a partial partition. Each case runs in network namespaces of its own."""
 
-import contextlib
 import functools
 import os
 import subprocess
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -36,7 +34,9 @@ def in_namespaces(size):
                 pytest.skip("needs user, PID and network namespaces")
             command = [*network.UNSHARE, sys.executable, __file__, case.__name__, os.path.abspath(binary())]
             environment = os.environ | {"PYTHONPATH": f"{install.HERE / 'cases'}:{install.HERE}"}
-            assert subprocess.run(command, env=environment, timeout=5 * WAIT_SECONDS).returncode == 0
+            result = subprocess.run(command, env=environment, timeout=5 * WAIT_SECONDS, stderr=subprocess.PIPE, text=True)
+            if result.returncode:
+                pytest.fail(result.stderr)
             return None
 
         return test
@@ -68,21 +68,6 @@ def serves(node, vhost):
     except rawamqp.ConnectionClosed:
         return False
     return True
-
-
-@contextlib.contextmanager
-def busy_catalog(leader):
-    """Keeps the catalog on its leader. An idle catalog would elect the node that reaches both others."""
-    def change():
-        while not is_done.wait(0.05):
-            leader.api().put("global-parameters/busy", {"value": time.time()})
-
-    is_done = threading.Event()
-    thread = threading.Thread(target=change, daemon=True)
-    thread.start()
-    yield
-    is_done.set()
-    thread.join()
 
 
 @in_namespaces(5)
@@ -117,7 +102,6 @@ def test_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
     first, leader = cluster.leader(None), cluster.leader("a")
     (third,) = set(cluster) - {first, leader}
     conn = rawamqp.Conn.open(leader.target("a"), timeout=WAIT_SECONDS)
-    conn.channel(1)
     term = group(leader.status(), "a")["term"]
     time.sleep(1)  # The group becomes idle.
     cut([leader], [third])
@@ -127,12 +111,21 @@ def test_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
     heal([leader], [third])
     until(lambda: readiness(third) == 200, "the readiness check to pass")
     assert group(leader.status(), "a")["term"] == term, "an idle leader with a majority was deposed"
+    conn.channel(1)
 
-    # A leader without the current catalog gives its virtual host to a node that has it.
-    with busy_catalog(first):
-        cut([leader], [first])
-        until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")
-        assert serves(third, "a")
+
+@in_namespaces(4)
+def test_a_leader_without_the_catalog_gives_its_virtual_host_to_a_node_that_has_it(cluster):
+    add_vhost(cluster[0], "a")
+    cluster.wait_until_replicated()
+    first, leader = cluster.leader(None), cluster.leader("a")
+    third, fourth = set(cluster) - {first, leader}
+    conn = rawamqp.Conn.open(leader.target("a"), timeout=WAIT_SECONDS)
+    # Every node loses one other node, so the catalog stays where it is.
+    cut([third], [fourth])
+    cut([leader], [first])
+    until(lambda: group(first.status(), "a")["leader"] in (third.name, fourth.name), "the hand-over")
+    assert serves(first, "a")
     conn.expect_connection_close(320, timeout=WAIT_SECONDS)
 
 

@@ -7,24 +7,26 @@ use menzil_model::{Fact, Name};
 
 use crate::{
     ClosedLog, Engine, Event, GroupId, Leadership, Members, NodeId, Options, Placement, Recovery,
-    TICK_MS,
+    Resources, TICK_MS,
 };
 
 const GROUP: GroupId = GroupId(1);
 const NODES: [NodeId; 3] = [1, 2, 3];
 
-/// Three engines with one virtual host, which node 1 leads at first.
+/// Three engines with one group, which node 1 leads at first.
 struct Cluster {
     engines: Vec<(Engine<MemoryDisk>, Arc<Journal<MemoryDisk>>)>,
     now_ms: u64,
     /// Messages to and from this node are lost.
     cut_off: Option<NodeId>,
+    /// Messages between these two nodes are lost.
+    broken_link: Option<[NodeId; 2]>,
     promotions: Vec<(NodeId, Arc<Leadership>)>,
     /// Each plan's successor, and whether it is optional.
     plans: Vec<(NodeId, bool)>,
 }
 
-fn start(node: NodeId) -> (Engine<MemoryDisk>, Arc<Journal<MemoryDisk>>) {
+fn start(node: NodeId, group: GroupId) -> (Engine<MemoryDisk>, Arc<Journal<MemoryDisk>>) {
     let mut recovery = Recovery::new(ShardSettings::default());
     let options = menzil_journal::Options {
         segment_bytes: 1 << 20,
@@ -49,17 +51,22 @@ fn start(node: NodeId) -> (Engine<MemoryDisk>, Arc<Journal<MemoryDisk>>) {
     engine.set_nodes(&NODES);
     engine.set_prepares_transfers(true);
     engine
-        .set_groups([(GROUP, placement)].into(), GroupId(2))
+        .set_groups([(group, placement)].into(), GroupId(2))
         .unwrap();
     (engine, journal)
 }
 
 impl Cluster {
     fn new() -> Self {
+        Self::with_group(GROUP)
+    }
+
+    fn with_group(group: GroupId) -> Self {
         let mut cluster = Self {
-            engines: NODES.map(start).into(),
+            engines: NODES.map(|node| start(node, group)).into(),
             now_ms: 0,
             cut_off: None,
+            broken_link: None,
             promotions: Vec::new(),
             plans: Vec::new(),
         };
@@ -103,7 +110,10 @@ impl Cluster {
         let is_busy = journal.step().unwrap().is_some() || has_more || !events.is_empty();
         for event in events {
             if let Event::Send { to, message } = event {
-                if self.cut_off.is_none_or(|lost| lost != to && lost != node) {
+                let is_broken = self
+                    .broken_link
+                    .is_some_and(|ends| ends.contains(&node) && ends.contains(&to));
+                if !is_broken && self.cut_off.is_none_or(|lost| lost != to && lost != node) {
                     self.engine(to).receive(node, message, now_ms).unwrap();
                 }
             } else if let Event::Promoted { leadership, .. } = event {
@@ -152,6 +162,7 @@ fn only_the_next_leadership_follows_a_closed_log_and_it_needs_no_tick() {
     cluster.settle();
     let (node, next) = cluster.leader();
     assert_eq!((node, next.previous_log_end), (2, closed.position));
+    assert_eq!(next.previous_leader, Some(1));
 
     // Node 2 writes no fact, but may have delivered transient messages.
     assert!(cluster.engine(2).transfer_leadership(GROUP, 1));
@@ -246,4 +257,35 @@ fn a_host_that_prepares_nothing_has_its_groups_transferred_at_once() {
     assert!(cluster.engine(1).transfer_leadership(GROUP, 3));
     cluster.settle();
     assert_eq!((cluster.leader().0, cluster.plans.len()), (3, 0));
+}
+
+#[test]
+fn the_catalog_moves_once_to_the_node_that_reaches_both_others() {
+    for (is_busy, has_memory_alarm) in [(false, false), (true, false), (false, true)] {
+        let mut cluster = Cluster::with_group(GroupId::CATALOG);
+        cluster.broken_link = Some([1, 2]);
+        for _ in 0..10_000 / TICK_MS {
+            cluster.engine(3).set_resources(Resources {
+                has_disk_space: true,
+                has_memory_alarm,
+                spare_bytes: u64::MAX,
+            });
+            if is_busy {
+                let (_, leadership) = cluster.leader();
+                leadership.begin_proposal().append(&Fact::Identity(1), 0);
+            }
+            cluster.tick(1);
+        }
+        let leaders: Vec<_> = cluster.promotions.iter().map(|(node, _)| *node).collect();
+        assert_eq!(leaders, [1, 3]);
+    }
+}
+
+#[test]
+fn the_catalog_stays_when_its_leader_is_the_first_to_notice_a_crash() {
+    let mut cluster = Cluster::with_group(GroupId::CATALOG);
+    cluster.cut_off = Some(2);
+    cluster.engine(1).mark_lost(2);
+    cluster.tick(10_000 / TICK_MS);
+    assert_eq!(cluster.promotions.len(), 1);
 }
