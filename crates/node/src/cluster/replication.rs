@@ -11,6 +11,7 @@ mod engine_loop;
 mod joining;
 mod leadership;
 mod release;
+mod release_queue;
 mod shard_jobs;
 mod snapshots;
 mod space;
@@ -48,11 +49,11 @@ pub(crate) fn start(
     // therefore becomes a voter only after `menzil-ingest` has approved it.
     cluster.engine().require_voter_approval();
 
-    let (commits, commit_receiver) = mpsc::channel();
+    let commits = Arc::new(release::Queue::new());
     let (changes, change_receiver) = mpsc::channel();
     let (reloads, reload_receiver) = mpsc::channel();
     let workers = Arc::new(engine_loop::Workers {
-        commits,
+        commits: Arc::clone(&commits),
         changes,
         reloads,
     });
@@ -81,14 +82,17 @@ pub(crate) fn start(
             Box::new(move |node, cluster| jobs.run(node, cluster)),
         )?);
     }
+    for _ in 0..release::THREADS {
+        let commits = Arc::clone(&commits);
+        threads.push(spawn_thread(
+            "release",
+            Box::new(move |node, _| release::run(node, &commits)),
+        )?);
+    }
     threads.extend([
         spawn_thread(
             "replication",
             Box::new(|node, cluster| engine_loop::run(node, cluster, workers)),
-        )?,
-        spawn_thread(
-            "release",
-            Box::new(|node, _| release::run(node, commit_receiver)),
         )?,
         spawn_thread(
             "leadership",

@@ -25,7 +25,7 @@ use super::{release, snapshots, space, versions};
 use crate::cluster::moves::Plan;
 use crate::cluster::state::{Cluster, StepGuard, View};
 use crate::driver::Node;
-use crate::driver::shard_driver::{FlushList, ShardDriver};
+use crate::driver::shard_driver::ShardDriver;
 use crate::resources::alarms::Alarm;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -40,9 +40,15 @@ const CATALOG_CHECK_INTERVAL_MS: u64 = 1000;
 /// Channels to the worker threads. The threads run until these senders are dropped, so the result
 /// of a send can be ignored.
 pub(super) struct Workers {
-    pub(super) commits: Sender<FlushList>,
+    pub(super) commits: Arc<release::Queue>,
     pub(super) changes: Sender<LeadershipEvent>,
     pub(super) reloads: Sender<GroupId>,
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.commits.close();
+    }
 }
 
 /// The replication thread: it ticks, and does the steps that other threads leave to it.

@@ -1,43 +1,44 @@
 //! Sends the output that waited for a commit.
 //!
 //! The thread that found the commit writes a few short replies itself. Anything that can take
-//! longer, or that could wait for the shard or one of its batches, goes to the release thread.
+//! longer, or that could wait for the shard or one of its batches, goes to a release thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, Sender};
 use std::time::Instant;
 
+use super::release_queue::ReleaseQueue;
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
 use crate::driver::shard_driver::{FlushList, ShardDriver};
 
+/// The number of threads that call [`run`].
+pub(super) const THREADS: usize = 4;
 /// The most connections that the calling thread writes, and the most output that each may have.
 const INLINE_CONNECTIONS_MAX: usize = 4;
 const INLINE_BYTES_MAX: u64 = 16 << 10;
 
+pub(super) type Queue = ReleaseQueue<Arc<ConnectionHandle>>;
+
 /// Releases what waited for the commits of these shards.
-pub(super) fn release_committed(
-    node: &Node,
-    shards: &[Arc<ShardDriver>],
-    release_thread: &Sender<FlushList>,
-) {
+pub(super) fn release_committed(node: &Node, shards: &[Arc<ShardDriver>], queue: &Queue) {
     if shards.is_empty() {
         return;
     }
     let now = Instant::now();
-    let mut released = FlushList::new();
+    let mut connection_count = 0;
     for shard in shards {
+        let mut released = FlushList::new();
         shard.take_commit_waiters(now, &mut released);
+        connection_count += released.len();
+        if connection_count <= INLINE_CONNECTIONS_MAX {
+            released.retain(|connection| !try_write_replies(node, connection));
+        }
+        if !released.is_empty() {
+            queue.push(shard.id, released);
+        }
     }
-    if released.len() <= INLINE_CONNECTIONS_MAX {
-        released.retain(|connection| !try_write_replies(node, connection));
-    }
-    if released.is_empty() {
-        node.resume_publishers();
-    } else {
-        let _ = release_thread.send(released);
-    }
+    node.resume_publishers();
 }
 
 /// Writes a connection's output if it consists of a few replies. Returns false if the release
@@ -57,11 +58,7 @@ fn try_write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
     connection.try_flush(node) && !connection.take_requests_flag() && !has_deliveries()
 }
 
-/// The release thread.
-pub(super) fn run(node: &Node, lists: Receiver<FlushList>) {
-    while let Ok(mut released) = lists.recv() {
-        released.extend(lists.try_iter().flatten());
-        node.flush_committed(&mut released);
-    }
-    drop(lists);
+/// A release thread.
+pub(super) fn run(node: &Node, queue: &Queue) {
+    queue.run(|mut released| node.flush_committed(&mut released));
 }
