@@ -1,14 +1,14 @@
 //! Starts and drops the shards that this node leads, and applies committed changes of the catalog.
 //!
-//! Invariant: apart from its audit trail, the catalog changes only while no shard is being started
-//! or dropped. A shard therefore gets every change, either when it starts or afterwards. A shard
-//! starts only while the catalog is current.
+//! Invariant: apart from its audit trail, the catalog changes only while no shard is being added to
+//! the node or removed. A shard therefore gets every change, either when it is added or afterwards.
+//! A shard starts only while the catalog is current.
 //!
 //! Each virtual host is replicated by a Raft *group*, and so is the *catalog*, which holds the
 //! members, users and permissions. The catalog is *current* if this node has recently confirmed
 //! that it has all changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +20,7 @@ use menzil_base::log;
 use menzil_cluster::{GroupId, Leadership};
 use menzil_core::Shard;
 use menzil_model::{Fact, Name};
+use parking_lot::RwLock;
 
 use super::engine_loop::update_view;
 use super::shard_jobs::ShardJobs;
@@ -72,7 +73,7 @@ pub(super) fn run(
                     .insert(leadership.group, leadership);
             }
             LeadershipEvent::TransferPlanned(plan) => {
-                jobs.push(plan.leadership.group, |node, cluster| {
+                jobs.push(plan.leadership.group, |node, cluster, _| {
                     moves::begin(node, cluster, plan);
                 });
             }
@@ -82,7 +83,10 @@ pub(super) fn run(
             LeadershipEvent::Demoted(leadership) => {
                 let group = leadership.group;
                 pending_shards.remove(&group);
-                jobs.push(group, move |node, cluster| demote(node, cluster, group));
+                jobs.push(group, move |node, cluster, catalog_lock| {
+                    let _guard = catalog_lock.read();
+                    demote(node, cluster, group);
+                });
             }
             LeadershipEvent::CatalogCommitted {
                 facts,
@@ -107,9 +111,8 @@ pub(super) fn run(
             for ([name], group) in catalog.groups.iter() {
                 if let Some((leadership, shard)) = pending_shards.remove(&GroupId(group.id)) {
                     let name = name.clone();
-                    jobs.push(leadership.group, move |node, cluster| {
-                        let catalog = node.catalog.read();
-                        promote(node, cluster, &name, &catalog, leadership, *shard);
+                    jobs.push(leadership.group, move |node, cluster, catalog_lock| {
+                        promote(node, cluster, &name, catalog_lock, leadership, *shard);
                     });
                 }
             }
@@ -127,7 +130,7 @@ fn promote(
     node: &Arc<Node>,
     cluster: &Cluster,
     name: &Name,
-    catalog: &Catalog,
+    catalog_lock: &RwLock<()>,
     leadership: Arc<Leadership>,
     mut shard: Shard,
 ) {
@@ -135,9 +138,10 @@ fn promote(
     moves::retrieve_handoff(node, cluster, &leadership);
     let commit_progress = ShardCommitProgress::Leader(Arc::clone(&leadership));
     let now_ms = leadership.time_ms(node.clock.now_ms());
+    let initial_catalog = node.catalog.read();
     let rules = owners::rule_checker(node).effective_rules(name);
     shard.set_arrival_time(now_ms);
-    configure_shard(node, name, catalog, &leadership, &mut shard);
+    configure_shard(node, name, &initial_catalog, &leadership, &mut shard);
 
     let mut log = node.log.shard_log(leadership.shard, &commit_progress);
     rules.apply(now_ms, &mut shard, &mut log);
@@ -145,6 +149,10 @@ fn promote(
     // of leader.
     let moved_clients = moves::start_shard(node, name, &leadership, &mut shard, now_ms, &mut log);
     drop(log);
+
+    // Retrieving and importing a handoff can take long, so the catalog could change until now.
+    let _guard = catalog_lock.read();
+    let catalog = node.catalog.read();
     // A loss of transient messages is reported only if connections survive leader changes, because
     // otherwise the disconnection tells the clients. Even after a planned move, a client that was
     // left out may have lost the deliveries that were on their way to it.
@@ -152,7 +160,7 @@ fn promote(
         && shard.may_have_lost_transient_messages()
         && (moved_clients.is_none() || !shard.pending_clients().is_empty());
     if should_report_loss && moved_clients.is_none() {
-        moves::status::record_loss(node, catalog, &leadership);
+        moves::status::record_loss(node, &catalog, &leadership);
     }
 
     let driver = Arc::new(ShardDriver::new(
@@ -162,6 +170,9 @@ fn promote(
         commit_progress,
     ));
     driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
+    if !Arc::ptr_eq(&catalog, &initial_catalog) {
+        owners::set_ingest_rules(node, &driver);
+    }
     // The hook creates the connections of the previous leader's clients. It may publish MQTT wills,
     // so the sessions' permissions are reviewed first.
     sessions::review::after_promotion(node, &driver);
@@ -264,7 +275,8 @@ fn apply_catalog(
         node.catalog_changed.notify_one();
         return Ok(());
     }
-    jobs.wait_until_idle();
+    wait_for_affected_jobs(node, jobs, &new_catalog);
+    let _guard = jobs.catalog_lock.write();
 
     let was_keeping_connections = node.keeps_connections();
     sessions::review::before_change(node, &new_catalog);
@@ -291,6 +303,21 @@ fn apply_catalog(
     demote_closed_shards(node, cluster);
     changes::apply_committed_change(node, &new_catalog);
     Ok(())
+}
+
+/// Waits for the jobs that cannot follow a change of the catalog. A shard that is starting needs its
+/// group to exist, and the feature level to stay the same.
+fn wait_for_affected_jobs(node: &Node, jobs: &ShardJobs, new_catalog: &Catalog) {
+    if new_catalog.feature_level() != node.catalog.read().feature_level() {
+        jobs.wait_for_groups(|_| true);
+    } else if new_catalog.groups.changes().next().is_some() {
+        let remaining: BTreeSet<u64> = new_catalog
+            .groups
+            .iter()
+            .map(|(_, group)| group.id)
+            .collect();
+        jobs.wait_for_groups(|group| !remaining.contains(&group.0));
+    }
 }
 
 fn is_audit_fact(fact: &Fact) -> bool {

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use menzil_cluster::GroupId;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
@@ -15,12 +15,16 @@ use crate::driver::Node;
 /// The number of threads that call [`ShardJobs::run`].
 pub(super) const THREADS: usize = 4;
 
-type Job = Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>;
+/// The last argument is [`ShardJobs::catalog_lock`].
+type Job = Box<dyn FnOnce(&Arc<Node>, &Cluster, &RwLock<()>) + Send>;
 
 #[derive(Default)]
 pub(super) struct ShardJobs {
     state: Mutex<State>,
     state_changed: Condvar,
+    /// A job holds a read lock while it adds or removes a shard, and a change of the catalog holds
+    /// the write lock.
+    pub(super) catalog_lock: RwLock<()>,
 }
 
 #[derive(Default)]
@@ -35,23 +39,24 @@ impl ShardJobs {
     pub(super) fn push(
         &self,
         group: GroupId,
-        job: impl FnOnce(&Arc<Node>, &Cluster) + Send + 'static,
+        job: impl FnOnce(&Arc<Node>, &Cluster, &RwLock<()>) + Send + 'static,
     ) {
         self.state.lock().queued.push_back((group, Box::new(job)));
         self.state_changed.notify_all();
     }
 
-    /// Blocks the thread until all jobs have finished.
-    pub(super) fn wait_until_idle(&self) {
+    /// Blocks the thread until the jobs of the selected groups have finished.
+    pub(super) fn wait_for_groups(&self, is_selected: impl Fn(&GroupId) -> bool) {
         self.state_changed
             .wait_while(&mut self.state.lock(), |state| {
-                !state.queued.is_empty() || !state.running.is_empty()
+                let queued = state.queued.iter().map(|(group, _)| group);
+                queued.chain(&state.running).any(&is_selected)
             });
     }
 
     /// Waits for all jobs, and then ends the threads.
     pub(super) fn close(&self) {
-        self.wait_until_idle();
+        self.wait_for_groups(|_| true);
         self.state.lock().is_closed = true;
         self.state_changed.notify_all();
     }
@@ -66,7 +71,7 @@ impl ShardJobs {
             };
             state.running.insert(group);
             MutexGuard::unlocked(&mut state, || {
-                job(node, cluster);
+                job(node, cluster, &self.catalog_lock);
                 cluster.notify_view_changed();
             });
             state.running.remove(&group);
