@@ -26,6 +26,8 @@ pub struct Leadership {
     pub(crate) is_suspended: AtomicBool,
     /// Where the previous leader's log ended.
     pub previous_log_end: LogPosition,
+    /// The node that wrote the end of that log, if it is known to be another node.
+    pub previous_leader: Option<NodeId>,
     /// The shard of this node's journal that stores the group.
     pub shard: ShardId,
     pub(crate) offsets: RwLock<Offsets>,
@@ -267,7 +269,7 @@ impl Barrier {
                 ..
             }
             | Effect::Session {
-                output: SessionOutput::Copy(_),
+                output: SessionOutput::Copy(_) | SessionOutput::RetainedMark(_),
                 ..
             }
             | Effect::Stream {

@@ -22,6 +22,7 @@ fn leadership() -> Leadership {
         group: GroupId(1),
         term: 1,
         previous_log_end: LogPosition::new(0, 0, 0),
+        previous_leader: None,
         shard: ShardId(1),
         offsets: Offsets::default().into(),
         raft_term: AtomicU64::new(1),

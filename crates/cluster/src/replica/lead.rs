@@ -149,6 +149,7 @@ impl<D: Disk> Replica<D> {
             group: self.group,
             term: self.raw_node.raft.term,
             previous_log_end: LogPosition::new(self.applied.previous_term, point.index, point.fact),
+            previous_leader: self.leader_of_term(self.applied.previous_term),
             shard: self.shard(),
             offsets: RwLock::new(self.log_entries().offsets.clone()),
             raft_term: AtomicU64::new(self.raw_node.raft.term),

@@ -15,11 +15,20 @@ pub(super) async fn unless_stalled<T>(
     progress: impl Fn() -> u64,
     work: impl Future<Output = T>,
 ) -> io::Result<T> {
+    unless_stalled_for(STALL_TIMEOUT, progress, work).await
+}
+
+/// As [`unless_stalled`], with another time limit.
+pub(super) async fn unless_stalled_for<T>(
+    time_limit: Duration,
+    progress: impl Fn() -> u64,
+    work: impl Future<Output = T>,
+) -> io::Result<T> {
     let mut work = pin!(work);
     let mut last_value = progress();
     // Intervals are counted, so a pause of this process does not count against another node.
     let mut stalled_for = Duration::ZERO;
-    while stalled_for < STALL_TIMEOUT {
+    while stalled_for < time_limit {
         if let Ok(result) = timeout(CHECK_INTERVAL, &mut work).await {
             return Ok(result);
         }
@@ -30,6 +39,6 @@ pub(super) async fn unless_stalled<T>(
             stalled_for = Duration::ZERO;
         }
     }
-    let reason = format!("no progress for {} seconds", STALL_TIMEOUT.as_secs());
+    let reason = format!("no progress for {} seconds", time_limit.as_secs());
     Err(io::Error::new(io::ErrorKind::TimedOut, reason))
 }

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use menzil_peers::PeerStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
+use super::progress::unless_stalled_for;
 use super::promotion::PROMOTION_TIMEOUT;
 use super::transport::{self, Refusal, Successor};
 use crate::cluster::state::Cluster;
@@ -57,22 +59,33 @@ pub(crate) fn retrieve_handoff(node: &Arc<Node>, cluster: &Cluster, leadership: 
         && node.keeps_connections()
         && node.has_feature_level(feature_level::RELEASE_0_4)
     {
+        // Only the previous leader can send a copy. After its crash, no node is asked.
+        let mut nodes = cluster.view().live_nodes.clone();
+        nodes.retain(|id| {
+            leadership
+                .previous_leader
+                .is_none_or(|leader| leader == *id)
+        });
+        if nodes.is_empty() {
+            return;
+        }
         cluster.block_on(async move {
-            let _ = node.until_stopped(request_copy(&node, group, term)).await;
+            let _ = node
+                .until_stopped(request_copy(&node, &nodes, group, term))
+                .await;
         });
     }
 }
 
-async fn request_copy(node: &Node, group: GroupId, term: u64) {
+async fn request_copy(node: &Node, nodes: &[NodeId], group: GroupId, term: u64) {
     let Some(cluster) = &node.cluster else { return };
     let request = (group.0, term);
-    let nodes = cluster.view().live_nodes.clone();
     let mut answers = cluster
-        .query_nodes::<bool>(&nodes, FIND_SERVICE, &request, FIND_TIMEOUT)
+        .query_nodes::<bool>(nodes, FIND_SERVICE, &request, FIND_TIMEOUT)
         .await;
     answers.retain(|_, has_copy| *has_copy);
     for holder in answers.into_keys() {
-        let sent = Box::pin(async { ask_to_send(cluster, holder, group, term).await.ok() });
+        let sent = Box::pin(async { ask_to_send(node, cluster, holder, group, term).await.ok() });
         cluster.while_alive(holder, sent).await;
     }
 }
@@ -80,6 +93,7 @@ async fn request_copy(node: &Node, group: GroupId, term: u64) {
 /// Completes when the holder closes the connection, which it does after sending. An ordinary call
 /// would time out during a large handoff.
 async fn ask_to_send(
+    node: &Node,
     cluster: &Cluster,
     holder: NodeId,
     group: GroupId,
@@ -89,7 +103,8 @@ async fn ask_to_send(
     stream.write_u64(group.0).await?;
     stream.write_u64(term).await?;
     stream.flush().await?;
-    timeout(PROMOTION_TIMEOUT, stream.read_u8())
+    let progress = || node.moves.progress.load(Ordering::Relaxed);
+    unless_stalled_for(PROMOTION_TIMEOUT, progress, stream.read_u8())
         .await?
         .map(drop)
 }

@@ -362,6 +362,7 @@ impl Receiver<'_> {
         let mut part = vec![0; length];
         for piece in part.chunks_mut(WRITE_BYTES) {
             unless_silent(self.stream.read_exact(piece)).await?;
+            self.node.moves.progress.fetch_add(1, Ordering::Relaxed);
             self.report_progress().await?;
         }
         Ok(part)
