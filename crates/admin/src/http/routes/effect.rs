@@ -69,7 +69,8 @@ pub(crate) enum AuditMode {
     /// The record is committed before the first effect, and gets the outcome before the response.
     Committed,
     /// The record is appended to the log of its virtual host, ahead of the request's effects, and
-    /// needs no commit of its own. This suits frequent requests.
+    /// needs no commit of its own. This suits frequent requests. Without a virtual host, the record
+    /// waits in memory for the catalog, which suits a request that must not wait for a quorum.
     Appended,
     /// The record is committed first and not updated after a success, because the request stops the
     /// server.

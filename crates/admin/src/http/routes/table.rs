@@ -521,12 +521,12 @@ routes! {
         PUT "/api/nodes/{node}/maintenance" => maintenance::drain_node, Administrator, Node,
             Changes(audit("node.drained").with_fields(fields::DRAIN)), Plain, 1;
         DELETE "/api/nodes/{node}/maintenance" => maintenance::revive_node, Administrator, Node,
-            Changes(audit("node.revived")), Plain, 1;
+            Changes(appended_audit("node.revived")), Plain, 1;
         GET "/api/maintenance" => maintenance::show, Monitoring, Local, Reads, Plain, 1;
         PUT "/api/maintenance" => maintenance::drain, Administrator, Local,
             Changes(audit("node.drained").with_fields(fields::DRAIN)), Plain, 1;
         DELETE "/api/maintenance" => maintenance::revive, Administrator, Local,
-            Changes(audit("node.revived")), Plain, 1;
+            Changes(appended_audit("node.revived")), Plain, 1;
         POST "/api/maintenance/reset" => maintenance::reset, Administrator, Local,
             Destroys(audit("node.data.deleted").with_fields(fields::FORCE)), Plain, 1;
         GET "/api/watermarks" => watermarks::show_watermarks, Monitoring, Local, Reads, Plain, 1;
