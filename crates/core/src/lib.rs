@@ -125,10 +125,11 @@ pub use self::{
     queue::{Arrival, OldestArrivals},
     shard::{
         ActionStep, DryRunTotals, FullTargets, Handoff, HandoffCopy, HandoffDecoder, HandoffExport,
-        ImportTarget, ImportedLine, InterceptorMode, ObjectLimit, ObjectLimits, OldestEntriesView,
-        PublishInterceptors, QueueUser, ReceiveLimits, ReplayError, ReplayOptions, ReplayedEntry,
-        ReplayedMessage, ResumedSessionClient, RetainedLevel, ShardRules, TransferOutcome,
-        TransferSource, TransferTarget, TransientIdentity, batch_split_fact, is_resume_fact,
+        HandoffGrowth, ImportTarget, ImportedLine, InterceptorMode, ObjectLimit, ObjectLimits,
+        OldestEntriesView, PublishInterceptors, QueueUser, ReceiveLimits, ReplayError,
+        ReplayOptions, ReplayedEntry, ReplayedMessage, ResumedSessionClient, RetainedLevel,
+        ShardRules, TemporaryQueue, TransferOutcome, TransferSource, TransferTarget,
+        TransientIdentity, batch_split_fact, is_resume_fact,
     },
     stream::BatchFilter,
 };

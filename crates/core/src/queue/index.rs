@@ -195,6 +195,13 @@ impl QueueIndex {
         self.page_entries as usize
     }
 
+    /// Returns the lowest sequence among the entries in any state that are not in index pages.
+    pub(crate) fn oldest_sequence_in_memory(&self) -> Option<Sequence> {
+        self.entries_held_in_memory()
+            .map(LoadedItem::sequence)
+            .min()
+    }
+
     /// Returns the number of unacknowledged entries.
     pub(crate) fn unsettled_count(&self) -> u64 {
         self.unacked.len()

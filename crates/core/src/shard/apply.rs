@@ -163,6 +163,9 @@ impl Shard {
             Fact::Retained { topic, kept } => {
                 self.sessions
                     .apply_retained_message(&mut self.queues, origin, &topic, kept);
+                if kept.is_some() && self.resumption.is_active() {
+                    self.schedule_retained_marks(&topic, origin.index);
+                }
             }
             Fact::Stream { queue, change } => {
                 self.queues.apply_stream_change(origin.index, queue, change);
@@ -286,6 +289,7 @@ impl Shard {
         let Some(mut queue) = self.queues.by_id.remove(&id) else {
             return;
         };
+        self.loss_counter.on_queue_deleted(&queue);
         self.topology.delete_queue(id);
         self.ingest.unregister_ingest_queue(id);
         self.lockout.remove_queue(id);

@@ -96,7 +96,8 @@ pub use operator::reroute::{
 pub use operator::transfer::{TransferOutcome, TransferSource};
 pub use queues::age::OldestEntriesView;
 pub use replication::handoff::{
-    Handoff, HandoffCopy, HandoffDecoder, HandoffExport, TransientIdentity,
+    Handoff, HandoffCopy, HandoffDecoder, HandoffExport, HandoffGrowth, TemporaryQueue,
+    TransientIdentity,
 };
 pub use replication::resume::{batch_split_fact, is_resume_fact};
 pub use session::ReceiveLimits;
@@ -164,6 +165,7 @@ pub struct Shard {
     transiently_bound_exchanges: BTreeSet<ExchangeId>,
     /// The state that keeps queues from expiring while the broker refuses their clients.
     lockout: clients::lockout::Lockout,
+    loss_counter: replication::handoff::LossCounter,
     /// The state that lets connections continue on the next leader of a cluster.
     resumption: replication::resume::ResumeState,
     audit: operator::audit::AuditOutbox,
@@ -205,6 +207,7 @@ impl Shard {
             users_deleted_through: 0,
             transiently_bound_exchanges: BTreeSet::new(),
             lockout: clients::lockout::Lockout::default(),
+            loss_counter: replication::handoff::LossCounter::default(),
             resumption: replication::resume::ResumeState::default(),
             audit: operator::audit::AuditOutbox::default(),
         }

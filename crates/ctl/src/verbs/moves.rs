@@ -1,5 +1,6 @@
 //! Waits for leaders to move, and reports the transient messages that were lost meanwhile.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -27,7 +28,7 @@ pub(super) fn poll_while_moving(
     Ok(is_done(&response).then_some(response))
 }
 
-/// Finds the losses during a command, by comparing the field `loss_terms` of its responses.
+/// Finds the losses during a command, by comparing its first and last responses.
 #[derive(Default)]
 pub(super) struct LossWatch {
     first: Value,
@@ -36,28 +37,57 @@ pub(super) struct LossWatch {
 
 impl LossWatch {
     pub(super) fn observe(&mut self, response: &Value) {
-        let terms = field(response, "loss_terms");
-        if self.first.is_null() {
-            self.first.clone_from(terms);
-        } else if !terms.is_null() {
-            self.last.clone_from(terms);
+        if field(response, "loss_terms").is_null() {
+            return;
         }
+        if self.first.is_null() {
+            self.first.clone_from(response);
+        }
+        self.last.clone_from(response);
     }
 
     /// Describes the losses in the selected virtual hosts. Returns `None` if there are none.
     pub(super) fn describe(&self, is_selected: impl Fn(&str) -> bool) -> Option<String> {
-        let first_term = |vhost: &str| self.first.get(vhost).and_then(Value::as_u64);
+        let mut counted = self.new_entries("counted_losses", |loss| field(loss, "term").as_u64());
+        counted.retain(|vhost, _| is_selected(vhost));
+        let is_counted = |vhost: &str| {
+            counted
+                .get(vhost)
+                .is_some_and(|loss| field(loss, "is_total") == true)
+        };
         let vhosts: Vec<_> = self
-            .last
-            .as_object()?
-            .iter()
-            .filter(|(vhost, term)| is_selected(vhost) && term.as_u64() > first_term(vhost))
-            .map(|(vhost, _)| format!("vhost '{vhost}'"))
+            .new_entries("loss_terms", Value::as_u64)
+            .into_keys()
+            .filter(|vhost| is_selected(vhost) && !is_counted(vhost))
+            .map(|vhost| format!("vhost '{vhost}'"))
             .collect();
         let vhosts = vhosts.join(", ");
-        (!vhosts.is_empty()).then(|| {
+        let uncounted = (!vhosts.is_empty()).then(|| {
             format!("a leader changed without its messages, which lost any transient messages in {vhosts}")
-        })
+        });
+        let texts: Vec<_> = counted
+            .values()
+            .filter_map(|loss| field(loss, "description").as_str())
+            .chain(uncounted.as_deref())
+            .collect();
+        (!texts.is_empty()).then(|| texts.join("; "))
+    }
+
+    /// Returns the entries of a field that have changed, by virtual host. An entry of an earlier
+    /// term is not new: it appears when the node with the latest entry stops answering.
+    fn new_entries(
+        &self,
+        name: &str,
+        term_of: fn(&Value) -> Option<u64>,
+    ) -> BTreeMap<&str, &Value> {
+        let entries = field(&self.last, name).as_object().into_iter().flatten();
+        entries
+            .filter(|(vhost, entry)| {
+                let first = field(&self.first, name).get(vhost);
+                first.is_none_or(|first| first != *entry && term_of(first) <= term_of(entry))
+            })
+            .map(|(vhost, entry)| (vhost.as_str(), entry))
+            .collect()
     }
 }
 
@@ -69,4 +99,25 @@ pub(super) fn report_loss(loss: Option<&str>, is_forced: bool) -> Result<(), Err
         None => {}
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_loss_during_the_command_is_reported() {
+        let mut watch = LossWatch::default();
+        for (term, is_reported) in [(2, false), (2, false), (1, false), (3, true)] {
+            let loss = json!({"term": term, "description": "lost", "is_total": false});
+            watch.observe(&json!({"loss_terms": {}, "counted_losses": {"/": loss}}));
+            assert_eq!(
+                watch.describe(|_| true).as_deref(),
+                is_reported.then_some("lost")
+            );
+            assert_eq!(watch.describe(|vhost| vhost != "/"), None);
+        }
+    }
 }

@@ -17,6 +17,7 @@
 //! | Offering | asks the successor to reserve memory. | It stays, unless the move is forced. |
 //! | Copying | serves its clients, and sends the transient messages. | As for Offering. |
 //! | Closing | admits no clients, and closes those that cannot move. | It stays, unless forced. |
+//! | Detaching | takes the state of its idle MQTT connections. | It stays, unless forced. |
 //! | Stopping | waits for the connections to finish their requests. | It stays, unless forced. |
 //! | Quiescing | waits for the entry nodes to stop sending input. | A late one is left out. |
 //! | Exported | has closed its log, and waits for the commit. | It stands for election again. |
@@ -39,7 +40,9 @@
 mod closing;
 mod connections;
 mod encoding;
+mod growth;
 mod hand_over;
+mod idle;
 mod losses;
 mod obstacles;
 mod outgoing;
@@ -52,11 +55,14 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use crate::driver::move_request::{ExportedConnection, MoveRequest, StopRequest};
+pub use crate::driver::move_request::{
+    DetachRequest, DetachedClient, ExportedConnection, MoveRequest, StopRequest,
+};
 pub use crate::driver::move_state::{MovedClient, Promotion};
 pub use hand_over::{
     begin_hand_over, hand_over_before_stop, interrupt_in_process_clients, transfer_leaderships,
 };
+pub use idle::delay_for_test;
 pub(crate) use losses::{Force, force};
 pub(crate) use obstacles::query_obstacles;
 pub(crate) use outgoing::{Plan, begin};

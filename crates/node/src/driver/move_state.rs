@@ -12,9 +12,11 @@ use menzil_cluster::{GroupId, LogPosition};
 use menzil_core::resume::{ClientId, Progress};
 use menzil_model::{ConnectionId, Name};
 use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Node;
+use super::move_request::DetachedClient;
 use super::shard_driver::ShardDriver;
 use crate::feature_level;
 
@@ -47,11 +49,23 @@ pub struct MoveState {
     /// For each group, the last term in which this node took over without a handoff although the
     /// previous leader may have had transient messages.
     pub(crate) loss_terms: Mutex<BTreeMap<GroupId, u64>>,
+    /// For each virtual host, the last loss that this node counted while moving it away.
+    pub(crate) counted_losses: Mutex<BTreeMap<Name, CountedLoss>>,
     /// The outcome of the last drain or stop.
     pub hand_over: Mutex<HandOverReport>,
     pub counters: Mutex<MoveCounters>,
     /// For each virtual host, the promotions after which transient messages may have been missing.
     pub transient_losses: Mutex<BTreeMap<Name, u64>>,
+}
+
+/// The messages that the old leader knows to be lost in one move.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct CountedLoss {
+    /// The term of the old leader.
+    pub(crate) term: u64,
+    pub(crate) description: String,
+    /// Whether these are all the transient messages of the virtual host.
+    pub(crate) is_total: bool,
 }
 
 /// A move that was cancelled.
@@ -79,6 +93,8 @@ pub(crate) struct ForcedMoves {
 pub struct HandOverReport {
     /// The virtual hosts that had transient messages when it began.
     pub(crate) at_risk: Vec<VhostAtRisk>,
+    /// The losses that its moves have counted, by virtual host.
+    pub(crate) counted_losses: BTreeMap<Name, CountedLoss>,
     /// Why it was cancelled. The node then continues to serve.
     pub refusal: Option<String>,
     /// The messages that it has lost.
@@ -117,6 +133,8 @@ pub struct Promotion {
     pub moved_clients: Vec<MovedClient>,
     /// The clients that are known only from the replicated log, and have yet to be resumed.
     pub pending_clients: Vec<(ClientId, Progress)>,
+    /// The clients of a cancelled move. If there are any, the shard is already being served.
+    pub detached_clients: Vec<DetachedClient>,
 }
 
 /// A connection in a handoff.
@@ -163,6 +181,7 @@ impl MoveState {
             pending_exports: Mutex::default(),
             failures: Mutex::default(),
             loss_terms: Mutex::default(),
+            counted_losses: Mutex::default(),
             forced: Mutex::default(),
             hand_over: Mutex::default(),
             counters: Mutex::default(),

@@ -5,6 +5,7 @@
 mod access;
 mod audit;
 mod batch;
+mod detached;
 mod ingest;
 mod link_admission;
 mod lock;
@@ -12,6 +13,7 @@ mod lockout;
 mod moves;
 mod mqtt;
 mod observe;
+mod publisher_pause;
 mod resumption;
 mod stomp;
 mod stories;
@@ -40,6 +42,7 @@ pub use self::link_admission::LinkAdmission;
 use self::lock::TimedMutex;
 pub use self::moves::AdmissionGuard;
 pub(crate) use self::moves::ShardExport;
+pub use self::publisher_pause::PublisherPause;
 pub use self::viewer::Viewer;
 use super::Node;
 use super::connection::ConnectionHandle;
@@ -55,6 +58,7 @@ pub struct ShardDriver {
     pub commit_progress: ShardCommitProgress,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
+    detachments: detached::Detachments,
     /// Each client that is entering the shard holds a read guard in its [`AdmissionGuard`]. A
     /// change of leader takes the write lock to wait for these clients.
     admissions: Arc<tokio::sync::RwLock<()>>,
@@ -62,6 +66,7 @@ pub struct ShardDriver {
     requests: Arc<tokio::sync::RwLock<()>>,
     /// Each link that uses the shard holds a receiver in its [`LinkAdmission`].
     links: tokio::sync::watch::Sender<()>,
+    pub publisher_pause: PublisherPause,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     pub(crate) transient_identity: TransientIdentity,
@@ -140,9 +145,11 @@ impl ShardDriver {
                 null_log: None,
             }),
             is_deleted: AtomicBool::new(false),
+            detachments: detached::Detachments::default(),
             admissions: Arc::default(),
             requests: Arc::default(),
             links: tokio::sync::watch::Sender::new(()),
+            publisher_pause: PublisherPause::default(),
             commit_waiters: Mutex::default(),
             deadline_changed: Notify::new(),
             latencies: Mutex::default(),

@@ -99,6 +99,9 @@ impl OrderlyClose {
             self.check_entry_node(state);
         }
         let connection = &state.connection;
+        if let Some(shard) = connection.shard() {
+            shard.publisher_pause.exempt(connection.id);
+        }
         let cannot_execute = connection.shard().is_none_or(|shard| shard.is_deleted())
             || connection.has_move_request()
             || state.node.alarms.blocked_reason(&connection.flow).is_some();

@@ -246,6 +246,9 @@ impl<R> ConnectionState<R> {
         self.node.alarms.blocked_reason(&connection.flow).is_none()
             && !connection.flow.is_throttled()
             && !self.node.pause_if_journal_behind(connection)
+            && !connection
+                .shard()
+                .is_some_and(|shard| shard.pauses_publisher(connection))
     }
 
     /// Whether the peer must read some output before more of its input is processed.
@@ -396,6 +399,7 @@ impl<R> Drop for ConnectionState<R> {
         }
         blocked::report_closed_while_blocked(node, connection);
         node.remove_connection(connection);
+        connection.send_detach_reply();
         if connection.info.lock().is_some() {
             node.metrics
                 .connections_closed

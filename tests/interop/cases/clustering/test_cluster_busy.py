@@ -1,6 +1,7 @@
 """A node that is busy with one virtual host stays a member, and goes on serving the others."""
 
 import concurrent.futures
+import re
 import time
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from support.failover import PERSISTENT, WAIT, confirmed, ready
 from support.polling import until
 
 DELAYED = "delaying a promotion for a test"
+EXPORT_DELAYED = "delaying an export for a test"
 
 
 def with_transient_message(node, vhost):
@@ -47,6 +49,7 @@ def test_a_promotion_of_five_seconds_closes_nothing_and_delays_no_other_virtual_
         slow_move = pool.submit(move, "slow", successor)
         until(lambda: DELAYED in successor.log, "the promotion to begin")
         end = time.monotonic() + 5
+        successor.api("PUT", "users/late", {"password": "late-password", "tags": ""})
         move("moved", successor)
         is_over = False
         while not is_over:
@@ -61,3 +64,29 @@ def test_a_promotion_of_five_seconds_closes_nothing_and_delays_no_other_virtual_
         assert cluster.leader("slow") is successor
         assert [group(successor.status(), vhost)["term"] - term for vhost, term in terms.items()] == [0, 1]
         assert metric(cluster, "menzil_cluster_transient_losses_total") == 0
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_a_majority_that_is_lost_just_before_the_export_closes_no_direct_client(monkeypatch, tmp_path, is_noticed):
+    if EXPORT_DELAYED.encode() not in Path(binary()).read_bytes():
+        pytest.skip("only a debug build can delay an export")
+    delay = tmp_path / "delay"
+    monkeypatch.setenv("MENZIL_TEST_SLOW_EXPORTS", str(delay))
+    with Cluster(3, ["cluster_node_timeout_ms=2000"]) as cluster:
+        leader, (successor, third) = cluster.leader(), cluster.followers()
+        conn, name = with_transient_message(leader, "/")
+        # Without the third node, no leader can be elected that lacks the end of the log.
+        third.stop()
+        delay.touch()
+        request = {"vhost": "/", "node": successor.name}
+        until(lambda: EXPORT_DELAYED in leader.log or leader.api("POST", "cluster/transfers", request)["moved"],
+              "the move")
+        start = len(leader.log)
+        successor.pause()
+        if not is_noticed:
+            delay.unlink()
+        until(lambda: re.search("lost the majority|the move was interrupted", leader.log[start:]), "the interruption")
+        delay.unlink(missing_ok=True)
+        time.sleep(0.1)
+        successor.resume()
+        assert ready(conn, name) == 1

@@ -3,7 +3,9 @@
 import base64
 import contextlib
 import http.client
+import select
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -44,6 +46,21 @@ def blocked_cluster(obstacle):
         yield cluster, conn
 
 
+def force(node, *words):
+    return subprocess.run([node.binary, "ctl", "--data-dir", node.data, *words, "--force"], check=True,
+                          capture_output=True, text=True, timeout=WAIT_SECONDS).stderr
+
+
+def session_with_message(node, queue):
+    """Returns an AMQP 1.0 session, and the address of its exclusive queue, to which it has published once."""
+    conn = rawamqp1.Conn.open(node.address("amqp"))
+    conn.sock.settimeout(WAIT_SECONDS)
+    session = conn.session()
+    address = session.declare(queue, durable=False, exclusive=True)
+    session.sender(address).publish(b"first")
+    return session, address
+
+
 def ready(conn):
     return conn.call(1, "queue.declare", queue="q", passive=True, timeout=WAIT_SECONDS).message_count
 
@@ -69,9 +86,8 @@ def test_a_forced_command_warns_of_its_loss(command):
         conn.abort()
         leader, other, _ = cluster
         node, *words = (other, command, other.name) if command == "move_leader" else (leader, command)
-        said = subprocess.run([node.binary, "ctl", "--data-dir", node.data, *words, "--force"], check=True,
-                              capture_output=True, text=True, timeout=WAIT_SECONDS).stderr
-        assert "warning" in said and "transient messages in vhost '/'" in said, said
+        said = force(node, *words)
+        assert "warning" in said and f"{NAMED} in vhost '/'" in said, said
         assert cluster.leader() is not leader
 
 
@@ -112,13 +128,48 @@ def test_messages_that_would_be_deleted_with_a_closed_connection_prevent_a_move(
         leader.ctl("set_disk_free_limit", "1000000GB")
         until(lambda: "queue 'own' would be lost" in leader.log, "the refused move")
         said = leader.ctl("drain", code=REFUSED)
-        assert "queue 'own'" in said and "--force" in said, said
+        assert "1 message in queue 'own'" in said and "--force" in said, said
+        assert f":{conn.sock.getsockname()[1]} -> " in said, said
         assert cluster.leader() is leader
         receiver.grant(1)
         message = receiver.receive()
         assert message.body == b"kept"
         receiver.settle(message)
         until(lambda: cluster.leader() is not leader, "the move")
+
+
+def test_a_forced_command_counts_the_messages_of_temporary_queues():
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
+        leader, other = cluster.leader(), cluster.followers()[0]
+        for node, *words in [(leader, "move_leader", other.name), (other, "drain")]:
+            session, _ = session_with_message(node, words[0])
+            assert "lost 1 message in vhost '/'" in force(node, *words)
+            session.conn.abort()
+
+
+def test_a_subscriber_with_steady_traffic_does_not_prevent_a_drain():
+    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster, ThreadPoolExecutor() as pool:
+        leader, other = cluster.leader(), cluster.followers()[0]
+        session, address = session_with_message(leader, "own")
+        receiver = session.receiver(address, 1_000_000)
+        publisher = rawamqp.Conn.open(other.target(), timeout=WAIT_SECONDS)
+        publisher.call(publisher.channel(), "queue.declare", queue="q", durable=True, timeout=WAIT_SECONDS)
+        publisher.publish(1, "", "q", b"kept")
+        assert ready(publisher) == 1
+        held = receiver.receive()
+        drain = pool.submit(leader.ctl, "drain")
+        with contextlib.suppress(rawamqp1.Closed):
+            while not drain.done():
+                # The subscriber holds each message until the next one arrives or the traffic stops.
+                publisher.publish(1, "", "own", b"next")
+                if select.select([session.conn.sock], [], [], 0.5)[0]:
+                    previous, held = held, receiver.receive()
+                    receiver.settle(previous)
+                else:
+                    receiver.settle(held)
+                    held = receiver.receive()
+        drain.result()
+        assert cluster.leader() is not leader and ready(publisher) == 1
 
 
 def test_an_unfinished_http_request_prevents_a_move():

@@ -1,12 +1,16 @@
 """A leader that is stopping keeps its transient messages when its move is disturbed."""
 
+import base64
 import contextlib
+import http.client
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import rawamqp
 import rawamqp1
 from cluster import WAIT_SECONDS, Cluster
 from support.cluster_traffic import move
+from support.failover import ready
 from support.polling import until
 
 COUNT = 20
@@ -75,3 +79,46 @@ def test_another_node_takes_over_if_the_preferred_one_refuses():
         assert publish_and_count(leader, COUNT) == COUNT
         leader.stop()
         assert cluster.leader() is not preferred and publish_and_count(cluster.leader()) == COUNT
+
+
+def test_a_burst_during_the_move_of_a_signal_is_paused_and_kept():
+    with Cluster(3, ["cluster_node_timeout_ms=5000", "cluster_move_bytes_max=1000000"]) as cluster:
+        leader, other = cluster.leader(), cluster.followers()[0]
+        conn = rawamqp.Conn.open(other.target(), timeout=WAIT_SECONDS)
+        conn.call(conn.channel(), "queue.declare", queue="q", durable=True, timeout=WAIT_SECONDS)
+        # An unfinished upload delays the pause of the move.
+        upload = http.client.HTTPConnection(*leader.address("http"), timeout=WAIT_SECONDS)
+        upload.request("POST", "/api/queues/%2F/q/import", b'{"payload": "m"}\n' * 1000, {
+            "Authorization": f"Basic {base64.b64encode(b'guest:guest').decode()}",
+            "Content-Type": "application/x-ndjson", "Content-Length": "1000000"})
+        until(lambda: ready(conn, "q"), "the first batch")
+        queue = conn.call(1, "queue.declare", exclusive=True, timeout=WAIT_SECONDS).queue
+        conn.publish(1, "", queue, b"copied")
+        assert ready(conn, queue) == 1
+        followers = cluster.followers()
+
+        def progress():
+            return [node.api("GET", "maintenance")["progress"] for node in followers]
+
+        before = progress()
+        leader.process.terminate()
+        until(lambda: progress() != before, "the copy")
+        # A handoff may exceed its limit by 64 MiB.
+        for count in range(2, 75):
+            conn.publish(1, "", queue, b"." * 1_000_000)
+            assert ready(conn, queue) == count
+            time.sleep(0.02)
+        upload.close()
+        leader.process.wait(WAIT_SECONDS)
+        assert ready(conn, queue) == count
+
+
+def test_revive_does_not_wait_for_a_quorum():
+    with Cluster(3) as cluster:
+        node = cluster[0]
+        node.ctl("drain")
+        start = len(node.log)
+        with paused([cluster[1], cluster[2]]):
+            node.ctl("revive")
+        until(lambda: "node.revived" in str(node.api().request("GET", "/api/audit").body), "the audit record")
+        assert not [line for line in node.log[start:].splitlines() if "not committed" in line and "revived" in line]

@@ -75,12 +75,14 @@ pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<S
 }
 
 /// Adds the fields by which a client that repeats a request follows the moves. `progress` changes
-/// while messages are copied, and a virtual host's entry in `loss_terms` rises with each loss.
+/// while messages are copied, and a virtual host's entry in `loss_terms` rises with each change of
+/// leader that had no handoff. `counted_losses` has the last loss that an old leader has counted.
 fn with_move_status(mut response: Value, node: &Node, moves: &MoveStatus) -> Value {
     if let Value::Object(fields) = &mut response {
         let loss_terms = moves.loss_terms(&node.catalog.read());
         fields.insert("progress".to_owned(), json!(moves.progress()));
         fields.insert("loss_terms".to_owned(), json!(loss_terms));
+        fields.insert("counted_losses".to_owned(), json!(moves.counted_losses()));
     }
     response
 }

@@ -84,6 +84,15 @@ pub(super) fn late_connection_reason(node: &Node, id: ConnectionId) -> String {
     )
 }
 
+/// Whether a connection can join the handoff although the end of the log is not committed. All of
+/// its input must be committed. A client of another node need not, because that node resumes it.
+pub(super) fn can_move_without_commit(node: &Node, id: ConnectionId) -> bool {
+    let connection = node.connections.lock().get(&id).cloned();
+    connection.is_some_and(|connection| {
+        connection.tunnel_origin.is_none() && connection.is_output_committed(node)
+    })
+}
+
 /// Tells the exported connections that their output is committed, and collects their states.
 pub(super) async fn suspend(
     quiesced: Vec<(ConnectionId, QuiescedConnection)>,

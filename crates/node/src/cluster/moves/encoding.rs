@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_base::log;
 use menzil_core::{FetchRequest, HandoffCopy, HandoffExport};
 use menzil_model::{Message, Sequence};
 
-use super::promotion;
+use super::losses::{self, LossCause};
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::{Node, fetcher};
 
@@ -35,15 +34,7 @@ pub(super) fn encode_export(
 ) -> Result<Vec<u8>, String> {
     let mut messages = read_messages(node, shard, export.pending_disk_reads());
     let lost_count = export.remove_unreadable(&mut messages);
-    if lost_count > 0
-        && let Some(leadership) = shard.commit_progress.leadership()
-    {
-        log::error(
-            "a virtual host moves without the transient messages that cannot be read from disk",
-            &[("virtual_host", &shard.name), ("messages", &lost_count)],
-        );
-        promotion::count_transient_loss(node, &shard.name, leadership.term);
-    }
+    losses::report_partial_loss(node, shard, lost_count as u64, LossCause::Unreadable);
     export.encode(messages)
 }
 

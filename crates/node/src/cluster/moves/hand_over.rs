@@ -157,25 +157,24 @@ async fn check_outcome(node: &Arc<Node>, cluster: &Cluster) -> Option<String> {
     }
     let at_risk = node.moves.hand_over.lock().at_risk.clone();
     let mut not_moved = Vec::new();
+    let mut lost = Vec::new();
     let deadline = Instant::now() + IMPORT_TIMEOUT;
     while !at_risk.is_empty() && Instant::now() < deadline {
         let status = MoveStatus::query(node, cluster).await;
-        let lost = at_risk
-            .iter()
-            .filter(|vhost| status.loss_term(vhost.group) > Some(vhost.term));
-        node.moves.hand_over.lock().loss = describe(lost).map(|messages| {
-            format!("a leader changed without its messages, which lost {messages}")
-        });
+        lost.clone_from(&at_risk);
+        lost.retain(|vhost| status.loss_term(vhost.group) > Some(vhost.term));
 
         not_moved.clone_from(&at_risk);
         not_moved.retain(|vhost| is_between_leaders(node, cluster, &status, vhost));
-        // A forced command does not wait for a quorum.
-        let cannot_wait = losses::are_all_forced(node) && cluster.catalog_leader().is_err();
+        // Neither a forced command nor a revived node waits for a quorum.
+        let cannot_wait = (losses::are_all_forced(node) || !is_draining(cluster))
+            && cluster.catalog_leader().is_err();
         if not_moved.is_empty() || is_cancelled(node) || cannot_wait {
             break;
         }
         sleep(IMPORT_POLL_INTERVAL).await;
     }
+    record_losses(&mut node.moves.hand_over.lock(), &lost);
 
     let shared_node = Arc::clone(node);
     let remaining = spawn_blocking(move || losses::find_vhosts_at_risk(&shared_node));
@@ -184,6 +183,17 @@ async fn check_outcome(node: &Arc<Node>, cluster: &Cluster) -> Option<String> {
     let reason = format!("no other node has taken over {messages}");
     cancel(node, cluster, &reason);
     Some(messages)
+}
+
+/// Describes all losses in the report. The new leaders of `lost` have started without a handoff.
+fn record_losses(report: &mut HandOverReport, lost: &[VhostAtRisk]) {
+    let counted = &report.counted_losses;
+    let uncounted = lost
+        .iter()
+        .filter(|vhost| counted.get(&vhost.name).is_none_or(|loss| !loss.is_total))
+        .map(|vhost| losses::describe_total_loss(&vhost.description));
+    report.loss =
+        join_texts(uncounted.chain(counted.values().map(|loss| loss.description.clone())));
 }
 
 /// Whether this node has given up the virtual host, and no other node serves it yet.
@@ -214,7 +224,7 @@ fn has_other_members(node: &Node) -> bool {
     node.cluster.is_some() && node.catalog.read().members.iter().len() > 1
 }
 
-fn is_draining(cluster: &Cluster) -> bool {
+pub(super) fn is_draining(cluster: &Cluster) -> bool {
     cluster.engine().is_draining(cluster.local_id())
 }
 

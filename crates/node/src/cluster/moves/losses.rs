@@ -7,18 +7,22 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use menzil_base::log;
 use menzil_cluster::{GroupId, Leadership, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::promotion;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
-use crate::driver::move_state::VhostAtRisk;
+use crate::driver::move_state::{CountedLoss, VhostAtRisk};
 use crate::driver::shard_driver::ShardDriver;
 
 const SERVICE: &str = "force-moves";
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Counting locks the shard, so it ends at this number of messages.
 const COUNT_MAX: usize = 100_000;
+/// The losses of one leadership are listed together until their description has this size.
+const DESCRIPTION_BYTES_MAX: usize = 1024;
 /// How long a request to force one move is valid. Its sender repeats it until the leader has moved.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(2);
 
@@ -42,6 +46,88 @@ impl fmt::Display for TransientMessages {
             count => write!(f, "{count} transient messages"),
         }
     }
+}
+
+pub(super) fn describe_messages(count: u64) -> String {
+    match count {
+        1 => "1 message".to_owned(),
+        count => format!("{count} messages"),
+    }
+}
+
+/// Why a move has lost some of the transient messages.
+#[derive(Clone, Copy)]
+pub(super) enum LossCause {
+    ClosedConnections,
+    Unreadable,
+}
+
+/// Reports lost messages in the log, in the metrics and to the command that waits for the move.
+pub(super) fn report_partial_loss(node: &Node, shard: &ShardDriver, count: u64, cause: LossCause) {
+    let Some(leadership) = shard.commit_progress.leadership() else {
+        return;
+    };
+    if count == 0 {
+        return;
+    }
+    let reason = match cause {
+        LossCause::ClosedConnections => {
+            "temporary queues were deleted with connections that cannot move"
+        }
+        LossCause::Unreadable => "reading from the disk failed",
+    };
+    let name = &shard.name;
+    log::error(
+        "the move of a virtual host has lost transient messages",
+        &[
+            ("virtual_host", name),
+            ("messages", &count),
+            ("why", &reason),
+        ],
+    );
+    promotion::count_transient_loss(node, name, leadership.term);
+    let messages = describe_messages(count);
+    let loss = CountedLoss {
+        term: leadership.term,
+        description: format!("the move lost {messages} in vhost '{name}', because {reason}"),
+        is_total: false,
+    };
+    record_loss(node, shard, loss);
+}
+
+/// Reports a transfer without a handoff to the command that waits for it.
+pub(super) fn report_total_loss(
+    node: &Node,
+    shard: &ShardDriver,
+    term: u64,
+    messages: TransientMessages,
+) {
+    let loss = CountedLoss {
+        term,
+        description: describe_total_loss(&format!("{messages} in vhost '{}'", shard.name)),
+        is_total: true,
+    };
+    record_loss(node, shard, loss);
+}
+
+pub(super) fn describe_total_loss(messages: &str) -> String {
+    format!("a leader changed without its messages, which lost {messages}")
+}
+
+fn record_loss(node: &Node, shard: &ShardDriver, mut loss: CountedLoss) {
+    let mut losses = node.moves.counted_losses.lock();
+    if let Some(earlier) = losses.get(&shard.name)
+        && earlier.term == loss.term
+        && earlier.description.len() < DESCRIPTION_BYTES_MAX
+        && !loss.is_total
+    {
+        loss.description = format!("{}; {}", earlier.description, loss.description);
+    }
+    losses.retain(|name, _| node.has_vhost(name.as_bytes()));
+    losses.insert(shard.name.clone(), loss.clone());
+    let of_hand_over = &mut node.moves.hand_over.lock().counted_losses;
+    of_hand_over.retain(|name, _| losses.contains_key(name));
+    of_hand_over.insert(shard.name.clone(), loss);
 }
 
 /// Adds the messages that would be lost to the reason why no handoff is possible.

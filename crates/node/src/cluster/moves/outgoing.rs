@@ -6,6 +6,7 @@
 //! plan is completed or cancelled. The old leader keeps the handoff, in case the successor fails.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,10 +20,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::closing::{self, Survives};
 use super::connections::{StoppedConnections, late_connection_reason};
-use super::losses::{self, TransientMessages};
+use super::idle::{self, IdleClients};
+use super::losses::{self, LossCause, TransientMessages};
 use super::retrieval::PendingExport;
 use super::transport::{self, Refusal, Successor};
-use super::{connections, encoding, hand_over, obstacles, progress, promotion, step_timeout};
+use super::{
+    connections, encoding, growth, hand_over, obstacles, progress, promotion, step_timeout,
+};
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::connection::ConnectionHandle;
@@ -35,6 +39,7 @@ const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes by which the copy may exceed the estimate, because publishers continue meanwhile.
 const COPY_GROWTH_BYTES_MAX: u64 = transport::GROWTH_BYTES_MAX / 2;
+const LATE_IDLE_CLIENT: &str = "the node of an idle MQTT client has not answered; try again";
 const STOPPING: &str = "the server is stopping";
 
 /// A leadership transfer that the replication engine has asked this node to prepare.
@@ -61,6 +66,8 @@ struct Move {
     is_decided: bool,
     /// An operator has forced the move of this virtual host.
     is_force_requested: bool,
+    /// A drain or a stop has caused the move.
+    is_for_drain: bool,
     /// The previous attempt has just failed.
     is_retry: bool,
     /// The successor, once it has acknowledged the handoff.
@@ -85,6 +92,7 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
     let planned = Move {
         node: Arc::clone(&node),
         shard,
+        is_for_drain: !plan.is_optional && hand_over::is_draining(cluster),
         plan,
         is_decided: false,
         recipient: None,
@@ -104,6 +112,9 @@ impl Move {
             return self.transfer_without_handoff(cluster, STOPPING).await;
         }
 
+        idle::await_restoration(&self.shard, || self.is_forced()).await;
+        let idle_ids = idle::find(node, cluster, &self.shard).await;
+
         // Everything that may refuse the move comes first, while no client is affected.
         let permit = node.moves.permits.acquire().await;
         let (bytes, _reserved) = match self.run_blocking(obstacles::estimate_handoff_bytes).await {
@@ -116,28 +127,19 @@ impl Move {
             }
             None => return,
         };
-        let mut successor = match self.find_successor(cluster, bytes).await {
-            Some(Ok(successor)) => successor,
-            Some(Err(refusal)) => return self.handle_refused_offer(cluster, &refusal).await,
-            None => return,
+        let is_force_requested = self.is_force_requested;
+        let is_forced = || is_force_requested || losses::are_all_forced(node);
+        let limit_growth =
+            growth::pause_publishers_at_limit(node, Arc::clone(&self.shard), is_forced);
+        let mut idle = IdleClients::new(&self.node, &self.shard);
+        let prepared = tokio::select! {
+            prepared = self.prepare(cluster, bytes, idle.detach(&idle_ids)) => prepared,
+            never = limit_growth => match never {},
         };
-        let copy = match self.copy_messages(cluster, &mut successor, bytes).await {
-            Ok(copy) => copy,
-            Err(refusal @ Refusal::Failed(_)) if !self.is_retry => {
-                let decision = self.handle_send_failure(cluster, &refusal, None);
-                self.apply_decision(cluster, decision);
-                return;
-            }
-            Err(refusal) => return self.handle_refused_offer(cluster, &refusal).await,
+        let Some((successor, copy)) = prepared else {
+            return;
         };
-        if !cluster.engine().confirm_transfer(&self.plan.leadership) {
-            return;
-        }
-
-        if !self.finish_input(cluster, ConnectionHandle::can_move).await {
-            return;
-        }
-        let local_copy = self.hand_off(node, cluster, successor, copy).await;
+        let local_copy = self.hand_off(node, cluster, successor, copy, idle).await;
 
         // The move stops counting as running, but its memory stays reserved for the copy.
         let recipient = self.recipient;
@@ -145,6 +147,47 @@ impl Move {
         if let Some(local_copy) = local_copy {
             local_copy.keep_for_next_leader(cluster, recipient).await;
         }
+    }
+
+    /// Takes the steps before the pause. Returns `None` if the move has ended.
+    async fn prepare(
+        &mut self,
+        cluster: &Cluster,
+        bytes: u64,
+        detach_idle_clients: impl Future<Output = bool>,
+    ) -> Option<(Successor, Option<HandoffCopy>)> {
+        let mut successor = match self.find_successor(cluster, bytes).await? {
+            Ok(successor) => successor,
+            Err(refusal) => {
+                self.handle_refused_offer(cluster, &refusal).await;
+                return None;
+            }
+        };
+        let copy = match self.copy_messages(cluster, &mut successor, bytes).await {
+            Ok(copy) => copy,
+            Err(refusal @ Refusal::Failed(_)) if !self.is_retry => {
+                let decision = self.handle_send_failure(cluster, &refusal, None);
+                self.apply_decision(cluster, decision);
+                return None;
+            }
+            Err(refusal) => {
+                self.handle_refused_offer(cluster, &refusal).await;
+                return None;
+            }
+        };
+        let is_ready = self.should_continue(cluster)
+            && self.finish_input(cluster, ConnectionHandle::can_move).await;
+        if is_ready && !detach_idle_clients.await && !self.is_forced() {
+            self.give_up(cluster, LATE_IDLE_CLIENT);
+            return None;
+        }
+        is_ready.then_some((successor, copy))
+    }
+
+    /// Whether the successor can still take over, and the drain that needs it is not cancelled.
+    fn should_continue(&self, cluster: &Cluster) -> bool {
+        let is_revived = self.is_for_drain && !self.is_forced() && !hand_over::is_draining(cluster);
+        !is_revived && cluster.engine().confirm_transfer(&self.plan.leadership)
     }
 
     /// Repeats [`Move::offer`] with other voters until one accepts, or returns the last refusal.
@@ -170,7 +213,7 @@ impl Move {
     async fn offer(&self, cluster: &Cluster, bytes: u64) -> Option<Result<Successor, Refusal>> {
         let Plan { leadership, to, .. } = &self.plan;
         let deadline = Instant::now() + OFFER_TIMEOUT;
-        let is_confirmed = || cluster.engine().confirm_transfer(leadership);
+        let is_confirmed = || self.should_continue(cluster);
         while is_confirmed() {
             let connect = Box::pin(Successor::connect(
                 &self.node,
@@ -219,7 +262,7 @@ impl Move {
     /// Cancels the move, or transfers without a handoff, after a refusal. No connection has paused
     /// yet.
     async fn handle_refused_offer(&mut self, cluster: &Cluster, refusal: &Refusal) {
-        if !cluster.engine().confirm_transfer(&self.plan.leadership) {
+        if !self.should_continue(cluster) {
             return;
         }
         let count = |_: &Node, shard: &ShardDriver| TransientMessages::count(shard);
@@ -292,8 +335,14 @@ impl Move {
     /// Ends the work that cannot move. Returns false if the leader must stay instead.
     async fn finish_input(&self, cluster: &Cluster, survives: Survives) -> bool {
         let is_forced = || self.is_forced();
-        closing::finish_input(&self.shard, &self.plan.leadership, survives, is_forced)
+        let Self {
+            node, shard, plan, ..
+        } = self;
+        closing::finish_input(node, shard, &plan.leadership, survives, is_forced)
             .await
+            .map(|count| {
+                losses::report_partial_loss(node, shard, count, LossCause::ClosedConnections)
+            })
             .inspect_err(|reason| self.give_up(cluster, reason))
             .is_ok()
     }
@@ -312,6 +361,7 @@ impl Move {
         cluster: &Cluster,
         mut successor: Successor,
         copy: Option<HandoffCopy>,
+        idle: IdleClients,
     ) -> Option<promotion::StoredHandoff<'a>> {
         debug_assert!(
             !self.plan.leadership.admits_clients(),
@@ -323,6 +373,8 @@ impl Move {
         let requests = self
             .run_blocking(|node, shard| shard.request_move(node))
             .await?;
+        // A publisher may have to finish a request before it can stop.
+        self.shard.publisher_pause.end();
         let requested_count = requests.len();
         let time_limit = step_timeout(node, requests.len());
         let stopped = StoppedConnections::collect(&self.shard, requests, time_limit).await;
@@ -335,8 +387,8 @@ impl Move {
         }
         // The successor or the majority may have been lost while the connections stopped. A
         // commit shows that sooner than the node timeout does.
-        let can_commit = self.is_forced() || self.sync_log().await;
-        if !can_commit || !cluster.engine().confirm_transfer(&self.plan.leadership) {
+        let is_input_committed = self.sync_log().await;
+        if !(is_input_committed || self.is_forced()) || !self.should_continue(cluster) {
             self.shard.withdraw_move();
             return None;
         }
@@ -347,6 +399,7 @@ impl Move {
             .collect();
 
         let at_risk = self.count_if_forced().await;
+        self.wait_for_majority(cluster).await;
 
         // Export: this closes the log, so the leadership cannot continue afterwards.
         let pending_export = PendingExport::begin(node, &self.plan.leadership);
@@ -363,13 +416,24 @@ impl Move {
         // Commit and suspend: the last output of the connections waits for the closed log.
         let position = closed_log.position;
         let term = self.plan.leadership.term;
+        let idle_clients = idle.into_moved(export.connections(), term);
+        let requested_count = requested_count + idle_clients.len();
         let suspend = async {
-            if !self.await_commit(closed_log.last_fact).await {
-                return None;
+            let is_committed = self.await_commit(closed_log.last_fact).await;
+            let mut exported = exported_connections;
+            if !is_committed {
+                exported.retain(|id, _| {
+                    is_input_committed && connections::can_move_without_commit(node, *id)
+                });
             }
-            Some(connections::suspend(quiesced, exported_connections, term, time_limit).await)
+            (
+                is_committed,
+                connections::suspend(quiesced, exported, term, time_limit).await,
+            )
         };
-        let (clients, stored) = tokio::join!(suspend, self.store_export(node, export, position));
+        let ((is_committed, mut clients), stored) =
+            tokio::join!(suspend, self.store_export(node, export, position));
+        clients.extend(idle_clients);
         let (bytes, local_copy) = match stored {
             Ok(stored) => stored,
             Err(reason) => {
@@ -379,7 +443,8 @@ impl Move {
                 return None;
             }
         };
-        let Some(clients) = clients else {
+        if !is_committed {
+            local_copy.set_clients(clients);
             self.report_failure(
                 cluster,
                 "the move was interrupted",
@@ -387,7 +452,7 @@ impl Move {
             );
             spawn_blocking(move || old_shard.discard());
             return Some(local_copy);
-        };
+        }
 
         // Handoff: the successor acknowledges once it has decoded everything.
         let encoded_clients = transport::encode_clients(position, &clients);
@@ -409,6 +474,16 @@ impl Move {
         }
         spawn_blocking(move || old_shard.discard());
         Some(local_copy)
+    }
+
+    /// Waits for the end of a suspension that began while the connections quiesced. Closing the log
+    /// of a suspended leadership would end it without a handoff.
+    async fn wait_for_majority(&self, cluster: &Cluster) {
+        delay_export_for_test().await;
+        // A suspension always outdates the plan.
+        if !cluster.engine().confirm_transfer(&self.plan.leadership) {
+            self.sync_log().await;
+        }
     }
 
     /// Counts the messages that a forced move loses if its handoff fails.
@@ -518,6 +593,7 @@ impl Move {
     /// Reports a transfer without a handoff.
     fn report_transfer(&self, cluster: &Cluster, lost: Option<TransientMessages>, reason: &str) {
         if let Some(lost) = lost {
+            losses::report_total_loss(&self.node, &self.shard, self.plan.leadership.term, lost);
             let reason = format!("{reason}; this loses {lost}");
             self.report_failure(cluster, LOSSY_TRANSFER, &reason);
         } else if self.node.keeps_connections() {
@@ -598,6 +674,7 @@ impl Move {
 
 impl Drop for Move {
     fn drop(&mut self) {
+        self.shard.publisher_pause.end();
         if let Some(cluster) = &self.node.cluster {
             if !self.is_decided {
                 cluster.engine().cancel_transfer(&self.plan.leadership);
@@ -609,6 +686,19 @@ impl Drop for Move {
         }
         let running = self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
         debug_assert!(running > 0, "a move has ended that was not counted");
+    }
+}
+
+/// In debug builds, `MENZIL_TEST_SLOW_EXPORTS` names a file. Exports wait while it exists.
+async fn delay_export_for_test() {
+    if cfg!(debug_assertions)
+        && let Some(file) = std::env::var_os("MENZIL_TEST_SLOW_EXPORTS").map(PathBuf::from)
+        && file.is_file()
+    {
+        log::warn("delaying an export for a test", &[]);
+        while file.is_file() {
+            sleep(Duration::from_millis(10)).await;
+        }
     }
 }
 

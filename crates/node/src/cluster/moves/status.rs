@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::obstacles;
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
+use crate::driver::move_state::CountedLoss;
 use crate::feature_level;
 use crate::metadata::catalog::Catalog;
 
@@ -27,6 +28,7 @@ struct NodeStatus {
     /// The groups whose shards the node has started.
     serving: BTreeSet<u64>,
     loss_terms: BTreeMap<u64, u64>,
+    counted_losses: BTreeMap<String, CountedLoss>,
     /// Why recent moves were cancelled, by the name of the virtual host.
     failures: BTreeMap<String, String>,
 }
@@ -86,6 +88,19 @@ impl MoveStatus {
             .collect()
     }
 
+    /// Returns, by virtual host, the last loss that an old leader has counted.
+    pub fn counted_losses(&self) -> BTreeMap<&String, &CountedLoss> {
+        let mut losses: Vec<_> = self
+            .0
+            .values()
+            .flat_map(|status| &status.counted_losses)
+            .collect();
+        losses.sort_by_key(|(_, loss)| loss.term);
+        let mut latest = BTreeMap::new();
+        latest.extend(losses);
+        latest
+    }
+
     /// Returns the virtual hosts that have just failed to move away from `leader`, with the reasons.
     pub fn failures(&self, leader: NodeId) -> Option<&BTreeMap<String, String>> {
         self.0.get(&leader).map(|status| &status.failures)
@@ -121,6 +136,7 @@ fn local_status(node: &Node) -> NodeStatus {
         }
     }
     // A loss is recorded before its shard starts, so it is read after the shards.
+    let counted_losses = node.moves.counted_losses.lock().clone();
     let loss_terms = node.moves.loss_terms.lock();
     NodeStatus {
         progress: node.moves.progress.load(Ordering::Relaxed),
@@ -128,6 +144,10 @@ fn local_status(node: &Node) -> NodeStatus {
         loss_terms: loss_terms
             .iter()
             .map(|(group, term)| (group.0, *term))
+            .collect(),
+        counted_losses: counted_losses
+            .into_iter()
+            .map(|(name, loss)| (name.to_string(), loss))
             .collect(),
         failures,
     }

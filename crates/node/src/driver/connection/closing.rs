@@ -49,6 +49,12 @@ impl ConnectionHandle {
         (moved_input_bytes + self.substream().map_or(0, Substream::buffered_bytes)) as u64
     }
 
+    /// Releases the committed output, and returns whether that is all of it.
+    pub(crate) fn is_output_committed(self: &Arc<Self>, node: &Node) -> bool {
+        self.release_committed(node);
+        self.outbound().awaited_index().is_none()
+    }
+
     /// Completes when no output waits for a commit. Returns false if some can never be sent.
     pub async fn wait_for_output_commit(self: &Arc<Self>, node: &Node) -> bool {
         let Some(commit_progress) = self.shard().map(|shard| &shard.commit_progress) else {

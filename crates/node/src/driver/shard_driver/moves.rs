@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use menzil_cluster::ClosedLog;
 use menzil_core::resume::ClientId;
-use menzil_core::{HandoffCopy, HandoffExport, Shard};
-use menzil_model::{ConnectionId, Name};
+use menzil_core::{HandoffCopy, HandoffExport, Shard, TemporaryQueue};
+use menzil_model::ConnectionId;
 use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
 use super::{ShardDriver, State};
@@ -79,11 +80,30 @@ impl ShardDriver {
         drop(self.admissions.write().await);
     }
 
-    /// Returns a queue whose messages [`Self::close_for_transfer`] would lose.
-    pub(crate) fn find_backlog_lost_by_closing(
+    /// Wakes the publishers, so that the idle ones notice a pause before they read again.
+    pub(crate) fn wake_publishers(&self) {
+        for connection in self.state.lock().connections.values() {
+            if connection.flow.is_publisher.load(Ordering::Relaxed) {
+                connection.wake.notify_one();
+            }
+        }
+    }
+
+    /// See [`Shard::begin_loss_count`].
+    pub(crate) fn begin_loss_count(&self, queues: &[TemporaryQueue]) {
+        self.state.lock().shard.begin_loss_count(queues);
+    }
+
+    /// See [`Shard::end_loss_count`].
+    pub(crate) fn end_loss_count(&self) -> u64 {
+        self.state.lock().shard.end_loss_count()
+    }
+
+    /// Returns the queues that [`Self::close_for_transfer`] would delete.
+    pub(crate) fn temporary_queues(
         &self,
         survives: fn(&ConnectionHandle) -> bool,
-    ) -> Option<Name> {
+    ) -> Vec<TemporaryQueue> {
         let state = self.state.lock();
         let closed = state
             .connections
@@ -91,12 +111,12 @@ impl ShardDriver {
             .filter(|connection| !survives(connection))
             .map(|connection| connection.id)
             .collect();
-        state.shard.find_backlog_ending_with(&closed)
+        state.shard.temporary_queues(&closed)
     }
 
     /// Asks the connections that would not survive a change of leader to close. Returns whether
     /// there are any.
-    pub(crate) fn close_for_transfer(&self, survives: fn(&ConnectionHandle) -> bool) -> bool {
+    pub(crate) fn close_for_transfer(&self, survives: impl Fn(&ConnectionHandle) -> bool) -> bool {
         let state = self.state.lock();
         let mut has_any = false;
         for connection in state
@@ -165,7 +185,9 @@ impl ShardDriver {
         let mut connections = prepare_relays(&mut state, clients, &mut log);
 
         // The shard stays locked until the log is closed, so no fact can follow the export.
-        let ids: Vec<ConnectionId> = connections.keys().copied().collect();
+        let mut ids: Vec<ConnectionId> = connections.keys().copied().collect();
+        let detached = std::mem::take(&mut *self.detachments.clients.lock());
+        ids.extend(detached.into_keys());
         let export = state.shard.export_after_copy(copy, &ids, &mut log);
         drop(log);
         let closed_log = cluster.engine().close_log(leadership)?;

@@ -43,8 +43,7 @@ pub struct HandoffCopy {
     is_damaged: bool,
     /// Whether the shard's growth has been checked for the current part.
     is_growth_checked: bool,
-    /// The smallest total size of the queues since the last estimate.
-    queued_bytes_min: u64,
+    growth: HandoffGrowth,
 }
 
 impl HandoffCopy {
@@ -60,7 +59,7 @@ impl HandoffCopy {
             part_start_bytes: 0,
             is_damaged: false,
             is_growth_checked: false,
-            queued_bytes_min: u64::MAX,
+            growth: HandoffGrowth::default(),
         }
     }
 
@@ -119,17 +118,7 @@ impl HandoffCopy {
     /// publishers are paused while the export still fits into a handoff.
     fn check_growth(&mut self, shard: &Shard) -> bool {
         self.is_growth_checked = true;
-        let queues = shard.queues.by_id.iter_non_dormant();
-        let queued_bytes: u64 = queues
-            .filter(|queue| is_exported(queue))
-            .map(|queue| queue.index.ready_total_bytes() + queue.index.unsettled_bytes())
-            .sum();
-        self.queued_bytes_min = self.queued_bytes_min.min(queued_bytes);
-        if queued_bytes - self.queued_bytes_min < ESTIMATE_AFTER_BYTES {
-            return false;
-        }
-        self.queued_bytes_min = queued_bytes;
-        shard.handoff_bytes(self.bytes_max) > self.bytes_max
+        self.growth.has_exceeded(shard, self.bytes_max)
     }
 
     /// Begins a pass, or returns false if no further one is needed.
@@ -168,5 +157,37 @@ impl HandoffCopy {
             }
         }
         None
+    }
+}
+
+/// Detects that the handoff of a serving shard has outgrown a limit.
+#[derive(Clone, Copy, Debug)]
+pub struct HandoffGrowth {
+    /// The smallest total size of the queues since the last estimate.
+    queued_bytes_min: u64,
+}
+
+impl Default for HandoffGrowth {
+    fn default() -> Self {
+        Self {
+            queued_bytes_min: u64::MAX,
+        }
+    }
+}
+
+impl HandoffGrowth {
+    /// Whether the queues have grown since an earlier call, and the handoff exceeds `bytes_max`.
+    pub fn has_exceeded(&mut self, shard: &Shard, bytes_max: u64) -> bool {
+        let queues = shard.queues.by_id.iter_non_dormant();
+        let queued_bytes: u64 = queues
+            .filter(|queue| is_exported(queue))
+            .map(|queue| queue.index.ready_total_bytes() + queue.index.unsettled_bytes())
+            .sum();
+        self.queued_bytes_min = self.queued_bytes_min.min(queued_bytes);
+        if queued_bytes - self.queued_bytes_min < ESTIMATE_AFTER_BYTES {
+            return false;
+        }
+        self.queued_bytes_min = queued_bytes;
+        shard.handoff_bytes(bytes_max) > bytes_max
     }
 }

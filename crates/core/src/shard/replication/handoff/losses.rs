@@ -13,40 +13,105 @@ use crate::shard::Shard;
 
 type EntryKeys = BTreeSet<(QueueId, Sequence)>;
 
-impl Shard {
-    /// Returns a queue that has messages, and is deleted if the broker closes these connections.
-    #[doc(hidden)]
-    pub fn find_backlog_ending_with(&self, closed: &BTreeSet<ConnectionId>) -> Option<Name> {
-        if closed.is_empty() {
-            return None;
+/// A queue that is deleted when the broker closes its connections.
+#[derive(Debug)]
+pub struct TemporaryQueue {
+    /// The queue's ID.
+    pub id: QueueId,
+    /// The queue's name.
+    pub name: Name,
+    /// Its owner, or the connections of its consumers.
+    pub connections: Vec<ConnectionId>,
+    /// The number of ready, unacknowledged and delayed messages.
+    pub messages: u64,
+    /// The oldest entry in memory. It changes as long as the consumers make progress.
+    pub oldest: Option<Sequence>,
+}
+
+/// Counts the messages that are deleted with certain queues.
+#[derive(Debug, Default)]
+pub(crate) struct LossCounter {
+    queues: BTreeSet<QueueId>,
+    messages: u64,
+}
+
+impl LossCounter {
+    pub(crate) fn on_queue_deleted(&mut self, queue: &Queue) {
+        if self.queues.remove(&queue.definition.id) {
+            self.messages += queue.index.len();
         }
+    }
+}
+
+impl Shard {
+    /// Returns the queues that are deleted if the broker closes these connections.
+    #[doc(hidden)]
+    pub fn temporary_queues(&self, closed: &BTreeSet<ConnectionId>) -> Vec<TemporaryQueue> {
+        if closed.is_empty() {
+            return Vec::new();
+        }
+        let describe = |queue: &Queue| {
+            let connections = self.connections_keeping(queue);
+            let is_deleted =
+                !connections.is_empty() && connections.iter().all(|id| closed.contains(id));
+            is_deleted.then(|| TemporaryQueue {
+                id: queue.definition.id,
+                name: queue.definition.name.clone(),
+                connections,
+                messages: queue.index.len(),
+                oldest: queue.index.oldest_sequence_in_memory(),
+            })
+        };
         self.queues
             .by_id
             .iter_non_dormant()
-            .find(|queue| queue.index.has_entries_in_any_state() && self.ends_with(queue, closed))
-            .map(|queue| queue.definition.name.clone())
+            .filter_map(describe)
+            .collect()
     }
 
-    fn ends_with(&self, queue: &Queue, closed: &BTreeSet<ConnectionId>) -> bool {
+    /// Begins to count the messages that are deleted with these queues.
+    #[doc(hidden)]
+    pub fn begin_loss_count(&mut self, queues: &[TemporaryQueue]) {
+        self.loss_counter = LossCounter {
+            queues: queues.iter().map(|queue| queue.id).collect(),
+            messages: 0,
+        };
+    }
+
+    /// Returns the number of messages that were deleted since [`Shard::begin_loss_count`].
+    #[doc(hidden)]
+    pub fn end_loss_count(&mut self) -> u64 {
+        std::mem::take(&mut self.loss_counter).messages
+    }
+
+    /// Returns the connections that keep a queue from being deleted, if it depends on any.
+    fn connections_keeping(&self, queue: &Queue) -> Vec<ConnectionId> {
         if let Some(owner) = queue.owner {
-            return closed.contains(&owner);
+            return vec![owner];
         }
         if queue.is_durable() {
-            return false;
+            return Vec::new();
         }
         if let Some(session) = queue.role.session() {
             return session
                 .connection
-                .is_some_and(|client| closed.contains(&client.connection));
+                .iter()
+                .map(|client| client.connection)
+                .collect();
         }
-        queue.definition.auto_delete
-            && !queue.consumers.has_no_consumers()
-            && queue.consumers.iter_all().all(|recipient| {
-                self.clients
-                    .consumers
-                    .get_by_slot(recipient.slot, recipient.consumer)
-                    .is_some_and(|consumer| closed.contains(&consumer.channel.connection))
+        if !queue.definition.auto_delete {
+            return Vec::new();
+        }
+        let consumers = &self.clients.consumers;
+        queue
+            .consumers
+            .iter_all()
+            .map(|recipient| {
+                let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer)?;
+                Some(consumer.channel.connection)
             })
+            .collect::<Option<_>>()
+            .unwrap_or_default()
     }
 }
 

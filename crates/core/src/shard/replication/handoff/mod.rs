@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! handoff := 1 state messages                      the only form that release 0.3.0 reads
-//!          | part* 2 identity messages state entries*
+//!          | part* 2 identity windows messages state entries*
 //!                                                  `entries` replaces those of each queue
 //! part    := 3 messages                            it is sent before the export
 //! ```
@@ -46,8 +46,11 @@ use menzil_model::{ConnectionId, Message, Name, Sequence};
 
 use crate::api::{Context, FetchRequest, Log};
 use crate::shard::Shard;
-pub use copy::HandoffCopy;
+use crate::shard::publish::forwarded::MovedWindow;
+pub use copy::{HandoffCopy, HandoffGrowth};
 pub use identity::TransientIdentity;
+pub(crate) use losses::LossCounter;
+pub use losses::TemporaryQueue;
 use messages::MessageTable;
 use state::HandoffState;
 pub(crate) use state::{MovedSession, MovedSessionClient};
@@ -68,12 +71,15 @@ pub struct HandoffExport {
     /// The parts of the copy that preceded the export, if there was one.
     parts: Option<Vec<u8>>,
     identity: Option<TransientIdentity>,
+    /// The identifiers of the messages that links have stored.
+    windows: Vec<MovedWindow>,
 }
 
 /// Decodes a handoff whose parts arrive one by one.
 #[derive(Debug, Default)]
 pub struct HandoffDecoder {
     identity: Option<TransientIdentity>,
+    windows: Vec<MovedWindow>,
     messages: Vec<Arc<Message>>,
 }
 
@@ -81,6 +87,7 @@ pub struct HandoffDecoder {
 #[derive(Debug)]
 pub struct Handoff {
     identity: Option<TransientIdentity>,
+    windows: Vec<MovedWindow>,
     state: HandoffState,
     messages: Vec<Arc<Message>>,
 }
@@ -91,6 +98,7 @@ impl HandoffExport {
         mut messages: MessageTable,
         parts: Option<Vec<u8>>,
         identity: Option<TransientIdentity>,
+        windows: Vec<MovedWindow>,
     ) -> Self {
         debug_assert!(
             state.queues.is_sorted_by(|a, b| a.id < b.id),
@@ -102,6 +110,7 @@ impl HandoffExport {
             messages,
             parts,
             identity,
+            windows,
         }
     }
 
@@ -132,6 +141,7 @@ impl HandoffExport {
         if follows_copy {
             out.push(REMAINDER_TAG);
             TransientIdentity::write_next(self.identity, &mut out);
+            self.windows.write(&mut out);
         } else {
             out.push(WHOLE_TAG);
             self.state.write(&mut out);
@@ -179,6 +189,7 @@ impl HandoffDecoder {
         match self.read_remainder(reader) {
             Some(state) if reader.is_empty() => Ok(Handoff {
                 identity: self.identity,
+                windows: self.windows,
                 state,
                 messages: self.messages,
             }),
@@ -197,6 +208,7 @@ impl HandoffDecoder {
                 }
                 REMAINDER_TAG => {
                     TransientIdentity::read(reader, &mut self.identity)?;
+                    self.windows = Vec::read(reader)?;
                     messages::read_messages(reader, &mut self.messages)?;
                     let mut state = HandoffState::read(reader)?;
                     for queue in &mut state.queues {
