@@ -17,18 +17,20 @@ A history has one JSON object per line, in the order in which one process observ
     isolate    node                                          recorded after the node was cut off from all others
     reconnect  node                                          recorded before that ends
     fault      name
-    backlog    vhost, count, leader                          transient messages 0 to count - 1 were confirmed
+    backlog    vhost, count, leader, nodes                   transient messages 0 to count - 1 were confirmed
     remains    vhost, numbers                                what is left of them after the fault; null is a wrong body
-    excuse     nodes, reason                                 these nodes may lose the backlogs that they lead
-    stall      node                                          a node, or the disk (null), did not answer in time
-    exited     node                                          it was stopped in order, so its restart is not a stall
+    move       vhosts, successors, forced                    a planned move to one of these nodes
+    killed     node                                          by SIGKILL, or at the deadline of another signal
+    exited     node                                          it was stopped in order, and leads nothing afterwards
+    outage     links, began, ended, injected                 these pairs of nodes had no contact between these seconds
     hold       queue, worker                                 a single active consumer got a message, which it keeps
     consuming  worker, queues                                the leader answered, and has not cancelled these consumers
-    inspected                                                ends the scope of the seven kinds above
+    inspected                                                ends the scope of the eight kinds above
 
 A message without a confirm, and an operation without a return, may take effect at any later time or never.
 """
 
+import itertools
 import json
 import sys
 from collections import Counter, defaultdict
@@ -40,6 +42,8 @@ Event = dict[str, Any]
 # What a run must contain for the absence of violations to mean something.
 PROGRESS_MIN = {"amqp confirms": 100, "mqtt confirms": 20, "ordered deliveries": 100, "topology reads": 10,
                 "topology writes": 10, "faults": 1}
+# A leader can be replaced after this time without a majority: cluster_node_timeout_ms, less two intervals of pings.
+FAILURE_SECONDS = 0.8
 
 
 class Violation(NamedTuple):
@@ -77,12 +81,41 @@ class Episode:
     fault: str = "no fault"
     backlogs: dict[str, Event] = field(default_factory=dict)
     remains: dict[str, list[int | None]] = field(default_factory=dict)
-    excused: set[str] = field(default_factory=set)
-    exited: set[str] = field(default_factory=set)
-    stalled: set[str | None] = field(default_factory=set)
+    successors: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+    forced: set[str] = field(default_factory=set)
+    killed: set[str] = field(default_factory=set)
+    outages: list[Event] = field(default_factory=list)
+    exited: dict[str, int] = field(default_factory=dict)  # The number of outages before each node's exit.
     holders: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     # For each queue, the holders that were still consuming after its last new holder got the message.
     working: dict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
+
+    def cause_of_loss(self, vhost: str) -> str | None:
+        """Returns the event that allows the loss of the virtual host's backlog, if there was one."""
+        backlog = self.backlogs[vhost]
+        leaders = {backlog["leader"], *self.successors[vhost]}
+        if vhost in self.forced:
+            return "a forced move"
+        if leaders & self.killed:
+            return "a leader's death"
+        for cause, counts_stalls in ("a leader's pause or isolation", False), ("a leader's stall", True):
+            for leader in leaders:
+                outages = [each for each in self.outages[:self.exited.get(leader)] if each["injected"] or counts_stalls]
+                if seconds_without_majority(leader, len(backlog["nodes"]), outages) >= FAILURE_SECONDS:
+                    return cause
+        return None
+
+
+def seconds_without_majority(node: str, node_count: int, outages: list[Event]) -> float:
+    """Returns the longest continuous time in which the node had no contact with a majority."""
+    times = sorted({each[edge] for each in outages for edge in ("began", "ended")})
+    longest = current = 0.0
+    for start, end in itertools.pairwise(times):
+        lost = {frozenset(link) for each in outages if each["began"] <= start < each["ended"]
+                for link in each["links"] if node in link}
+        current = current + end - start if 2 * len(lost) >= node_count else 0
+        longest = max(longest, current)
+    return longest
 
 
 class Checker:
@@ -126,20 +159,25 @@ class Checker:
 
     def _on_backlog(self, event: Event) -> None:
         self.episode.backlogs[event["vhost"]] = event
-        self.episode.stalled.clear()
+        self.episode.outages.clear()
 
     def _on_remains(self, event: Event) -> None:
         self.episode.remains[event["vhost"]] = event["numbers"]
 
-    def _on_excuse(self, event: Event) -> None:
-        self.episode.excused.update(event["nodes"])
+    def _on_move(self, event: Event) -> None:
+        for vhost in event["vhosts"]:
+            self.episode.successors[vhost].update(event["successors"])
+            if event["forced"]:
+                self.episode.forced.add(vhost)
 
-    def _on_stall(self, event: Event) -> None:
-        if event["node"] not in self.episode.exited:
-            self.episode.stalled.add(event["node"])
+    def _on_killed(self, event: Event) -> None:
+        self.episode.killed.add(event["node"])
 
     def _on_exited(self, event: Event) -> None:
-        self.episode.exited.add(event["node"])
+        self.episode.exited[event["node"]] = len(self.episode.outages)
+
+    def _on_outage(self, event: Event) -> None:
+        self.episode.outages.append(event)
 
     def _on_hold(self, event: Event) -> None:
         queue, worker = event["queue"], event["worker"]
@@ -164,14 +202,13 @@ class Checker:
 
     def _check_backlog(self, backlog: Event, numbers: list[int | None], where: str) -> None:
         sent = range(backlog["count"])
+        cause = self.episode.cause_of_loss(backlog["vhost"])
         if numbers != [number for number in sent if number in numbers]:
             self._found("transient messages changed", f"{numbers} {where}")
         elif len(numbers) == len(sent):
-            self.progress["transient backlogs kept"] += 1
-        elif backlog["leader"] in self.episode.excused:
-            self.progress["transient backlogs lost with their leader"] += 1
-        elif self.episode.stalled - self.episode.excused:  # Any other node may be the majority or the successor.
-            self.progress["transient backlogs lost after a stall"] += 1
+            self.progress[f"transient backlogs kept {f'despite {cause}' if cause else 'as required'}"] += 1
+        elif cause:
+            self.progress[f"transient backlogs lost after {cause}"] += 1
         else:
             self._found("transient message lost", f"{len(numbers)} of {len(sent)} remain {where}")
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import install
 
-from . import checker, network
+from . import checker, client, network
 from .history import History
 from .schedule import FAULTS, Schedule
 from .workload import Workload
@@ -24,6 +24,7 @@ from .workload import Workload
 
 def main() -> int:
     arguments = parse()
+    client.PUBLISH_PAUSE_SECONDS = 1 / arguments.rate
     if os.getpid() != 1:
         network.enter_namespaces()
     network.become_router()
@@ -52,6 +53,8 @@ def parse() -> argparse.Namespace:
     add("--seed", type=int, default=random.randrange(10**9), help="chooses the faults (default: random)")
     add("--faults", nargs="+", choices=FAULTS, default=FAULTS, metavar="FAULT",
         help=f"inject only some of these faults: {', '.join(FAULTS)}")
+    add("--rate", type=int, default=round(1 / client.PUBLISH_PAUSE_SECONDS), choices=range(1, 1001), metavar="COUNT",
+        help="operations per second for each of the 12 clients that write (default: %(default)s)")
     add("--nodes", type=int, default=3, choices=(1, 3), help="a single node is only paused and killed (default: 3)")
     add("--unclustered", action="store_true", help="start independent brokers, to test the checker")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for all nodes")

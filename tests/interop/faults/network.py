@@ -23,6 +23,8 @@ PORTS = {"amqp": 5672, "mqtt": 1883, "mqtt-ws": 15675, "http": 15672, "metrics":
 CLUSTER_PORT = 25672
 UNAVAILABLE = 77
 
+Link = tuple[str, str]  # The labels of two nodes, in any order.
+
 
 def ip(words: str, inside: Sequence[str] = ()) -> None:
     subprocess.run([*inside, "ip", *words.split()], check=True)
@@ -83,6 +85,10 @@ class Host(cluster.Node):
         (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
         return ["env", f"LD_PRELOAD={library}", f"FAKETIME_TIMESTAMP_FILE={self.folder / 'clock'}",
                 "FAKETIME_CACHE_DURATION=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"]
+
+
+def links_of(host: Host, hosts: Sequence[Host]) -> list[Link]:
+    return [(host.label, other.label) for other in hosts if other is not host]
 
 
 class Hosts(cluster.Cluster):

@@ -69,7 +69,8 @@ class Probe:
                 for number in range(BACKLOG_MESSAGES):
                     channel.basic_publish("", self.backlog_queue, self._body(number))
             for vhost, leader in leaders.items():
-                self.history.record("backlog", vhost=vhost, count=BACKLOG_MESSAGES, leader=leader.label)
+                self.history.record("backlog", vhost=vhost, count=BACKLOG_MESSAGES, leader=leader.label,
+                                    nodes=[host.label for host in self.cluster.hosts])
             for vhost, channel in zip(VHOSTS, channels):
                 count = channel.queue_declare(self.backlog_queue, passive=True).method.message_count
                 if count < BACKLOG_MESSAGES or self.cluster.leading_host(vhost) is not leaders[vhost]:

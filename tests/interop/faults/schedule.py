@@ -10,8 +10,8 @@ from contextlib import AbstractContextManager
 
 from . import stalls
 from .history import WAIT_SECONDS, History, Stuck, wait_for_all
-from .network import CLUSTER_PORT, Host, Hosts, ip
-from .probe import IDLE_VHOST, Probe
+from .network import CLUSTER_PORT, Host, Hosts, Link, ip, links_of
+from .probe import IDLE_VHOST, VHOSTS, Probe
 from .workload import Workload
 
 Fault = Callable[[Host], AbstractContextManager[None]]
@@ -24,8 +24,8 @@ SLOW_LINK = "tbf rate 20mbit burst 128kb latency 50ms"
 SLOW_DRAIN_PADDING_BYTES = 500_000  # A probe's backlogs then need 4 s on the slow link.
 IDLE_SECONDS = 1
 SIGNAL_DEADLINE_SECONDS = 30
-# A node gives up its leaderships after 10 s without the catalog's leader. TCP's backoff can double the length of a cut.
-LONG_CUT_SECONDS = 5
+RETRANSMISSION_SECONDS = 0.2
+RECONNECTION_SECONDS = 3
 
 
 class Schedule:
@@ -94,7 +94,6 @@ class Schedule:
             if double:
                 second, other = self.random.choice([self.pause, self.kill]), self.random.choice(self.hosts)
                 self._announce(f"also {second.__name__} {other.label}")
-                self._excuse(self.hosts, "two faults can leave no majority")
                 with second(other):
                     time.sleep(seconds)
 
@@ -105,9 +104,17 @@ class Schedule:
             return self.random.uniform(1, 10)
         return self.random.choice([0.2, 1, 2, 3, 4, 5, 15])
 
-    def _excuse(self, hosts: list[Host], reason: str) -> None:
-        """Allows the loss of the transient messages in the virtual hosts that these nodes lead."""
-        self.history.record("excuse", nodes=[host.label for host in hosts], reason=reason)
+    @contextlib.contextmanager
+    def _outage(self, links: list[Link]) -> Iterator[None]:
+        """Records that these links do not work. TCP's backoff can double that time, until the nodes reconnect."""
+        began = time.monotonic()
+        yield
+        now = time.monotonic()
+        recovery = min(now - began + RETRANSMISSION_SECONDS, RECONNECTION_SECONDS)
+        self.history.record("outage", links=links, began=began, ended=now + recovery, injected=True)
+
+    def _record_move(self, vhosts: list[str], successors: list[Host], forced: bool = False) -> None:
+        self.history.record("move", vhosts=vhosts, successors=[host.label for host in successors], forced=forced)
 
     def _ctl(self, host: Host, *words: str) -> bool:
         """Returns whether the command succeeded. A move may be refused, but must then lose nothing."""
@@ -146,29 +153,30 @@ class Schedule:
     @contextlib.contextmanager
     def pause(self, host: Host) -> Iterator[None]:
         self.check_running()
-        self._excuse([host], "paused")
-        host.pause()
-        yield
-        host.resume()
+        with self._outage(links_of(host, self.hosts)):
+            host.pause()
+            yield
+            host.resume()
 
     @contextlib.contextmanager
     def kill(self, host: Host) -> Iterator[None]:
         self.check_running()
-        self._excuse([host], "killed")
-        host.kill()
-        yield
-        host.start()
+        self.history.record("killed", node=host.label)
+        with self._outage(links_of(host, self.hosts)):
+            host.kill()
+            yield
+            host.start()
 
     @contextlib.contextmanager
     def terminate(self, host: Host) -> Iterator[None]:
         self.check_running()
         deadline = time.monotonic() + SIGNAL_DEADLINE_SECONDS
-        host.stop()
-        self.history.record("exited", node=host.label)
-        if time.monotonic() >= deadline:
-            self._excuse([host], "the signal's deadline passed")
-        yield
-        host.start()
+        self._record_move(VHOSTS, self._others(host))
+        with self._outage(links_of(host, self.hosts)):
+            host.stop()
+            self.history.record("exited" if time.monotonic() < deadline else "killed", node=host.label)
+            yield
+            host.start()
 
     @contextlib.contextmanager
     def slow_link(self, host: Host) -> Iterator[None]:
@@ -179,6 +187,7 @@ class Schedule:
 
     @contextlib.contextmanager
     def slow_drain(self, host: Host) -> Iterator[None]:
+        self._record_move(VHOSTS, self._others(host))
         with self.slow_link(host):
             self._ctl(host, "drain")
         yield
@@ -190,6 +199,7 @@ class Schedule:
         successor = self.random.choice(self._others(host))
         marker = successor.slow_promotions / IDLE_VHOST
         marker.touch()
+        self._record_move([IDLE_VHOST], [successor])
         with ThreadPoolExecutor() as pool:
             move = pool.submit(self._ctl, host, "move_leader", "-p", IDLE_VHOST, successor.name)
             try:
@@ -200,54 +210,51 @@ class Schedule:
 
     @contextlib.contextmanager
     def forced_move(self, host: Host) -> Iterator[None]:
-        self._excuse([host], "--force")
-        self._ctl(host, "move_leader", "--force", self.random.choice(self._others(host)).name)
+        successor = self.random.choice(self._others(host))
+        self._record_move(["/"], [successor], forced=True)
+        self._ctl(host, "move_leader", "--force", successor.name)
         yield
 
     def clean_partition(self, host: Host) -> AbstractContextManager[None]:
-        return self._drop(self._outgoing(host) + self._incoming(host), isolated=host)
+        return self._isolate(host, self._outgoing(host) + self._incoming(host))
 
     def bridge_partition(self, host: Host) -> AbstractContextManager[None]:
         """Two nodes lose each other, and both still reach the rest."""
         other = self.random.choice(self._others(host))
-        return self._cut([f"from {host.host} to {other.host}", f"from {other.host} to {host.host}"], [host, other])
+        return self._cut([f"from {host.host} to {other.host}", f"from {other.host} to {host.host}"],
+                         [(host.label, other.label)])
 
     def one_way_cut(self, host: Host) -> AbstractContextManager[None]:
         source, destination = self.random.sample([host, self.random.choice(self._others(host))], 2)
-        return self._cut([f"from {source.host} to {destination.host}"], [source, destination])
+        return self._cut([f"from {source.host} to {destination.host}"], [(source.label, destination.label)])
 
     def cannot_send(self, host: Host) -> AbstractContextManager[None]:
-        return self._drop(self._outgoing(host), isolated=host)
+        return self._isolate(host, self._outgoing(host))
 
     def cannot_receive(self, host: Host) -> AbstractContextManager[None]:
-        return self._drop(self._incoming(host), isolated=host)
+        return self._isolate(host, self._incoming(host))
 
     def cannot_connect(self, host: Host) -> AbstractContextManager[None]:
         """Dropped packets soon stall TCP in both directions. Here the connections that others opened keep working."""
-        self._excuse([host], "cannot connect to a majority")
-        return self._cut([f"{rule} ipproto 6 dport {CLUSTER_PORT}" for rule in self._outgoing(host)], self.hosts)
+        rules = [f"{rule} ipproto 6 dport {CLUSTER_PORT}" for rule in self._outgoing(host)]
+        return self._cut(rules, links_of(host, self.hosts))
 
     @contextlib.contextmanager
-    def _cut(self, rules: list[str], ends: list[Host]) -> Iterator[None]:
-        """Drops packets on some links, without isolating a node."""
-        began = time.monotonic()
-        with self._drop(rules):
+    def _isolate(self, host: Host, rules: list[str]) -> Iterator[None]:
+        with self._cut(rules, links_of(host, self.hosts)):
+            self.history.record("isolate", node=host.label)
             yield
-        if time.monotonic() - began >= LONG_CUT_SECONDS:
-            self._excuse(ends, "the catalog may have become stale")
+            self.history.record("reconnect", node=host.label)
 
     @contextlib.contextmanager
-    def _drop(self, rules: list[str], isolated: Host | None = None) -> Iterator[None]:
-        for rule in rules:
-            ip(f"rule add {rule} blackhole")
-        if isolated:
-            self._excuse([isolated], "isolated")
-            self.history.record("isolate", node=isolated.label)
-        yield
-        if isolated:
-            self.history.record("reconnect", node=isolated.label)
-        for rule in rules:
-            ip(f"rule delete {rule} blackhole")
+    def _cut(self, rules: list[str], links: list[Link]) -> Iterator[None]:
+        """Drops the packets that match the rules, which breaks these links."""
+        with self._outage(links):
+            for rule in rules:
+                ip(f"rule add {rule} blackhole")
+            yield
+            for rule in rules:
+                ip(f"rule delete {rule} blackhole")
 
     def _others(self, host: Host) -> list[Host]:
         return [other for other in self.hosts if other is not host]

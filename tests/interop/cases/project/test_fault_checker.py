@@ -50,16 +50,25 @@ def read(operation, value, register="r"):
 
 
 def backlog(remains, *events):
-    return [{"kind": "backlog", "vhost": "/", "count": 2, "leader": "n1"}, *events,
+    return [{"kind": "backlog", "vhost": "/", "count": 2, "leader": "n1", "nodes": NODES}, *events,
             {"kind": "remains", "vhost": "/", "numbers": remains}, INSPECTED]
 
 
-def excuse(node):
-    return {"kind": "excuse", "nodes": [node], "reason": "killed"}
+def killed(node):
+    return {"kind": "killed", "node": node}
 
 
-def stall(node):
-    return {"kind": "stall", "node": node}
+def cut(node, *others, began=0, ended=20):
+    links = [(other, node) for other in others]
+    return {"kind": "outage", "links": links, "began": began, "ended": ended, "injected": True}
+
+
+def stall(node, **times):
+    return cut(node, *set(NODES) - {node}, **times) | {"injected": False}
+
+
+def move(vhost, forced=False):
+    return {"kind": "move", "vhosts": [vhost], "successors": ["n2"], "forced": forced}
 
 
 def hold(worker):
@@ -70,6 +79,7 @@ def consuming(worker, *queues):
     return {"kind": "consuming", "worker": worker, "queues": queues}
 
 
+NODES = ["n1", "n2", "n3"]
 INSPECTED = {"kind": "inspected"}
 ISOLATE, RECONNECT = {"kind": "isolate", "node": "n1"}, {"kind": "reconnect", "node": "n1"}
 DRAINED = [{"kind": "drained", "destination": name} for name in QUEUES + SESSIONS]
@@ -105,8 +115,11 @@ LEGAL = {
     "reads overlap a write": [invoke(1, True), *read(2, False), *read(3, True), returns(1, True)],
     "an unanswered write takes effect late": [invoke(1, True), *write(2, False), *read(3, False), *read(4, True)],
     "transient messages stay": backlog([0, 1]),
-    "transient messages are lost with their leader": backlog([], excuse("n1")),
-    "transient messages are lost after a stall": backlog([], excuse("n2"), stall("n3")),
+    "transient messages are lost with their leader": backlog([], killed("n1")),
+    "transient messages are lost with an isolated leader": backlog([], cut("n1", "n2", "n3", ended=1)),
+    "transient messages are lost with the last follower": backlog([], cut("n1", "n2"), stall("n3", began=19)),
+    "transient messages are lost with a successor": backlog([], move("/"), stall("n2")),
+    "transient messages are lost in a forced move": backlog([], move("/", forced=True)),
     "a worker gets its message again": [*hold("n1"), *hold("n1"), consuming("n2", "q"), INSPECTED],
     "a worker follows a closed one": [*hold("n1"), *hold("n2"), INSPECTED],
     "a worker follows a cancelled one": [*hold("n1"), *hold("n2"), consuming("n1"), INSPECTED],
@@ -115,11 +128,16 @@ ILLEGAL = [
     ("transient message lost", backlog([0])),
     ("transient message lost", backlog([], {"kind": "exited", "node": "n1"}, stall("n1"))),
     ("transient message lost", [stall("n1"), *backlog([])]),
-    ("transient message lost", backlog([], excuse("n2"), stall("n2"))),
-    ("transient message lost", [*backlog([], excuse("n1")), *backlog([])]),
+    ("transient message lost", backlog([], killed("n2"), stall("n2"), cut("n1", "n2"))),
+    ("transient message lost", backlog([], cut("n2", "n3"), stall("n3"))),
+    ("transient message lost", backlog([], cut("n1", "n2", ended=5), stall("n3", began=5))),
+    ("transient message lost", backlog([], cut("n1", "n2", "n3", ended=0.5), cut("n1", "n2", "n3", began=19.5))),
+    ("transient message lost", backlog([], move("/"), stall("n3"))),
+    ("transient message lost", backlog([], move("other", forced=True))),
+    ("transient message lost", [*backlog([], killed("n1")), *backlog([])]),
     ("transient messages changed", backlog([1, 0])),
     ("transient messages changed", backlog([0, None])),
-    ("transient messages changed", backlog([0, 0, 1], excuse("n1"))),
+    ("transient messages changed", backlog([0, 0, 1], killed("n1"))),
     ("two active consumers", [*hold("n1"), *hold("n2"), consuming("n1", "q"), INSPECTED]),
     ("doubled in a stream", [send(1), at(0, 1), *deliver(1, QUEUES[1:]), at(1, 1)]),
     ("offset reused", [send(1), send(2), at(0, 1), at(0, 2), *deliver(1, QUEUES[1:]), *deliver(2, QUEUES[1:])]),
