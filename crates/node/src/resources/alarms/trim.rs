@@ -17,8 +17,10 @@ pub(crate) struct HeapTrimmer {
     period_start: Instant,
     /// The CPU ticks that the process had used at `period_start`.
     period_start_ticks: u64,
-    /// When to trim even if the node is busy.
+    /// When to trim next even if the node is busy.
     requested_at: Option<Instant>,
+    /// When the last change of leader is expected to have freed all of its memory.
+    settles_at: Instant,
     sum_of_terms: u64,
 }
 
@@ -31,15 +33,22 @@ impl HeapTrimmer {
             period_start: now,
             period_start_ticks: 0,
             requested_at: None,
+            settles_at: now,
             sum_of_terms: 0,
         }
     }
 
-    /// Requests a trim after each change of leader, which changes the sum of the leaders' terms.
+    /// Requests trims after each change of leader, which changes the sum of the leaders' terms.
+    ///
+    /// A further change must not postpone them. It runs on other threads, whose arenas cannot reuse
+    /// the memory that the previous change has freed.
     pub(crate) fn observe_terms(&mut self, sum: u64) {
         if self.sum_of_terms != sum {
             self.sum_of_terms = sum;
-            self.requested_at = Some(Instant::now() + LEADER_CHANGE_DELAY);
+            let now = Instant::now();
+            self.requested_at
+                .get_or_insert(now + LEADER_CHANGE_INTERVAL);
+            self.settles_at = now + LEADER_CHANGE_PERIOD;
         }
     }
 
@@ -64,7 +73,8 @@ impl HeapTrimmer {
         }
         menzil_heap::trim();
         if is_requested {
-            self.requested_at = None;
+            self.requested_at =
+                (started_at < self.settles_at).then(|| started_at + LEADER_CHANGE_INTERVAL);
         }
 
         // Trimming blocks other threads' allocations, so it may take at most 2 % of the time.
@@ -89,9 +99,28 @@ impl HeapTrimmer {
 
 const TRIM_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// This covers the restoration of the connections, and the next compaction of idle sessions.
-const LEADER_CHANGE_DELAY: Duration = Duration::from_secs(10);
+const LEADER_CHANGE_PERIOD: Duration = Duration::from_secs(10);
+const LEADER_CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_PERIOD: Duration = Duration::from_secs(3);
 /// A tenth of one core during the period.
 const IDLE_TICKS_MAX: u64 = 30;
 /// A smaller process has nothing worth returning.
 const IDLE_BYTES_MIN: u64 = 32 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_change_of_leader_does_not_postpone_a_trim() {
+        let mut trimmer = HeapTrimmer::new();
+        let due = Some(Instant::now());
+        trimmer.requested_at = due;
+        trimmer.observe_terms(1);
+        assert_eq!(trimmer.requested_at, due);
+
+        trimmer.settles_at += Duration::from_hours(1);
+        trimmer.trim_and_measure(u64::MAX, None);
+        assert!(trimmer.requested_at > due);
+    }
+}
