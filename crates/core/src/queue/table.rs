@@ -143,6 +143,27 @@ impl QueueTable {
         self.get_by_slot(self.slot_of(id)?, *id)
     }
 
+    /// Returns the queue in this slot if it has this ID, unless it is a dormant session.
+    pub(crate) fn get_non_dormant(&self, index: SlotIndex, id: QueueId) -> Option<&Queue> {
+        self.resident.get_by_slot(index, id)
+    }
+
+    /// Returns the IDs of the selected queues in order. It keeps no copy of a dormant session.
+    pub(crate) fn select_ids(&self, is_selected: impl Fn(&Queue) -> bool) -> Vec<QueueId> {
+        let resident = self
+            .resident
+            .iter()
+            .filter(|(_, queue)| is_selected(queue))
+            .map(|(id, _)| *id);
+        let dormant = self
+            .dormant_in_slots(0, usize::MAX)
+            .filter(|session| is_selected(&self.copy_dormant_queue(session)))
+            .map(|session| session.id);
+        let mut ids: Vec<_> = resident.chain(dormant).collect();
+        ids.sort_unstable();
+        ids
+    }
+
     /// Returns the queue with this ID, and its slot.
     pub(crate) fn get_with_slot(&self, id: &QueueId) -> Option<(usize, &Queue)> {
         let index = self.slot_of(id)?;

@@ -488,14 +488,7 @@ impl Queues {
     }
 
     pub(crate) fn durable_queues(&self) -> Vec<QueueId> {
-        let mut queues: Vec<_> = self
-            .by_id
-            .iter()
-            .filter(|(_, queue)| queue.definition.durable)
-            .map(|(id, _)| *id)
-            .collect();
-        queues.sort_unstable();
-        queues
+        self.by_id.select_ids(|queue| queue.definition.durable)
     }
 }
 

@@ -46,7 +46,14 @@ impl Shard {
     #[doc(hidden)]
     pub fn record_undelivered(&mut self, log: &mut dyn Log) {
         self.hold_link_sources(log);
-        for queue in self.queues.durable_queues() {
+        let queues = self.queues.by_id.select_ids(|queue| {
+            queue
+                .watermarks
+                .actual_watermarks_if_lower()
+                .next()
+                .is_some()
+        });
+        for queue in queues {
             // Skipping the record on a full disk is safe: more messages are then flagged as
             // redelivered.
             if log.has_room(0) {
@@ -162,6 +169,7 @@ impl Shard {
         }
 
         self.clients.count_channel_closing(key);
+        self.forget_stale_deliveries(key);
         let Some(channel) = self.clients.channels.remove(&key) else {
             return;
         };

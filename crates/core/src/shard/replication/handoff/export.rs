@@ -46,9 +46,10 @@ impl Shard {
             return Some("it is closing");
         };
 
+        // The session of a Redis client is never dormant.
         let session = open
             .session
-            .and_then(|session| self.queues.by_id.get(&session.id))
+            .and_then(|session| self.queues.by_id.get_non_dormant(session.slot, session.id))
             .and_then(|queue| queue.role.session());
         let is_stream_client = self.streams.clients.contains_key(&connection);
         let is_redis_client = session.is_some_and(|session| session.redis_patterns.is_some());
@@ -79,6 +80,7 @@ impl Shard {
         let mut messages = MessageTable::default();
         let objects = clients.connections.len() + clients.channels.len() + clients.consumers.len();
         let mut bytes = (objects + self.queues.by_id.len()) as u64 * OBJECT_BYTES;
+        bytes += self.forwarded_ids.handoff_bytes();
         for channel in clients.channels.values() {
             bytes += channel.deliveries.len() as u64 * ENTRY_BYTES;
             if let ChannelMode::Transaction(transaction) = &channel.mode {
@@ -148,7 +150,13 @@ impl Shard {
             messages: messages.unwrap_or_default(),
         };
         let state = exporter.export_state();
-        HandoffExport::new(state, exporter.messages, parts, self.transient_identity)
+        HandoffExport::new(
+            state,
+            exporter.messages,
+            parts,
+            self.transient_identity,
+            self.forwarded_ids.export_windows(),
+        )
     }
 }
 
@@ -158,8 +166,8 @@ fn channel_move_blocker(channel: &Channel) -> Option<&'static str> {
     if channel.amqp1_link.is_some() {
         Some(OTHER_PROTOCOL)
     } else if channel.link_source.is_some() || channel.publish_ids.is_some() {
-        // The duplicate detection of shovels and federation links depends on identifiers that
-        // change with the leader.
+        // A link reconnects and resends by itself. The handoff has the identifiers by which its
+        // duplicates are detected.
         Some("it belongs to a shovel or a federation link")
     } else if channel.blocked_requests.is_some() {
         Some(REQUEST_IN_PROGRESS)
