@@ -58,7 +58,9 @@ pub(crate) use framed::{FrameHandler, FramedState, WaitReason};
 pub(crate) use handler::{ConnectionEnd, Handler, Logger, ServerClose};
 pub(crate) use permissions::{Permissions, Revocation, begin_review, end_review};
 pub use restoration::ResumingClient;
-pub(crate) use restoration::{OfferedClient, PendingStart, StartBarrier, StartQueue};
+pub(crate) use restoration::{
+    OfferedClient, PendingStart, StartBarrier, StartQueue, await_promotion,
+};
 pub(crate) use resumable::{Negotiation, RestoredConnection, ResumeSource, SuspendedConnection};
 pub(crate) use route::{Route, await_catalog};
 pub(crate) use state::{ConnectionState, discard_uncommitted};

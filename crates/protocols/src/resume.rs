@@ -14,6 +14,7 @@
 //! time. The offer goes only to the entry node that the client's record names.
 
 mod former_leaders;
+mod idle;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use menzil_core::resume::{ClientId, Progress};
 use menzil_model::ConnectionId;
 use menzil_node::auth::sessions::cleared_passwords;
 use menzil_node::auth::voucher;
-use menzil_node::cluster::moves::{MovedClient, Promotion, set_promotion_hook};
+use menzil_node::cluster::moves::{DetachedClient, MovedClient, Promotion, set_promotion_hook};
 use menzil_node::cluster::state::{Cluster, UnavailableReason};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::connections::slot::lost_leader_text;
@@ -78,6 +79,7 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
             term,
             moved_clients,
             pending_clients,
+            detached_clients,
         } = promotion;
         let Some(cluster) = &node.cluster else { return };
         let lost_leader = former_leaders.take_unreachable(cluster, &shard);
@@ -90,7 +92,8 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>
             term,
         });
         takeover.resume_pending_clients(pending_clients, lost_leader);
-        takeover.restore_moved_clients(cluster, &moved_clients);
+        takeover.restore_moved_clients(cluster, moved_clients);
+        takeover.restore_in_turns(detached_clients, StartBarrier::new());
     });
 }
 
@@ -234,7 +237,7 @@ impl Takeover {
 
     /// Restores the connections of a planned move. They do not wait for the pending clients, whose
     /// entry nodes may be slow to answer.
-    fn restore_moved_clients(&self, cluster: &Cluster, moved_clients: &[MovedClient]) {
+    fn restore_moved_clients(self: &Arc<Self>, cluster: &Cluster, moved_clients: Vec<MovedClient>) {
         let nodes: BTreeSet<u64> = moved_clients
             .iter()
             .map(|moved_client| moved_client.client.node)
@@ -243,15 +246,33 @@ impl Takeover {
             await_trunk(cluster, node);
         }
         let barrier = StartBarrier::new();
-        for group in moved_clients.chunks(OFFERS_PER_GROUP) {
+        let (idle, active): (Vec<_>, Vec<_>) = moved_clients
+            .into_iter()
+            .map(|moved| DetachedClient { moved, trunk: None })
+            .partition(|client| {
+                MovedConnection::decode(&client.moved.state).is_some_and(|moved| moved.is_idle)
+            });
+        self.shard
+            .batch(&self.node)
+            .detach_imported(idle.iter().map(|client| client.moved.connection));
+        for group in active.chunks(OFFERS_PER_GROUP) {
             self.restore_group(cluster, group, &barrier);
         }
+        self.restore_in_turns(idle, barrier);
     }
 
-    fn restore_group(&self, cluster: &Cluster, group: &[MovedClient], barrier: &StartBarrier) {
+    fn restore_group(&self, cluster: &Cluster, group: &[DetachedClient], barrier: &StartBarrier) {
         let mut offers = Vec::with_capacity(group.len());
-        for moved_client in group {
-            let Some(substream) = cluster.trunks.try_open(moved_client.client.node) else {
+        for DetachedClient {
+            moved: moved_client,
+            trunk,
+        } in group
+        {
+            let substream = match trunk {
+                Some(trunk) => Some(trunk.open()),
+                None => cluster.trunks.try_open(moved_client.client.node),
+            };
+            let Some(substream) = substream else {
                 self.shard
                     .close_imported(&self.node, moved_client.connection);
                 continue;

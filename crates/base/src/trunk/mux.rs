@@ -137,6 +137,10 @@ impl Mux {
     pub(super) fn remove(&mut self, id: u64) {
         self.substream_mut(id).reset();
         self.substreams.remove(&id);
+        // A change of leader takes all tunnels to other trunks.
+        if self.substreams.len() < self.substreams.capacity() / 16 {
+            self.substreams.shrink_to_fit();
+        }
     }
 
     /// Queues a ping, and returns its number.

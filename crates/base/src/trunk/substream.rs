@@ -48,6 +48,11 @@ impl Substream {
         Self(Arc::new(Handle { trunk, id }))
     }
 
+    /// The trunk that carries the substream.
+    pub fn trunk(&self) -> &Trunk {
+        &self.0.trunk
+    }
+
     /// Queues as many bytes as the window allows, or fails with [`ErrorKind::WouldBlock`].
     pub fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.update(|substream| substream.try_write(slices))

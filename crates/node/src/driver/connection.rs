@@ -32,7 +32,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 pub use self::resumption::Resumption;
-use super::move_request::StopRequest;
+use super::move_request::{DetachRequest, DetachedClient, StopRequest};
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
 use super::websocket::FrameBuffer;
@@ -53,6 +53,8 @@ pub struct ConnectionHandle {
     pub tunnel_origin: Option<Box<TunnelOrigin>>,
     /// This node only copies the client's bytes to and from the leader of its virtual host.
     pub is_forwarded: AtomicBool,
+    /// The forwarded client has left its leader for a move, so only an offer can continue it.
+    pub awaits_offer: AtomicBool,
     /// The client has been told that the connection is closed, so it is no longer listed.
     pub is_closed: AtomicBool,
     writer: Writer,
@@ -134,6 +136,9 @@ struct Notices {
     /// The leader is about to change, and the connection cannot follow.
     closes_for_transfer: bool,
     move_request: Option<StopRequest>,
+    detach_request: Option<DetachRequest>,
+    /// The answer to a detach request, until the connection's task has ended.
+    detach_reply: Option<Box<(DetachRequest, DetachedClient)>>,
 }
 
 /// Output that is being written to a socket.
@@ -194,6 +199,7 @@ impl ConnectionHandle {
             peer_name: OnceLock::new(),
             tunnel_origin: None,
             is_forwarded: AtomicBool::new(false),
+            awaits_offer: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             writer,
             outbound: Arc::new(Mutex::new(outbound)),
@@ -371,6 +377,42 @@ impl ConnectionHandle {
 
     pub fn take_move_request(&self) -> Option<StopRequest> {
         self.notices.lock().as_mut()?.move_request.take()
+    }
+
+    pub(crate) fn request_detach(&self, request: DetachRequest) {
+        self.notices.lock().get_or_insert_default().detach_request = Some(request);
+        self.wake.notify_one();
+    }
+
+    pub fn take_detach_request(&self) -> Option<DetachRequest> {
+        self.notices.lock().as_mut()?.detach_request.take()
+    }
+
+    pub fn set_detach_reply(&self, request: DetachRequest, client: DetachedClient) {
+        self.notices.lock().get_or_insert_default().detach_reply =
+            Some(Box::new((request, client)));
+    }
+
+    /// Sends the reply of [`Self::set_detach_reply`], if there is one. The node must have forgotten
+    /// this handle, because a cancelled move restores the connection under the same ID.
+    pub fn send_detach_reply(&self) {
+        let mut notices = self.notices.lock();
+        if let Some(reply) = notices
+            .as_mut()
+            .and_then(|notices| notices.detach_reply.take())
+        {
+            let (request, client) = *reply;
+            // This fails only while the runtime shuts down.
+            let _ = request.send(client);
+        }
+    }
+
+    /// Whether no input waits to be read, and no output waits for a commit or for the socket.
+    pub fn is_quiet(&self) -> bool {
+        self.unread_bytes() == 0
+            && !self.has_unsent_output()
+            && !self.awaits_commit.load(Ordering::Acquire)
+            && self.outbound().awaited_index().is_none()
     }
 
     /// Marks the connection for flushing. Returns false if another thread will flush it anyway.

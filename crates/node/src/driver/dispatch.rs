@@ -106,6 +106,7 @@ impl EffectDispatcher<'_> {
         } else {
             // The index 0 means that the output waits for no commit.
             self.send_to_bridge(to, 0, SessionOutput::Ended(reason));
+            self.driver.record_end_if_detached(to, reason);
         }
         if let Some(connection) = self.connections.get(&to) {
             connection.push_closure(ShardClosure::Session(reason));

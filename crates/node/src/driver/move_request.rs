@@ -9,9 +9,24 @@
 //! Invariant: a [`MoveRequest`] is made only once this node's leadership is certain to end. A task
 //! may drop any of these values. Its connection is then left out, and is treated as after a crash.
 
+use menzil_base::trunk::Trunk;
 use menzil_core::ClientInFlight;
 use menzil_core::resume::{ClientId, ClientState};
 use tokio::sync::oneshot;
+
+use super::move_state::MovedClient;
+
+/// Asks an idle MQTT connection to give up its state and end its task before the pause. Dropping
+/// the request declines it.
+pub type DetachRequest = oneshot::Sender<DetachedClient>;
+
+/// A client that waits at its entry node for a leader to restore its connection.
+pub struct DetachedClient {
+    pub moved: MovedClient,
+    /// The trunk of its last tunnel, if that led to this leadership. An offer must use it, because
+    /// the entry node waits for this leadership as long as that trunk works.
+    pub trunk: Option<Trunk>,
+}
 
 /// Asks a connection to finish the requests that it has begun, and to stop executing input. The
 /// move can still be cancelled.
@@ -84,6 +99,17 @@ impl MoveRequest {
 }
 
 impl ExportedConnection {
+    /// Stands in for the export when a tunnelled connection detaches before it.
+    pub fn for_detachment(term: u64) -> Self {
+        let (state_sender, _) = oneshot::channel();
+        Self {
+            term,
+            channels: None,
+            session: None,
+            state_sender,
+        }
+    }
+
     /// Adds the connection's state to the handoff. The next leader's hook gets it unchanged.
     pub fn suspend(self, state: Vec<u8>) {
         // If this is too late, the next leader resumes the client from its record.

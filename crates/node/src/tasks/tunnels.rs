@@ -28,7 +28,7 @@ pub(super) async fn watch(node: Arc<Node>) {
         if view.live_nodes != last_view.live_nodes {
             wake(&node, is_tunnel);
         } else if !view.has_same_leaders(&last_view) {
-            wake(&node, is_forwarded);
+            wake(&node, watches_leader);
         }
         last_view = view;
         tokio::select! {
@@ -56,4 +56,8 @@ fn is_tunnel(connection: &ConnectionHandle) -> bool {
 
 fn is_forwarded(connection: &ConnectionHandle) -> bool {
     connection.is_forwarded.load(Ordering::Acquire)
+}
+
+fn watches_leader(connection: &ConnectionHandle) -> bool {
+    is_forwarded(connection) && !connection.awaits_offer.load(Ordering::SeqCst)
 }

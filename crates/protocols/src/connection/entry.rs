@@ -23,6 +23,7 @@ mod wait;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -241,6 +242,12 @@ impl ResumableTunnel {
         let node = &state.node;
         let cluster = node.cluster.as_ref().ok_or(End::Lost)?;
         self.last_seen_stage = self.upstream.stage();
+        // This precedes the reading of the view, so that no later change of it is missed.
+        let awaits_offer = self.last_seen_stage == Stage::Moved;
+        state
+            .connection
+            .awaits_offer
+            .store(awaits_offer, Ordering::SeqCst);
         let vhost = self.registration.vhost();
         let view = cluster.view();
         let group = cluster

@@ -191,7 +191,7 @@ impl PendingStart {
             self.offered
                 .shard
                 .batch(&state.node)
-                .add_connection(&state.connection);
+                .attach(&state.connection, &mut state.flush_list);
         }
         let queue = self.queue.clone();
         let connection = Arc::clone(&state.connection);
@@ -319,7 +319,7 @@ impl StartBarrier {
         self.receiver = None;
     }
 
-    async fn wait(&mut self) {
+    pub(crate) async fn wait(&mut self) {
         self.arrive();
         if Instant::now() < self.deadline {
             let _ = timeout_at(self.deadline, self.sender.closed()).await;
@@ -329,7 +329,7 @@ impl StartBarrier {
 
 /// Waits until the node lists the shard, because the results of commits and disk reads reach only
 /// listed shards.
-async fn await_promotion(node: &Node, shard: &ShardDriver) {
+pub(crate) async fn await_promotion(node: &Node, shard: &ShardDriver) {
     let (Some(cluster), Some(leadership)) = (&node.cluster, shard.commit_progress.leadership())
     else {
         return;

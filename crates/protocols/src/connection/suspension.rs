@@ -13,6 +13,9 @@
 //! A connection that cannot move returns to its loop, and ends with the leadership as it would
 //! after a crash.
 //!
+//! An idle MQTT connection *detaches* instead: it takes all these steps at once, before the other
+//! connections stop. If the move is then cancelled, this leader restores it as the next one would.
+//!
 //! Invariant: no input is executed from the first of these steps until the last.
 
 use std::convert::Infallible;
@@ -23,7 +26,9 @@ use std::time::Duration;
 use menzil_base::entropy::entropy;
 use menzil_base::trunk::Substream;
 use menzil_core::resume::ClientId;
-use menzil_node::cluster::moves::{ExportedConnection, StopRequest};
+use menzil_node::cluster::moves::{
+    self, DetachRequest, DetachedClient, ExportedConnection, StopRequest,
+};
 use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection::ConnectionHandle;
@@ -57,6 +62,9 @@ pub(super) fn can_answer_move_request(handler: &mut impl Handler) -> bool {
 /// Answers a request to move. On success the connection's loop ends; otherwise it continues.
 pub(super) async fn answer_move_request(handler: &mut impl Handler) {
     let connection = Arc::clone(&handler.state().connection);
+    if let Some(request) = connection.take_detach_request() {
+        return answer_detach_request(handler, &connection, request).await;
+    }
     let Some(request) = connection.take_move_request() else {
         return;
     };
@@ -71,6 +79,100 @@ pub(super) async fn answer_move_request(handler: &mut impl Handler) {
     }
 }
 
+/// Ends the loop of a connection that is still idle, and leaves its client in the shard.
+async fn answer_detach_request(
+    handler: &mut impl Handler,
+    connection: &Arc<ConnectionHandle>,
+    request: DetachRequest,
+) {
+    // If the loop continues, it must check for a request to stop.
+    connection.wake.notify_one();
+    let Ok((client, ticket)) = issue_ticket(handler, connection) else {
+        return;
+    };
+    let Some(shard) = connection.shard() else {
+        return;
+    };
+    if !shard
+        .batch(&handler.state().node)
+        .detach_if_idle(connection.id)
+    {
+        return;
+    }
+    if let Some(detached) = detach(handler, connection, client, ticket).await {
+        return connection.set_detach_reply(request, detached);
+    }
+    let state = handler.state();
+    shard
+        .batch(&state.node)
+        .attach(connection, &mut state.flush_list);
+    state.flush();
+    connection.request_permission_check();
+}
+
+/// Suspends a connection that gets no more output from its shard, unless it has work left.
+async fn detach(
+    handler: &mut impl Handler,
+    connection: &Arc<ConnectionHandle>,
+    client: ClientId,
+    ticket: Vec<u8>,
+) -> Option<DetachedClient> {
+    let substream = connection.substream()?;
+    let term = connection.shard()?.commit_progress.leadership()?.term;
+    handler.state().flush();
+    if handler.has_waiting_input() || !connection.is_quiet() {
+        return None;
+    }
+    let suspended = if pause_entry_node(connection, substream).await {
+        handler.suspend(&ExportedConnection::for_detachment(term))
+    } else {
+        None
+    };
+    let Some(mut suspended) = suspended else {
+        // The entry node sends no more input.
+        connection.close_for_transfer();
+        return None;
+    };
+    connection.mark_moved();
+    let state = handler.state();
+    state.abort("detached for a change of leader");
+    // If the tunnel has failed, so does the next offer, which removes the client from the shard.
+    finish_tunnel(&state.node, connection, substream).await;
+    suspended.input.append(&mut substream.take_buffered());
+    let close_reason = connection.take_close_request().map(String::from);
+    let moved = MovedConnection {
+        is_idle: suspended.input.is_empty() && close_reason.is_none(),
+        ticket,
+        state: suspended.state,
+        input: suspended.input,
+        close_reason,
+    };
+    Some(DetachedClient {
+        moved: moves::MovedClient {
+            client,
+            connection: connection.id,
+            state: moved.encode(),
+        },
+        trunk: Some(substream.trunk().clone()),
+    })
+}
+
+/// Returns the ID and the ticket with which the client continues.
+fn issue_ticket(
+    handler: &mut impl Handler,
+    connection: &ConnectionHandle,
+) -> Result<(ClientId, Vec<u8>), CannotMove> {
+    apply_pending_changes(handler);
+    let negotiation = handler.negotiation().ok_or(CannotMove)?;
+    let state = handler.state();
+    let client = client_id(&state.node, connection).ok_or(CannotMove)?;
+    if state.end_reason.is_some() {
+        return Err(CannotMove);
+    }
+    let ticket = state.ticket(client, &negotiation).ok_or(CannotMove)?;
+    Ok((client, ticket))
+}
+
 fn set_moving(connection: &ConnectionHandle, is_moving: bool) {
     if let Some(resumption) = connection.resumption() {
         resumption.set_moving(is_moving);
@@ -83,15 +185,7 @@ async fn try_move(
     connection: &Arc<ConnectionHandle>,
     request: StopRequest,
 ) -> Result<(), CannotMove> {
-    apply_pending_changes(handler);
-    let negotiation = handler.negotiation().ok_or(CannotMove)?;
-    let state = handler.state();
-    let client = client_id(&state.node, connection).ok_or(CannotMove)?;
-    if state.end_reason.is_some() {
-        return Err(CannotMove);
-    }
-    let ticket = state.ticket(client, &negotiation).ok_or(CannotMove)?;
-
+    let (client, ticket) = issue_ticket(handler, connection)?;
     let quiesce = async {
         let mut request = request.report_stopped().await?;
         if let Some(substream) = connection.substream() {
@@ -195,6 +289,7 @@ async fn suspend(
         state: suspended.state,
         input: suspended.input,
         close_reason: connection.take_close_request().map(String::from),
+        is_idle: false,
     };
 
     match (connection.substream(), suspended.relay) {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! ticket   version | client | connection time | is MQTT | handover | address | voucher | parameters
-//! moved    version | ticket | protocol state | input | is closed | the operator's reason
+//! moved    version | ticket | protocol state | input | is closed | reason | [is idle]
 //! ```
 //! Bytes after the known fields are ignored, for later versions.
 //!
@@ -52,6 +52,8 @@ pub(crate) struct MovedConnection {
     pub(crate) input: Vec<u8>,
     /// The reason, if an operator has asked to close the connection during the move.
     pub(crate) close_reason: Option<String>,
+    /// The next leader may restore the connection after it has begun to serve the others.
+    pub(crate) is_idle: bool,
 }
 
 impl Ticket {
@@ -89,6 +91,9 @@ impl MovedConnection {
         }
         out.put_u8(self.close_reason.is_some().into());
         out.put_long_string(self.close_reason.as_deref().unwrap_or_default().as_bytes());
+        if self.is_idle {
+            out.put_u8(1);
+        }
         out
     }
 
@@ -104,6 +109,7 @@ impl MovedConnection {
             state,
             input,
             close_reason: is_closing.then_some(reason),
+            is_idle: reader.u8() == Ok(1),
         })
     }
 }
@@ -140,6 +146,7 @@ mod tests {
             state: vec![4],
             input: vec![5, 6],
             close_reason: Some(String::new()),
+            is_idle: false,
         };
         let bytes = moved.encode();
         assert_eq!(MovedConnection::decode(&bytes).as_ref(), Some(&moved));

@@ -123,6 +123,7 @@ impl AdmissionChecker<'_> {
         if qos == 0 {
             self.sessions.qos0.add(queue, sequence, bytes);
         }
+        self.sessions.detached.count_entry(queue, bytes);
 
         Some(Entry {
             queue: target.session,

@@ -205,6 +205,7 @@ impl Sessions {
         if DeliveryFlags::from_sequence(item.sequence).qos == 0 {
             self.qos0.add(queue, item.sequence, item.extent.total_bytes);
         }
+        self.detached.count_entry(queue, item.extent.total_bytes);
         let has_backlog = queue.index.ready_count() > 0;
         queue.record_arrival(queues.arrival_second);
         queue.advance_sequence_past(item.sequence);

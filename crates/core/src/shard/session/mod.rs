@@ -9,6 +9,7 @@ mod assign;
 mod bridge;
 pub(crate) mod deleted_users;
 mod deliver;
+mod detached;
 mod expiry;
 mod fast_path;
 mod handoff;
@@ -26,6 +27,7 @@ mod replay;
 mod restrict;
 mod resume;
 mod retain;
+mod retained_marks;
 mod settle;
 mod share;
 mod shared_entries;
@@ -133,6 +135,7 @@ impl Default for SessionSettings {
 pub(crate) struct Sessions {
     /// Sessions by client identifier.
     clients: Map<Bytes, QueueId>,
+    detached: detached::DetachedClients,
     /// The packet size limit and topic prefix of each session's client. Clients that have neither
     /// are not listed.
     receive_limits: BTreeMap<QueueId, ReceiveLimits>,
@@ -145,6 +148,7 @@ pub(crate) struct Sessions {
     retained: RetainedTopics,
     /// Limits the work that is spent on finding retained messages for new subscriptions.
     searches: retain::RetainedSearchLimiter,
+    marks: retained_marks::RetainedMarks,
     /// The total size of the retained messages.
     pub(crate) retained_bytes: u64,
     /// The expiry time and topic of each retained message that expires.

@@ -24,7 +24,7 @@ use crate::shard::queues::Queues;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
-const ENTRY_OVERHEAD_BYTES: u64 = 256;
+pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 256;
 
 /// The most bytes of QoS 0 messages that one enforcement of the limit drops, in addition to the
 /// bytes queued since the previous enforcement.
@@ -45,7 +45,7 @@ pub(crate) struct Qos0Backlogs {
     by_queue: BTreeMap<QueueId, Qos0Backlog>,
     /// The total size of the QoS 0 backlogs of all queues.
     bytes: u64,
-    bytes_max: Option<u64>,
+    pub(super) bytes_max: Option<u64>,
     /// Bytes of QoS 0 messages queued since messages were last dropped to enforce the limit.
     added_bytes: u64,
     /// The number of batches of commands that queued a QoS 0 message; the clock for detecting

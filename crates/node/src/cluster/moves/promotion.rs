@@ -218,6 +218,7 @@ pub(crate) fn run_promotion_hook(
         term: leadership.term,
         moved_clients: moved,
         pending_clients: shard.inspect(Shard::pending_clients),
+        detached_clients: Vec::new(),
     };
     // The hook spawns tasks, so it needs the runtime's context.
     let _context = cluster.runtime.enter();

@@ -194,10 +194,9 @@ impl ConnectionHandle {
     }
 
     pub fn has_move_request(&self) -> bool {
-        self.notices
-            .lock()
-            .as_ref()
-            .is_some_and(|notices| notices.move_request.is_some())
+        self.notices.lock().as_ref().is_some_and(|notices| {
+            notices.move_request.is_some() || notices.detach_request.is_some()
+        })
     }
 
     /// Encodes all committed output without writing it, even if another thread is writing.

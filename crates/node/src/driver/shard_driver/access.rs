@@ -121,6 +121,7 @@ impl ShardDriver {
         self.is_deleted.store(true, Ordering::Release);
         self.clients.lock().clear();
         self.bridges.lock().clear();
+        self.detachments.publisher_pause.end();
         state.shard.clear_viewers();
         // Reporting 0 bytes gives up this shard's share of the subscriber memory.
         node.subscriber_memory.limit_for(&self.subscriber_share, 0);

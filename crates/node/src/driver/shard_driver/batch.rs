@@ -62,6 +62,7 @@ impl Batch<'_> {
             // Dropping the request tells a planned change of leader not to wait for this
             // connection.
             drop(connection.take_move_request());
+            drop(connection.take_detach_request());
             self.removed_connection = Some(connection);
         }
     }
@@ -354,6 +355,7 @@ impl Drop for Batch<'_> {
                 // These steps serve the clients that can continue on the next leader.
                 self.queue_progress();
                 self.track_removed_records();
+                self.check_detached_backlog();
             }
         }
 

@@ -33,6 +33,10 @@ impl ShardDriver {
     /// continued.
     pub fn close_imported(&self, node: &Node, connection: ConnectionId) {
         self.with_batch(node, |batch, flush_list| {
+            let has_ended = batch.end_detachment(connection).is_some();
+            if has_ended {
+                return;
+            }
             batch.interrupt(connection);
             let command = if batch.shard().session_of_connection(connection).is_some() {
                 let request = SessionRequest::Leave {

@@ -208,6 +208,31 @@ async fn a_move_continues_both_streams_whichever_comes_first() {
 }
 
 #[tokio::test]
+async fn a_cancelled_move_continues_in_the_same_term() {
+    let (mut fixture, old) = Fixture::open(true).await;
+    assert!(fixture.offer(1, None).await.unwrap().is_reset());
+    fixture.pause(&old).await;
+    send(&old, &TunnelMessage::Moved);
+    fixture.input(b"ab").await;
+    assert!(fixture.offer(1, Some(0)).await.unwrap().is_reset());
+    let new = fixture.offer(1, None).await.unwrap();
+    assert_eq!(new.take_buffered(), b"ab");
+}
+
+#[tokio::test]
+async fn a_moved_client_waits_without_a_limit_only_while_its_trunk_works() {
+    let (trunk, task) = Trunk::in_process(drop);
+    let mut upstream = Upstream::for_new_client(Box::<ByteRelay>::default(), 1, trunk.open());
+    for message in [ticket(1), TunnelMessage::Pause, TunnelMessage::Moved] {
+        upstream.on_message(0, &message.encode()).unwrap();
+    }
+    let expectation = || upstream.compare_with_view(true, Some((1, 1))).1;
+    assert_eq!(expectation(), Expectation::Handoff);
+    drop(task);
+    assert_eq!(expectation(), Expectation::Move);
+}
+
+#[tokio::test]
 async fn a_move_without_the_old_leaders_last_output_closes_the_client() {
     let (mut fixture, old) = Fixture::open(true).await;
     fixture.pause(&old).await;

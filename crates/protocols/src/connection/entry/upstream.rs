@@ -17,7 +17,7 @@
 
 use std::task::{Context, Poll, Waker};
 
-use menzil_base::trunk::{InputEnd, Substream};
+use menzil_base::trunk::{InputEnd, Substream, Trunk};
 use menzil_core::resume::{Progress, Relay, RelayOutput};
 use menzil_node::cluster::state::Offer;
 use menzil_node::cluster::tunnel_message::TunnelMessage;
@@ -76,6 +76,8 @@ pub(super) struct Upstream {
     unsent: WriteQueue,
     stage: Stage,
     substream: Option<Substream>,
+    /// The trunk of the dropped substream. A leader that cancels its move sends its offer there.
+    former_trunk: Option<Trunk>,
     leader: u64,
     /// The highest term of a ticket or an accepted offer, or [`UNKNOWN_TERM`].
     term: u64,
@@ -116,6 +118,7 @@ impl Upstream {
             unsent: WriteQueue::default(),
             stage: Stage::Moved,
             substream: None,
+            former_trunk: None,
             leader,
             term,
             ticket: Ticket::Granted(ticket),
@@ -197,7 +200,11 @@ impl Upstream {
                 (Stage::Paused | Stage::Moved | Stage::Lost { was_paused: true }, None)
                     if is_same_leader =>
                 {
-                    Expectation::Handoff
+                    if self.former_trunk.as_ref().is_some_and(Trunk::has_failed) {
+                        Expectation::Move
+                    } else {
+                        Expectation::Handoff
+                    }
                 }
                 (Stage::Moved | Stage::Lost { was_paused: true }, Some(_)) => Expectation::Move,
                 (_, Some(term)) => Expectation::LaterLeader(term),
@@ -446,7 +453,11 @@ impl Upstream {
             .early_offer
             .as_ref()
             .map_or(self.term, |early| early.term);
-        if offer.term <= term {
+        let cancels_move = offer.term == self.term
+            && offer.progress.is_none()
+            && self.early_offer.is_none()
+            && matches!(self.stage, Stage::Paused | Stage::Moved);
+        if offer.term <= term && !cancels_move {
             return Ok(());
         }
         self.early_offer = None;
@@ -488,6 +499,7 @@ impl Upstream {
         self.term = offer.term;
         self.stage = stage;
         self.substream = Some(offer.substream);
+        self.former_trunk = None;
         self.flush = None;
     }
 
@@ -511,6 +523,7 @@ impl Upstream {
     /// arrived, whether or not the client reads.
     fn drain_and_drop_substream(&mut self, now_ms: u64) -> Option<InputEnd> {
         let substream = self.substream.take()?;
+        self.former_trunk = Some(substream.trunk().clone());
         let input_end = substream.input_end();
         self.on_output(now_ms, &substream.take_buffered());
         input_end

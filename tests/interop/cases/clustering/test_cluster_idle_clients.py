@@ -1,0 +1,122 @@
+"""Idle MQTT clients, which leave the old leader first and reach the new one last, miss nothing meanwhile."""
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import rawmqtt
+from cluster import Cluster
+from support.cluster_traffic import metric
+from support.failover import STORED, WAIT, Scene
+from support.polling import until
+
+LOGIN = {"user": "guest", "password": "guest"}
+DELAYED = "delaying a move for a test"
+# A move detaches idle clients only if there are this many. The last to connect may not count as idle yet.
+CLIENTS_MIN = 256
+CLIENTS = CLIENTS_MIN + 4
+SESSION_MESSAGES_MAX = 400
+TAKEN_OVER = 0x8E
+
+
+@pytest.fixture
+def scene(tmp_path, monkeypatch):
+    monkeypatch.setenv("MENZIL_TEST_SLOW_MOVES", str(tmp_path))
+    with Cluster(3, ["cluster_node_timeout_ms=5000", f"mqtt_session_messages_max={SESSION_MESSAGES_MAX}"]) as cluster:
+        if DELAYED.encode() not in Path(cluster.binary).read_bytes():
+            pytest.skip("only a debug build can delay a move")
+        scene = Scene(cluster)
+        with scene.cleanup:
+            yield scene
+
+
+@pytest.fixture
+def readers(scene):
+    """Idle clients of one follower. Each would also receive the others' wills, except that of the last."""
+    clients = []
+    for number in range(CLIENTS):
+        will = ("fleet" if number < CLIENTS - 1 else "will", b"gone", 1, False)
+        clients.append(scene.mqtt(scene.entry, f"idle-{number}", will=will, **LOGIN, **STORED))
+        clients[-1].subscribe(("fleet", 1), (f"own/{number}", 1))
+        clients[-1].sock.settimeout(WAIT)
+    return clients
+
+
+def waiting(node):
+    return metric([node], "menzil_cluster_connections_waiting")
+
+
+def all_receive(readers, payload):
+    for reader in readers:
+        assert reader.payloads(1) == [payload]
+
+
+def test_a_takeover_a_flood_and_a_second_move_during_the_restoration(scene, readers, tmp_path):
+    hold = tmp_path / "restoration"
+    hold.touch()
+    scene.move(scene.third)
+    writer = scene.mqtt(scene.third, **LOGIN)
+    writer.subscribe(("will", 1), ("input", 1))
+    assert waiting(scene.entry) >= CLIENTS_MIN
+
+    replaced = readers.pop()
+    readers.append(scene.mqtt(scene.third, f"idle-{CLIENTS - 1}", present=True, **LOGIN, **STORED))
+    assert writer.payloads(1) == [b"gone"]
+    readers[1].publish("input", b"kept", 0)
+
+    # The last of these messages exceeds a quarter of the session's limit, so the broker reads no further.
+    flood = [b"%d" % number for number in range(SESSION_MESSAGES_MAX)]
+    accepted = SESSION_MESSAGES_MAX // 4 + 1
+
+    def queued():
+        return scene.third.api("GET", "mqtt/sessions/%2F/idle-0")["queued"]
+
+    for payload in flood[:accepted]:
+        writer.publish("own/0", payload, 0)
+    until(lambda: queued() == accepted)
+    for payload in flood[accepted:]:
+        writer.publish("own/0", payload, 0)
+    scene.mqtt(scene.third, **LOGIN).subscribe(("other", 1))
+    assert queued() == accepted
+
+    with ThreadPoolExecutor() as pool:
+        moving = pool.submit(scene.move, scene.leader)
+        until(lambda: "a move waits" in scene.third.log)
+        hold.unlink()
+        moving.result()
+    assert replaced.closed() == TAKEN_OVER
+    assert readers[0].payloads(len(flood)) == flood
+    assert writer.payloads(1) == [b"kept"]
+    writer.publish("fleet", b"moved", 0)
+    all_receive(readers, b"moved")
+    assert metric(scene.cluster, "menzil_cluster_transient_losses_total") == 0
+
+
+def test_a_crash_during_the_restoration(scene, readers, tmp_path):
+    (tmp_path / "restoration").touch()
+    scene.move(scene.third)
+    scene.mqtt(scene.entry, **LOGIN).publish("own/0", b"queued", 1)
+    packet_id = readers[1].publish("fleet", b"killed", 1, wait=False)
+    assert waiting(scene.entry) >= CLIENTS_MIN
+    scene.third.kill()
+    readers[1].ack(rawmqtt.PUBACK, packet_id)
+    assert readers[0].payloads(1) == [b"queued"]
+    all_receive(readers, b"killed")
+
+
+def test_a_cancelled_move_restores_the_idle_clients(scene, readers, tmp_path):
+    writer = scene.mqtt(scene.leader, **LOGIN)
+    hold = tmp_path / "detachment"
+    hold.touch()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(scene.third.api, "POST", "cluster/transfers", {"vhost": "/", "node": scene.third.name})
+        until(lambda: DELAYED in scene.leader.log and waiting(scene.entry) >= CLIENTS_MIN)
+        writer.publish("own/0", b"queued", 1)
+        readers[1].publish("fleet", b"cancelled", 0)
+        scene.third.kill()
+    until(lambda: not all(node["running"] for node in scene.leader.status()["nodes"]))
+    hold.unlink()
+    assert readers[0].payloads(1) == [b"queued"]
+    all_receive(readers, b"cancelled")
+    assert "no longer leading a virtual host" not in scene.leader.log.partition(DELAYED)[2]
