@@ -38,7 +38,9 @@ pub(crate) struct RestartEpoch {
 impl MessageIdGenerator {
     /// Returns the message identifier of a delivery from a queue, encoded as a consumer tag.
     pub(crate) fn message_id_for_queue_entry(&self, item: &QueueItem, message: &Message) -> Name {
-        let (discriminator, seed) = if item.is_journaled() {
+        // A transient entry can share a journal record with a durable one, but loses that record's
+        // index in a planned change of leader.
+        let (discriminator, seed) = if item.durable && item.is_journaled() {
             (
                 item.origin.index,
                 self.hash_seed_at_journal_index(item.origin.index),

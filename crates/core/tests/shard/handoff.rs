@@ -1,6 +1,7 @@
 //! Planned changes of leader: what the successor keeps, and what it does with a wrong handoff.
 
 mod leader;
+mod links;
 mod workload;
 
 use std::sync::Arc;

@@ -87,6 +87,14 @@ struct WindowSnapshot {
     ids: Arc<VecDeque<u64>>,
 }
 
+/// The remembered identifiers of one link, copied for a planned change of leader.
+#[derive(Debug)]
+pub(crate) struct MovedWindow {
+    pub(crate) link: u64,
+    pub(crate) capacity: u32,
+    pub(crate) ids: Vec<u64>,
+}
+
 impl ForwardedMessageId {
     pub(crate) fn to_fact(self) -> Fact {
         Fact::Forwarded {
@@ -209,6 +217,45 @@ impl ForwardedIds {
                     ids: Arc::clone(&window.ids),
                 })
                 .collect(),
+        }
+    }
+
+    /// Returns the windows with identifiers that the journal lacks.
+    fn transient_windows(&self) -> impl Iterator<Item = (&u64, &RecentForwardedIds)> {
+        self.windows
+            .iter()
+            .filter(|(_, window)| window.ids.iter().any(|id| id & TRANSIENT_BIT != 0))
+    }
+
+    /// Estimates the encoded size of [`Self::export_windows`].
+    pub(crate) fn handoff_bytes(&self) -> u64 {
+        self.transient_windows()
+            .map(|(_, window)| (ID_BYTES * window.ids.len()) as u64)
+            .sum()
+    }
+
+    /// Copies the windows that the next leader cannot rebuild, the least recently used one first.
+    pub(crate) fn export_windows(&self) -> Vec<MovedWindow> {
+        let mut windows: Vec<_> = self.transient_windows().collect();
+        windows.sort_unstable_by_key(|(_, window)| window.used_at);
+        windows
+            .into_iter()
+            .map(|(&link, window)| MovedWindow {
+                link,
+                capacity: window.capacity,
+                ids: window.ids.iter().copied().collect(),
+            })
+            .collect()
+    }
+
+    /// Replaces windows with those of the previous leader. That leader's log is committed, so the
+    /// confirm of a resend need not wait for any of its records.
+    pub(crate) fn import_windows(&mut self, windows: &[MovedWindow]) {
+        for moved in windows {
+            if let Some(replaced) = self.windows.remove(&moved.link) {
+                self.id_count -= replaced.ids.len();
+            }
+            self.add_message_ids(0, moved.link, moved.capacity, &moved.ids);
         }
     }
 

@@ -37,10 +37,12 @@ impl ValidatedHandoff {
     pub(super) fn import(self, shard: &mut Shard, cx: &mut Context<'_>) {
         let Handoff {
             identity,
+            windows,
             state,
             messages,
         } = self.handoff;
         shard.transient_identity = identity;
+        shard.forwarded_ids.import_windows(&windows);
         Importer::new(shard, &messages, &self.holders).import(cx, state);
     }
 }

@@ -25,6 +25,7 @@ use crate::delivery::{AckTimeout, ConsumerId, Settlement};
 use crate::headers::DeadLetterReason;
 use crate::mqtt::{Options, RetainedDeliveryCursor, SharedMessageAssignment, TopicRights};
 use crate::queue::{HandoffEntry, Placement, RecoveredWatermarks};
+use crate::shard::publish::forwarded::MovedWindow;
 use crate::stream::ConsumerOffsetTracker;
 
 /// A value that a handoff can contain.
@@ -123,6 +124,7 @@ wire_struct! {
         sequence, placement, redelivered, failed_count, acquired_count, group, message_position,
         expires_at,
     }
+    MovedWindow { link, capacity, ids }
     OrderedRule { target, allows }
     OrderedRules { send, receive, subscribe, unsubscribe }
     RecoveredWatermarks { below, sent_bits, end }
