@@ -1,4 +1,4 @@
-//! The feature level of each argument that is stored with a queue, an exchange or a binding.
+//! The feature level of each argument of a queue, an exchange, a binding or a consumer.
 //!
 //! A member of a cluster that does not know an argument would ignore it once it leads the virtual
 //! host. A new object is therefore refused an argument that some member cannot apply.
@@ -41,8 +41,14 @@ const ARGUMENT_LEVELS: &[(&str, u32)] = &[
     ("x-max-priority", RELEASE_0_2),
     ("x-max-weight", RELEASE_0_2),
     ("x-member-placement-tag", RELEASE_0_2),
+    ("x-menzil-message-ids", RELEASE_0_2),
+    // Releases before 0.4.0 ignore the next two, as RabbitMQ does. `menzil consume` and the client
+    // library always send them, so a refusal would stop those consumers during an upgrade.
+    ("x-menzil-nack-on-close", RELEASE_0_2),
+    ("x-menzil-stream-id", RELEASE_0_2),
     ("x-message-ttl", RELEASE_0_2),
     ("x-overflow", RELEASE_0_2),
+    ("x-priority", RELEASE_0_2),
     ("x-queue-leader-locator", RELEASE_0_2),
     ("x-queue-master-locator", RELEASE_0_2),
     ("x-queue-mode", RELEASE_0_2),
@@ -55,8 +61,12 @@ const ARGUMENT_LEVELS: &[(&str, u32)] = &[
     ("x-retain-bytes", RELEASE_0_2),
     ("x-retain-messages", RELEASE_0_2),
     ("x-single-active-consumer", RELEASE_0_2),
+    ("x-stream-consumer-name", RELEASE_0_2),
+    ("x-stream-filter", RELEASE_0_2),
     ("x-stream-filter-size-bytes", RELEASE_0_2),
+    ("x-stream-match-unfiltered", RELEASE_0_2),
     ("x-stream-max-segment-size-bytes", RELEASE_0_2),
+    ("x-stream-offset", RELEASE_0_2),
 ];
 
 /// Fails if an argument needs a higher feature level than `cluster_level`.

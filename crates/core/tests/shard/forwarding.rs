@@ -317,3 +317,18 @@ fn identifiers_are_not_reused_after_the_journal_tail_is_lost() {
         assert_ne!(ids[0], ids[1], "{kind}");
     }
 }
+
+#[test]
+fn a_consumer_argument_is_refused_by_name_below_its_feature_level() {
+    let mut world = Site::new().world;
+    world.shard.set_feature_level(0);
+    let consume = Consume {
+        arguments: arguments(&[(ARGUMENT, Value::LongString(b"link"))]),
+        ..world.consume_of("q", "link")
+    };
+    let answer = format!("{:?}", world.request(key(1, 1), Request::Consume(consume)));
+    assert!(
+        answer.contains(ARGUMENT) && answer.contains("needs feature level 1"),
+        "{answer}"
+    );
+}

@@ -16,7 +16,7 @@ use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
     generated_name,
 };
-use crate::arguments::ArgumentTarget;
+use crate::arguments::{ArgumentTarget, check_argument_levels};
 use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef, LinkSource};
 use crate::queue::{ConsumeArguments, Queue};
 use crate::shard::clients::direct_reply::reply_address;
@@ -86,6 +86,8 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&queue_id) else {
             return Ok(());
         };
+        check_argument_levels(&consume.arguments, self.queues.feature_level)
+            .map_err(|error| error.into_refusal(Object::Queue(name.clone())))?;
         let options = ConsumeArguments::parse(&name, &consume.arguments, queue.type_name())?;
         let stream_options = if queue.role.is_stream() {
             Some(self.check_stream_consumer(
