@@ -229,6 +229,10 @@ impl MqttRelay {
 
     /// Tracks a packet from the leader.
     fn on_leader_packet(&mut self, packet: &RawPacket<'_>) -> Disposition {
+        if let Some(index) = packet.retained_mark() {
+            self.deliveries.retained_mark = index;
+            return Disposition::Discard;
+        }
         let packet_id = packet.packet_id();
         let Some(kind) = PacketType::of(packet.first_byte) else {
             return Disposition::Forward;

@@ -26,6 +26,8 @@ mod resume;
 mod scram;
 mod traffic;
 
+pub(crate) use resume::RETAINED_MARK_HEADER;
+
 pub use action::{
     Accepted, Action, Admission, AuthStep, CloseReason, Login, Outgoing, OwnedPublish, Permission,
     Secret, Sink,

@@ -164,6 +164,7 @@ impl Outbound {
             SessionOutput::Opened { .. }
             | SessionOutput::Release { .. }
             | SessionOutput::Completed { .. }
+            | SessionOutput::RetainedMark(_)
             | SessionOutput::Subscribed { .. }
             | SessionOutput::Unsubscribed { .. } => {}
         }

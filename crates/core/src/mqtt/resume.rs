@@ -37,6 +37,9 @@ pub struct ClientInFlight {
     /// How many of the next SUBSCRIBE and UNSUBSCRIBE packets an earlier leader has executed, but
     /// not answered.
     pub repeated_requests: u64,
+    /// The last [`crate::SessionOutput::RetainedMark`], or 0. The caller of
+    /// [`ClientInFlight::encode`] stores it where release 0.3.0 ignores it.
+    pub retained_mark: u64,
 }
 
 /// A QoS 1 or 2 delivery whose packet identifier the client holds.
@@ -100,6 +103,7 @@ impl ClientInFlight {
             resent_publishes,
             requests,
             repeated_requests,
+            retained_mark: 0,
         })
     }
 }

@@ -166,6 +166,18 @@ impl RetainedTopics {
         after: Option<&[u8]>,
         budget: &mut RetainedSearchBudget,
     ) -> RetainedSearchResult {
+        self.find_wanted_topics(filter, after, budget, |_| true)
+    }
+
+    /// Like [`RetainedTopics::find_matching_topics`], but skips unwanted messages. Each of those
+    /// counts as a seek.
+    pub(crate) fn find_wanted_topics(
+        &self,
+        filter: &[u8],
+        after: Option<&[u8]>,
+        budget: &mut RetainedSearchBudget,
+        is_wanted: impl Fn(&RetainedRecord) -> bool,
+    ) -> RetainedSearchResult {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
         let after = after.map(topic_to_sort_key);
         let mut from = match &after {
@@ -178,6 +190,13 @@ impl RetainedTopics {
                 break None;
             };
             match next_search_step(&levels, key) {
+                TopicSearchStep::Match if !is_wanted(&record) => {
+                    if budget.seeks == 0 {
+                        break Some(sort_key_to_topic(key));
+                    }
+                    budget.seeks -= 1;
+                    from = Bound::Excluded(key.to_vec());
+                }
                 TopicSearchStep::Match => {
                     let fits = budget.topics > 0 && record.extent.total_bytes <= budget.bytes;
                     // The first match is returned even if it exceeds the budget, so that the search

@@ -140,6 +140,7 @@ fn line(effect: &Effect) -> Option<String> {
             were_there,
         } => format!("unsuback {packet_id} {were_there:?}"),
         SessionOutput::Ended(reason) => format!("ended {reason:?}"),
+        SessionOutput::RetainedMark(_) => return None,
     };
     Some(format!("{to}: {text}"))
 }

@@ -16,6 +16,8 @@ pub(super) struct Deliveries {
     /// Whether the client has already been sent every PUBREL that its earlier connections left in
     /// flight. See [`ClientInFlight::has_resent_all_pubrels`].
     pub(super) has_resent_pubrels: bool,
+    /// See [`ClientInFlight::retained_mark`].
+    pub(super) retained_mark: u64,
 }
 
 /// The next packet of a delivery.
@@ -46,6 +48,7 @@ impl Deliveries {
         Self {
             pending: pending.collect(),
             has_resent_pubrels: in_flight.has_resent_all_pubrels,
+            retained_mark: in_flight.retained_mark,
         }
     }
 
@@ -110,6 +113,7 @@ impl Deliveries {
     /// Describes the deliveries for a new leader, and repeats each PUBREC that awaits its PUBREL.
     pub(super) fn resume(&self, in_flight: &mut ClientInFlight, to_leader: &mut Vec<u8>) {
         in_flight.has_resent_all_pubrels = self.has_resent_pubrels;
+        in_flight.retained_mark = self.retained_mark;
         for (packet_id, awaited) in self.pending.iter().copied() {
             in_flight.deliveries.push(ClientDelivery {
                 packet_id,

@@ -7,6 +7,7 @@
 use menzil_model::wire::Reader;
 
 use crate::codec::{DUP, Place, Properties, PropertyId, TextPolicy, fixed_header};
+use crate::session::RETAINED_MARK_HEADER;
 
 /// The lowest reason code that indicates a failure (§2.4).
 const FAILURE_CODE_MIN: u8 = 0x80;
@@ -49,6 +50,13 @@ impl<'a> RawPacket<'a> {
         self.body
             .first_chunk()
             .map_or(0, |bytes| u16::from_be_bytes(*bytes))
+    }
+
+    /// Returns the journal index if the packet is a retained mark.
+    #[inline]
+    pub(super) fn retained_mark(&self) -> Option<u64> {
+        let index = self.bytes.strip_prefix(&RETAINED_MARK_HEADER)?;
+        Some(u64::from_be_bytes(*index.first_chunk()?))
     }
 
     /// Whether a PUBREC reports a failure. Its reason code follows the two-byte packet identifier.

@@ -123,6 +123,7 @@ enum PendingDelivery {
     /// Holds later deliveries until a SUBACK is sent. MQTT 5.0 §3.8.4 lets them overtake it, but
     /// simple clients expect SUBACK as the next packet.
     SubAckBarrier,
+    RetainedMark(u64),
 }
 
 impl Outbound {
@@ -217,6 +218,7 @@ impl Outbound {
                 self.send_response(after, Response::UnsubAck { packet_id, codes });
             }
             SessionOutput::Ended(reason) => self.on_session_ended(reason),
+            SessionOutput::RetainedMark(index) => self.enqueue_retained_mark(after, index),
         }
     }
 
@@ -525,6 +527,7 @@ impl Outbound {
                     packet_id,
                     is_known,
                 }),
+                Some((_, PendingDelivery::RetainedMark(index))) => self.write_retained_mark(index),
                 Some((_, PendingDelivery::SubAckBarrier)) | None => {}
             }
         }

@@ -20,6 +20,11 @@ use menzil_model::wire::{Reader, Writer as _};
 use super::config::MqttConfig;
 use crate::codec::Version;
 
+/// The fixed header of the packet in which a leader sends a relay a
+/// [`menzil_core::SessionOutput::RetainedMark`]. It has the reserved packet type 0, and its body is
+/// the index in big-endian order.
+pub(crate) const RETAINED_MARK_HEADER: [u8; 2] = [0, 8];
+
 /// The parameters that CONNECT and CONNACK have established.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameters {
@@ -204,13 +209,14 @@ impl SuspendedState {
             &mut out,
         );
         put_list(&self.withheld, WithheldDelivery::encode, &mut out);
+        out.put_varint(self.in_flight.retained_mark);
         out
     }
 
     /// The inverse of [`SuspendedState::encode`]; `None` for an unknown format.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes.strip_prefix(&[FORMAT])?);
-        Some(Self {
+        let mut state = Self {
             in_flight: ClientInFlight::decode(reader)?,
             aliases: read_list(reader, |reader| {
                 Some((reader.u16().ok()?, reader.long_string().ok()?.into()))
@@ -218,7 +224,12 @@ impl SuspendedState {
             open_publishes: reader.varint().ok()?,
             rate_debts: RateDebts::decode(reader)?,
             withheld: read_list(reader, WithheldDelivery::decode)?,
-        })
+        };
+        // The encoding of release 0.3.0 ends here.
+        if !reader.is_empty() {
+            state.in_flight.retained_mark = reader.varint().ok()?;
+        }
+        Some(state)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod client;
 mod leader;
+mod retained;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -292,12 +293,9 @@ fn a_subscription_without_its_answer_gets_retained_messages_once() {
         scene.resume(at);
         scene.exchange(true);
         assert_eq!(scene.client(at).payloads(), ["on"], "{at} {batches}");
-
-        // Only a clean session can lose retained messages in a crash, so only it gets them again.
         scene.crash_and_resume();
         scene.exchange(true);
-        let expected = vec!["on"; if at == CLEAN { 2 } else { 1 }];
-        assert_eq!(scene.client(at).payloads(), expected, "{at} {batches}");
+        assert_eq!(scene.client(at).payloads(), ["on"], "{at} {batches}");
         assert!(scene.client(at).awaits_nothing());
     }
 }

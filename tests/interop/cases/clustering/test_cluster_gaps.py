@@ -13,6 +13,7 @@ from cluster import Cluster
 from support.failover import WAIT, Scene, confirmed, place, ready
 from support.polling import until
 
+RECEIVE_ONE = b"\x21\0\x01"
 RECEIVE_FIVE = b"\x21\0\x05"
 NO_LOCAL = 0x04
 NO_RETAINED_MESSAGES = 0x20
@@ -69,6 +70,11 @@ def test_a_clean_session_ends_with_the_retained_values_after_a_crash(scene):
     for value in values:
         publisher.publish(f"{scene.name}/{value.decode()}", value, 1, retain=True)
     declining.subscribe((f"{scene.name}/#", 1 | NO_RETAINED_MESSAGES))
+    current = scene.mqtt(scene.entry)
+    current.subscribe((f"state-{scene.name}", 1))
+    for payload in b"retained", b"newer":
+        publisher.publish(f"state-{scene.name}", payload, 1, retain=payload == b"retained")
+        assert current.payloads(1) == [payload]
     no_local = scene.mqtt(scene.entry)
     no_local.subscribe((f"own-{scene.name}", 1 | NO_LOCAL))
     no_local.publish(f"own-{scene.name}", b"own", 1, retain=True)
@@ -83,20 +89,25 @@ def test_a_clean_session_ends_with_the_retained_values_after_a_crash(scene):
     assert declining.payloads(1) == [b"live"]
     publisher.publish(f"own-{scene.name}", b"live", 1)
     assert no_local.payloads(1) == [b"live"]
+    current.subscribe(("resumed", 1))
+    publisher.publish(f"state-{scene.name}", b"live", 1)
+    assert current.payloads(1) == [b"live"]
 
 
 def test_a_revoked_subscription_gets_no_retained_value_after_a_crash(scene):
     scene.leader.ctl("add_user", scene.name, "secret")
     scene.leader.ctl("set_permissions", scene.name, ".*", ".*", ".*")
-    subscriber = scene.mqtt(scene.entry, user=scene.name, password="secret")
+    subscriber = scene.mqtt(scene.entry, user=scene.name, password="secret", properties=RECEIVE_ONE)
     subscriber.subscribe(("closed", 1), ("open", 1))
     scene.leader.ctl("set_topic_permissions", scene.name, "amq.topic", ".*", "^open$")
     publisher = scene.mqtt(scene.third)
     subscriber.ping()
+    publisher.publish("open", b"held", 1)
+    held = subscriber.message()
     for topic in "closed", "open":
         publisher.publish(topic, topic.encode(), 1, retain=True)
-    assert subscriber.payloads(1) == [b"open"]
     scene.kill_leader()
+    subscriber.send_ack(rawmqtt.PUBACK, held.packet_id)
     assert subscriber.payloads(1) == [b"open"]
     subscriber.silence()
 

@@ -60,6 +60,16 @@ pub enum SessionOutput {
     },
     /// The connection must be closed; further requests from it are ignored.
     Ended(EndReason),
+    /// Tells the relay of a clean session that the preceding deliveries include the retained
+    /// messages for all publishes and subscriptions up to this journal index.
+    #[doc(hidden)]
+    RetainedMark(u64),
+}
+
+impl SessionOutput {
+    /// The flow-control credit that a [`SessionOutput::RetainedMark`] uses.
+    #[doc(hidden)]
+    pub const MARK_CREDIT_BYTES: u64 = 10;
 }
 
 /// The result of a PUBLISH.

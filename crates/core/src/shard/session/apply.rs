@@ -255,6 +255,7 @@ impl Sessions {
         }
         self.qos0.remove_queue(id);
         self.receive_limits.remove(&id);
+        self.marks.remove_session(id);
         true
     }
 

@@ -114,6 +114,9 @@ impl Shard {
             }
         }
 
+        if self.sessions.marks.is_any_pending() {
+            self.send_retained_mark(cx, client.connection, session_ref);
+        }
         self.sessions.schedule_shared_subscriptions(
             &mut self.queues,
             &self.clients,

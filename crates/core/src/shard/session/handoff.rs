@@ -136,6 +136,7 @@ impl Shard {
         }
         let client = moved.client.take();
         Self::restore_session_state(queue, moved, owner);
+        self.schedule_retained_mark_if_behind(session_ref);
 
         if let Some(connection) = owner
             && let Some(client) = client

@@ -75,10 +75,14 @@ impl Shard {
             });
         }
 
+        let index_before = self.next_retained_mark();
         if publish.qos == 1 && is_resent {
             self.publish_as_duplicate(now, connection, publish, log, &mut deferred);
         } else {
             self.publish_topic(now, connection, publish, log, &mut deferred);
+        }
+        if publish.retain {
+            self.record_own_retained(log, session_ref, publish.topic, index_before);
         }
         let code = match deferred.verdict {
             Verdict::Accepted => None,

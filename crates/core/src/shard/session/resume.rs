@@ -7,7 +7,7 @@
 //! Nothing that the client has in flight is sent again. If the queue entry of a delivery has
 //! survived the crash, it is put back in flight. Otherwise the delivery's packet identifier is
 //! reserved until the client completes the exchange. A clean session has lost its queue, so it gets
-//! its retained messages again, as new deliveries.
+//! the retained messages that it may have missed, as new deliveries.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ impl Shard {
     ///
     /// # Errors
     /// Fails without changing anything if the client has no pending session, the session has
-    /// another owner, or the counts are invalid.
+    /// another owner, the counts are invalid, or No Local cannot be obeyed.
     #[doc(hidden)]
     pub fn resume_session_client(
         &mut self,
@@ -75,6 +75,7 @@ impl Shard {
         if in_flight.publishes.max(in_flight.requests) >= COUNT_MAX {
             return Err("the connection's state is invalid");
         }
+        self.check_own_retained(session_ref.id, in_flight.retained_mark)?;
         let cancel_notify = false;
         self.clients
             .open_connection(&self.settings, connection, resumed.user, cancel_notify);
@@ -91,9 +92,7 @@ impl Shard {
             self.sessions.resent.insert(connection, resent);
         }
 
-        if !self.queues.is_session_durable(session_ref) {
-            self.resend_retained_messages(cx, session_ref);
-        }
+        self.send_missed_retained_messages(cx, session_ref, in_flight.retained_mark);
         self.queues.recheck_queued_messages(session_ref);
         self.queues.restore_in_flight(session_ref, in_flight);
         // Attach the connection first. Otherwise a shared subscription that the topic rules deny
@@ -133,6 +132,7 @@ impl Shard {
                 .iter()
                 .all(|sequence| queue.index.is_unacked(*sequence)),
             incoming_qos2_ids: session.awaiting_pubrel.keys().copied().collect(),
+            retained_mark: self.retained_mark_of_new_relay(queue),
             ..ClientInFlight::default()
         })
     }

@@ -16,6 +16,7 @@ use menzil_model::fact::{Packed, RetainedRecord, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
 use super::apply::item_for_retained_message;
+use super::retained_marks::MissedRetained;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
@@ -28,6 +29,7 @@ use crate::queue::{Queue, for_each_journal_record_of, mqtt_session_sequence};
 use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::AdmissionResult;
 use crate::shard::queues::QueueRef;
+use crate::shard::replication::resume::CleanSession;
 use crate::shard::{DiscardReason, DiscardSource, Shard};
 
 /// The size of a retained message in a checkpoint, without its topic.
@@ -107,9 +109,10 @@ impl Shard {
             let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) else {
                 return;
             };
+            let record = self.resumption.clean_session(session_ref.id);
             let Some(facts) =
                 self.sessions
-                    .next_retained_batch(&self.settings.sessions, cx.now, queue)
+                    .next_retained_batch(&self.settings.sessions, cx.now, queue, record)
             else {
                 return;
             };
@@ -157,6 +160,7 @@ impl Sessions {
         settings: &SessionSettings,
         now: u64,
         queue: &mut Queue,
+        record: Option<&CleanSession>,
     ) -> Option<Vec<Fact>> {
         // Leave room for new publishes, which would otherwise displace the retained messages. The
         // queue is refilled once it is down to half of these limits.
@@ -187,12 +191,23 @@ impl Sessions {
         } else {
             Some(cursor.resume_after.as_ref())
         };
+        let missed = record.map(|record| MissedRetained {
+            record,
+            start: record.retained_start(&filter),
+            options,
+            queues_qos0: settings.queue_qos0,
+        });
+        let is_wanted = |message: &RetainedRecord| {
+            missed
+                .as_ref()
+                .is_none_or(|missed| missed.contains(message))
+        };
         let RetainedSearchResult {
             found,
             resume_after,
         } = self
             .retained
-            .find_matching_topics(&filter, start_after, &mut budget);
+            .find_wanted_topics(&filter, start_after, &mut budget, is_wanted);
         self.searches.set_seeks_left(now, budget.seeks);
 
         let packed = build_retained_entries(queue, now, &filter, options, &found);
@@ -317,12 +332,14 @@ impl Sessions {
     }
 
     /// Returns the journal fact that starts sending retained messages to a new subscription, unless
-    /// none can match. It must be in the same record as the subscription.
+    /// none that was stored after the journal index `stored_after` can match. It must be in the same
+    /// record as the subscription.
     pub(super) fn retained_delivery_start_record(
         &self,
         session: QueueId,
         filter: &Bytes,
         options: Options,
+        stored_after: u64,
     ) -> Option<Fact> {
         let retained = &self.retained;
         if split_shared_filter(filter).is_some() || retained.len() == 0 {
@@ -334,7 +351,8 @@ impl Sessions {
             bytes: 0,
             seeks: QUICK_CHECK_SEEKS,
         };
-        let result = retained.find_matching_topics(filter, None, &mut budget);
+        let is_wanted = |message: &RetainedRecord| message.origin.index > stored_after;
+        let result = retained.find_wanted_topics(filter, None, &mut budget, is_wanted);
         if result.found.is_empty() && result.resume_after.is_none() {
             return None;
         }

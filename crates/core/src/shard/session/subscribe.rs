@@ -8,6 +8,7 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::Sessions;
 use super::progress::QUOTA_EXCEEDED;
+use super::retained_marks::ExistingRetained;
 use crate::api::{Context, Log};
 use crate::mqtt::{
     Filter, Options, Session, SessionOutput, SharedSubscriptions, split_shared_filter,
@@ -21,6 +22,7 @@ const SHARED_SUBSCRIPTIONS_MAX: usize = 256;
 // Values of the Retain Handling option (MQTT 5.0 §3.8.3.1).
 const SEND_RETAINED: u8 = 0;
 const SEND_RETAINED_IF_NEW: u8 = 1;
+pub(super) const SEND_NO_RETAINED: u8 = 2;
 
 /// The shared subscriptions counted so far while a SUBSCRIBE is processed.
 struct SharedSubscriptionQuota {
@@ -91,6 +93,8 @@ struct SubscribePlan {
     facts: Vec<Fact>,
     /// The filters for which the current values of `$SYS/` topics are sent.
     system_filters: Vec<Bytes>,
+    /// The filters that start a search for retained messages, or are new and decline it.
+    retained_choices: Vec<(Bytes, ExistingRetained)>,
 }
 
 impl SubscribePlanner<'_> {
@@ -99,6 +103,7 @@ impl SubscribePlanner<'_> {
         let mut facts = Vec::new();
         let mut retained_facts = Vec::new();
         let mut system_filters = Vec::new();
+        let mut retained_choices = Vec::new();
         for Filter {
             filter,
             options,
@@ -118,10 +123,15 @@ impl SubscribePlanner<'_> {
             codes.push(options.qos());
 
             if self.sends_retained(options, is_new) {
-                retained_facts.extend(self.retained_delivery_fact(&filter, options, is_new));
+                if let Some(fact) = self.retained_delivery_fact(&filter, options, is_new) {
+                    retained_facts.push(fact);
+                    retained_choices.push((filter.clone(), ExistingRetained::Sent));
+                }
                 if filter.starts_with(b"$SYS/") {
                     system_filters.push(filter.clone());
                 }
+            } else if is_new {
+                retained_choices.push((filter.clone(), ExistingRetained::Declined));
             }
 
             let subscription = Subscription {
@@ -140,6 +150,7 @@ impl SubscribePlanner<'_> {
             codes,
             facts,
             system_filters,
+            retained_choices,
         }
     }
 
@@ -196,7 +207,7 @@ impl SubscribePlanner<'_> {
             return None;
         }
         self.sessions
-            .retained_delivery_start_record(self.session_id, filter, options)
+            .retained_delivery_start_record(self.session_id, filter, options, 0)
     }
 }
 
@@ -237,12 +248,14 @@ impl Shard {
             codes,
             facts,
             system_filters,
+            retained_choices,
         } = planner.plan(cx.log, filters);
 
         let queues_index = self.create_missing_shared_queues(cx, &facts);
         let after = self
             .journal_subscription_facts(cx, session_ref, facts)
             .max(queues_index);
+        self.record_retained_choices(cx.log, session_ref, after, retained_choices);
         self.sessions
             .handle_shared_member_connect(&mut self.queues, session_ref.id);
         let output = SessionOutput::Subscribed { packet_id, codes };
@@ -255,34 +268,6 @@ impl Shard {
             self.send_system_topics(cx, session_ref, &filter);
         }
         self.enqueue_more_retained_messages(cx, session_ref);
-    }
-
-    /// Starts sending the retained messages of a clean session's subscriptions again. Its queue was
-    /// lost with the previous leader, and nothing records which of them the client has received.
-    pub(super) fn resend_retained_messages(&mut self, cx: &mut Context<'_>, session_ref: QueueRef) {
-        let Some(session) = self.queues.session(session_ref) else {
-            return;
-        };
-        let facts = session
-            .subscriptions
-            .iter()
-            .filter(|(_, subscribed)| {
-                let handling = subscribed.options.retain_handling();
-                // A retained message does not name its publisher, so it could be the client's own,
-                // which No Local forbids (MQTT-3.8.3-3).
-                !subscribed.options.is_suspended()
-                    && !subscribed.options.no_local()
-                    && matches!(handling, SEND_RETAINED | SEND_RETAINED_IF_NEW)
-            })
-            .filter_map(|(filter, subscribed)| {
-                self.sessions.retained_delivery_start_record(
-                    session_ref.id,
-                    filter,
-                    subscribed.options,
-                )
-            })
-            .collect();
-        self.journal_subscription_facts(cx, session_ref, facts);
     }
 
     /// Handles UNSUBSCRIBE. The reply says for each filter whether the subscription existed.

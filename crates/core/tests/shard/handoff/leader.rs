@@ -6,7 +6,7 @@ use bytes::Bytes;
 use menzil_core::resume::ClientId;
 use menzil_core::{
     Body, ChannelKey, Command, Consume, Effect, Handoff, HandoffCopy, Log, Publish, QueueDeclare,
-    Request, SessionOpen, SessionRequest, Shard, ShardSettings, TopicPublish,
+    Request, SessionOpen, SessionOutput, SessionRequest, Shard, ShardSettings, TopicPublish,
 };
 use menzil_model::fact::Content;
 use menzil_model::{ConnectionId, Fact, Properties, Table, Value};
@@ -84,11 +84,18 @@ impl Leader {
     pub(super) fn settle(&mut self, mut effects: Vec<Effect>) -> Vec<Effect> {
         let mut all = Vec::new();
         let mut reads = VecDeque::new();
+        let mut marked = Vec::new();
         loop {
             self.shard.finish(&mut self.log);
             for effect in effects.drain(..) {
                 match effect {
                     Effect::Fetch { queue, wanted, .. } => reads.push_back((queue, wanted)),
+                    // A relay reads each mark at once, and no client sees it.
+                    Effect::Session {
+                        to,
+                        output: SessionOutput::RetainedMark(_),
+                        ..
+                    } => marked.push(to),
                     other => all.push(other),
                 }
             }
@@ -98,6 +105,13 @@ impl Leader {
                 let fetched = Command::Fetched { queue, messages };
                 self.shard
                     .execute(self.now, fetched, &mut self.log, &mut effects);
+            } else if let Some(connection) = marked.pop() {
+                let drained = Command::Drained {
+                    connection,
+                    bytes: SessionOutput::MARK_CREDIT_BYTES,
+                };
+                self.shard
+                    .execute(self.now, drained, &mut self.log, &mut effects);
             } else if self.shard.deadline().is_some_and(|at| at <= self.now) {
                 self.shard.expire(self.now, &mut self.log, &mut effects);
             } else {

@@ -5,14 +5,15 @@
 //! code requests. A *withheld* delivery is one that was not sent, because it is too large for the
 //! client or the client may not read it. The server acknowledges it in place of the client.
 
-use menzil_core::SessionRequest;
+use menzil_core::{SessionOutput, SessionRequest};
+use menzil_model::wire::Writer as _;
 
 use super::delivery::acknowledgement_of_withheld;
-use super::{Outbound, Phase};
+use super::{Outbound, PendingDelivery, Phase};
 use crate::codec::PropertyList;
 use crate::session::action::{Accepted, Outgoing};
 use crate::session::config::MqttConfig;
-use crate::session::resume::{Parameters, SuspendedState, WithheldDelivery};
+use crate::session::resume::{Parameters, RETAINED_MARK_HEADER, SuspendedState, WithheldDelivery};
 
 impl Outbound {
     /// Rebuilds the outbound half of a client that has its CONNACK. The driver must set its topic
@@ -59,6 +60,23 @@ impl Outbound {
         } else {
             self.send(outgoing);
         }
+    }
+
+    pub(super) fn enqueue_retained_mark(&mut self, after: u64, index: u64) {
+        if !self.is_closed_or_failed() {
+            self.deliveries
+                .push_back((after, PendingDelivery::RetainedMark(index)));
+            self.write_ready_deliveries();
+        }
+    }
+
+    pub(super) fn write_retained_mark(&mut self, index: u64) {
+        let start = self.outbox.end();
+        self.outbox.write(|out| {
+            out.put(&RETAINED_MARK_HEADER);
+            out.put(&index.to_be_bytes());
+        });
+        self.outbox.mark(start, SessionOutput::MARK_CREDIT_BYTES);
     }
 
     pub(in crate::session) fn topic_alias_max(&self) -> u16 {

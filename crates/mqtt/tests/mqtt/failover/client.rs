@@ -61,9 +61,13 @@ impl Client {
     }
 
     pub(super) fn subscribe(&mut self, filter: &str) {
+        self.subscribe_with(filter, 2);
+    }
+
+    pub(super) fn subscribe_with(&mut self, filter: &str, options: u8) {
         let id = self.next_packet_id();
         self.awaited.insert(self.last_packet_id);
-        self.write(0x82, &[&id, &[0], &field(filter), &[2]]);
+        self.write(0x82, &[&id, &[0], &field(filter), &[options]]);
     }
 
     pub(super) fn unsubscribe(&mut self, filter: &str) {
@@ -164,7 +168,7 @@ impl Client {
                 assert!(self.awaited.remove(&ack.packet_id.number()));
             }
             Packet::SubAck(ack) | Packet::UnsubAck(ack) => {
-                assert!(matches!(ack.codes, [0 | 2]));
+                assert!(matches!(ack.codes, [0..=2]));
                 assert!(self.awaited.remove(&ack.packet_id.number()));
             }
             Packet::PingResp => self.pings = self.pings.checked_sub(1).unwrap(),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use menzil_core::resume::{ClientId, Progress};
 use menzil_core::{
-    Command, Effect, FetchRequest, Handoff, Log, ResumedSessionClient, SendBuffer, SessionRequest,
-    Shard, ShardSettings, TopicPublish,
+    Command, Effect, FetchRequest, Handoff, Log, ResumedSessionClient, SendBuffer, SessionOutput,
+    SessionRequest, Shard, ShardSettings, TopicPublish,
 };
 use menzil_model::fact::{Content, read_short_message};
 use menzil_model::{ConnectionId, Fact, Message, Name, Sequence};
@@ -67,6 +67,8 @@ struct Link {
 pub(super) struct Leader {
     pub(super) shard: Shard,
     pub(super) config: Arc<MqttConfig>,
+    /// Whether the next leader has got its state as a snapshot.
+    pub(super) uses_checkpoints: bool,
     log: BatchedLog,
     /// The ends of the batches that are not committed.
     uncommitted: Vec<usize>,
@@ -87,6 +89,7 @@ impl Leader {
         let mut leader = Self {
             shard: Shard::new(ShardSettings::default()),
             config: Arc::new(config),
+            uses_checkpoints: false,
             log: BatchedLog::default(),
             uncommitted: Vec::new(),
             committed: 0,
@@ -134,6 +137,13 @@ impl Leader {
         for (index, bytes) in (1..).zip(&self.log.facts) {
             self.shard
                 .apply(index, Fact::decode(bytes, Content::Keep).unwrap());
+        }
+        if self.uses_checkpoints {
+            let mut copy = Shard::new(ShardSettings::default());
+            self.shard
+                .freeze()
+                .write(&mut |fact| copy.apply(0, fact.clone()));
+            self.shard = copy;
         }
         self.shard.set_replicated();
         self.shard.set_resumable(true);
@@ -300,7 +310,10 @@ impl Leader {
         let mut reads = Vec::new();
         for mut effect in effects {
             if let Effect::Session { to, after, output } = &mut effect {
-                if !matches!(output, menzil_core::SessionOutput::Copy(_)) {
+                if !matches!(
+                    output,
+                    SessionOutput::Copy(_) | SessionOutput::RetainedMark(_)
+                ) {
                     *after = barrier.max(*after);
                 }
                 self.links.get_mut(&to.0).unwrap().outbound.handle(effect);

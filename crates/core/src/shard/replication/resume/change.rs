@@ -7,11 +7,12 @@
 //! client := node number                     numbers are varints
 //! ```
 
+use bytes::Bytes;
 use menzil_model::fact::{Content, SessionChange};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Fact, Name, QueueId};
 
-use super::record::ChannelExtras;
+use super::record::{ChannelExtras, RetainedStart};
 use crate::api::resume::{ClientId, Progress, put_numbers, read_name, read_numbers};
 
 pub(super) const SECTION: &str = "resume";
@@ -30,6 +31,9 @@ const QUEUE_OWNER: u8 = 9;
 const SESSION_ATTACHED: u8 = 10;
 const QUEUE_HAD_CONSUMER: u8 = 11;
 const TRANSIENT_FACT: u8 = 12;
+// These need feature level 3.
+const RETAINED_START: u8 = 13;
+const OWN_RETAINED: u8 = 14;
 
 /// A change of the resumption table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +63,11 @@ pub(super) enum ResumeChange {
     QueueHadConsumer(QueueId),
     /// A fact about a transient exchange, queue, binding or MQTT session.
     TransientFact(Fact),
+    /// Sets which retained messages a clean session's subscription to this filter needs.
+    RetainedStart(QueueId, Bytes, RetainedStart),
+    /// A clean session has published the retained message at this journal index, and has a matching
+    /// No Local subscription.
+    OwnRetained(QueueId, u64),
 }
 
 impl ResumeChange {
@@ -114,6 +123,15 @@ impl ResumeChange {
                 out.put_u8(TRANSIENT_FACT);
                 fact.encode(out);
             }
+            Self::RetainedStart(session, filter, start) => {
+                out.put_u8(RETAINED_START);
+                put_numbers([session.0, start.index, start.stored_after], out);
+                out.put(filter);
+            }
+            Self::OwnRetained(session, index) => {
+                out.put_u8(OWN_RETAINED);
+                put_numbers([session.0, *index], out);
+            }
         }
     }
 
@@ -134,6 +152,19 @@ impl ResumeChange {
             SESSION_ATTACHED => Self::SessionAttached(read_client(reader)?, read_queue(reader)?),
             QUEUE_HAD_CONSUMER => Self::QueueHadConsumer(read_queue(reader)?),
             TRANSIENT_FACT => Self::TransientFact(Fact::decode(reader.rest(), Content::Keep).ok()?),
+            RETAINED_START => {
+                let [session, index, stored_after] = read_numbers(reader)?;
+                let filter = Bytes::copy_from_slice(reader.rest());
+                Self::RetainedStart(
+                    QueueId(session),
+                    filter,
+                    RetainedStart {
+                        index,
+                        stored_after,
+                    },
+                )
+            }
+            OWN_RETAINED => Self::OwnRetained(read_queue(reader)?, reader.varint().ok()?),
             _ => return None,
         })
     }
@@ -152,6 +183,8 @@ impl ResumeChange {
             | Self::Progress(..)
             | Self::ChannelExtras(..)
             | Self::QueueOwner(..)
+            | Self::RetainedStart(..)
+            | Self::OwnRetained(..)
             | Self::SessionAttached(..) => true,
             Self::TransientFact(fact) => !matches!(
                 fact,

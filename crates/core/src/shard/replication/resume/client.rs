@@ -6,6 +6,8 @@
 //! channel among all that the connection has opened. *Extras* are channel state that only the
 //! broker knows.
 
+use std::collections::{BTreeSet, VecDeque};
+
 use menzil_model::fact::Subscription;
 use menzil_model::{ChannelId, ConnectionId, Name, QueueId, Table};
 
@@ -137,7 +139,28 @@ impl Shard {
         }
 
         state.consumers = self.describe_consumers(channel);
+        state.held_queues = self.describe_held_queues(channel);
         state
+    }
+
+    /// Lists the ordered queues from which the channel holds a delivery that has no consumer.
+    fn describe_held_queues(&self, channel: &Channel) -> Vec<Name> {
+        let consumers = &self.clients.consumers;
+        let ids: BTreeSet<QueueId> = channel
+            .deliveries
+            .iter()
+            .filter(|delivery| {
+                delivery
+                    .consumer
+                    .is_none_or(|recipient| !consumers.contains_key(&recipient.consumer))
+            })
+            .map(|delivery| delivery.queue)
+            .collect();
+        ids.iter()
+            .filter_map(|id| self.queues.by_id.get(id))
+            .filter(|queue| queue.consumers.is_ordered())
+            .map(|queue| queue.definition.name.clone())
+            .collect()
     }
 
     /// Lists the channel's consumers in the order of their ids, followed by its direct reply-to
@@ -211,19 +234,23 @@ impl Shard {
         if queue.is_durable() {
             return None;
         }
-        let subscriptions = session
-            .subscriptions
-            .iter()
-            .map(|(filter, subscribed)| Subscription {
+        let subscriptions = session.subscriptions.iter().map(|(filter, subscribed)| {
+            let subscription = Subscription {
                 filter: filter.clone(),
                 options: subscribed.options.0,
                 id: subscribed.id,
-            });
+            };
+            (
+                subscription,
+                self.retained_start_of_new_record(queue, subscribed.options),
+            )
+        });
         Some(CleanSession {
             client_id: session.client_id.clone(),
             user: session.user.clone(),
             state: session.state.clone(),
             subscriptions: subscriptions.collect(),
+            own_retained: VecDeque::new(),
         })
     }
 

@@ -45,6 +45,7 @@ mod transient;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use menzil_model::fact::SessionChange;
 use menzil_model::{ExchangeId, Fact, Map, QueueId};
 
@@ -53,10 +54,12 @@ use self::record::ClientRecord;
 use self::table::ResumeTable;
 use crate::api::resume::ClientId;
 use crate::api::{ChannelKey, Log};
+use crate::delivery::ConsumerId;
 use crate::shard::Shard;
 
 pub use change::{batch_split_fact, is_resume_fact};
 pub(crate) use progress::ProgressTracker;
+pub(crate) use record::{CleanSession, RetainedStart};
 pub(crate) use table::TableSnapshot;
 
 /// The replicated table, and what only the leader knows about it.
@@ -83,11 +86,15 @@ pub(crate) struct ResumeState {
     resent_consumes: Vec<ResentConsume>,
     /// The queues that wait for the consumers of an earlier leader.
     pub(crate) ordered_queues: holders::OrderedQueues,
+    /// The consumers whose count of unsettled deliveries includes this many of an earlier leader.
+    reserved_prefetch: BTreeMap<ChannelKey, (ConsumerId, u64)>,
     /// The journal index that must be committed before any client's progress is reported to its
     /// entry node.
     report_after_index: u64,
     /// The journal index at which the last removal of a client's record takes effect.
     closed_index: u64,
+    /// The journal index at which this leader took over or started the table.
+    pub(crate) start_index: u64,
     /// Schedules the next attempt to write a table that did not fit on the disk.
     retry: snapshot::TableStartRetry,
 }
@@ -130,6 +137,25 @@ impl ResumeState {
         if self.is_active() {
             self.table.apply_session_change(id, change);
         }
+    }
+
+    /// Returns the record of a clean MQTT session whose client is resumable.
+    pub(crate) fn clean_session(&self, id: QueueId) -> Option<&CleanSession> {
+        self.table.clean_session(id)
+    }
+
+    pub(crate) fn record_retained_start(
+        &mut self,
+        log: &mut dyn Log,
+        session: QueueId,
+        filter: Bytes,
+        start: RetainedStart,
+    ) {
+        self.record_change(log, ResumeChange::RetainedStart(session, filter, start));
+    }
+
+    pub(crate) fn record_own_retained(&mut self, log: &mut dyn Log, session: QueueId, index: u64) {
+        self.record_change(log, ResumeChange::OwnRetained(session, index));
     }
 
     /// Copies the table for a checkpoint.

@@ -107,7 +107,8 @@ impl Shard {
             self.resumption.stop_table(cx.log);
             return;
         }
-        self.resumption
+        self.resumption.start_index = self
+            .resumption
             .record_change(cx.log, ResumeChange::TransientMessages(false));
         for fact in self.resumption.table.topology_facts().collect::<Vec<_>>() {
             self.apply(UNWRITTEN_INDEX, fact);

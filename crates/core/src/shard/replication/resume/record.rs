@@ -5,7 +5,7 @@
 //! success, such as a nack, for a range of publishes. An *open ordinal* distinguishes successive
 //! channels with the same number.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use menzil_model::fact::{SessionChange, SessionState, Subscription};
@@ -17,6 +17,9 @@ use crate::api::resume::{ChannelProgress, ClientId, Progress};
 /// The most outcomes that a channel keeps.
 const OUTCOMES_MAX: usize = 256;
 
+/// The most indexes in [`CleanSession::own_retained`].
+const OWN_RETAINED_MAX: usize = 128;
+
 // Upper bounds on the size of a record's parts in a checkpoint.
 const RECORD_BYTES: usize = 192;
 const CHANNEL_BYTES: usize = 64;
@@ -24,7 +27,8 @@ const OUTCOME_BYTES: usize = 24;
 const EXTRAS_BYTES: usize = 128;
 const QUEUE_BYTES: usize = 64;
 const SESSION_BYTES: usize = 768;
-const SUBSCRIPTION_BYTES: usize = 64;
+const SUBSCRIPTION_BYTES: usize = 160;
+const OWN_RETAINED_BYTES: usize = 64;
 
 /// The state from which a new leader resumes a client.
 #[derive(Clone, Debug, Default)]
@@ -58,12 +62,25 @@ pub(super) struct ChannelExtras {
 
 /// An MQTT session that ends with its connection, without its messages.
 #[derive(Clone, Debug)]
-pub(super) struct CleanSession {
+pub(crate) struct CleanSession {
     pub(super) client_id: Bytes,
     pub(super) user: Name,
     pub(super) state: SessionState,
     /// The subscriptions, sorted by filter.
-    pub(super) subscriptions: Vec<Subscription>,
+    pub(super) subscriptions: Vec<(Subscription, RetainedStart)>,
+    /// The journal indexes of the client's latest retained publishes that match its own No Local
+    /// subscriptions, in ascending order.
+    pub(super) own_retained: VecDeque<u64>,
+}
+
+/// Which retained messages a subscription may lack while its client's retained mark is below
+/// `index`. The default value never applies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RetainedStart {
+    /// The journal index of the subscription, or of the promotion of the leader that resumed it.
+    pub(crate) index: u64,
+    /// The subscription needs only messages that were stored after this journal index.
+    pub(crate) stored_after: u64,
 }
 
 impl ClientRecord {
@@ -125,6 +142,7 @@ impl ClientRecord {
                     user: user.clone(),
                     state: SessionState::default(),
                     subscriptions: Vec::new(),
+                    own_retained: VecDeque::new(),
                 })
             });
             session.user = user.clone();
@@ -151,6 +169,18 @@ impl ClientRecord {
                 for fact in clean_session.facts(session) {
                     sink(ResumeChange::TransientFact(fact));
                 }
+                for (subscription, start) in &clean_session.subscriptions {
+                    if start.index > 0 {
+                        sink(ResumeChange::RetainedStart(
+                            session,
+                            subscription.filter.clone(),
+                            *start,
+                        ));
+                    }
+                }
+                for index in &clean_session.own_retained {
+                    sink(ResumeChange::OwnRetained(session, *index));
+                }
             }
         }
     }
@@ -167,7 +197,8 @@ impl ClientRecord {
         };
 
         bytes += SESSION_BYTES + session.client_id.len();
-        bytes += SUBSCRIPTION_BYTES * session.subscriptions.len() + self.filter_bytes;
+        bytes += SUBSCRIPTION_BYTES * session.subscriptions.len() + 2 * self.filter_bytes;
+        bytes += OWN_RETAINED_BYTES * session.own_retained.len();
         let will = session.state.will.as_ref();
         bytes as u64 + will.map_or(0, |will| will.message.total_bytes())
     }
@@ -183,31 +214,73 @@ impl ClientRecord {
             let filters = session
                 .subscriptions
                 .iter()
-                .map(|subscription| subscription.filter.len());
+                .map(|(subscription, _)| subscription.filter.len());
             assert_eq!(self.filter_bytes, filters.sum::<usize>());
         }
     }
 }
 
 impl CleanSession {
+    fn position_of(&self, filter: &[u8]) -> Result<usize, usize> {
+        self.subscriptions
+            .binary_search_by(|(subscription, _)| subscription.filter.as_ref().cmp(filter))
+    }
+
+    pub(crate) fn retained_start(&self, filter: &[u8]) -> RetainedStart {
+        self.position_of(filter)
+            .ok()
+            .and_then(|position| self.subscriptions.get(position))
+            .map_or_else(RetainedStart::default, |(_, start)| *start)
+    }
+
+    pub(super) fn set_retained_start(&mut self, filter: &[u8], new: RetainedStart) {
+        if let Ok(position) = self.position_of(filter)
+            && let Some((_, start)) = self.subscriptions.get_mut(position)
+        {
+            *start = new;
+        }
+    }
+
+    pub(super) fn add_own_retained(&mut self, index: u64) {
+        if self.own_retained.len() == OWN_RETAINED_MAX {
+            self.own_retained.pop_front();
+        }
+        self.own_retained.push_back(index);
+    }
+
+    pub(crate) fn is_own_retained(&self, index: u64) -> bool {
+        self.own_retained.binary_search(&index).is_ok()
+    }
+
+    /// Whether [`CleanSession::is_own_retained`] is exact for all indexes above `index`.
+    pub(crate) fn knows_own_retained_after(&self, index: u64) -> bool {
+        self.own_retained.len() < OWN_RETAINED_MAX
+            || self
+                .own_retained
+                .front()
+                .is_some_and(|oldest| *oldest <= index)
+    }
+
     /// Applies a change, and keeps `filter_bytes` equal to the total length of the filters.
     fn apply(&mut self, change: &SessionChange, filter_bytes: &mut usize) {
-        let find = |filter: &Bytes| {
-            self.subscriptions
-                .binary_search_by(|subscription| subscription.filter.cmp(filter))
-        };
         if let SessionChange::State(state) = change {
             self.state = state.clone();
         } else if let SessionChange::Subscribed(subscription) = change {
-            let position = find(&subscription.filter);
+            let position = self.position_of(&subscription.filter);
+            let start = self.retained_start(&subscription.filter);
             if position.is_err() {
                 *filter_bytes += subscription.filter.len();
             }
-            insert_or_replace(&mut self.subscriptions, position, subscription.clone());
+            insert_or_replace(
+                &mut self.subscriptions,
+                position,
+                (subscription.clone(), start),
+            );
         } else if let SessionChange::Unsubscribed { filter } = change
-            && let Ok(position) = find(filter)
+            && let Ok(position) = self.position_of(filter)
         {
-            *filter_bytes -= self.subscriptions.remove(position).filter.len();
+            self.subscriptions.remove(position);
+            *filter_bytes -= filter.len();
         }
     }
 
@@ -218,7 +291,10 @@ impl CleanSession {
             user: self.user.clone(),
             durable: false,
         };
-        let subscriptions = self.subscriptions.iter().cloned();
+        let subscriptions = self
+            .subscriptions
+            .iter()
+            .map(|(subscription, _)| subscription.clone());
         [opened, SessionChange::State(self.state.clone())]
             .into_iter()
             .chain(subscriptions.map(SessionChange::Subscribed))

@@ -82,6 +82,7 @@ impl ResumeState {
         for (change, (fact, _)) in changes.into_iter().zip(facts) {
             self.report_after_index = self.write_change(log, change, &fact);
         }
+        self.start_index = self.report_after_index;
         debug_assert!(self.is_active());
     }
 }

@@ -13,7 +13,7 @@ use menzil_model::{ExchangeId, Fact, Map, QueueId};
 
 use super::bindings::TransientBindings;
 use super::change::ResumeChange;
-use super::record::{ClientRecord, affects_clean_session};
+use super::record::{CleanSession, ClientRecord, affects_clean_session};
 use crate::api::resume::ClientId;
 
 /// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
@@ -124,6 +124,12 @@ impl ResumeTable {
                 }
             }
             ResumeChange::TransientFact(fact) => self.apply_transient(fact),
+            ResumeChange::RetainedStart(id, filter, start) => {
+                self.change_clean_session(id, |session| session.set_retained_start(&filter, start));
+            }
+            ResumeChange::OwnRetained(id, index) => {
+                self.change_clean_session(id, |session| session.add_own_retained(index));
+            }
         }
     }
 
@@ -164,6 +170,21 @@ impl ResumeTable {
             change(Arc::make_mut(record));
             self.record_bytes += record.checkpoint_bytes();
         }
+    }
+
+    fn change_clean_session(&mut self, id: QueueId, change: impl FnOnce(&mut CleanSession)) {
+        if let Some(owner) = self.session_owners.get(&id) {
+            self.change_record(*owner, |record| {
+                if let Some(session) = &mut record.clean_session {
+                    change(session);
+                }
+            });
+        }
+    }
+
+    pub(super) fn clean_session(&self, id: QueueId) -> Option<&CleanSession> {
+        let record = self.records.get(self.session_owners.get(&id)?)?;
+        record.clean_session.as_deref()
     }
 
     fn remove_record(&mut self, client: ClientId) {
