@@ -91,6 +91,8 @@ pub struct AmqpRelay {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Disposition {
     Forward,
+    /// Forwards a `basic.ack` or `basic.nack` with this delivery tag in place of its own.
+    ForwardWithTag(u64),
     Discard,
 }
 

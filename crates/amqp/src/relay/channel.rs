@@ -320,6 +320,7 @@ impl Channel {
         let Some(transaction) = &mut self.transaction else {
             return match settlement {
                 SettlementTarget::Current(_) => Disposition::Forward,
+                SettlementTarget::BatchThrough(tag) => Disposition::ForwardWithTag(tag),
                 SettlementTarget::Stale | SettlementTarget::Ambiguous => Disposition::Discard,
             };
         };
@@ -327,7 +328,7 @@ impl Channel {
             SettlementTarget::Current(count) => transaction.settled_count += count,
             // The transaction must not commit without this settlement, so the leader gets the
             // stale tag and refuses it.
-            SettlementTarget::Stale => {}
+            SettlementTarget::Stale | SettlementTarget::BatchThrough(_) => {}
             SettlementTarget::Ambiguous => return Disposition::Discard,
         }
         transaction.last_settlement = Some(position);
@@ -366,6 +367,7 @@ impl Channel {
                 self.outcomes.confirm_offset.get_or_insert(publishes);
             }
             (Method::TxSelect(_), None) => {
+                self.deliveries.reserved_prefetch = 0;
                 self.transaction = Some(Transaction {
                     preceding_publishes: publishes,
                     ..Transaction::default()
@@ -453,7 +455,7 @@ impl Channel {
                 self.complete_first_request();
             }
         }
-        self.settings.cancel(tag);
+        self.settings.cancel(tag, &self.deliveries);
     }
 
     /// Completes the request that `reply` answers, and those without a reply before it.
@@ -468,11 +470,16 @@ impl Channel {
         if let Method::BasicGetOk(get_ok) = reply {
             if self.settings.consumer_count() == 0 {
                 // The client has asked for each delivery, so its next tag 0 includes this one.
-                self.deliveries.clear_stale();
+                self.deliveries.include_stale_in_tag_zero();
             }
             let needs_ack = !matches!(request, Some(Method::BasicGet(get)) if get.no_ack);
             self.deliveries
                 .deliver(get_ok.delivery_tag, needs_ack.into());
+            if needs_ack && let Some(Method::BasicGet(get)) = &request {
+                let tag = get_ok.delivery_tag;
+                let recipient = self.settings.record_get(get.queue, tag, &self.deliveries);
+                self.deliveries.held.add(recipient, tag, 1);
+            }
         }
         if !request.is_some_and(|request| requests::is_reply_to(&request, reply)) {
             return self.disable_resumption("a channel's replies do not match its requests");
@@ -502,7 +509,7 @@ impl Channel {
         let Some((pending, request)) = self.requests.iter().next() else {
             return;
         };
-        self.settings.apply(&request, name);
+        self.settings.apply(&request, name, &self.deliveries);
         self.publishes_before_reply = pending.preceding_publishes;
         if let (Method::TxCommit(_) | Method::TxRollback(_), Some(transaction)) =
             (request, &mut self.transaction)

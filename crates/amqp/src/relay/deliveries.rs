@@ -4,6 +4,10 @@
 //!
 //! The relay, which forwards a connection to the leader, uses this state to recognize settlements
 //! (acks, nacks and rejects) of stale tags.
+//!
+//! A *batch consumer* receives as many messages as its prefetch count allows, and then settles them
+//! with tag 0 and `multiple`. Its stale deliveries keep counting against that limit, so its next
+//! batch has the usual size, and tag 0 covers no delivery that it has not read.
 
 use menzil_core::resume::ChannelState;
 
@@ -14,7 +18,7 @@ pub(super) struct Deliveries {
     pub(super) last_tag: u64,
     /// An upper bound on the deliveries that the client has yet to settle, without stale ones.
     pub(super) unsettled: u64,
-    /// The unsettled tags of consumers, including stale ones.
+    /// The unsettled tags, including stale ones.
     pub(super) held: HeldTags,
     /// Tags up to this one are stale.
     stale_through: u64,
@@ -29,6 +33,12 @@ pub(super) struct Deliveries {
     /// The last tag that a discarded settlement of tag 0 may have covered, or 0 once a later
     /// settlement has made that irrelevant.
     ambiguous_through: u64,
+    /// The number of deliveries that the last valid settlement of tag 0 covered.
+    batch_size: u64,
+    /// The number of stale deliveries in the current batch of a batch consumer.
+    pub(super) reserved_prefetch: u16,
+    /// Whether the leader has yet to be told to release that reservation.
+    pub(super) owes_release: bool,
 }
 
 /// What an acknowledgement, nack or reject refers to.
@@ -36,6 +46,8 @@ pub(super) struct Deliveries {
 pub(super) enum SettlementTarget {
     /// Deliveries of the current leader. The value is the decrease of `unsettled`.
     Current(u64),
+    /// A full batch that begins with stale deliveries, and ends with this current tag.
+    BatchThrough(u64),
     /// A stale tag.
     Stale,
     /// Tag 0 with `multiple`, by which the client may mean only the stale deliveries.
@@ -71,6 +83,25 @@ impl Deliveries {
         }
     }
 
+    /// Whether the recipient with this serial number and last delivery may hold a tag.
+    pub(super) fn may_be_held_by(&self, serial: u64, last_tag: u64) -> bool {
+        last_tag > self.settled_through() && self.held.may_be_held_by(serial)
+    }
+
+    /// After a crash, reserves prefetch if the channel's only consumer is a batch consumer.
+    pub(super) fn reserve_prefetch(&mut self, sole_prefetch: Option<u64>) {
+        let is_in_batch =
+            sole_prefetch == Some(self.batch_size) && self.stale_unsettled <= self.batch_size;
+        let count = if is_in_batch { self.stale_unsettled } else { 0 };
+        self.reserved_prefetch = count.try_into().unwrap_or(0);
+        self.owes_release = self.reserved_prefetch > 0;
+    }
+
+    /// Returns whether the leader must now be told to release the reserved prefetch.
+    pub(super) fn take_due_release(&mut self) -> bool {
+        self.reserved_prefetch == 0 && std::mem::take(&mut self.owes_release)
+    }
+
     /// Returns the last stale tag if the leader must now be told that it is settled.
     pub(super) fn take_due_notice(&mut self) -> Option<u64> {
         let is_settled =
@@ -93,8 +124,16 @@ impl Deliveries {
     /// Records an ack, nack or reject, and returns which deliveries it refers to.
     #[inline]
     pub(super) fn settle(&mut self, tag: u64, multiple: bool) -> SettlementTarget {
+        let reserved = u64::from(std::mem::take(&mut self.reserved_prefetch));
         if multiple && tag == 0 {
-            return self.settle_all();
+            let is_full_batch = reserved > 0
+                && reserved + self.unsettled == self.batch_size
+                && self.stale_through + self.unsettled == self.last_tag;
+            return if is_full_batch {
+                self.settle_batch()
+            } else {
+                self.settle_all()
+            };
         }
         if multiple {
             self.held.remove_through(tag);
@@ -122,6 +161,15 @@ impl Deliveries {
         SettlementTarget::Current(settled)
     }
 
+    fn settle_batch(&mut self) -> SettlementTarget {
+        self.clear_stale();
+        self.held.remove_through(self.last_tag);
+        match std::mem::take(&mut self.unsettled) {
+            0 => SettlementTarget::Stale,
+            _ => SettlementTarget::BatchThrough(self.last_tag),
+        }
+    }
+
     /// Handles tag 0 with `multiple`, which settles everything that the client has received. The
     /// client may not have seen the deliveries that followed a crash. For each crash, one such
     /// frame is therefore taken to settle only stale deliveries.
@@ -137,10 +185,15 @@ impl Deliveries {
             SettlementTarget::Ambiguous
         } else if self.stale_through > 0 && self.unsettled == 0 {
             // There was a crash, and the current leader has no delivery that the client could mean.
+            self.clear_stale();
             SettlementTarget::Ambiguous
         } else {
+            self.clear_stale();
             self.ambiguous_through = 0;
             self.held.remove_through(self.last_tag);
+            if self.unsettled > 0 {
+                self.batch_size = self.unsettled;
+            }
             SettlementTarget::Current(std::mem::take(&mut self.unsettled))
         }
     }
@@ -149,8 +202,14 @@ impl Deliveries {
         self.unsettled_crashes > 0
     }
 
+    /// Makes the next settlement of tag 0 cover both stale and current deliveries.
+    pub(super) fn include_stale_in_tag_zero(&mut self) {
+        self.unsettled_crashes = 0;
+    }
+
     pub(super) fn clear_stale(&mut self) {
         self.set_stale_unsettled(0);
+        self.reserved_prefetch = 0;
     }
 
     fn set_stale_unsettled(&mut self, count: u64) {

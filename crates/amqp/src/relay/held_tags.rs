@@ -19,7 +19,7 @@ pub(super) struct HeldTags {
 /// Who has received a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Recipient {
-    /// The consumer with this serial number.
+    /// The consumer with this serial number. The `basic.get` requests for one queue also have one.
     Consumer(u64),
     /// A consumer whose `basic.consume` is not complete, or that is cancelled.
     Unknown,

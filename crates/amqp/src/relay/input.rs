@@ -13,7 +13,7 @@ use super::channel::{Channel, CloseInitiator};
 use super::content::{PUBLISH_PREFIX, channel_if_method, decode_method};
 use super::requests::INVALID_INPUT;
 use super::{AmqpRelay, Disposition};
-use crate::frame::{self, Frame, HEARTBEAT, METHOD, Split};
+use crate::frame::{self, FRAME_HEADER_BYTES, Frame, HEARTBEAT, METHOD, Split};
 use crate::handshake::{Capabilities, PROTOCOL_HEADER};
 use crate::methods::Method;
 use crate::sasl::Secret;
@@ -116,7 +116,10 @@ impl AmqpRelay {
             match frame::split(&input.bytes, self.frame_bytes_max) {
                 Split::Whole(frame, _) => {
                     let disposition = self.on_frame(frame, &input.bytes, &mut out.to_client);
-                    if disposition == Disposition::Forward && self.is_handshake_complete {
+                    if disposition != Disposition::Discard && self.is_handshake_complete {
+                        if let Disposition::ForwardWithTag(tag) = disposition {
+                            set_delivery_tag(&mut input.bytes, tag);
+                        }
                         out.to_leader.extend_from_slice(input.unforwarded());
                     }
                     input.clear();
@@ -149,9 +152,9 @@ impl AmqpRelay {
             to_client,
             to_leader,
         } = out;
-        let mut forward = |start, end| {
+        let mut forward = |frames: &[u8]| {
             if is_handshake_complete {
-                to_leader.extend_from_slice(bytes.get(start..end).unwrap_or_default());
+                to_leader.extend_from_slice(frames);
             }
         };
         loop {
@@ -160,9 +163,15 @@ impl AmqpRelay {
             match frame::split(rest, self.frame_bytes_max) {
                 Split::Whole(frame, length) => {
                     let frame_bytes = rest.get(..length).unwrap_or_default();
-                    if self.on_frame(frame, frame_bytes, to_client) == Disposition::Discard {
-                        forward(start, end);
+                    let disposition = self.on_frame(frame, frame_bytes, to_client);
+                    if disposition != Disposition::Forward {
+                        forward(bytes.get(start..end).unwrap_or_default());
                         start = end + length;
+                    }
+                    if let Disposition::ForwardWithTag(tag) = disposition {
+                        let mut changed = frame_bytes.to_vec();
+                        set_delivery_tag(&mut changed, tag);
+                        forward(&changed);
                     }
                     end += length;
                     continue;
@@ -172,7 +181,7 @@ impl AmqpRelay {
                     self.disable_resumption(INVALID_INPUT);
                 }
             }
-            forward(start, end);
+            forward(bytes.get(start..end).unwrap_or_default());
             return rest;
         }
     }
@@ -275,5 +284,13 @@ impl AmqpRelay {
             Some(Method::ConnectionClose(_)) => self.has_client_closed = true,
             Some(_) | None => self.disable_resumption(INVALID_INPUT),
         }
+    }
+}
+
+/// Replaces the delivery tag in the frame of a settlement. It follows the class and method numbers.
+fn set_delivery_tag(frame: &mut [u8], tag: u64) {
+    let arguments = frame.get_mut(FRAME_HEADER_BYTES + 2 * size_of::<u16>()..);
+    if let Some(field) = arguments.and_then(<[u8]>::first_chunk_mut) {
+        *field = tag.to_be_bytes();
     }
 }

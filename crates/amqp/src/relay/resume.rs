@@ -216,6 +216,10 @@ impl Channel {
 
         self.deliveries.mark_all_stale();
         self.deliveries.owes_notice = self.settings.update_histories(&self.deliveries);
+        if self.transaction.is_none() {
+            self.deliveries
+                .reserve_prefetch(self.settings.sole_prefetch());
+        }
         // The incomplete requests are sent again, so their numbers continue after the executed
         // ones.
         self.requests.completed = self.requests.executed;
@@ -356,6 +360,8 @@ impl Channel {
             prefetch_channel: settings.channel_prefetch,
             last_queue: settings.last_queue.clone(),
             consumers,
+            held_queues: settings.held_queues(),
+            reserved_prefetch: self.deliveries.reserved_prefetch,
         }
     }
 

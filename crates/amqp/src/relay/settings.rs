@@ -2,7 +2,7 @@
 //!
 //! The relay tracks these settings so that the next leader can restore the channel after a crash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use menzil_core::resume::{ChannelState, ConsumerState, DeliveryHistory};
 use menzil_model::{Name, Table};
@@ -12,6 +12,9 @@ use super::deliveries::Deliveries;
 use super::held_tags::Recipient;
 use crate::inbound::request::strip_line_breaks;
 use crate::methods::{BasicConsume, BasicQos, Method};
+
+/// The most sources that a channel keeps. Beyond it, the oldest is forgotten.
+const SOURCES_MAX: usize = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct ChannelSettings {
@@ -25,6 +28,7 @@ pub(super) struct ChannelSettings {
     pub(super) last_queue: Option<Name>,
     consumers: BTreeMap<Name, Consumer>,
     consumers_added: u64,
+    sources: VecDeque<Source>,
     /// The last delivery tag and the next stream offset of each consumer whose `basic.consume` had
     /// `nowait`, and is not complete yet.
     early_deliveries: BTreeMap<Name, (u64, Option<u64>)>,
@@ -37,6 +41,14 @@ struct Consumer {
     /// The tag of the last delivery that needs a settlement, or 0.
     last_tag: u64,
     state: ConsumerState,
+}
+
+/// A queue that has delivered to `basic.get`, or to a consumer that is now cancelled.
+#[derive(Debug)]
+struct Source {
+    queue: Name,
+    serial: u64,
+    last_tag: u64,
 }
 
 impl ChannelSettings {
@@ -57,6 +69,10 @@ impl ChannelSettings {
                 if is_unsettled { state.last_tag } else { 0 },
             );
         }
+        for queue in state.held_queues.iter().take(SOURCES_MAX) {
+            let source = settings.new_source(queue.clone(), state.last_tag);
+            settings.sources.push_back(source);
+        }
         settings
     }
 
@@ -65,7 +81,12 @@ impl ChannelSettings {
         clippy::wildcard_enum_match_arm,
         reason = "other requests leave the channel as it is"
     )]
-    pub(super) fn apply(&mut self, request: &Method<'_>, name: Option<&[u8]>) {
+    pub(super) fn apply(
+        &mut self,
+        request: &Method<'_>,
+        name: Option<&[u8]>,
+        deliveries: &Deliveries,
+    ) {
         match request {
             Method::QueueDeclare(declare) => {
                 self.last_queue = Some(strip_line_breaks(name.unwrap_or(declare.queue)));
@@ -74,8 +95,8 @@ impl ChannelSettings {
             Method::BasicConsume(consume) => {
                 self.apply_consume(consume, name.unwrap_or(consume.consumer_tag));
             }
-            Method::BasicCancel(cancel) => self.cancel(cancel.consumer_tag),
-            Method::BasicCancelOk(cancel) => self.cancel(cancel.consumer_tag),
+            Method::BasicCancel(cancel) => self.cancel(cancel.consumer_tag, deliveries),
+            Method::BasicCancelOk(cancel) => self.cancel(cancel.consumer_tag, deliveries),
             Method::ConfirmSelect(_) => self.is_confirming = true,
             Method::TxSelect(_) => self.is_transactional = true,
             _ => {}
@@ -102,11 +123,15 @@ impl ChannelSettings {
         }
     }
 
-    fn apply_consume(&mut self, request: &BasicConsume<'_>, tag: &[u8]) {
-        let queue = match request.queue {
+    fn queue_name(&self, requested: &[u8]) -> Name {
+        match requested {
             [] => self.last_queue.clone().unwrap_or_else(Name::empty),
             name => Name::truncated_from(name),
-        };
+        }
+    }
+
+    fn apply_consume(&mut self, request: &BasicConsume<'_>, tag: &[u8]) {
+        let queue = self.queue_name(request.queue);
         let early = self.early_deliveries.remove(tag);
         let (last_tag, next_offset) = early.unwrap_or_default();
         let state = ConsumerState {
@@ -132,8 +157,79 @@ impl ChannelSettings {
         self.consumers_added += 1;
     }
 
-    pub(super) fn cancel(&mut self, tag: &[u8]) {
-        self.consumers.remove(tag);
+    pub(super) fn cancel(&mut self, tag: &[u8], deliveries: &Deliveries) {
+        if let Some(Consumer {
+            serial,
+            last_tag,
+            state,
+        }) = self.consumers.remove(tag)
+            && deliveries.may_be_held_by(serial, last_tag)
+        {
+            self.add_source(
+                Source {
+                    queue: state.queue,
+                    serial,
+                    last_tag,
+                },
+                deliveries,
+            );
+        }
+    }
+
+    /// Records a `basic.get-ok` that needs a settlement, and returns its recipient.
+    pub(super) fn record_get(
+        &mut self,
+        queue: &[u8],
+        tag: u64,
+        deliveries: &Deliveries,
+    ) -> Recipient {
+        let queue = self.queue_name(queue);
+        if let Some(source) = self.sources.iter_mut().find(|source| source.queue == queue) {
+            source.last_tag = tag;
+            return Recipient::Consumer(source.serial);
+        }
+        let source = self.new_source(queue, tag);
+        let recipient = Recipient::Consumer(source.serial);
+        self.add_source(source, deliveries);
+        recipient
+    }
+
+    fn new_source(&mut self, queue: Name, last_tag: u64) -> Source {
+        let serial = self.consumers_added;
+        self.consumers_added += 1;
+        Source {
+            queue,
+            serial,
+            last_tag,
+        }
+    }
+
+    fn add_source(&mut self, source: Source, deliveries: &Deliveries) {
+        if self.sources.len() == SOURCES_MAX {
+            self.remove_settled_sources(deliveries);
+        }
+        if self.sources.len() == SOURCES_MAX {
+            self.sources.pop_front();
+        }
+        self.sources.push_back(source);
+    }
+
+    fn remove_settled_sources(&mut self, deliveries: &Deliveries) {
+        self.sources
+            .retain(|source| deliveries.may_be_held_by(source.serial, source.last_tag));
+    }
+
+    /// Returns [`ChannelState::held_queues`], as of [`ChannelSettings::update_histories`].
+    pub(super) fn held_queues(&self) -> Vec<Name> {
+        let names: BTreeSet<_> = self.sources.iter().map(|source| &source.queue).collect();
+        names.into_iter().cloned().collect()
+    }
+
+    /// Returns the prefetch count of the channel's consumer, if no other can hold a delivery.
+    pub(super) fn sole_prefetch(&self) -> Option<u64> {
+        let consumer = self.consumers.values().next()?;
+        let is_alone = self.consumers.len() == 1 && self.sources.is_empty();
+        (is_alone && !consumer.state.no_ack).then_some(consumer.state.prefetch)
     }
 
     pub(super) fn has_consumer(&self, tag: &[u8]) -> bool {
@@ -181,16 +277,17 @@ impl ChannelSettings {
         );
     }
 
-    /// Updates the consumers' histories. Returns whether any consumer may hold a delivery.
+    /// Updates the consumers' histories. Returns whether the channel may hold a delivery.
     pub(super) fn update_histories(&mut self, deliveries: &Deliveries) -> bool {
-        let mut has_holder = false;
+        self.remove_settled_sources(deliveries);
+        let mut has_holder = !self.sources.is_empty();
         for Consumer {
             serial,
             last_tag,
             state,
         } in self.consumers.values_mut()
         {
-            if *last_tag > deliveries.settled_through() && deliveries.held.may_be_held_by(*serial) {
+            if deliveries.may_be_held_by(*serial, *last_tag) {
                 state.history = DeliveryHistory::Unsettled;
                 has_holder = true;
             } else if state.history == DeliveryHistory::Unsettled {

@@ -50,7 +50,17 @@ impl AmqpRelay {
                     &mut out.to_leader,
                 );
             }
-            has_stale |= channel.deliveries.has_stale() || channel.deliveries.owes_notice;
+            if channel.can_send_notice() && channel.deliveries.take_due_release() {
+                self.input_position += 1;
+                channel.send_notice(
+                    RelayNotice::ReleasePrefetch,
+                    self.input_position,
+                    &mut out.to_leader,
+                );
+            }
+            has_stale |= channel.deliveries.has_stale()
+                || channel.deliveries.owes_notice
+                || channel.deliveries.owes_release;
             ambiguous_count += usize::from(channel.deliveries.has_ambiguous_settlement());
         });
         let watch = &mut self.stale_watch;

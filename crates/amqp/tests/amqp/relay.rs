@@ -381,3 +381,79 @@ fn invalid_input_and_an_unfinished_handshake_cannot_be_resumed() {
     let relay = AmqpRelay::new(&SessionConfig::default(), 0);
     assert!(Entry { relay, now: 0 }.try_crash(counts(0, 0)).is_err());
 }
+
+#[test]
+fn a_batch_consumer_acknowledges_everything_only_if_its_batch_is_full() {
+    for (received, read_bytes) in [(2, 1), (2, 100), (1, 100), (3, 100)] {
+        let mut entry = Entry::open();
+        entry.ask(qos(3));
+        entry.reply(Method::BasicQosOk(BasicQosOk {}));
+        entry.ask(consume(b"q", b"c", true));
+        entry.progress(counts(0, 2));
+        entry.leader(&[1, 2, 3].map(delivery).concat());
+        assert!(entry.ask(ack(0, true)));
+        entry.leader(&delivery(4));
+        assert_eq!(
+            entry.crash(counts(0, 2)).state.channels[0].reserved_prefetch,
+            1
+        );
+        for tag in 5..5 + received {
+            entry.leader(&delivery(tag));
+        }
+        let sent: Vec<u8> = method(1, &ack(0, true))
+            .chunks(read_bytes)
+            .flat_map(|read| entry.client(read).to_leader)
+            .collect();
+        let expected = if received == 2 {
+            method(1, &ack(6, true))
+        } else {
+            Vec::new()
+        };
+        let notices = sent.strip_prefix(expected.as_slice()).unwrap();
+        assert_eq!(names(notices), ["basic.cancel"; 2]);
+    }
+}
+
+#[test]
+fn a_queue_is_held_until_its_get_or_its_cancelled_consumer_is_settled() {
+    let held = |entry: &mut Entry| {
+        entry
+            .crash(counts(0, 2))
+            .state
+            .channels
+            .remove(0)
+            .held_queues
+    };
+    let get_message = |entry: &mut Entry, delivery_tag| {
+        entry.ask(get(false));
+        let get_ok = BasicGetOk {
+            delivery_tag,
+            redelivered: false,
+            exchange: b"",
+            routing_key: b"q",
+            message_count: 0,
+        };
+        entry.leader(&[method(1, &Method::BasicGetOk(get_ok)), header(1, 0)].concat());
+    };
+    let mut entry = Entry::open();
+    entry.ask(consume(b"p", b"c", true));
+    entry.progress(counts(0, 1));
+    entry.leader(&delivery(1));
+    entry.ask(Method::BasicCancel(BasicCancel {
+        consumer_tag: b"c",
+        nowait: true,
+    }));
+    assert_eq!(held(&mut entry), [Name::from("p")]);
+    get_message(&mut entry, 2);
+    assert_eq!(held(&mut entry), ["p", "q"].map(Name::from));
+    assert!(
+        entry
+            .client(&method(1, &ack(1, false)))
+            .to_leader
+            .is_empty()
+    );
+    assert_eq!(held(&mut entry), [Name::from("q")]);
+    let notice = entry.client(&method(1, &ack(2, false))).to_leader;
+    assert_eq!(names(&notice), ["basic.cancel"]);
+    assert!(held(&mut entry).is_empty());
+}

@@ -105,6 +105,11 @@ pub struct ChannelState {
     pub last_queue: Option<Name>,
     /// The consumers, oldest first.
     pub consumers: Vec<ConsumerState>,
+    /// The queues from which the channel may hold deliveries of `basic.get` or of cancelled consumers.
+    pub held_queues: Vec<Name>,
+    /// How many deliveries from before a crash count against the prefetch limit of the channel's only
+    /// consumer, until [`RelayNotice::ReleasePrefetch`].
+    pub reserved_prefetch: u16,
 }
 
 /// The unfinished work of a channel.
@@ -160,6 +165,8 @@ pub enum RelayNotice {
     Settled(u64),
     /// It is unknown which deliveries the client has settled, so the channel must close.
     AmbiguousSettlement,
+    /// [`ChannelState::reserved_prefetch`] no longer applies.
+    ReleasePrefetch,
 }
 
 impl RelayNotice {
@@ -170,6 +177,7 @@ impl RelayNotice {
         match self {
             Self::Settled(tag) => format!("{}settled.{tag}", Self::PREFIX),
             Self::AmbiguousSettlement => format!("{}ambiguous", Self::PREFIX),
+            Self::ReleasePrefetch => format!("{}release", Self::PREFIX),
         }
     }
 
@@ -177,6 +185,7 @@ impl RelayNotice {
     pub fn from_tag(tag: &[u8]) -> Option<Self> {
         match str::from_utf8(tag).ok()?.strip_prefix(Self::PREFIX)? {
             "ambiguous" => Some(Self::AmbiguousSettlement),
+            "release" => Some(Self::ReleasePrefetch),
             other => other
                 .strip_prefix("settled.")?
                 .parse()
@@ -332,14 +341,30 @@ impl ClientState {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.channels_opened);
         put_list(&self.channels, ChannelState::encode, out);
+        // Release 0.3.0 neither writes nor reads the rest.
+        for channel in &self.channels {
+            out.put_u16(channel.reserved_prefetch);
+            put_list(
+                &channel.held_queues,
+                |name, out| out.put_short_string(name.as_bytes()),
+                out,
+            );
+        }
     }
 
     /// The inverse of [`ClientState::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        Some(Self {
+        let mut state = Self {
             channels_opened: reader.varint().ok()?,
             channels: read_list(reader, ChannelState::decode)?,
-        })
+        };
+        if !reader.is_empty() {
+            for channel in &mut state.channels {
+                channel.reserved_prefetch = reader.u16().ok()?;
+                channel.held_queues = read_list(reader, read_name)?;
+            }
+        }
+        Some(state)
     }
 }
 
@@ -386,6 +411,8 @@ impl ChannelState {
             prefetch_channel,
             last_queue: (!last_queue.is_empty()).then_some(last_queue),
             consumers: read_list(reader, ConsumerState::decode)?,
+            held_queues: Vec::new(),
+            reserved_prefetch: 0,
         })
     }
 }

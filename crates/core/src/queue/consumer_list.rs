@@ -35,6 +35,7 @@ struct DispatchRules {
     /// Whether clients of the previous leader have yet to resume.
     awaits_clients: bool,
     /// The *holders*: consumers that have not settled their deliveries from a leader that crashed.
+    /// A holder stays here when it is cancelled.
     holders: Vec<ConsumerId>,
 }
 
@@ -173,7 +174,8 @@ impl ConsumerList {
 
     /// Whether the next entry could go to another of the queue's consumers.
     pub(crate) fn has_recipient_other_than(&self, consumer: ConsumerId) -> bool {
-        self.count() > 1 && self.active_consumer() != Some(consumer)
+        self.active_consumer() != Some(consumer)
+            && self.iter_all().any(|other| other.consumer != consumer)
     }
 
     /// Adds a consumer. With `x-single-active-consumer`, it receives nothing until
@@ -200,7 +202,6 @@ impl ConsumerList {
     }
 
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
-        self.remove_holder(consumer);
         if let Some(single_active) = self
             .rules
             .as_mut()

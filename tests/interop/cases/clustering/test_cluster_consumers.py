@@ -109,6 +109,25 @@ def test_acknowledging_everything_continues_or_closes_the_channel_without_loss(s
     conn.quiet(twice)
 
 
+def test_a_consumer_that_acknowledges_everything_after_each_full_batch_continues(scene):
+    conn = scene.amqp(scene.entry)
+    # At the crash, channel 2 holds two messages of its second batch, and channel 3 holds all three.
+    for held in 2, 3:
+        fill(conn, f"{scene.name}-{held}", numbered(3 + held), {})
+        consume(conn, held, f"{scene.name}-{held}", 3)
+        delivered(conn, 3, held)
+        conn.send(held, "basic.ack", delivery_tag=0, multiple=True)
+        delivered(conn, held, held)
+    fill(conn, scene.name, [b"commits the acknowledgements"], {})
+    scene.kill_leader()
+    fill(conn, f"{scene.name}-2", numbered(2, 5), {})
+    assert delivered(conn, 1, 2)[0].body == numbered(1, 3)[0]
+    for channel, first in (2, 4), (3, 3):
+        assert ready(conn, f"{scene.name}-{channel}") == 3
+        conn.send(channel, "basic.ack", delivery_tag=0, multiple=True)
+        assert [one.body for one in delivered(conn, 3, channel)] == numbered(3, first)
+
+
 def test_a_stream_consumer_continues_at_its_offset(scene):
     conn = scene.amqp(scene.entry)
     fill(conn, scene.name, [b"0", b"x" * 200_000, *numbered(4, 2)], {"x-queue-type": "stream"})

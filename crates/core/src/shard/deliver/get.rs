@@ -120,8 +120,9 @@ impl Shard {
             return GetStatus::Empty;
         };
 
-        // After a leader's crash, any group may still belong to a consumer.
-        if queue.message_groups.is_some() && queue.consumers.may_have_holders() {
+        // After a leader's crash, another channel may still hold any of the messages.
+        if queue.consumers.may_have_holders() && !self.resumption.ordered_queues.admit_get(key, id)
+        {
             return GetStatus::Empty;
         }
 

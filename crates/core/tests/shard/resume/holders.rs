@@ -12,13 +12,40 @@ const GROUPS: (&str, Value<'_>) = ("x-group-header", Value::LongString(b"group")
 
 /// Crashes while client 1 holds a message, and resumes client 2. Returns the state of client 1.
 fn crash_with_holder(argument: (&str, Value<'_>)) -> (World, ClientState) {
+    crash_after(argument, consume)
+}
+
+fn consume(world: &mut World) {
+    world.consume(key(1, 1), "q", "holder");
+}
+
+fn get(world: &mut World) {
+    world.get("q");
+}
+
+fn consume_and_cancel(world: &mut World) {
+    consume(world);
+    cancel(world, "holder");
+}
+
+fn cancel(world: &mut World, tag: &str) -> Vec<Seen> {
+    world.request(
+        key(1, 1),
+        Request::Cancel {
+            consumer_tag: name(tag),
+            nowait: true,
+        },
+    )
+}
+
+fn crash_after(argument: (&str, Value<'_>), take: fn(&mut World)) -> (World, ClientState) {
     let mut world = leader();
     world.connect(2);
     register(&mut world, 2);
     world.open(key(2, 1));
     world.declare_with("q", true, arguments(&[argument]));
-    world.consume(key(1, 1), "q", "holder");
     world.publish("", "q", "a");
+    take(&mut world);
     world.consume(key(2, 1), "q", "other");
     let [holder, other] = [1, 2].map(|number| describe(&world, number));
     fail_over(&mut world);
@@ -72,6 +99,70 @@ fn a_holder_that_does_not_settle_is_told_before_another_consumer_continues() {
             (&seen[0], cancel_notify),
             (Seen::Cancelled(_), true) | (Seen::Refused(_), false)
         ));
-        assert_eq!(seen[1..], [delivered(1, "a", true)]);
+        assert_eq!(seen[1..], []);
+        assert_eq!(world.tick(4000), []);
+        assert_eq!(world.tick(1000), [delivered(1, "a", true)]);
     }
+}
+
+#[test]
+fn a_queue_waits_for_a_holder_without_a_consumer() {
+    for argument in [SINGLE_ACTIVE, GROUPS] {
+        for take in [get, consume_and_cancel] {
+            let resumed = || {
+                let (mut world, holder) = crash_after(argument, take);
+                assert_eq!(resume(&mut world, 1, &holder, true), []);
+                world
+            };
+            let next = [delivered(1, "a", true)];
+            assert_eq!(
+                cancel(&mut resumed(), &RelayNotice::Settled(1).to_tag()),
+                next
+            );
+            // An unknown tag closes the channel.
+            assert_eq!(resumed().ack(key(1, 1), 9)[1..], next);
+            let mut world = resumed();
+            assert!(matches!(world.tick(30_000)[..], [Seen::Refused(_)]));
+            assert_eq!(world.tick(5000), next);
+        }
+    }
+}
+
+#[test]
+fn a_holder_that_cancels_after_the_crash_keeps_its_group() {
+    let (mut world, holder) = crash_with_holder(GROUPS);
+    resume(&mut world, 1, &holder, true);
+    assert_eq!(cancel(&mut world, "holder"), []);
+    assert_eq!(
+        cancel(&mut world, &RelayNotice::Settled(1).to_tag()),
+        [delivered(1, "a", true)]
+    );
+}
+
+#[test]
+fn a_holder_without_a_consumer_is_closed_only_if_another_channel_waits() {
+    let (mut world, holder) = crash_after(SINGLE_ACTIVE, get);
+    resume(&mut world, 1, &holder, true);
+    world.request(
+        key(2, 1),
+        Request::Cancel {
+            consumer_tag: name("other"),
+            nowait: true,
+        },
+    );
+    assert_eq!(world.tick(60_000), []);
+    world.request(
+        key(2, 1),
+        Request::Get {
+            queue: name("q"),
+            no_ack: true,
+        },
+    );
+    assert!(matches!(world.tick(5000)[..], [Seen::Refused(_)]));
+    world.tick(5000);
+    assert!(
+        world
+            .consume(key(2, 1), "q", "other")
+            .contains(&delivered(1, "a", true))
+    );
 }

@@ -2,12 +2,13 @@
 //!
 //! An *ordered queue* has a single active consumer or message groups. A *holder* is a consumer that
 //! has not settled its deliveries from a leader that crashed. The new leader has requeued those
-//! messages, and does not know which they are.
+//! messages, and does not know which they are. A holder can be cancelled, and a channel that has
+//! used `basic.get` counts as a cancelled consumer.
 //!
 //! Invariant: an ordered queue delivers nothing while an AMQP client has yet to resume, and after
 //! that it delivers to a consumer only if no other consumer is a holder.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::{ConnectionId, Name, QueueId};
 
@@ -19,6 +20,9 @@ use crate::shard::clients::method_ids::NO_METHOD;
 
 /// How long a holder can keep a queue from delivering before it is cancelled.
 const HOLDER_TIMEOUT_MS: u64 = 30_000;
+/// How long the queue then still waits, so that the cancellation arrives before the next delivery.
+/// They use different connections.
+const CANCELLATION_DELAY_MS: u64 = 5000;
 
 const HOLDER_TIMED_OUT: &str = "the leader of the virtual host changed, and the earlier deliveries \
                                 were not settled within 30 seconds; open a new channel";
@@ -29,9 +33,34 @@ const AMBIGUOUS_SETTLEMENT: &str = "the leader of the virtual host changed, and 
 #[derive(Debug, Default)]
 pub(crate) struct OrderedQueues {
     awaiting_clients: BTreeSet<QueueId>,
-    holders: BTreeSet<ConsumerId>,
-    /// When the wait for the holders ends.
+    holders: BTreeMap<ChannelKey, Vec<Holder>>,
+    /// When the holders are next checked.
     pub(crate) deadline: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Holder {
+    consumer: ConsumerId,
+    queue: QueueId,
+    /// Whether another channel's `basic.get` has returned nothing because of this holder.
+    has_blocked_get: bool,
+    /// Whether it was cancelled, or its channel was closed, for keeping others waiting.
+    has_timed_out: bool,
+}
+
+impl OrderedQueues {
+    /// Returns whether a channel may use `basic.get` on a queue, and notes the holders that prevent it.
+    pub(crate) fn admit_get(&mut self, key: ChannelKey, queue: QueueId) -> bool {
+        let mut is_admitted = !self.awaiting_clients.contains(&queue);
+        let others = self.holders.iter_mut().filter(|(other, _)| **other != key);
+        for holder in others.flat_map(|(_, holders)| holders) {
+            if holder.queue == queue {
+                holder.has_blocked_get = true;
+                is_admitted = false;
+            }
+        }
+        is_admitted
+    }
 }
 
 impl Shard {
@@ -84,11 +113,61 @@ impl Shard {
             if active.is_none_or(|active| active.unsettled == 0) {
                 queue.consumers.activate(id);
             }
-            queue.consumers.add_holder(id);
-            self.resumption.ordered_queues.holders.insert(id);
-            self.resumption.ordered_queues.deadline = Some(now + HOLDER_TIMEOUT_MS);
+            let queue = queue.definition.id;
+            self.add_holder(now, key, id, queue);
         } else if state.history == DeliveryHistory::Settled && active.is_none() {
             queue.consumers.activate(id);
+        }
+    }
+
+    /// Records that a channel holds deliveries of `basic.get` or of a cancelled consumer.
+    pub(super) fn restore_holder_without_consumer(
+        &mut self,
+        now: u64,
+        key: ChannelKey,
+        queue: &Name,
+    ) {
+        if let Some(queue) = self.queue_id(queue.as_bytes()) {
+            let unused = ConsumerId(self.clients.next_consumer);
+            self.clients.next_consumer += 1;
+            self.add_holder(now, key, unused, queue);
+        }
+    }
+
+    fn add_holder(&mut self, now: u64, key: ChannelKey, consumer: ConsumerId, id: QueueId) {
+        if let Some(queue) = self.queues.by_id.get_mut(&id)
+            && queue.consumers.is_ordered()
+        {
+            queue.consumers.add_holder(consumer);
+            let state = &mut self.resumption.ordered_queues;
+            state.holders.entry(key).or_default().push(Holder {
+                consumer,
+                queue: id,
+                has_blocked_get: false,
+                has_timed_out: false,
+            });
+            state.deadline = Some(now + HOLDER_TIMEOUT_MS);
+        }
+    }
+
+    /// Counts deliveries of an earlier leader against the prefetch limit of a channel's only consumer.
+    pub(super) fn reserve_prefetch(&mut self, key: ChannelKey, count: u64) {
+        if count > 0
+            && let Some(channel) = self.clients.channels.get(&key)
+            && let Some(&id) = channel.consumers.values().next()
+            && let Some(consumer) = self.clients.consumers.get_mut(&id)
+        {
+            consumer.unsettled += count;
+            self.resumption.reserved_prefetch.insert(key, (id, count));
+        }
+    }
+
+    fn release_prefetch(&mut self, key: ChannelKey) {
+        if let Some((id, count)) = self.resumption.reserved_prefetch.remove(&key)
+            && let Some(consumer) = self.clients.consumers.get_mut(&id)
+        {
+            consumer.unsettled -= count;
+            self.queues.schedule_queue(consumer.queue);
         }
     }
 
@@ -101,90 +180,125 @@ impl Shard {
         let Some(channel) = self.clients.channels.get(&key) else {
             return;
         };
-        let consumers: Vec<_> = channel.consumers.values().copied().collect();
         match notice {
             // This notice was resent after another crash, and the client has later deliveries.
             RelayNotice::Settled(tag) if tag < channel.previous_leader_last_tag => {}
-            RelayNotice::Settled(_) => {
-                for id in consumers {
-                    self.release_holder(id);
-                }
-            }
+            RelayNotice::Settled(_) => self.release_holders_if(key, |_, _| true),
+            RelayNotice::ReleasePrefetch => self.release_prefetch(key),
             RelayNotice::AmbiguousSettlement => {
-                if let Some(id) = consumers.first() {
-                    self.close_channel_of(cx, *id, AMBIGUOUS_SETTLEMENT);
+                let first = channel.consumers.values().next();
+                if let Some(consumer) = first.and_then(|id| self.clients.consumers.get(id)) {
+                    self.close_resumed_channel(cx, key, consumer.queue, AMBIGUOUS_SETTLEMENT);
                 }
             }
         }
     }
 
-    fn release_holder(&mut self, id: ConsumerId) {
-        if self.resumption.ordered_queues.holders.remove(&id)
-            && let Some(consumer) = self.clients.consumers.get(&id)
-            && let Some(queue) = self.queues.by_id.get_mut(&consumer.queue)
-        {
-            queue.consumers.remove_holder(id);
-            self.queues.schedule_queue(consumer.queue);
+    /// Ends the wait for a channel that is closing, unless its client has yet to learn of a timeout.
+    pub(crate) fn forget_stale_deliveries(&mut self, key: ChannelKey) {
+        self.release_prefetch(key);
+        let holders = self.resumption.ordered_queues.holders.get_mut(&key);
+        match holders {
+            Some(holders) if holders.iter().any(|holder| holder.has_timed_out) => {
+                for holder in holders {
+                    holder.has_timed_out = true;
+                }
+            }
+            Some(_) => self.release_holders_if(key, |_, _| true),
+            None => {}
+        }
+    }
+
+    fn release_holders_if(&mut self, key: ChannelKey, condition: impl Fn(&Self, &Holder) -> bool) {
+        let holders = self.resumption.ordered_queues.holders.remove(&key);
+        for holder in holders.unwrap_or_default() {
+            if !condition(self, &holder) {
+                let state = &mut self.resumption.ordered_queues;
+                state.holders.entry(key).or_default().push(holder);
+            } else if let Some(queue) = self.queues.by_id.get_mut(&holder.queue) {
+                queue.consumers.remove_holder(holder.consumer);
+                self.queues.schedule_queue(holder.queue);
+            }
         }
     }
 
     /// Whether a queue waits for a holder on this connection. A handoff cannot express that.
     pub(crate) fn has_blocking_holder(&self, connection: ConnectionId) -> bool {
-        self.resumption.ordered_queues.holders.iter().any(|id| {
-            let consumer = self.clients.consumers.get(id);
-            consumer.is_some_and(|consumer| consumer.channel.connection == connection)
-                && self.is_blocking_holder(*id)
+        self.resumption
+            .ordered_queues
+            .holders
+            .iter()
+            .filter(|(key, _)| key.connection == connection)
+            .flat_map(|(_, holders)| holders)
+            .any(|holder| self.is_blocking_holder(holder))
+    }
+
+    fn is_blocking_holder(&self, holder: &Holder) -> bool {
+        self.queues.by_id.get(&holder.queue).is_some_and(|queue| {
+            queue.consumers.has_recipient_other_than(holder.consumer)
+                || (holder.has_blocked_get && !self.is_consuming(holder))
         })
     }
 
-    fn is_blocking_holder(&self, id: ConsumerId) -> bool {
-        self.clients
-            .consumers
-            .get(&id)
-            .and_then(|consumer| self.queues.by_id.get(&consumer.queue))
-            .is_some_and(|queue| queue.consumers.has_recipient_other_than(id))
+    fn is_consuming(&self, holder: &Holder) -> bool {
+        self.clients.consumers.contains_key(&holder.consumer)
     }
 
-    /// At the deadline, cancels the holders for which other consumers wait. The remaining holders
-    /// have received their messages again.
+    /// At the deadline, cancels the holders for which others wait, and releases those that were
+    /// cancelled at the previous one. Other holders have received their messages again if they are
+    /// consuming, and otherwise remain.
     pub(crate) fn time_out_holders(&mut self, cx: &mut Context<'_>) {
         let state = &mut self.resumption.ordered_queues;
         if state.deadline.take_if(|at| *at <= cx.now).is_none() {
             return;
         }
-        for id in state.holders.clone() {
-            if self.is_blocking_holder(id) {
-                self.cancel_holder(cx, id);
+        for key in state.holders.keys().copied().collect::<Vec<_>>() {
+            self.release_holders_if(key, |shard, holder| {
+                holder.has_timed_out
+                    || (shard.is_consuming(holder) && !shard.is_blocking_holder(holder))
+            });
+            let holders = self.resumption.ordered_queues.holders.get(&key).cloned();
+            for holder in holders.unwrap_or_default() {
+                if self.is_blocking_holder(&holder) {
+                    self.cancel_holder(cx, key, holder);
+                }
             }
-            self.release_holder(id);
+        }
+        let state = &mut self.resumption.ordered_queues;
+        if !state.holders.is_empty() {
+            state.deadline = Some(cx.now + CANCELLATION_DELAY_MS);
         }
     }
 
-    fn cancel_holder(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
-        let Some(consumer) = self.clients.consumers.get(&id) else {
-            return;
-        };
-        let key = consumer.channel;
+    fn cancel_holder(&mut self, cx: &mut Context<'_>, key: ChannelKey, holder: Holder) {
+        let holders = self.resumption.ordered_queues.holders.get_mut(&key);
+        for other in holders.into_iter().flatten() {
+            other.has_timed_out |= other.consumer == holder.consumer;
+        }
         let connection = self.clients.connections.get(&key.connection);
-        if connection.is_some_and(|connection| connection.cancel_notify) {
+        if connection.is_some_and(|connection| connection.cancel_notify)
+            && let Some(consumer) = self.clients.consumers.get(&holder.consumer)
+        {
             let consumer_tag = consumer.tag.clone();
             cx.send_to_channel(key, self.topology_index, Output::Cancelled { consumer_tag });
-            self.remove_consumer(cx, id);
-        } else {
-            self.close_channel_of(cx, id, HOLDER_TIMED_OUT);
+            self.remove_consumer(cx, holder.consumer);
+        } else if self.clients.channels.contains_key(&key) {
+            self.close_resumed_channel(cx, key, holder.queue, HOLDER_TIMED_OUT);
         }
     }
 
-    /// Closes a consumer's channel. The client is not at fault, so the close counts no failed
-    /// delivery and deletes no durable auto-delete queue.
-    fn close_channel_of(&mut self, cx: &mut Context<'_>, id: ConsumerId, reason: &str) {
-        let Some(consumer) = self.clients.consumers.get(&id) else {
+    /// Closes a channel because of its deliveries from a queue. The client is not at fault, so the
+    /// close counts no failed delivery and deletes no durable auto-delete queue.
+    fn close_resumed_channel(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        queue: QueueId,
+        reason: &str,
+    ) {
+        let Some(queue) = self.queues.by_id.get(&queue) else {
             return;
         };
-        let Some(queue) = self.queues.by_id.get(&consumer.queue) else {
-            return;
-        };
-        let key = consumer.channel;
         let refusal = Refusal::InvalidArgument {
             object: Object::Queue(queue.definition.name.clone()),
             argument: Name::from("delivery-tag"),

@@ -225,6 +225,10 @@ impl Shard {
                 Err(refusal) => return self.refuse_request(cx, key, refusal, NO_METHOD),
             }
         }
+        for queue in &state.held_queues {
+            self.restore_holder_without_consumer(cx.now, key, queue);
+        }
+        self.reserve_prefetch(key, state.reserved_prefetch.into());
     }
 
     /// Refuses a consumer that depends on what it was sent before the crash. That applies to
