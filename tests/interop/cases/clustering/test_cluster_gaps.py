@@ -94,6 +94,19 @@ def test_a_clean_session_ends_with_the_retained_values_after_a_crash(scene):
     assert current.payloads(1) == [b"live"]
 
 
+def test_a_client_of_a_former_leader_gets_no_retained_value_again_after_a_crash(scene):
+    client = scene.mqtt(scene.leader)
+    client.publish(scene.name, b"retained", 1, retain=True)
+    client.subscribe((scene.name, 1))
+    assert client.payloads(1) == [b"retained"]
+    scene.move(scene.entry)
+    client.publish("resumed", b"", 1)
+    scene.kill_leader()
+    client.publish("resumed", b"", 1)
+    scene.mqtt(scene.third).publish(scene.name, b"live", 1)
+    assert client.payloads(1) == [b"live"]
+
+
 def test_a_revoked_subscription_gets_no_retained_value_after_a_crash(scene):
     scene.leader.ctl("add_user", scene.name, "secret")
     scene.leader.ctl("set_permissions", scene.name, ".*", ".*", ".*")
