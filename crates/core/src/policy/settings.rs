@@ -1,10 +1,10 @@
 //! Merges queue arguments with policies.
 
-use menzil_model::Value;
 use menzil_model::fact::QueueDefinition;
+use menzil_model::{Table, Value};
 
 use super::{ObjectKind, Policies};
-use crate::api::Warnings;
+use crate::api::{Refusal, Warnings};
 use crate::queue::{RequestedSettings, Settings};
 
 impl ObjectKind {
@@ -30,17 +30,9 @@ pub(crate) fn queue_settings_with_warnings(
     warnings: &mut Warnings,
 ) -> Settings {
     let kind = ObjectKind::for_queue(queue);
-    // The arguments were validated when the queue was declared.
-    let mut requested = RequestedSettings::from_arguments(&queue.name, &queue.arguments)
-        .unwrap_or_else(|_| RequestedSettings {
-            is_quorum: kind == ObjectKind::QuorumQueue,
-            is_stream: kind == ObjectKind::Stream,
-            ..RequestedSettings::default()
-        });
+    let (mut requested, arguments) = parse_stored_arguments(queue, kind);
     for effective in policies.effective_values_or_warn(kind, queue.name.as_bytes(), warnings) {
-        let argument = queue
-            .arguments
-            .find(&argument_name_for_key(effective.key.name));
+        let argument = arguments.find(&argument_name_for_key(effective.key.name));
         let argument_wins = |argument| {
             effective
                 .key
@@ -53,6 +45,33 @@ pub(crate) fn queue_settings_with_warnings(
         }
     }
     requested.resolve_defaults()
+}
+
+/// Parses a queue's valid arguments, and also returns them. A stored argument can be invalid if the
+/// release that accepted it did not know it.
+fn parse_stored_arguments(queue: &QueueDefinition, kind: ObjectKind) -> (RequestedSettings, Table) {
+    let mut arguments = queue.arguments.clone();
+    loop {
+        match RequestedSettings::from_arguments(&queue.name, &arguments) {
+            Ok(requested) => return (requested, arguments),
+            Err(
+                Refusal::InvalidArgument { argument, .. }
+                | Refusal::InvalidType { argument, .. }
+                | Refusal::ArgumentOfOtherType { argument, .. },
+            ) if arguments.find(argument.as_bytes()).is_some() => {
+                arguments = arguments.without(argument.as_bytes());
+            }
+            Err(refusal) => {
+                debug_assert!(false, "{refusal:?} must name one of the queue's arguments");
+                let requested = RequestedSettings {
+                    is_quorum: kind == ObjectKind::QuorumQueue,
+                    is_stream: kind == ObjectKind::Stream,
+                    ..RequestedSettings::default()
+                };
+                return (requested, Table::empty());
+            }
+        }
+    }
 }
 
 /// Returns the name of the queue argument that corresponds to a policy key.

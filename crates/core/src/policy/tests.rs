@@ -62,6 +62,27 @@ fn error_texts(mistakes: Vec<super::PolicyError>) -> Vec<String> {
 }
 
 #[test]
+fn a_stored_queue_ignores_only_its_invalid_arguments() {
+    let settings = |fields: &[(&str, Value<'_>)]| {
+        effective_queue_settings(
+            &queue_definition("q", build_table(fields)),
+            &Policies::default(),
+        )
+    };
+    let valid = [
+        ("x-queue-type", string_value("quorum")),
+        ("x-max-length", Value::I64(5)),
+        ("x-dead-letter-exchange", string_value("dead")),
+    ];
+    let invalid = [
+        ("x-message-ttl", Value::I64(-1)),
+        ("x-group-header", Value::Bool(true)),
+        ("x-max-age", string_value("1h")),
+    ];
+    assert_eq!(settings(&[invalid, valid].concat()), settings(&valid));
+}
+
+#[test]
 fn values_are_refused_with_rabbitmqs_texts() {
     let n = Value::I64;
     let cases: [(&str, Value<'_>, &str); 24] = [
