@@ -289,3 +289,37 @@ fn the_catalog_stays_when_its_leader_is_the_first_to_notice_a_crash() {
     cluster.tick(10_000 / TICK_MS);
     assert_eq!(cluster.promotions.len(), 1);
 }
+
+#[test]
+fn a_leader_that_commits_its_own_removal_steps_down() {
+    let group = GroupId::CATALOG;
+    let mut cluster = Cluster::with_group(group);
+    let status = |cluster: &mut Cluster| cluster.engine(3).status(group).unwrap();
+    let last_index = status(&mut cluster).last_index;
+    let placement = Placement {
+        initial_voters: NODES.to_vec(),
+        members: Members::from_voters(vec![1, 2]),
+    };
+
+    // Only node 3 receives its removal, so only that node can win the next election.
+    cluster.broken_link = Some([1, 2]);
+    let now_ms = cluster.now_ms;
+    let leader = cluster.engine(1);
+    leader
+        .set_groups([(group, placement)].into(), GroupId(2))
+        .unwrap();
+    leader.tick(now_ms);
+    while cluster.step(1) {}
+    cluster.cut_off = Some(1);
+    cluster.settle();
+    assert!(status(&mut cluster).last_index > last_index);
+    let is_removed = (0..200).any(|_| {
+        cluster.tick(1);
+        !status(&mut cluster).members.contains(3)
+    });
+    assert!(is_removed);
+    assert_eq!(status(&mut cluster).leader, Some(3));
+
+    cluster.tick(1);
+    assert_eq!(status(&mut cluster).leader, None);
+}
