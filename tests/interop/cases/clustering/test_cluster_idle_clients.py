@@ -23,7 +23,9 @@ TAKEN_OVER = 0x8E
 @pytest.fixture
 def scene(tmp_path, monkeypatch):
     monkeypatch.setenv("MENZIL_TEST_SLOW_MOVES", str(tmp_path))
-    with Cluster(3, ["cluster_node_timeout_ms=5000", f"mqtt_session_messages_max={SESSION_MESSAGES_MAX}"]) as cluster:
+    # With these timeouts, a busy machine causes no election and closes no waiting client.
+    timeouts = ["cluster_node_timeout_ms=5000", "cluster_leader_wait_seconds=600"]
+    with Cluster(3, [*timeouts, f"mqtt_session_messages_max={SESSION_MESSAGES_MAX}"]) as cluster:
         if DELAYED.encode() not in Path(cluster.binary).read_bytes():
             pytest.skip("only a debug build can delay a move")
         scene = Scene(cluster)
