@@ -34,7 +34,8 @@ def in_namespaces(size):
                 pytest.skip("needs user, PID and network namespaces")
             command = [*network.UNSHARE, sys.executable, __file__, case.__name__, os.path.abspath(binary())]
             environment = os.environ | {"PYTHONPATH": f"{install.HERE / 'cases'}:{install.HERE}"}
-            result = subprocess.run(command, env=environment, timeout=5 * WAIT_SECONDS, stderr=subprocess.PIPE, text=True)
+            result = subprocess.run(command, env=environment, timeout=5 * WAIT_SECONDS,
+                                    stderr=subprocess.PIPE, text=True)
             if result.returncode:
                 pytest.fail(result.stderr)
             return None
