@@ -7,6 +7,8 @@ import contextlib
 import os
 import sys
 
+import pytest
+
 import install
 import rawamqp
 from cluster import Cluster
@@ -15,19 +17,17 @@ from support.polling import until
 from support.replicated_documents import ask, ready, send, wait_for_equal_copies
 from support.series import RULE, check, documents, fleet, with_times
 
-
-def build(commit):
-    sys.path.insert(0, str(install.ROOT / "scripts"))
-    from benchmark.runner import build_commit
-    return build_commit(commit)
+sys.path.insert(0, str(install.ROOT / "scripts"))
+from benchmark import failover
+from benchmark.runner import build_commit
 
 
 def release_0_2_0():
-    return os.environ.get("EARLIER_BINARY") or build("9576dd49")
+    return os.environ.get("EARLIER_BINARY") or build_commit("9576dd49")
 
 
 def release_0_3_0():
-    return os.environ.get("PREVIOUS_BINARY") or build("58eea932")
+    return os.environ.get("PREVIOUS_BINARY") or build_commit("58eea932")
 
 
 def test_series_begin_once_every_member_can_read_them():
@@ -184,3 +184,30 @@ def test_imports_begin_once_every_member_can_read_them():
         cluster.leader().kill()
         assert read(cluster.leader()) == bodies
         assert cluster.leader().api("GET", "queues/%2F/imports")["messages"] == 1
+
+
+@pytest.mark.parametrize("leader_position", [0, 1, 2])
+def test_an_upgrade_under_load_closes_no_client_of_another_node(leader_position):
+    with Cluster(3, binary=release_0_3_0()) as cluster:
+        cluster.current_leader = cluster.leader
+        order = cluster.followers()
+        order.insert(leader_position, cluster.leader())
+        run = failover.Run(cluster)
+        try:
+            for node in order:
+                run.start_clients()
+                node.stop()
+                node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
+                node.start()
+                cluster.wait_until_replicated()
+                for key in [key for key, client in run.clients.items() if client.node is node]:
+                    run.ended.append(run.clients.pop(key))
+                    run.ended[-1].stop()
+                run.await_progress(list(run.clients.values()))
+                assert [client.closed for client in run.clients.values()] == [""] * 6
+            until(lambda: all(node.status()["feature_level"] == 3 for node in cluster))
+            run.change_leader("kill")
+        finally:
+            run.stop_clients()
+        run.audit()
+        assert {name for name, count in run.counts.items() if count} == {"confirmed"}, run.counts
