@@ -151,6 +151,7 @@ fn a_holder_without_a_consumer_is_closed_only_if_another_channel_waits() {
         },
     );
     assert_eq!(world.tick(60_000), []);
+    assert!(world.shard.move_blocker(ConnectionId(1)).is_some());
     world.request(
         key(2, 1),
         Request::Get {

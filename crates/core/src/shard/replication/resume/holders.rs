@@ -222,7 +222,8 @@ impl Shard {
         }
     }
 
-    /// Whether a queue waits for a holder on this connection. A handoff cannot express that.
+    /// Whether a queue waits for a holder on this connection, or would do so for its next consumer.
+    /// A handoff cannot express that.
     pub(crate) fn has_blocking_holder(&self, connection: ConnectionId) -> bool {
         self.resumption
             .ordered_queues
@@ -230,7 +231,8 @@ impl Shard {
             .iter()
             .filter(|(key, _)| key.connection == connection)
             .flat_map(|(_, holders)| holders)
-            .any(|holder| self.is_blocking_holder(holder))
+            .filter(|holder| self.queues.by_id.contains_key(&holder.queue))
+            .any(|holder| !self.is_consuming(holder) || self.is_blocking_holder(holder))
     }
 
     fn is_blocking_holder(&self, holder: &Holder) -> bool {
