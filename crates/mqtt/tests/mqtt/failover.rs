@@ -266,6 +266,22 @@ fn a_held_packet_identifier_neither_delays_nor_settles_another_message() {
 }
 
 #[test]
+fn a_lost_acknowledgement_repeats_no_message_after_a_newer_one() {
+    let mut scene = Scene::new();
+    for payload in ["old", "new"] {
+        scene.client(PUBLISHER).publish(QOS_1, "t/both", payload);
+    }
+    scene.exchange(false);
+    scene.client(PUBLISHER).publish(QOS_1, "t/both", "unsent");
+    scene.send(PUBLISHER, usize::MAX, usize::MAX);
+    scene.client(DURABLE).acknowledge();
+    scene.send(DURABLE, usize::MAX, 0);
+    scene.crash_and_resume();
+    scene.exchange(true);
+    assert_eq!(scene.client(DURABLE).payloads(), ["old", "new", "unsent"]);
+}
+
+#[test]
 fn an_acknowledgement_during_the_election_settles_its_message() {
     let mut scene = Scene::new();
     scene.client(PUBLISHER).publish(QOS_1, "t/both", "once");

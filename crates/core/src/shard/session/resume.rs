@@ -6,12 +6,12 @@
 //!
 //! Nothing that the client has in flight is sent again. If the queue entry of a delivery has
 //! survived the crash, it is put back in flight. Otherwise the delivery's packet identifier is
-//! reserved until the client completes the exchange. A clean session has lost its queue, so it gets
-//! the retained messages that it may have missed, as new deliveries.
+//! reserved until the client completes the exchange. The session gets the retained messages that
+//! it may have lost with its transient entries, as new deliveries.
 
 use std::sync::Arc;
 
-use menzil_model::{ConnectionId, Map, Name};
+use menzil_model::{ConnectionId, Map, Name, Sequence};
 
 use super::progress::ResentInput;
 use crate::api::resume::{ChannelProgress, ChannelState, ClientId, ClientState};
@@ -47,7 +47,7 @@ impl Shard {
     ///
     /// # Errors
     /// Fails without changing anything if the client has no pending session, the session has
-    /// another owner, the counts are invalid, or No Local cannot be obeyed.
+    /// another owner, the counts are invalid, or its missed retained messages are unknown.
     #[doc(hidden)]
     pub fn resume_session_client(
         &mut self,
@@ -75,7 +75,7 @@ impl Shard {
         if in_flight.publishes.max(in_flight.requests) >= COUNT_MAX {
             return Err("the connection's state is invalid");
         }
-        self.check_own_retained(session_ref.id, in_flight.retained_mark)?;
+        self.check_missed_retained(session_ref, in_flight.retained_mark)?;
         let cancel_notify = false;
         self.clients
             .open_connection(&self.settings, connection, resumed.user, cancel_notify);
@@ -160,6 +160,8 @@ impl Queues {
             .collect();
 
         let mut completed = Vec::new();
+        let mut not_held = Vec::new();
+        let mut last_held = None;
         for item in possibly_sent_entries(session, index) {
             let sequence = item.sequence;
             let is_released = session.awaiting_pubcomp.contains(&item.sequence);
@@ -173,6 +175,9 @@ impl Queues {
             // An entry is released once the client has sent PUBREC. If its PUBREL was sent and the
             // client no longer has it in flight, the client has completed the exchange.
             let is_complete = is_released && client.has_resent_all_pubrels;
+            if is_ordered_qos1(sequence) && !is_in_flight {
+                not_held.push(sequence);
+            }
             if !is_in_flight && !is_complete {
                 continue;
             }
@@ -180,12 +185,25 @@ impl Queues {
                 continue;
             }
             if is_in_flight {
+                if is_ordered_qos1(sequence) {
+                    last_held = last_held.max(Some(sequence));
+                }
                 unmatched_deliveries.remove(&packet_id);
                 session
                     .in_flight
                     .record_sent(sequence, item.extent.total_bytes, is_released);
             } else {
                 session.awaiting_pubcomp.remove(&sequence);
+                completed.push(sequence);
+            }
+        }
+
+        // The client has received the entries before one that it holds, so it has acknowledged
+        // those that it does not hold. Sending them again would put them after a newer message.
+        for sequence in not_held {
+            if last_held.is_some_and(|last| sequence < last)
+                && index.take_for_delivery(sequence).is_some()
+            {
                 completed.push(sequence);
             }
         }
@@ -198,6 +216,13 @@ impl Queues {
             self.settle_in_session(session_ref, sequence);
         }
     }
+}
+
+/// Whether an entry has QoS 1 and is sent in the order of the queue on every connection. An entry of
+/// a shared subscription can be sent early.
+fn is_ordered_qos1(sequence: Sequence) -> bool {
+    let flags = DeliveryFlags::from_sequence(sequence);
+    flags.qos == 1 && !flags.shared
 }
 
 /// Returns the ready entries that the client may have received.

@@ -29,7 +29,7 @@ use crate::queue::{Queue, for_each_journal_record_of, mqtt_session_sequence};
 use crate::shard::monitoring::Monitoring;
 use crate::shard::publish::AdmissionResult;
 use crate::shard::queues::QueueRef;
-use crate::shard::replication::resume::CleanSession;
+use crate::shard::replication::resume::RetainedState;
 use crate::shard::{DiscardReason, DiscardSource, Shard};
 
 /// The size of a retained message in a checkpoint, without its topic.
@@ -109,7 +109,7 @@ impl Shard {
             let Some(queue) = self.queues.by_id.get_by_ref_mut(session_ref) else {
                 return;
             };
-            let record = self.resumption.clean_session(session_ref.id);
+            let record = self.resumption.retained_state(session_ref.id);
             let Some(facts) =
                 self.sessions
                     .next_retained_batch(&self.settings.sessions, cx.now, queue, record)
@@ -160,7 +160,7 @@ impl Sessions {
         settings: &SessionSettings,
         now: u64,
         queue: &mut Queue,
-        record: Option<&CleanSession>,
+        record: Option<&RetainedState>,
     ) -> Option<Vec<Fact>> {
         // Leave room for new publishes, which would otherwise displace the retained messages. The
         // queue is refilled once it is down to half of these limits.
@@ -191,17 +191,16 @@ impl Sessions {
         } else {
             Some(cursor.resume_after.as_ref())
         };
-        let missed = record.map(|record| MissedRetained {
+        let missed = MissedRetained {
             record,
-            start: record.retained_start(&filter),
+            start: record
+                .map(|record| record.start(&filter))
+                .unwrap_or_default(),
             options,
+            is_durable: queue.is_durable(),
             queues_qos0: settings.queue_qos0,
-        });
-        let is_wanted = |message: &RetainedRecord| {
-            missed
-                .as_ref()
-                .is_none_or(|missed| missed.contains(message))
         };
+        let is_wanted = |message: &RetainedRecord| missed.contains(message);
         let RetainedSearchResult {
             found,
             resume_after,
@@ -211,7 +210,12 @@ impl Sessions {
         self.searches.set_seeks_left(now, budget.seeks);
 
         let packed = build_retained_entries(queue, now, &filter, options, &found);
-        let change = search_position_change(filter, options, resume_after);
+        let change = match missed.following_search() {
+            Some(next) if resume_after.is_none() => {
+                search_position_change(filter, next, Some(Vec::new()))
+            }
+            Some(_) | None => search_position_change(filter, options, resume_after),
+        };
         let mut facts = vec![Fact::Session { session, change }];
         if let Some(entries) = packed {
             facts.push(Fact::Copied {

@@ -1,7 +1,9 @@
-//! Lets a new leader send a clean session only the retained messages that it may have missed.
+//! Lets a new leader send a session only the retained messages that it may have missed.
 //!
-//! A clean session loses its queue in a leader's crash. Its *retained mark* is a journal index: the
-//! client has been sent the retained messages for all publishes and subscriptions up to that index.
+//! In a leader's crash, a clean session loses its queue, and a durable one its QoS 0 messages.
+//!
+//! A session's *retained mark* is a journal index: the client
+//! has been sent the retained messages for all publishes and subscriptions up to that index.
 //! The leader sends each mark behind those deliveries, and the client's relay reports the last one
 //! to the next leader. A session gets a new mark only after it subscribes or a matching message is
 //! retained, so an idle session costs nothing.
@@ -16,12 +18,15 @@ use super::subscribe::SEND_NO_RETAINED;
 use crate::api::mqtt::matches;
 use crate::api::{Context, Log};
 use crate::feature_level;
-use crate::mqtt::{Options, SessionOutput, TopicMatch};
+use crate::mqtt::{Options, SessionOutput, TopicMatch, split_shared_filter};
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 use crate::shard::Shard;
 use crate::shard::queues::QueueRef;
-use crate::shard::replication::resume::{CleanSession, RetainedStart};
+use crate::shard::replication::resume::{RetainedStart, RetainedState};
+
+/// The [`RetainedStart::stored_after`] of a subscription whose missed messages are unknown.
+const UNKNOWN: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct RetainedMarks {
@@ -45,9 +50,10 @@ pub(super) enum ExistingRetained {
     Declined,
 }
 
-/// The retained messages that one subscription of a clean session may lack.
+/// The retained messages that one subscription may lack.
 pub(super) struct MissedRetained<'a> {
-    pub(super) record: &'a CleanSession,
+    pub(super) record: Option<&'a RetainedState>,
+    pub(super) is_durable: bool,
     pub(super) start: RetainedStart,
     pub(super) options: Options,
     /// Whether QoS 0 messages are queued for a client that has yet to resume.
@@ -56,17 +62,36 @@ pub(super) struct MissedRetained<'a> {
 
 impl MissedRetained<'_> {
     pub(super) fn contains(&self, message: &RetainedRecord) -> bool {
-        if self.start.stored_after == 0 {
-            return true;
-        }
         let index = message.origin.index;
         let qos = message.qos.min(self.options.qos());
+        if self.is_durable {
+            if !is_qos0_search(self.options) {
+                return true;
+            }
+            // The search can outlast the connection, whose record has its start.
+            if qos > 0 || self.start.index == 0 {
+                return false;
+            }
+        } else if matches!(self.start.stored_after, 0 | UNKNOWN) {
+            return true;
+        }
         let is_connected = false;
         let is_queued = index > self.start.index
             && !rules::drops_while_offline(qos, is_connected, self.queues_qos0);
         // No Local excludes the client's own publishes (MQTT-3.8.3-3).
-        let is_local = self.options.no_local() && self.record.is_own_retained(index);
+        let is_local = self.options.no_local()
+            && self
+                .record
+                .is_some_and(|record| record.is_own_retained(index));
         index > self.start.stored_after && !is_queued && !is_local
+    }
+
+    /// Returns the options of the search that follows this one. A durable session that has resumed
+    /// completes its initial search before it looks for missed messages.
+    pub(super) fn following_search(&self) -> Option<Options> {
+        let has_resumed = self.start.stored_after < self.start.index;
+        (self.is_durable && has_resumed && !is_qos0_search(self.options))
+            .then(|| qos0_search_options(self.options))
     }
 }
 
@@ -96,7 +121,7 @@ impl Shard {
     }
 
     fn gets_retained_marks(&self, id: QueueId) -> bool {
-        self.sends_retained_marks() && self.resumption.clean_session(id).is_some()
+        self.sends_retained_marks() && self.resumption.retained_state(id).is_some()
     }
 
     fn schedule_retained_mark(&mut self, session_ref: QueueRef) {
@@ -134,7 +159,7 @@ impl Shard {
             .tree
             .for_each_subscriber(topic, &mut sessions.scratch, |found| {
                 if let TopicMatch::Session(subscriber) = found
-                    && self.resumption.clean_session(subscriber.session).is_some()
+                    && self.resumption.retained_state(subscriber.session).is_some()
                 {
                     sessions
                         .marks
@@ -155,6 +180,11 @@ impl Shard {
         to: ConnectionId,
         session_ref: QueueRef,
     ) {
+        // A durable session can have a new connection, without a relay to remove the mark.
+        if self.queues.is_session_durable(session_ref) && self.resumable_client_id(to).is_none() {
+            self.sessions.marks.remove_session(session_ref.id);
+            return;
+        }
         let latest = self.next_retained_mark();
         let (Some(pending), Some(queue), Some(connection)) = (
             self.sessions.marks.pending.get_mut(&session_ref.id),
@@ -197,10 +227,12 @@ impl Shard {
         if !self.gets_retained_marks(session_ref.id) {
             return;
         }
+        // A durable session stores its search and the messages that it finds.
+        let is_durable = self.queues.is_session_durable(session_ref);
         for (filter, existing) in choices {
             let stored_after = match existing {
-                ExistingRetained::Sent => 0,
-                ExistingRetained::Declined => index,
+                ExistingRetained::Sent if !is_durable => 0,
+                ExistingRetained::Sent | ExistingRetained::Declined => index,
             };
             let start = RetainedStart {
                 index,
@@ -236,14 +268,29 @@ impl Shard {
         }
     }
 
-    /// Fails if the session's own retained messages after `mark` cannot be told from the others.
-    pub(super) fn check_own_retained(&self, id: QueueId, mark: u64) -> Result<(), &'static str> {
-        match self.resumption.clean_session(id) {
-            Some(record) if !record.knows_own_retained_after(mark) => {
-                Err("it is unknown which retained messages a No Local subscription has missed")
+    /// Fails if the retained messages that a clean session has missed cannot be told from those
+    /// that its subscriptions exclude. A durable session would not get them by reconnecting either.
+    pub(super) fn check_missed_retained(
+        &self,
+        session_ref: QueueRef,
+        mark: u64,
+    ) -> Result<(), &'static str> {
+        if !self.queues.is_session_durable(session_ref)
+            && let Some(record) = self.resumption.retained_state(session_ref.id)
+            && let Some(session) = self.queues.session(session_ref)
+        {
+            if !record.knows_own_retained_after(mark) {
+                return Err(
+                    "it is unknown which retained messages a No Local subscription has missed",
+                );
             }
-            Some(_) | None => Ok(()),
+            if session.subscriptions.iter().any(|(filter, subscribed)| {
+                missed_after(record.start(filter), subscribed.options, mark) == Some(UNKNOWN)
+            }) {
+                return Err("it is unknown which retained messages a subscription has missed");
+            }
         }
+        Ok(())
     }
 
     /// Returns the first mark of a client that gets its relay in a move, or 0 if it is unknown.
@@ -255,24 +302,36 @@ impl Shard {
         }
     }
 
-    /// Returns the start for a subscription that is older than its client's record.
-    pub(crate) fn retained_start_of_new_record(
-        &self,
-        queue: &Queue,
-        options: Options,
-    ) -> RetainedStart {
-        let may_lack_any = is_behind(queue) && options.retain_handling() != SEND_NO_RETAINED;
-        if self.sends_retained_marks() && may_lack_any {
-            RetainedStart {
-                index: self.next_retained_mark() + 1,
-                stored_after: 0,
-            }
-        } else {
-            RetainedStart::default()
+    /// Returns the starts for the subscriptions that are older than their client's record.
+    pub(crate) fn retained_state_of_new_record(&self, queue: &Queue) -> RetainedState {
+        let mut state = RetainedState::default();
+        if !self.sends_retained_marks() {
+            return state;
         }
+        let mark = self.next_retained_mark();
+        if queue.is_durable() {
+            state.set_start(Bytes::new(), RetainedStart::after(mark));
+        } else if is_behind(queue)
+            && let Some(session) = queue.role.session()
+        {
+            for (filter, subscribed) in session.subscriptions.iter() {
+                if split_shared_filter(filter).is_none() {
+                    let start = RetainedStart {
+                        index: mark + 1,
+                        stored_after: if excludes_some(subscribed.options) {
+                            UNKNOWN
+                        } else {
+                            0
+                        },
+                    };
+                    state.set_start(filter.clone(), start);
+                }
+            }
+        }
+        state
     }
 
-    /// Starts the searches for the retained messages that a resumed clean session may have missed.
+    /// Starts the searches for the retained messages that a resumed session may have missed.
     pub(super) fn send_missed_retained_messages(
         &mut self,
         cx: &mut Context<'_>,
@@ -283,20 +342,33 @@ impl Shard {
         let Some(session) = self.queues.session(session_ref) else {
             return;
         };
-        if self.queues.is_session_durable(session_ref) {
+        let is_durable = self.queues.is_session_durable(session_ref);
+        let record = self.resumption.retained_state(id);
+        let mark = mark.max(record.map_or(0, |record| record.start(b"").index));
+        if is_durable && (mark == 0 || !self.gets_retained_marks(id)) {
             return;
         }
+        let knows_own = record.is_none_or(|record| record.knows_own_retained_after(mark));
         let mut searches = Vec::new();
         for (filter, subscribed) in session.subscriptions.iter() {
-            let options = subscribed.options;
-            let record = self.resumption.clean_session(id);
-            let start = record.map(|record| record.retained_start(filter));
+            let mut options = subscribed.options;
+            if options.no_local() && !knows_own {
+                continue;
+            }
+            if is_durable {
+                options = qos0_search_options(options);
+            }
+            let record = self.resumption.retained_state(id);
+            let start = record.map(|record| record.start(filter));
             if let Some(stored_after) = missed_after(start.unwrap_or_default(), options, mark)
                 && let Some(fact) =
                     self.sessions
                         .retained_delivery_start_record(id, filter, options, stored_after)
             {
-                searches.push(fact);
+                let cursor = session.retained_cursors.get(filter);
+                if !is_durable || cursor.is_none_or(|cursor| is_qos0_search(cursor.options)) {
+                    searches.push(fact);
+                }
                 // The search reads its bounds from the record, so they also survive a move.
                 if self.sends_retained_marks() {
                     let start = RetainedStart {
@@ -308,7 +380,6 @@ impl Shard {
                 }
             }
         }
-        let is_durable = false;
         for fact in searches {
             self.journal_and_apply(cx, fact, is_durable);
         }
@@ -325,9 +396,23 @@ fn missed_after(start: RetainedStart, options: Options, mark: u64) -> Option<u64
     if mark < start.index {
         return Some(start.stored_after);
     }
-    // Without a mark, the search would also find the messages that these options exclude.
-    let excludes_some = options.no_local() || options.retain_handling() == SEND_NO_RETAINED;
-    (mark > 0 || !excludes_some).then_some(mark)
+    (mark > 0 || !excludes_some(options)).then_some(mark)
+}
+
+/// Whether a search for all retained messages would find some that these options exclude.
+fn excludes_some(options: Options) -> bool {
+    options.no_local() || options.retain_handling() == SEND_NO_RETAINED
+}
+
+/// Returns the options of a durable session's search for missed QoS 0 messages. They have Retain
+/// Handling 2, with which no SUBSCRIBE starts a search.
+fn qos0_search_options(options: Options) -> Options {
+    const RETAIN_HANDLING_MASK: u8 = 0x30;
+    Options((options.0 & !RETAIN_HANDLING_MASK) | (SEND_NO_RETAINED << 4))
+}
+
+fn is_qos0_search(options: Options) -> bool {
+    options.retain_handling() == SEND_NO_RETAINED
 }
 
 /// Whether a session has messages that are yet to be sent.

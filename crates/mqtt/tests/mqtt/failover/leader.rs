@@ -69,6 +69,8 @@ pub(super) struct Leader {
     pub(super) config: Arc<MqttConfig>,
     /// Whether the next leader has got its state as a snapshot.
     pub(super) uses_checkpoints: bool,
+    /// Whether new clients get no record, as if they were connected directly.
+    pub(super) accepts_directly: bool,
     log: BatchedLog,
     /// The ends of the batches that are not committed.
     uncommitted: Vec<usize>,
@@ -90,6 +92,7 @@ impl Leader {
             shard: Shard::new(ShardSettings::default()),
             config: Arc::new(config),
             uses_checkpoints: false,
+            accepts_directly: false,
             log: BatchedLog::default(),
             uncommitted: Vec::new(),
             committed: 0,
@@ -160,6 +163,14 @@ impl Leader {
     pub(super) fn accept(&mut self, id: u64) {
         let inbound = Inbound::new(Arc::clone(&self.config), ConnectionId(id), NOW);
         self.add_link(id, inbound, Outbound::new(NOW));
+    }
+
+    /// Gives a direct client its record, as a move does.
+    pub(super) fn register(&mut self, id: u64) {
+        self.shard
+            .register_client(ConnectionId(id), client_id(id), &mut self.log)
+            .unwrap();
+        self.end_batch();
     }
 
     fn add_link(&mut self, id: u64, inbound: Inbound, outbound: Outbound) {
@@ -343,7 +354,7 @@ impl Sink for Executor<'_> {
                 connection,
                 request,
             });
-            if opens {
+            if opens && !leader.accepts_directly {
                 let shard = &mut leader.shard;
                 let log = &mut leader.log;
                 shard

@@ -1,10 +1,10 @@
-//! The retained messages that a clean session gets after a crash.
+//! The retained messages that a session gets after a crash.
 
 use menzil_core::feature_level;
 use menzil_core::resume::{Progress, Relay as _};
 use proptest::prelude::*;
 
-use super::{CLEAN, PUBLISHER, QOS_1, QOS_2, RETAIN, Scene, step};
+use super::{CLEAN, DURABLE, PUBLISHER, QOS_1, QOS_2, RETAIN, Scene, step};
 
 const NO_LOCAL: u8 = 0x04;
 const NO_EXISTING: u8 = 0x20;
@@ -52,6 +52,29 @@ fn only_missed_messages_are_sent() {
         scene.assert_after_crashes(&[]);
         scene.retain(PUBLISHER, "state/9", "missed");
         scene.assert_after_crashes(&["missed"]);
+    }
+}
+
+#[test]
+fn a_durable_session_gets_each_missed_message_once() {
+    for options in [0, 2, NO_LOCAL, NO_EXISTING] {
+        let mut scene = Scene::new();
+        scene.leader.uses_checkpoints = true;
+        scene.retain(PUBLISHER, "state/0", "existing");
+        scene.client(DURABLE).subscribe_with("state/#", options);
+        scene.exchange(true);
+        scene.retain(PUBLISHER, "state/1", "received");
+        scene.exchange(true);
+        scene.client(DURABLE).messages.clear();
+        scene.retain(PUBLISHER, "state/2", "missed");
+        if options == NO_LOCAL {
+            scene.retain(DURABLE, "state/3", "own");
+        }
+        for _ in 0..2 {
+            scene.crash_and_resume();
+            scene.exchange(true);
+            assert_eq!(scene.client(DURABLE).payloads(), ["missed"]);
+        }
     }
 }
 
@@ -123,6 +146,48 @@ fn no_local_excludes_own_messages_or_refuses_the_client() {
         scene.tunnels[CLEAN].with_relay(|relay, out| relay.resume(0, &Progress::default(), out));
     let refusal = scene.leader.resume(CLEAN as u64, &state.unwrap());
     assert!(refusal.unwrap_err().contains("No Local"));
+}
+
+#[test]
+fn a_session_that_is_behind_when_it_gets_its_record_is_refused_until_it_catches_up() {
+    const DIRECT: usize = 3;
+    for options in [1 | NO_LOCAL, 1 | NO_EXISTING] {
+        for catches_up in [false, true] {
+            let mut scene = Scene::new();
+            scene.leader.accepts_directly = true;
+            scene.connect("direct", 0);
+            scene.client(DIRECT).subscribe_with("state/#", options);
+            scene.exchange(true);
+            for topic in TOPICS {
+                scene.retain(PUBLISHER, topic, topic);
+            }
+            scene.leader.register(DIRECT as u64);
+            scene.retain(PUBLISHER, "state/0", "later");
+            scene.exchange(catches_up);
+            scene.crash(usize::MAX);
+            let state = scene.tunnels[DIRECT]
+                .with_relay(|relay, out| relay.resume(0, &Progress::default(), out));
+            let result = scene.leader.resume(DIRECT as u64, &state.unwrap());
+            assert_eq!(result.is_ok(), catches_up);
+        }
+    }
+}
+
+#[test]
+fn a_later_connection_without_a_relay_gets_no_mark() {
+    let mut scene = Scene::new();
+    scene.client(DURABLE).subscribe_with("state/#", 1);
+    scene.exchange(true);
+    scene.crash(usize::MAX);
+    scene.resume(PUBLISHER);
+    scene.retain(PUBLISHER, "state/0", "payload");
+    scene.leader.accepts_directly = true;
+    scene.connect("durable", 60);
+    scene.send(3, usize::MAX, usize::MAX);
+    scene.leader.commit(usize::MAX);
+    let output = scene.leader.take_output(3);
+    // The will of the earlier connection can follow the message.
+    assert!(output.ends_with(b"payload") || output.ends_with(b"durable"));
 }
 
 #[test]

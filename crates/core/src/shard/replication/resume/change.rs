@@ -12,7 +12,8 @@ use menzil_model::fact::{Content, SessionChange};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Fact, Name, QueueId};
 
-use super::record::{ChannelExtras, RetainedStart};
+use super::record::ChannelExtras;
+use super::retained::RetainedStart;
 use crate::api::resume::{ClientId, Progress, put_numbers, read_name, read_numbers};
 
 pub(super) const SECTION: &str = "resume";
@@ -63,9 +64,9 @@ pub(super) enum ResumeChange {
     QueueHadConsumer(QueueId),
     /// A fact about a transient exchange, queue, binding or MQTT session.
     TransientFact(Fact),
-    /// Sets which retained messages a clean session's subscription to this filter needs.
+    /// Sets which retained messages a session's subscription to this filter needs.
     RetainedStart(QueueId, Bytes, RetainedStart),
-    /// A clean session has published the retained message at this journal index, and has a matching
+    /// A session has published the retained message at this journal index, and has a matching
     /// No Local subscription.
     OwnRetained(QueueId, u64),
 }

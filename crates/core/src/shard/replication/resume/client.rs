@@ -6,7 +6,7 @@
 //! channel among all that the connection has opened. *Extras* are channel state that only the
 //! broker knows.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use menzil_model::fact::Subscription;
 use menzil_model::{ChannelId, ConnectionId, Name, QueueId, Table};
@@ -224,6 +224,9 @@ impl Shard {
         record.clean_session = record
             .session
             .and_then(|id| self.copy_clean_session(id).map(Box::new));
+        if let Some(queue) = record.session.and_then(|id| self.queues.by_id.get(&id)) {
+            record.retained = self.retained_state_of_new_record(queue);
+        }
         Some(record)
     }
 
@@ -234,23 +237,19 @@ impl Shard {
         if queue.is_durable() {
             return None;
         }
-        let subscriptions = session.subscriptions.iter().map(|(filter, subscribed)| {
-            let subscription = Subscription {
+        let subscriptions = session
+            .subscriptions
+            .iter()
+            .map(|(filter, subscribed)| Subscription {
                 filter: filter.clone(),
                 options: subscribed.options.0,
                 id: subscribed.id,
-            };
-            (
-                subscription,
-                self.retained_start_of_new_record(queue, subscribed.options),
-            )
-        });
+            });
         Some(CleanSession {
             client_id: session.client_id.clone(),
             user: session.user.clone(),
             state: session.state.clone(),
             subscriptions: subscriptions.collect(),
-            own_retained: VecDeque::new(),
         })
     }
 

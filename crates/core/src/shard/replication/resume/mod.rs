@@ -38,6 +38,7 @@ mod progress;
 mod promotion;
 mod rebuild;
 mod record;
+mod retained;
 mod snapshot;
 mod table;
 mod transient;
@@ -59,7 +60,7 @@ use crate::shard::Shard;
 
 pub use change::{batch_split_fact, is_resume_fact};
 pub(crate) use progress::ProgressTracker;
-pub(crate) use record::{CleanSession, RetainedStart};
+pub(crate) use retained::{RetainedStart, RetainedState};
 pub(crate) use table::TableSnapshot;
 
 /// The replicated table, and what only the leader knows about it.
@@ -139,9 +140,9 @@ impl ResumeState {
         }
     }
 
-    /// Returns the record of a clean MQTT session whose client is resumable.
-    pub(crate) fn clean_session(&self, id: QueueId) -> Option<&CleanSession> {
-        self.table.clean_session(id)
+    /// Returns the retained state of an MQTT session whose client is resumable.
+    pub(crate) fn retained_state(&self, id: QueueId) -> Option<&RetainedState> {
+        self.table.retained_state(id)
     }
 
     pub(crate) fn record_retained_start(

@@ -5,20 +5,18 @@
 //! success, such as a nack, for a range of publishes. An *open ordinal* distinguishes successive
 //! channels with the same number.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use menzil_model::fact::{SessionChange, SessionState, Subscription};
 use menzil_model::{Fact, Name, QueueId};
 
 use super::change::ResumeChange;
+use super::retained::RetainedState;
 use crate::api::resume::{ChannelProgress, ClientId, Progress};
 
 /// The most outcomes that a channel keeps.
 const OUTCOMES_MAX: usize = 256;
-
-/// The most indexes in [`CleanSession::own_retained`].
-const OWN_RETAINED_MAX: usize = 128;
 
 // Upper bounds on the size of a record's parts in a checkpoint.
 const RECORD_BYTES: usize = 192;
@@ -28,7 +26,6 @@ const EXTRAS_BYTES: usize = 128;
 const QUEUE_BYTES: usize = 64;
 const SESSION_BYTES: usize = 768;
 const SUBSCRIPTION_BYTES: usize = 160;
-const OWN_RETAINED_BYTES: usize = 64;
 
 /// The state from which a new leader resumes a client.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +38,7 @@ pub(super) struct ClientRecord {
     pub(super) session: Option<QueueId>,
     /// The content of the session, if it ends with its connection.
     pub(super) clean_session: Option<Box<CleanSession>>,
+    pub(super) retained: RetainedState,
     /// The number of outcomes in `progress`. This and `filter_bytes` are maintained only for the
     /// records in a table.
     outcome_count: usize,
@@ -62,25 +60,12 @@ pub(super) struct ChannelExtras {
 
 /// An MQTT session that ends with its connection, without its messages.
 #[derive(Clone, Debug)]
-pub(crate) struct CleanSession {
+pub(super) struct CleanSession {
     pub(super) client_id: Bytes,
     pub(super) user: Name,
     pub(super) state: SessionState,
     /// The subscriptions, sorted by filter.
-    pub(super) subscriptions: Vec<(Subscription, RetainedStart)>,
-    /// The journal indexes of the client's latest retained publishes that match its own No Local
-    /// subscriptions, in ascending order.
-    pub(super) own_retained: VecDeque<u64>,
-}
-
-/// Which retained messages a subscription may lack while its client's retained mark is below
-/// `index`. The default value never applies.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RetainedStart {
-    /// The journal index of the subscription, or of the promotion of the leader that resumed it.
-    pub(crate) index: u64,
-    /// The subscription needs only messages that were stored after this journal index.
-    pub(crate) stored_after: u64,
+    pub(super) subscriptions: Vec<Subscription>,
 }
 
 impl ClientRecord {
@@ -131,6 +116,9 @@ impl ClientRecord {
 
     /// Applies a change of the record's session, for which [`affects_clean_session`] holds.
     pub(super) fn apply_session_change(&mut self, change: &SessionChange) {
+        if let SessionChange::Unsubscribed { filter } = change {
+            self.retained.remove_start(filter);
+        }
         if let SessionChange::Opened {
             client_id, user, ..
         } = change
@@ -142,7 +130,6 @@ impl ClientRecord {
                     user: user.clone(),
                     state: SessionState::default(),
                     subscriptions: Vec::new(),
-                    own_retained: VecDeque::new(),
                 })
             });
             session.user = user.clone();
@@ -169,25 +156,15 @@ impl ClientRecord {
                 for fact in clean_session.facts(session) {
                     sink(ResumeChange::TransientFact(fact));
                 }
-                for (subscription, start) in &clean_session.subscriptions {
-                    if start.index > 0 {
-                        sink(ResumeChange::RetainedStart(
-                            session,
-                            subscription.filter.clone(),
-                            *start,
-                        ));
-                    }
-                }
-                for index in &clean_session.own_retained {
-                    sink(ResumeChange::OwnRetained(session, *index));
-                }
             }
+            self.retained.emit_changes(session, sink);
         }
     }
 
     /// An upper bound on the size of [`ClientRecord::emit_changes`]'s facts.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         let mut bytes = RECORD_BYTES
+            + self.retained.checkpoint_bytes()
             + CHANNEL_BYTES * self.progress.channels.len()
             + OUTCOME_BYTES * self.outcome_count
             + EXTRAS_BYTES * self.extras.len()
@@ -197,8 +174,7 @@ impl ClientRecord {
         };
 
         bytes += SESSION_BYTES + session.client_id.len();
-        bytes += SUBSCRIPTION_BYTES * session.subscriptions.len() + 2 * self.filter_bytes;
-        bytes += OWN_RETAINED_BYTES * session.own_retained.len();
+        bytes += SUBSCRIPTION_BYTES * session.subscriptions.len() + self.filter_bytes;
         let will = session.state.will.as_ref();
         bytes as u64 + will.map_or(0, |will| will.message.total_bytes())
     }
@@ -214,7 +190,7 @@ impl ClientRecord {
             let filters = session
                 .subscriptions
                 .iter()
-                .map(|(subscription, _)| subscription.filter.len());
+                .map(|subscription| subscription.filter.len());
             assert_eq!(self.filter_bytes, filters.sum::<usize>());
         }
     }
@@ -223,42 +199,7 @@ impl ClientRecord {
 impl CleanSession {
     fn position_of(&self, filter: &[u8]) -> Result<usize, usize> {
         self.subscriptions
-            .binary_search_by(|(subscription, _)| subscription.filter.as_ref().cmp(filter))
-    }
-
-    pub(crate) fn retained_start(&self, filter: &[u8]) -> RetainedStart {
-        self.position_of(filter)
-            .ok()
-            .and_then(|position| self.subscriptions.get(position))
-            .map_or_else(RetainedStart::default, |(_, start)| *start)
-    }
-
-    pub(super) fn set_retained_start(&mut self, filter: &[u8], new: RetainedStart) {
-        if let Ok(position) = self.position_of(filter)
-            && let Some((_, start)) = self.subscriptions.get_mut(position)
-        {
-            *start = new;
-        }
-    }
-
-    pub(super) fn add_own_retained(&mut self, index: u64) {
-        if self.own_retained.len() == OWN_RETAINED_MAX {
-            self.own_retained.pop_front();
-        }
-        self.own_retained.push_back(index);
-    }
-
-    pub(crate) fn is_own_retained(&self, index: u64) -> bool {
-        self.own_retained.binary_search(&index).is_ok()
-    }
-
-    /// Whether [`CleanSession::is_own_retained`] is exact for all indexes above `index`.
-    pub(crate) fn knows_own_retained_after(&self, index: u64) -> bool {
-        self.own_retained.len() < OWN_RETAINED_MAX
-            || self
-                .own_retained
-                .front()
-                .is_some_and(|oldest| *oldest <= index)
+            .binary_search_by(|subscription| subscription.filter.as_ref().cmp(filter))
     }
 
     /// Applies a change, and keeps `filter_bytes` equal to the total length of the filters.
@@ -267,15 +208,10 @@ impl CleanSession {
             self.state = state.clone();
         } else if let SessionChange::Subscribed(subscription) = change {
             let position = self.position_of(&subscription.filter);
-            let start = self.retained_start(&subscription.filter);
             if position.is_err() {
                 *filter_bytes += subscription.filter.len();
             }
-            insert_or_replace(
-                &mut self.subscriptions,
-                position,
-                (subscription.clone(), start),
-            );
+            insert_or_replace(&mut self.subscriptions, position, subscription.clone());
         } else if let SessionChange::Unsubscribed { filter } = change
             && let Ok(position) = self.position_of(filter)
         {
@@ -291,10 +227,7 @@ impl CleanSession {
             user: self.user.clone(),
             durable: false,
         };
-        let subscriptions = self
-            .subscriptions
-            .iter()
-            .map(|(subscription, _)| subscription.clone());
+        let subscriptions = self.subscriptions.iter().cloned();
         [opened, SessionChange::State(self.state.clone())]
             .into_iter()
             .chain(subscriptions.map(SessionChange::Subscribed))

@@ -13,7 +13,8 @@ use menzil_model::{ExchangeId, Fact, Map, QueueId};
 
 use super::bindings::TransientBindings;
 use super::change::ResumeChange;
-use super::record::{CleanSession, ClientRecord, affects_clean_session};
+use super::record::{ClientRecord, affects_clean_session};
+use super::retained::RetainedState;
 use crate::api::resume::ClientId;
 
 /// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
@@ -125,10 +126,10 @@ impl ResumeTable {
             }
             ResumeChange::TransientFact(fact) => self.apply_transient(fact),
             ResumeChange::RetainedStart(id, filter, start) => {
-                self.change_clean_session(id, |session| session.set_retained_start(&filter, start));
+                self.change_retained_state(id, |state| state.set_start(filter, start));
             }
             ResumeChange::OwnRetained(id, index) => {
-                self.change_clean_session(id, |session| session.add_own_retained(index));
+                self.change_retained_state(id, |state| state.add_own_retained(index));
             }
         }
     }
@@ -172,19 +173,15 @@ impl ResumeTable {
         }
     }
 
-    fn change_clean_session(&mut self, id: QueueId, change: impl FnOnce(&mut CleanSession)) {
+    fn change_retained_state(&mut self, id: QueueId, change: impl FnOnce(&mut RetainedState)) {
         if let Some(owner) = self.session_owners.get(&id) {
-            self.change_record(*owner, |record| {
-                if let Some(session) = &mut record.clean_session {
-                    change(session);
-                }
-            });
+            self.change_record(*owner, |record| change(&mut record.retained));
         }
     }
 
-    pub(super) fn clean_session(&self, id: QueueId) -> Option<&CleanSession> {
+    pub(super) fn retained_state(&self, id: QueueId) -> Option<&RetainedState> {
         let record = self.records.get(self.session_owners.get(&id)?)?;
-        record.clean_session.as_deref()
+        Some(&record.retained)
     }
 
     fn remove_record(&mut self, client: ClientId) {
@@ -231,6 +228,7 @@ impl ResumeTable {
                 self.change_record(owner, |record| {
                     record.session = None;
                     record.clean_session = None;
+                    record.retained = RetainedState::default();
                 });
             }
         } else if affects_clean_session(change)
