@@ -49,7 +49,7 @@ pub fn begin_hand_over(node: &Node, is_forced: bool) -> Result<(), String> {
     let at_risk = losses::find_vhosts_at_risk(node);
     let refusals = at_risk.iter().filter_map(|vhost| {
         let shard = node.shards.get_by_group(vhost.group)?;
-        let reason = obstacles::estimate_handoff_bytes(node, &shard).err()?;
+        let reason = obstacles::estimate_handoff_bytes(node, &shard, 0).err()?;
         Some(format!(
             "{} would be lost, because {reason}",
             vhost.description

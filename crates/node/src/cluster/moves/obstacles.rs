@@ -91,7 +91,7 @@ fn find_obstacle(node: &Node, group: GroupId) -> Option<String> {
     if is_moving && final_failure(node, group).is_none() {
         return None;
     }
-    let Err(reason) = estimate_handoff_bytes(node, &shard) else {
+    let Err(reason) = estimate_handoff_bytes(node, &shard, 0) else {
         let reason = final_failure(node, group)?;
         return Some(format!(
             "the last attempt failed ({reason}); try again in 10 seconds"
@@ -102,7 +102,13 @@ fn find_obstacle(node: &Node, group: GroupId) -> Option<String> {
 }
 
 /// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.
-pub(super) fn estimate_handoff_bytes(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
+///
+/// A handoff that exceeds the limit by at most `growth_bytes_max` counts as being at the limit.
+pub(super) fn estimate_handoff_bytes(
+    node: &Node,
+    shard: &ShardDriver,
+    growth_bytes_max: u64,
+) -> Result<u64, String> {
     if !node.settings.cluster_keep_connections {
         return Err("cluster_keep_connections is off".to_owned());
     }
@@ -120,11 +126,11 @@ pub(super) fn estimate_handoff_bytes(node: &Node, shard: &ShardDriver) -> Result
         return Err("its transient queues are not replicated while disk space is low".to_owned());
     }
     let bytes_max = node.settings.cluster_move_bytes_max.0;
-    let bytes = shard.inspect(|shard| shard.handoff_bytes(bytes_max));
-    if bytes > bytes_max {
+    let bytes = shard.inspect(|shard| shard.handoff_bytes(bytes_max + growth_bytes_max));
+    if bytes > bytes_max + growth_bytes_max {
         return Err(too_large_reason(node));
     }
-    Ok(bytes)
+    Ok(bytes.min(bytes_max))
 }
 
 pub(super) fn too_large_reason(node: &Node) -> String {

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use menzil_base::log;
 use menzil_cluster::{Leadership, LogPosition, NodeId};
 use menzil_core::{HandoffCopy, HandoffExport};
+use menzil_model::ConnectionId;
+use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -74,6 +76,15 @@ struct Move {
     recipient: Option<NodeId>,
 }
 
+/// A move's share of the node's limits, and what it has found while it waited for that share.
+struct Turn<'a> {
+    idle_ids: Vec<ConnectionId>,
+    /// The estimated size of the handoff.
+    bytes: u64,
+    _permit: Option<SemaphorePermit<'a>>,
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
 /// Starts the move. Call it only after the group's promotion has finished.
 pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
     let Some(shard) = node.shards.get_by_group(plan.leadership.group) else {
@@ -112,28 +123,27 @@ impl Move {
             return self.transfer_without_handoff(cluster, STOPPING).await;
         }
 
-        idle::await_restoration(&self.shard, || self.is_forced()).await;
-        let idle_ids = idle::find(node, cluster, &self.shard).await;
+        let is_force_requested = self.is_force_requested;
+        let is_forced = || is_force_requested || losses::are_all_forced(node);
+        let shard = Arc::clone(&self.shard);
+        let mut limit_growth = Box::pin(growth::pause_publishers_at_limit(node, shard, is_forced));
 
         // Everything that may refuse the move comes first, while no client is affected.
-        let permit = node.moves.permits.acquire().await;
-        let (bytes, _reserved) = match self.run_blocking(obstacles::estimate_handoff_bytes).await {
-            Some(Ok(bytes)) => (bytes, node.moves.send_budget.reserve(bytes).await),
-            Some(Err(reason)) => {
-                drop(permit);
+        let turn = tokio::select! {
+            turn = self.await_turn(node, cluster) => turn,
+            never = &mut limit_growth => match never {},
+        };
+        let turn = match turn {
+            Ok(turn) => turn,
+            Err(reason) => {
                 return self
                     .handle_refused_offer(cluster, &Refusal::Refused(reason))
                     .await;
             }
-            None => return,
         };
-        let is_force_requested = self.is_force_requested;
-        let is_forced = || is_force_requested || losses::are_all_forced(node);
-        let limit_growth =
-            growth::pause_publishers_at_limit(node, Arc::clone(&self.shard), is_forced);
         let mut idle = IdleClients::new(&self.node, &self.shard);
         let prepared = tokio::select! {
-            prepared = self.prepare(cluster, bytes, idle.detach(&idle_ids)) => prepared,
+            prepared = self.prepare(cluster, turn.bytes, idle.detach(&turn.idle_ids)) => prepared,
             never = limit_growth => match never {},
         };
         let Some((successor, copy)) = prepared else {
@@ -147,6 +157,33 @@ impl Move {
         if let Some(local_copy) = local_copy {
             local_copy.keep_for_next_leader(cluster, recipient).await;
         }
+    }
+
+    /// Waits until the move may begin its copy. An error says why there can be no handoff.
+    async fn await_turn<'a>(&self, node: &'a Node, cluster: &Cluster) -> Result<Turn<'a>, String> {
+        let estimate = |growth_bytes_max| {
+            self.try_blocking(move |node, shard| {
+                obstacles::estimate_handoff_bytes(node, shard, growth_bytes_max)
+            })
+        };
+        let was_refused_at_start = self.is_forced() && estimate(0).await.is_err();
+        idle::await_restoration(&self.shard, || self.is_forced()).await;
+        let idle_ids = idle::find(node, cluster, &self.shard).await;
+        let permit = node.moves.permits.acquire().await.ok();
+
+        // A forced move must not lose its messages because they have grown during these waits.
+        let growth_bytes_max = if self.is_forced() && !was_refused_at_start {
+            transport::GROWTH_BYTES_MAX
+        } else {
+            0
+        };
+        let bytes = estimate(growth_bytes_max).await?;
+        Ok(Turn {
+            idle_ids,
+            bytes,
+            _permit: permit,
+            _memory: node.moves.send_budget.reserve(bytes).await,
+        })
     }
 
     /// Takes the steps before the pause. Returns `None` if the move has ended.
@@ -341,7 +378,7 @@ impl Move {
         closing::finish_input(node, shard, &plan.leadership, survives, is_forced)
             .await
             .map(|count| {
-                losses::report_partial_loss(node, shard, count, LossCause::ClosedConnections)
+                losses::report_partial_loss(node, shard, count, LossCause::ClosedConnections);
             })
             .inspect_err(|reason| self.give_up(cluster, reason))
             .is_ok()
