@@ -272,9 +272,14 @@ pub(crate) async fn transfer_leader(
             if is_moving {
                 return respond(false);
             }
+            return Err(ApiError::bad_request(format_args!(
+                "the leader of vhost {:?} does not move to {name}, because that node is \
+                 unreachable, drained or being removed, or has an alarm",
+                body.vhost
+            )));
         }
         Err(ApiError::bad_request(format_args!(
-            "node: it must be running, not drained, without an alarm, and one of {}",
+            "node: it must be one of {}",
             status.members.join(", ")
         )))
     })
