@@ -258,13 +258,14 @@ impl Client {
         Ok(self.publish_count)
     }
 
-    /// Waits until the journal has caught up or the node stops. Fails if publishers are blocked.
+    /// Waits until the journal and any detached clients have caught up, or the node stops. Fails if
+    /// publishers are blocked.
     async fn wait_for_journal(&self) -> Result<(), ClientError> {
         loop {
             if let Some(reason) = self.node.blocked_reason() {
                 return Err(ClientError::Unavailable(reason));
             }
-            if !self.node.is_journal_behind() {
+            if !self.node.is_journal_behind() && !self.shard.is_detached_backlog_full() {
                 return Ok(());
             }
             let is_running = self.node.sleep(RETRY_AFTER).await;

@@ -19,7 +19,7 @@ impl Client {
         }
         match self.node.blocked_reason() {
             Some(reason) => Err(reason),
-            None if self.node.is_journal_behind() => Ok(0),
+            None if self.node.is_journal_behind() || self.shard.is_detached_backlog_full() => Ok(0),
             None => Ok(UNCONFIRMED_MAX.saturating_sub(self.publish_count - self.confirmed)),
         }
     }

@@ -118,7 +118,9 @@ impl Session {
         &mut self,
         publish: &TopicPublish<'_>,
     ) -> Result<Option<Verdict>, ClientError> {
-        while self.node.is_journal_behind() && self.node.blocked_reason().is_none() {
+        while (self.node.is_journal_behind() || self.shard.is_detached_backlog_full())
+            && self.node.blocked_reason().is_none()
+        {
             let is_running = self.node.sleep(RETRY_AFTER).await;
             if !is_running {
                 break;
@@ -193,6 +195,9 @@ impl Session {
         }
         if let Some(reason) = self.node.blocked_reason() {
             return Some(reason);
+        }
+        if self.shard.is_detached_backlog_full() {
+            return Some("idle clients are being restored after a change of leader");
         }
         self.node
             .is_journal_behind()

@@ -62,6 +62,11 @@ impl ShardDriver {
         }
     }
 
+    /// Whether so many messages wait for detached clients that in-process publishers must wait.
+    pub(crate) fn is_detached_backlog_full(&self) -> bool {
+        self.detachments.publisher_pause.is_active()
+    }
+
     /// Returns true if a change of leader needs the publisher to pause until it is woken.
     #[inline]
     pub fn pauses_publisher(&self, connection: &Arc<ConnectionHandle>) -> bool {
