@@ -55,6 +55,28 @@ impl Pipe {
     }
 }
 
+/// Whether the kernel has output that it could not send yet. Call it before [`close_write`].
+#[cfg(target_os = "linux")]
+pub(super) fn has_kernel_backlog(writer: &Writer) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+    writer.socket().is_some_and(|socket| {
+        let mut sockets = [PollFd::new(socket, PollFlags::OUT)];
+        let options = socket2::SockRef::from(socket);
+        // With this threshold, a socket is writable only if it has no unsent bytes.
+        let _ = options.set_tcp_notsent_lowat(1);
+        let ready_count = poll(&mut sockets, Some(&Timespec::default()));
+        // The default is restored, so that TLS can still write its closing alert.
+        let _ = options.set_tcp_notsent_lowat(0);
+        ready_count == Ok(0)
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn has_kernel_backlog(_: &Writer) -> bool {
+    false
+}
+
 /// Ends the output of a stream in order. Returns false if the peer is gone.
 pub(super) fn close_write(writer: &Writer) -> bool {
     match writer {

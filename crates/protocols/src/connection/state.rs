@@ -26,7 +26,7 @@ use menzil_node::resources::alarms::Alarm;
 use super::blocked::{self, BlockedState, CloseCause};
 #[cfg(test)]
 use super::isolation::planted;
-use super::pipe::close_write;
+use super::pipe::{close_write, has_kernel_backlog};
 use super::route::{EntryTunnel, RecordedHandshake};
 use super::{ConnectionEnd, Logger};
 
@@ -361,13 +361,19 @@ impl<R> ConnectionState<R> {
         connection.flush(&self.node);
         let node = Arc::clone(&self.node);
         let sent = send_remaining_output(&node, &connection);
+        let started_at = tokio::time::Instant::now();
         let _ = tokio::time::timeout(LINGER_TIMEOUT, sent).await;
 
+        // Input for a dropped socket also resets it, so a slow reader gets the remaining time.
+        let mut time_limit = DISCARD_TIMEOUT;
+        if has_kernel_backlog(connection.writer()) {
+            time_limit += LINGER_TIMEOUT.saturating_sub(started_at.elapsed());
+        }
         if !close_write(connection.writer()) {
             return;
         }
         let peer_closed = poll_fn(|cx| self.poll_discard(cx));
-        let _ = tokio::time::timeout(DISCARD_TIMEOUT, peer_closed).await;
+        let _ = tokio::time::timeout(time_limit, peer_closed).await;
     }
 
     /// Reads and discards input until the peer closes the connection.

@@ -278,3 +278,22 @@ def test_a_stop_does_not_wait_for_an_incomplete_request_head():
         nodes[0].api("GET", "overview")
         nodes[0].stop()
         assert "did not close in time" not in nodes[0].log_tail(50)
+
+
+def test_a_slow_reader_that_sends_heartbeats_gets_its_last_output(single):
+    single.api("PUT", "users/slow", {"password": PASSWORD, "tags": ""})
+    single.api("PUT", "permissions/%2F/slow", dict.fromkeys(["configure", "write", "read"], ".*"))
+    reader = rawmqtt.Client.connect(*single.address("mqtt"), "slow", level=5, user="slow", password=PASSWORD)
+    reader.sock.settimeout(60)
+    reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+    reader.subscribe(("slow", 0))
+    # The message exceeds the client's receive buffer, but fits into the broker's send buffer.
+    payload = bytes(400_000)
+    reader.publish("slow", payload, 0)
+    reader.sock.recv(1, socket.MSG_PEEK)
+    single.api("DELETE", "connections/username/slow")
+    # A socket without unsent output is dropped after one second.
+    time.sleep(2)
+    reader.send(0xC0)
+    assert reader.payloads(1) == [payload]
+    reader.abort()
