@@ -342,6 +342,7 @@ impl ResumableTunnel {
 
         let has_read_output = self.forward_output(cx, state, now_ms);
         let has_read_input = self.forward_input(cx, state, now_ms);
+        self.report_delayed_input();
         let buffered_bytes = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
         self.memory
             .set_buffered_bytes(&state.node, &mut self.registration, buffered_bytes)?;
@@ -369,6 +370,14 @@ impl ResumableTunnel {
             Poll::Ready(()) => Ok(NextStep::Immediately),
             Poll::Pending => Ok(NextStep::AfterWakeup),
         }
+    }
+
+    /// Makes the client's next connection wait while this one holds input for the next leader. If
+    /// the client has left, that lasts until the leader has executed the input and ends the tunnel.
+    fn report_delayed_input(&mut self) {
+        let has_left = self.downstream.is_disconnected();
+        let holds_input = self.awaits_leader() && self.upstream.buffered_bytes() > 0;
+        self.registration.set_delayed_input(has_left || holds_input);
     }
 
     /// Forwards one read from the leader. Returns whether there was one.

@@ -6,6 +6,7 @@
 //! through a *tunnel*. A tunnel is *resumable* if a *relay* on the entry node keeps enough state to
 //! continue on the next leader. A *move* is a planned change of leader.
 
+use bytes::Bytes;
 use menzil_base::log;
 use menzil_base::websocket::WebSocket;
 use menzil_core::resume::Relay;
@@ -119,6 +120,11 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// protocol cannot be resumed.
     fn new_relay(&self) -> Option<Box<dyn Relay>> {
         None
+    }
+
+    /// Returns the MQTT client identifier, which is empty in other protocols.
+    fn mqtt_client_id(&self) -> Bytes {
+        Bytes::new()
     }
 
     /// Gives up the transport's decoder, because a resumable tunnel carries the plain protocol.

@@ -8,6 +8,7 @@
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
 use menzil_model::{Name, text_of};
@@ -20,7 +21,7 @@ use menzil_node::driver::connection::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::shard_driver::AdmissionGuard;
 use menzil_node::feature_level;
 use menzil_peers::{PeerStream, read_frame, write_frame};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::entry::{self, AcceptedClient, PendingTunnel};
 use super::tunnel::Tunnel;
@@ -34,6 +35,8 @@ const CLUSTER_WAIT_MS: u64 = 5000;
 const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long opening a tunnel may take, including the wait behind other clients.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an MQTT client waits until the input of its earlier connection is executed.
+const DELAYED_INPUT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason for a refusal during a move. In the client's message, "it" refers to the leader.
@@ -60,6 +63,8 @@ pub(crate) enum EntryTunnel {
 pub(crate) struct RecordedHandshake {
     listener: String,
     input: Vec<u8>,
+    /// The MQTT client identifier, which is empty in other protocols.
+    client_id: Bytes,
     /// Whether the client's protocol can continue on another leader.
     pub(super) is_resumable: bool,
     /// Set once this node serves the client, after which nothing is recorded. A move waits until
@@ -101,6 +106,7 @@ impl RecordedHandshake {
         Self {
             listener: listener.to_owned(),
             input: Vec::new(),
+            client_id: Bytes::new(),
             is_resumable: false,
             admission: None,
         }
@@ -131,6 +137,13 @@ impl<R> ConnectionState<R> {
             if recording.input.len() > handover::input_bytes_max(&self.node.settings) {
                 self.abort("the client sent too much data during its handshake");
             }
+        }
+    }
+
+    /// Notes the MQTT client identifier for [`Self::route`].
+    pub(crate) fn record_client_id(&mut self, client_id: &Bytes) {
+        if let Some(recording) = &mut self.recorded_handshake {
+            recording.client_id.clone_from(client_id);
         }
     }
 
@@ -239,7 +252,7 @@ async fn find_destination(
     };
     let is_resumable = recording.is_resumable && node.keeps_connections();
 
-    connect_to_leader(node, cluster, &client, is_resumable).await
+    connect_to_leader(node, cluster, &client, &recording.client_id, is_resumable).await
 }
 
 /// Admits a client that another node has forwarded to this one.
@@ -265,10 +278,12 @@ async fn connect_to_leader(
     node: &Node,
     cluster: &Cluster,
     client: &Handover,
+    client_id: &Bytes,
     is_resumable: bool,
 ) -> Result<Destination, String> {
     let vhost = &client.vhost;
-    let deadline = cluster_wait_deadline();
+    let mut deadline = cluster_wait_deadline();
+    let input_deadline = Instant::now() + DELAYED_INPUT_TIMEOUT;
     let lookup = || cluster.leader_of(vhost.as_bytes());
     loop {
         let leader = match wait_for_cluster(node, cluster, deadline, lookup).await {
@@ -277,6 +292,12 @@ async fn connect_to_leader(
             Err(UnavailableReason::NoVirtualHost) => cluster.local_id(),
             Err(reason) => return Err(reason.to_string()),
         };
+        // A takeover would discard the earlier connection's input, and publish its will.
+        if cluster.relays.has_delayed_input(vhost, client_id) && Instant::now() < input_deadline {
+            sleep(RETRY_INTERVAL).await;
+            deadline = cluster_wait_deadline();
+            continue;
+        }
         let mut changes = cluster.view.subscribe();
         let reason = if leader == cluster.local_id() {
             match admit_locally(node, cluster, vhost).await? {

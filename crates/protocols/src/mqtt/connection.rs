@@ -13,6 +13,7 @@ mod resume;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_base::websocket::{NORMAL_CLOSURE, WebSocket, WebSocketEvent, WebSocketReply};
@@ -310,6 +311,10 @@ impl Handler for Connection {
 
     fn new_relay(&self) -> Option<Box<dyn Relay>> {
         Some(Box::new(MqttRelay::new(Arc::clone(&self.service.config))))
+    }
+
+    fn mqtt_client_id(&self) -> Bytes {
+        self.inbound.client_id().clone()
     }
 
     fn take_websocket(&mut self) -> Option<Box<WebSocket>> {

@@ -7,8 +7,9 @@ import pytest
 
 import rawmqtt
 from cluster import Cluster
+from management import Refused
 from support.cluster_traffic import metric
-from support.failover import STORED, WAIT, Scene
+from support.failover import STORED, WAIT, Scene, confirmed, ready
 from support.polling import until
 
 LOGIN = {"user": "guest", "password": "guest"}
@@ -17,6 +18,7 @@ DELAYED = "delaying a move for a test"
 CLIENTS_MIN = 256
 CLIENTS = CLIENTS_MIN + 4
 SESSION_MESSAGES_MAX = 400
+MOVE_BYTES_MAX = 4 << 20
 TAKEN_OVER = 0x8E
 
 
@@ -25,7 +27,8 @@ def scene(tmp_path, monkeypatch):
     monkeypatch.setenv("MENZIL_TEST_SLOW_MOVES", str(tmp_path))
     # With these timeouts, a busy machine causes no election and closes no waiting client.
     timeouts = ["cluster_node_timeout_ms=5000", "cluster_leader_wait_seconds=600"]
-    with Cluster(3, [*timeouts, f"mqtt_session_messages_max={SESSION_MESSAGES_MAX}"]) as cluster:
+    limits = [f"mqtt_session_messages_max={SESSION_MESSAGES_MAX}", f"cluster_move_bytes_max={MOVE_BYTES_MAX}"]
+    with Cluster(3, [*timeouts, *limits]) as cluster:
         if DELAYED.encode() not in Path(cluster.binary).read_bytes():
             pytest.skip("only a debug build can delay a move")
         scene = Scene(cluster)
@@ -95,6 +98,52 @@ def test_a_takeover_a_flood_and_a_second_move_during_the_restoration(scene, read
     assert metric(scene.cluster, "menzil_cluster_transient_losses_total") == 0
 
 
+def test_a_forced_move_keeps_messages_that_outgrow_the_limit_while_it_waits(scene, readers, tmp_path):
+    hold = tmp_path / "restoration"
+    hold.touch()
+    scene.move(scene.third)
+    conn = scene.amqp(scene.third)
+    conn.call(1, "queue.declare", queue="backlog", durable=True, timeout=WAIT)
+    request = {"vhost": "/", "node": scene.leader.name, "force": True}
+    with ThreadPoolExecutor() as pool:
+        moving = pool.submit(until, lambda: scene.leader.api("POST", "cluster/transfers", request)["moved"])
+        until(lambda: "a move waits" in scene.third.log)
+        confirmed(conn, "", "backlog", bytes(MOVE_BYTES_MAX + 1))
+        hold.unlink()
+        moving.result()
+    assert ready(scene.amqp(scene.leader), "backlog") == 1
+
+
+def test_a_reconnect_and_an_http_publish_wait_for_the_restoration(scene, readers, tmp_path):
+    hold = tmp_path / "restoration"
+    hold.touch()
+    scene.move(scene.third)
+    readers[0].publish("fleet", b"last", 0)
+    readers[0].send(0xE0)
+    readers[0].abort()
+    watcher = scene.mqtt(scene.entry, **LOGIN)
+    watcher.subscribe(("fleet", 1))
+    watcher.sock.settimeout(WAIT)
+
+    def queued():
+        return scene.third.api("GET", "mqtt/sessions/%2F/idle-1")["queued"]
+
+    accepted = SESSION_MESSAGES_MAX // 4 + 1
+    for _ in range(accepted):
+        watcher.publish("own/1", b"flood", 0)
+    until(lambda: queued() == accepted)
+    message = {"routing_key": "own.1", "payload": "http", "payload_encoding": "string", "properties": {}}
+    with ThreadPoolExecutor() as pool:
+        publishing = pool.submit(scene.third.api, "POST", "exchanges/%2F/amq.topic/publish", message)
+        connecting = pool.submit(scene.mqtt, scene.entry, "idle-0", present=True, **LOGIN, **STORED)
+        scene.mqtt(scene.entry, **LOGIN).subscribe(("other", 1))
+        queued_count = queued()
+        hold.unlink()
+        connecting.result()
+        assert publishing.result()["routed"]
+    assert (watcher.payloads(1), queued_count) == ([b"last"], accepted)
+
+
 def test_a_crash_during_the_restoration(scene, readers, tmp_path):
     (tmp_path / "restoration").touch()
     scene.move(scene.third)
@@ -122,3 +171,7 @@ def test_a_cancelled_move_restores_the_idle_clients(scene, readers, tmp_path):
     assert readers[0].payloads(1) == [b"queued"]
     all_receive(readers, b"cancelled")
     assert "no longer leading a virtual host" not in scene.leader.log.partition(DELAYED)[2]
+    request = {"vhost": "/", "node": scene.third.name}
+    with pytest.raises(Refused) as refusal:
+        until(lambda: scene.leader.api("POST", "cluster/transfers", request)["moved"])
+    assert "that node is unreachable" in refusal.value.reason

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use menzil_base::log;
 use menzil_base::trunk::Substream;
 use menzil_cluster::NodeId;
@@ -29,6 +30,8 @@ pub struct Relays {
     clients: Mutex<HashMap<u64, Client>>,
     /// The leader changes that are not logged yet, by virtual host.
     leader_changes: Mutex<HashMap<Name, LeaderChange>>,
+    /// How many clients have delayed input, by virtual host and MQTT client identifier.
+    delayed_inputs: Mutex<HashMap<(Name, Bytes), usize>>,
     /// The memory of all relays and their tunnels.
     pub bytes: AtomicU64,
     /// Clients that wait for a leader.
@@ -57,6 +60,9 @@ pub struct Registration {
     notifier: Arc<Notify>,
     bytes: u64,
     is_waiting: bool,
+    /// The MQTT client identifier, which is empty in other protocols.
+    client_id: Bytes,
+    has_delayed_input: bool,
 }
 
 /// The clients of one virtual host that wait for a leader on this node.
@@ -104,7 +110,15 @@ impl Relays {
             notifier,
             bytes: 0,
             is_waiting: false,
+            client_id: Bytes::new(),
+            has_delayed_input: false,
         }
+    }
+
+    /// Whether a connection of this MQTT client has input that its leader has yet to execute.
+    pub fn has_delayed_input(&self, vhost: &Name, client_id: &Bytes) -> bool {
+        let key = (vhost.clone(), client_id.clone());
+        self.delayed_inputs.lock().contains_key(&key)
     }
 
     /// Passes an offer to a client's task. Of the offers that it has not taken, the one with the
@@ -254,6 +268,26 @@ impl Registration {
         }
     }
 
+    /// Sets the MQTT client identifier. Call it before [`Self::set_delayed_input`].
+    pub fn set_client_id(&mut self, client_id: Bytes) {
+        self.client_id = client_id;
+    }
+
+    /// Sets this client's part of [`Relays::has_delayed_input`].
+    pub fn set_delayed_input(&mut self, has_delayed_input: bool) {
+        if self.has_delayed_input == has_delayed_input || self.client_id.is_empty() {
+            return;
+        }
+        self.has_delayed_input = has_delayed_input;
+        let key = (self.vhost.clone(), self.client_id.clone());
+        let mut counts = self.relays.delayed_inputs.lock();
+        if has_delayed_input {
+            *counts.entry(key).or_default() += 1;
+        } else if let Some(count @ 2..) = counts.remove(&key) {
+            counts.insert(key, count - 1);
+        }
+    }
+
     pub fn waiting_clients(&self) -> WaitingClients {
         let changes = self.relays.leader_changes.lock();
         changes
@@ -283,6 +317,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         self.set_bytes(0);
         self.set_waiting(false);
+        self.set_delayed_input(false);
         // The binding delays the drop until the lock is released, because dropping a pending offer
         // resets its substream.
         let _client = self.relays.clients.lock().remove(&self.number);

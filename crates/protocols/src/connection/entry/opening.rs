@@ -159,9 +159,10 @@ impl PendingTunnel {
     /// message ends the connection.
     fn into_tunnel(self, handler: &mut impl Handler) -> Option<Box<ResumableTunnel>> {
         let Self {
-            registration,
+            mut registration,
             origin,
         } = self;
+        registration.set_client_id(handler.mqtt_client_id());
         let node = Arc::clone(&handler.state().node);
         let cluster = node.cluster.as_ref()?;
         let now_ms = node.clock.now_ms();

@@ -210,6 +210,7 @@ impl Connection {
 
     /// Returns true if this node serves the client. Otherwise the client is tunnelled or closed.
     async fn route_here(&mut self, vhost: &Name) -> bool {
+        self.state.record_client_id(self.inbound.client_id());
         match self.state.route(vhost).await {
             Route::Local => return true,
             Route::Tunnel => {}
