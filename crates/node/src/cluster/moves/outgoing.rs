@@ -166,7 +166,10 @@ impl Move {
                 obstacles::estimate_handoff_bytes(node, shard, growth_bytes_max)
             })
         };
-        let was_refused_at_start = self.is_forced() && estimate(0).await.is_err();
+        // The attempt after a failed send continues a move that has fitted at its start.
+        let group = self.plan.leadership.group;
+        let has_fitted = self.is_retry && obstacles::final_failure(node, group).is_none();
+        let was_refused_at_start = self.is_forced() && !has_fitted && estimate(0).await.is_err();
         idle::await_restoration(&self.shard, || self.is_forced()).await;
         let idle_ids = idle::find(node, cluster, &self.shard).await;
         let permit = node.moves.permits.acquire().await.ok();
