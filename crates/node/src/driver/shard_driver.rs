@@ -67,6 +67,9 @@ pub struct ShardDriver {
     /// Each link that uses the shard holds a receiver in its [`LinkAdmission`].
     links: tokio::sync::watch::Sender<()>,
     pub publisher_pause: PublisherPause,
+    /// Whether the handoff was within its limit when a forced move began. This outlasts an attempt
+    /// that fails, so that the next one keeps what was published meanwhile.
+    pub(crate) has_forced_move_fitted: AtomicBool,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     pub(crate) transient_identity: TransientIdentity,
@@ -150,6 +153,7 @@ impl ShardDriver {
             requests: Arc::default(),
             links: tokio::sync::watch::Sender::new(()),
             publisher_pause: PublisherPause::default(),
+            has_forced_move_fitted: AtomicBool::new(false),
             commit_waiters: Mutex::default(),
             deadline_changed: Notify::new(),
             latencies: Mutex::default(),

@@ -98,20 +98,22 @@ def test_a_takeover_a_flood_and_a_second_move_during_the_restoration(scene, read
     assert metric(scene.cluster, "menzil_cluster_transient_losses_total") == 0
 
 
-def test_a_forced_move_keeps_messages_that_outgrow_the_limit_while_it_waits(scene, readers, tmp_path):
+def test_a_forced_move_keeps_messages_that_outgrow_the_limit_before_its_second_attempt(scene, readers, tmp_path):
     hold = tmp_path / "restoration"
     hold.touch()
     scene.move(scene.third)
     conn = scene.amqp(scene.third)
     conn.call(1, "queue.declare", queue="backlog", durable=True, timeout=WAIT)
-    request = {"vhost": "/", "node": scene.leader.name, "force": True}
-    with ThreadPoolExecutor() as pool:
-        moving = pool.submit(until, lambda: scene.leader.api("POST", "cluster/transfers", request)["moved"])
-        until(lambda: "a move waits" in scene.third.log)
-        confirmed(conn, "", "backlog", bytes(MOVE_BYTES_MAX + 1))
-        hold.unlink()
-        moving.result()
-    assert ready(scene.amqp(scene.leader), "backlog") == 1
+
+    def force_move(to):
+        return scene.third.api().request("POST", "cluster/transfers", {"vhost": "/", "node": to.name, "force": True})
+
+    until(lambda: force_move(scene.leader).status < 400 and "a move waits" in scene.third.log)
+    confirmed(conn, "", "backlog", bytes(MOVE_BYTES_MAX + 1))
+    scene.leader.kill()
+    hold.unlink()
+    until(lambda: force_move(scene.entry).status < 400 and scene.cluster.leader() is scene.entry)
+    assert ready(scene.amqp(scene.entry), "backlog") == 1
 
 
 def test_a_reconnect_and_an_http_publish_wait_for_the_restoration(scene, readers, tmp_path):

@@ -168,8 +168,13 @@ impl Move {
         };
         // The attempt after a failed send continues a move that has fitted at its start.
         let group = self.plan.leadership.group;
-        let has_fitted = self.is_retry && obstacles::final_failure(node, group).is_none();
-        let was_refused_at_start = self.is_forced() && !has_fitted && estimate(0).await.is_err();
+        let follows_failed_send = self.is_retry && obstacles::final_failure(node, group).is_none();
+        let was_forced = self.is_forced();
+        let has_fitted = &self.shard.has_forced_move_fitted;
+        if was_forced && (follows_failed_send || estimate(0).await.is_ok()) {
+            has_fitted.store(true, Ordering::Relaxed);
+        }
+        let was_refused_at_start = was_forced && !has_fitted.load(Ordering::Relaxed);
         idle::await_restoration(&self.shard, || self.is_forced()).await;
         let idle_ids = idle::find(node, cluster, &self.shard).await;
         let permit = node.moves.permits.acquire().await.ok();
