@@ -372,12 +372,20 @@ impl ResumableTunnel {
         }
     }
 
-    /// Makes the client's next connection wait while this one holds input for the next leader. If
-    /// the client has left, that lasts until the leader has executed the input and ends the tunnel.
+    /// Makes the client's next connection wait while this one holds input during a move. If the
+    /// client has left, that lasts until the next leader has executed the input and ends the tunnel.
+    /// Nothing waits after a crash, because no leader may ever resume this connection.
     fn report_delayed_input(&mut self) {
         let has_left = self.downstream.is_disconnected();
-        let holds_input = self.awaits_leader() && self.upstream.buffered_bytes() > 0;
-        self.registration.set_delayed_input(has_left || holds_input);
+        match self.upstream.stage() {
+            Stage::Paused | Stage::Moved | Stage::Resuming => {
+                let has_input = has_left || self.upstream.buffered_bytes() > 0;
+                self.registration.set_delayed_input(has_input);
+            }
+            // A wait that began during a move continues.
+            Stage::Serving if has_left && !self.awaits_leader() => {}
+            Stage::Serving | Stage::Lost { .. } => self.registration.set_delayed_input(false),
+        }
     }
 
     /// Forwards one read from the leader. Returns whether there was one.
