@@ -58,6 +58,7 @@ impl<D: Disk> Replica<D> {
         if self.is_raft_leader() {
             return self.tick_leader(intended, context);
         }
+        self.wake_silent_leader(context);
         if self.raw_node.raft.election_elapsed == 0 || self.timers.timeout_ticks == 0 {
             self.timers.timeout_ticks = self.choose_election_timeout(context);
         }
@@ -109,12 +110,23 @@ impl<D: Disk> Replica<D> {
 
     /// Whether this replica is a quiescent follower whose leader is alive and still claims the group.
     pub(super) fn follows_idle_leader(&self, context: &ReplicaContext<D>) -> bool {
+        self.timers.is_quiescent && self.has_live_leader(context)
+    }
+
+    fn has_live_leader(&self, context: &ReplicaContext<D>) -> bool {
+        let leader = self.raw_node.raft.leader_id;
+        context.nodes.claimed_term(leader, self.group).is_some()
+    }
+
+    /// Asks a live leader for heartbeats, which also restarts the election timer. Local work, such
+    /// as a reload, wakes a follower while its leader stays quiescent. That follower would
+    /// otherwise time out, and win with the vote of any node that cannot reach the leader.
+    fn wake_silent_leader(&mut self, context: &ReplicaContext<D>) {
         let raft = &self.raw_node.raft;
-        self.timers.is_quiescent
-            && context
-                .nodes
-                .claimed_term(raft.leader_id, self.group)
-                .is_some()
+        let is_silent = raft.election_elapsed >= context.options.election_ticks().start / 2;
+        if is_silent && self.has_live_leader(context) {
+            self.report_commit(raft.leader_id, raft.term);
+        }
     }
 
     pub(super) fn step_down(&mut self) {

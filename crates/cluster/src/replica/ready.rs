@@ -117,7 +117,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Reports this node's commit index to the leader, by making Raft answer an append at index 0.
-    fn report_commit(&mut self, leader: NodeId, term: u64) {
+    pub(super) fn report_commit(&mut self, leader: NodeId, term: u64) {
         self.step(eraftpb::Message {
             msg_type: MessageType::MsgAppend,
             from: leader,

@@ -14,9 +14,9 @@ use super::{CheckResult, ensure};
 // The first byte of a message is its kind.
 const APPEND: u8 = 0;
 const HEARTBEAT: u8 = 2;
-const REQUEST_PRE_VOTE: u8 = 4;
 const REQUEST_VOTE: u8 = 6;
 const VOTE: u8 = 7;
+const CLAIMS: u8 = 33;
 
 /// The bit of the second byte that marks a refused vote.
 const REJECTED_FLAG: u8 = 2;
@@ -115,12 +115,9 @@ impl Elections {
     }
 }
 
-/// Returns the group of a request for a pre-vote, or `None` for any other message.
-pub(super) fn pre_vote_group(message: &Message) -> Option<GroupId> {
+/// Whether the message lists the groups that its sender leads.
+pub(super) fn is_claims(message: &Message) -> bool {
     let mut encoded = Vec::new();
     message.encode(&mut encoded);
-    let [REQUEST_PRE_VOTE, _flags, rest @ ..] = encoded.as_slice() else {
-        return None;
-    };
-    Reader::new(rest).varint().ok().map(GroupId)
+    encoded.first() == Some(&CLAIMS)
 }

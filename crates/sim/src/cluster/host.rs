@@ -163,11 +163,9 @@ impl Host {
     }
 
     fn receive(&mut self, from: NodeId, message: Message, env: &Env) -> CheckResult {
-        if env.election_bug == Some(ElectionBug::WokenFollower)
-            && let Some(group) = elections::pre_vote_group(&message)
-        {
-            // A transfer to the node itself is refused, and only wakes the replica.
-            self.engine.transfer_leadership(group, self.id);
+        if env.election_bug == Some(ElectionBug::WokenFollower) && elections::is_claims(&message) {
+            // Without its claims, a follower cannot tell an idle leader from a lost one.
+            return Ok(());
         }
         self.engine
             .receive(from, message, self.now_ms(env))

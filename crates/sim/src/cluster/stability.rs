@@ -47,7 +47,9 @@ impl World {
             }
             let steps = long_fault_steps(&mut self.env.prng);
             let kind = self.inject_minor_fault(self.env.step + steps);
-            self.run_steps(steps)?;
+            self.run_steps(steps / 2)?;
+            self.wake_followers();
+            self.run_steps(steps - steps / 2)?;
             self.idle_until = u64::MAX;
             self.run_steps(CALM_STEPS)?;
             self.wait_for(Self::check_followers_caught_up)?;
@@ -85,6 +87,16 @@ impl World {
             .trace_event(format_args!("{kind}: node {from}, {to}, until {until}"));
         self.env.report.increment(kind, 1);
         kind
+    }
+
+    /// Wakes the followers without their leader's knowledge, as the end of a reload does.
+    fn wake_followers(&mut self) {
+        for (id, host) in self.hosts.iter_mut().filter(|(id, _)| **id != LEADER) {
+            for group in host.engine.groups() {
+                // A transfer to the node itself is refused, and only wakes the replica.
+                host.engine.transfer_leadership(group, *id);
+            }
+        }
     }
 
     fn run_steps(&mut self, steps: u64) -> CheckResult {
