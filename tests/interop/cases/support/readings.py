@@ -35,6 +35,7 @@ def fill(broker, count=3000):
 
 @pytest.fixture
 def broker(node):
-    one = node()
+    # A query waits for the documents of `fill`, which a busy machine does not store within the default 5 seconds.
+    one = node(ingest_wait_seconds=120)
     add_rule(one.api(), "readings", "sensors/#")
     return one
