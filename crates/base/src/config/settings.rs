@@ -493,12 +493,26 @@ declare_settings! {
     backup_key_file: PathBuf = PathBuf::new(), Rule::Text;
     /// Seconds for which the backup can be restored to any point in time.
     backup_retention_seconds: u64 = 7 * 24 * 3600, Rule::Number(1, 1 << 32);
+    /// The format of new objects: 1, which 0.3.0 can read, or 2, which is compressed. With 0, the
+    /// backup keeps the format that the store already has, and uses 2 in an empty store.
+    backup_format: u8 = 0, Rule::Number(0, 2);
+    /// Milliseconds between two uploads of the journal's new records.
+    backup_interval_ms: u64 = 1000, Rule::Number(100, 30_000);
+    /// Seconds between two comparisons of the store's listing with the uploaded objects.
+    backup_verify_seconds: u64 = 60, Rule::Number(1, 86_400);
+    /// Bytes per second at which the server reads its backup back to verify it; 0 turns that off.
+    backup_verify_bytes_per_second: u64 = 1_048_576, Rule::Number(0, 1 << 32);
+    /// Whether an encrypted backup may continue without `backup_key_file`.
+    backup_allow_unencrypted: bool = false, Rule::Boolean;
     /// Whether a server with an empty data directory first restores `backup_url`.
     restore_if_empty: bool = false, Rule::Boolean;
     /// The backup that this server follows, without serving clients, until it is promoted.
     standby: String = String::new(), Rule::Text;
-    /// The ID of the backup to follow, if `standby` has several. If empty, the newest is used.
+    /// The ID of the backup to follow, if `standby` has several. If empty, the standby follows the
+    /// backup that a restore would choose.
     standby_from: String = String::new(), Rule::Text;
+    /// The longest wait, in milliseconds, between two requests of a standby whose backup is idle.
+    standby_poll_ms_max: u64 = 10_000, Rule::Number(100, 600_000);
     /// Seconds that a query waits for acknowledged messages to reach their collection.
     ingest_wait_seconds: u64 = 5, Rule::Number(1, 600);
 
