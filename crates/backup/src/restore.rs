@@ -1,4 +1,4 @@
-//! Chooses a backup in a store, and restores, verifies or downloads it.
+//! Restores, verifies or downloads a backup in a store.
 //!
 //! A *writer* is the backup of one node. It has *bases*, which are full copies, and a *log* of
 //! later changes; a *generation* is a part of the log without a gap. A *mirror* is a downloaded
@@ -20,22 +20,13 @@ use crate::format::{ClusterState, format_time};
 use crate::mirror::{Download, Mirror, Progress};
 use crate::names::{BaseName, block_key, parse_block_name};
 use crate::replicas::{Plan, plan};
-use crate::survey::{Writer, covers_time, list_log_from, read_writers, restore_point_ms};
+use crate::selection::Selection;
+use crate::survey::{Writer, covers_time, list_log_from, restore_point_ms};
 use crate::target::{RESTORE_MARKER, TargetDirectory};
 
 /// How long before a base a restore point may be. A base contains the journal since the last
 /// checkpoint, so it can be restored to a slightly earlier time.
 const BEFORE_BASE_MS_MAX: u64 = 600_000;
-/// The maximum number of unused backups that are mentioned to the user.
-const UNUSED_BACKUPS_REPORTED_MAX: usize = 3;
-
-/// The writers of one server, or of one cluster.
-pub struct Selection {
-    /// The writers, newest first.
-    writers: Vec<Writer>,
-    /// The index in `writers` of the member that the user has named.
-    named_index: Option<usize>,
-}
 
 /// The options of a restore.
 pub struct Restore<'a> {
@@ -64,66 +55,7 @@ impl fmt::Display for RestoreMessage {
     }
 }
 
-impl Selection {
-    fn named_or_newest(&self) -> Result<&Writer, Error> {
-        let writer = match self.named_index {
-            Some(index) => self.writers.get(index),
-            None => self.writers.first(),
-        };
-        writer.ok_or(Error::PointNotCovered)
-    }
-
-    /// Whether the backup was taken of a cluster.
-    pub fn is_cluster(&self) -> bool {
-        let is_member = |writer: &Writer| writer.state.as_ref().is_ok_and(|state| state.is_member);
-        self.writers.iter().any(is_member)
-    }
-}
-
 impl Restore<'_> {
-    /// Selects the backup of the writer or cluster with the ID `from`, or else the newest. Returns
-    /// `None` if the store has no complete backup.
-    pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
-        let writers = read_writers(self.archive, &self.archive.list_writer_ids()?)?;
-        let (writers, unfinished): (Vec<_>, Vec<_>) =
-            writers.into_iter().partition(Writer::has_uploaded_base);
-        let is_named =
-            |writer: &&Writer| from.is_none_or(|id| id == writer.id || id == writer.source_id());
-        let chosen = writers.iter().find(is_named);
-        let time_ms = chosen.map_or(0, |chosen| chosen.time_ms);
-        self.report_unfinished_backups(&unfinished, time_ms);
-
-        let Some(chosen) = chosen else {
-            let Some(id) = from else {
-                return Ok(None);
-            };
-            return Err(Error::Other(format!(
-                "{} has no complete backup {id:?}: see `menzil restore {0} --list`",
-                self.archive
-            )));
-        };
-        if let Err(error) = &chosen.state {
-            return Err(Error::Other(format!(
-                "{}: cannot read {}: {error}. `--list` shows all backups, and `--from ID` selects one",
-                self.archive,
-                chosen.description()
-            )));
-        }
-
-        let source = chosen.source_id().to_owned();
-        let (writers, others): (Vec<_>, Vec<_>) = writers
-            .into_iter()
-            .partition(|writer| writer.source_id() == source);
-        if from.is_none() {
-            self.report_older_backups(&others);
-        }
-        let named_index = writers.iter().position(|writer| Some(&*writer.id) == from);
-        Ok(Some(Selection {
-            writers,
-            named_index,
-        }))
-    }
-
     /// Fills `data_dir`, which must be empty or hold an interrupted restore.
     pub fn into_directory(
         &self,
@@ -180,33 +112,6 @@ impl Restore<'_> {
         let writer = selection.named_or_newest()?;
         let mirror = self.download(writer, self.until, Some(parent))?;
         Ok(mirror.seal(parent)?.path().to_owned())
-    }
-
-    /// Warns of the backups without a base that were written to at or after `since_ms`.
-    fn report_unfinished_backups(&self, unfinished: &[Writer], since_ms: u64) {
-        for writer in unfinished
-            .iter()
-            .filter(|writer| writer.written_ms >= since_ms)
-        {
-            (self.on_message)(RestoreMessage::Warning(format!(
-                "backup {id} cannot be restored: {id}/base/ has no manifest, because its \
-                 first upload was not finished or the object is missing",
-                id = writer.id
-            )));
-        }
-    }
-
-    fn report_older_backups(&self, others: &[Writer]) {
-        for writer in others.iter().take(UNUSED_BACKUPS_REPORTED_MAX) {
-            let title = writer.description();
-            let reason = match &writer.state {
-                Ok(_) => String::new(),
-                Err(error) => format!(" ({error})"),
-            };
-            (self.on_message)(RestoreMessage::Progress(format!(
-                "not using the older {title}{reason}; `--from ID` selects a backup"
-            )));
-        }
     }
 
     /// Returns the writer that is restored whole, and the imports from other members. The imports
