@@ -43,14 +43,17 @@ class Keys:
     access: str = ACCESS_KEY
     secret: str = SECRET_KEY
 
-    def sign(self, method: str, host: str, path: str, query: Mapping[str, str]) -> dict[str, str]:
+    def sign(self, method: str, host: str, path: str, query: Mapping[str, str],
+             headers: Mapping[str, str] | None = None) -> dict[str, str]:
         """The query of a presigned URL (Signature Version 4). A date or expiry in `query` is kept."""
         date = query.get("X-Amz-Date") or time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         scope = f"{date[:8]}/{REGION}/s3/aws4_request"
+        values = dict(sorted({**(headers or {}), "host": host}.items()))
+        names, lines = ";".join(values), "".join(f"{name}:{value}\n" for name, value in values.items())
         signed = {"X-Amz-Expires": "900", **query, "X-Amz-Algorithm": "AWS4-HMAC-SHA256", "X-Amz-Date": date,
-                  "X-Amz-Credential": f"{self.access}/{scope}", "X-Amz-SignedHeaders": "host"}
+                  "X-Amz-Credential": f"{self.access}/{scope}", "X-Amz-SignedHeaders": names}
         signed.pop("X-Amz-Signature", None)
-        request = "\n".join([method, path, encode(signed), f"host:{host}\n", "host", "UNSIGNED-PAYLOAD"])
+        request = "\n".join([method, path, encode(signed), lines, names, "UNSIGNED-PAYLOAD"])
         text = "\n".join(["AWS4-HMAC-SHA256", date, scope, hashlib.sha256(request.encode()).hexdigest()])
         key = f"AWS4{self.secret}".encode()
         for part in *scope.split("/"), text:

@@ -94,7 +94,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.refuse(503, "SlowDown")
         elif request.fault == "full":
             self.refuse(507, "QuotaExceeded")
-        elif self.command == "POST":
+        elif self.command == "POST" and "?" not in self.path:
             self.assume_role(dict(urllib.parse.parse_qsl(body.decode())))
         elif target := self.target():
             self.forward(request, target, body)
@@ -109,10 +109,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         query = dict(urllib.parse.parse_qsl(text, keep_blank_values=True))
         if not query.get("X-Amz-Credential", "").startswith(TEMPORARY_KEYS.access):
             return self.path
-        request = self.command, self.headers["Host"], path
-        if TEMPORARY_KEYS.sign(*request, query) != query or query.pop("X-Amz-Security-Token", "") != SESSION_TOKEN:
+        headers = {name: self.headers[name] for name in query["X-Amz-SignedHeaders"].split(";")}
+        request = self.command, self.headers["Host"], path, query, headers
+        if TEMPORARY_KEYS.sign(*request) != query or query.pop("X-Amz-Security-Token", "") != SESSION_TOKEN:
             return None
-        return f"{path}?{encode(Keys().sign(*request, query))}"
+        return f"{path}?{encode(Keys().sign(*request))}"
 
     def forward(self, request: Request, target: str, body: bytes) -> None:
         if request.fault == "slow":

@@ -6,24 +6,28 @@
 
 use std::time::Duration;
 
+use base64ct::{Base64, Encoding as _};
 use jiff::Timestamp;
+use md5::{Digest as _, Md5};
 use rusty_s3::{S3Action as _, UrlStyle};
 use ureq::http::Method;
 
 use crate::credentials::{CredentialsProvider, ResolvedCredentials};
 use crate::environment::{Environment, regional_endpoint};
-use crate::http::{Client, TextResponse};
-use crate::{Error, ErrorKind, xml};
+use crate::http::{Client, Content, TextResponse};
+use crate::{Error, ErrorKind, options, xml};
 
 const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
 /// A larger difference from the store's clock is reported as the cause of a refusal.
 const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
+const FULL: &str = "the store is full or over its quota; free some space, or raise the quota";
 
 pub(crate) struct Bucket {
     pub(crate) signer: rusty_s3::Bucket,
     /// The prefix from `s3://BUCKET/PREFIX`. Callers use keys that are relative to it.
     prefix: String,
     client: Client,
+    encryption_headers: Vec<(&'static str, String)>,
     /// The source of the credentials with which requests are signed.
     provider: CredentialsProvider,
 }
@@ -51,9 +55,13 @@ impl Bucket {
             None => (regional_endpoint("s3", &region)?, UrlStyle::VirtualHost),
         };
 
+        let style = options::addressing_style(&environment)?.unwrap_or(style);
         let signer = rusty_s3::Bucket::new(endpoint, style, name.to_owned(), region.clone())
             .map_err(|_| {
-                Error::refused("the bucket name is not valid in a host name; check the URL")
+                Error::refused(
+                    "the bucket and the endpoint do not form a host name; check the URL, or set \
+                     AWS_S3_ADDRESSING_STYLE=path",
+                )
             })?;
         // Error messages name the variable that sets the endpoint.
         let variable = environment
@@ -61,6 +69,7 @@ impl Bucket {
             .map_or("AWS_ENDPOINT_URL", |(name, _)| name);
         Ok(Self {
             client: Client::new(signer.base_url(), variable, &environment)?,
+            encryption_headers: options::encryption_headers(&environment)?,
             provider: CredentialsProvider::new(environment, &config, &region)?,
             signer,
             prefix,
@@ -70,11 +79,23 @@ impl Bucket {
     pub(crate) fn put(&self, key: &str, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
         let resolved = self.provider.resolve(Timestamp::now(), timeout)?;
         let key = self.full_key(key);
-        let url = self
-            .signer
-            .put_object(Some(&resolved.credentials), &key)
-            .sign(SIGNATURE_LIFETIME);
-        let content = Some(("application/octet-stream", bytes));
+        let checksum = content_md5(bytes);
+        let mut headers = vec![("content-md5", checksum.as_str())];
+        headers.extend(
+            self.encryption_headers
+                .iter()
+                .map(|(name, value)| (*name, value.as_str())),
+        );
+        let mut action = self.signer.put_object(Some(&resolved.credentials), &key);
+        for &(name, value) in &headers {
+            action.headers_mut().insert(name, value);
+        }
+        let url = action.sign(SIGNATURE_LIFETIME);
+        let content = Some(Content {
+            media_type: "application/octet-stream",
+            headers: &headers,
+            bytes,
+        });
         let response = self.client.send(&Method::PUT, &url, content, timeout)?;
         let response = self.client.read_text(response)?;
 
@@ -102,7 +123,10 @@ impl Bucket {
         // An HTML page comes from the store's web console or from a proxy, and is not a stored
         // object.
         if response.status() == 200 && response.body().mime_type() != Some("text/html") {
-            return self.client.read_body(response.into_body(), bytes_max, into);
+            return match self.client.read_object(response, bytes_max, into)? {
+                None => Ok(()),
+                Some(response) => Err(self.response_error(&response, &resolved, "s3:GetObject")),
+            };
         }
 
         let response = self.client.read_text(response)?;
@@ -132,6 +156,64 @@ impl Bucket {
             return Ok(());
         }
         Err(self.response_error(&response, &resolved, "s3:DeleteObject"))
+    }
+
+    /// Deletes several objects with one request, and returns the keys that were not deleted.
+    pub(crate) fn delete_batch(
+        &self,
+        keys: &[String],
+        timeout: Duration,
+    ) -> Result<Vec<String>, Error> {
+        let mut document = "<Delete><Quiet>true</Quiet>".to_owned();
+        for key in keys {
+            document.extend([
+                "<Object><Key>",
+                &xml::escape(&self.full_key(key)),
+                "</Key></Object>",
+            ]);
+        }
+        document.push_str("</Delete>");
+        let checksum = content_md5(document.as_bytes());
+        let headers = [("content-md5", checksum.as_str())];
+
+        let resolved = self.provider.resolve(Timestamp::now(), timeout)?;
+        let url = rusty_s3::signing::sign(
+            &Timestamp::now(),
+            rusty_s3::Method::Post,
+            self.signer.base_url().clone(),
+            resolved.credentials.key(),
+            resolved.credentials.secret(),
+            resolved.credentials.token(),
+            self.signer.region(),
+            SIGNATURE_LIFETIME.as_secs(),
+            std::iter::once(("delete", "")),
+            headers.into_iter(),
+        );
+        let content = Some(Content {
+            media_type: "application/xml",
+            headers: &headers,
+            bytes: document.as_bytes(),
+        });
+        let response = self.client.send(&Method::POST, &url, content, timeout)?;
+        let response = self.client.read_text(response)?;
+        match self.parse_undeleted(&response.text, keys) {
+            Some(undeleted) if response.status() == 200 => Ok(undeleted),
+            Some(_) | None => Err(self.response_error(&response, &resolved, "s3:DeleteObject")),
+        }
+    }
+
+    /// Returns `None` if the document is incomplete, or names a key that is not among `keys`.
+    fn parse_undeleted(&self, document: &str, keys: &[String]) -> Option<Vec<String>> {
+        if xml::root(document) != "DeleteResult" || !xml::is_complete(document) {
+            return None;
+        }
+        xml::elements(document, "Error")
+            .into_iter()
+            .map(|error| {
+                self.relative_key(error, "Key")
+                    .filter(|key| keys.contains(key))
+            })
+            .collect()
     }
 
     /// Lists one page of the objects below `prefix` whose keys sort after `after`.
@@ -258,19 +340,32 @@ impl Bucket {
         resolved: &ResolvedCredentials,
         permission: &str,
     ) -> Error {
+        let credentials = &resolved.credentials;
+        let secrets = [
+            credentials.token().unwrap_or_default(),
+            credentials.secret(),
+            credentials.key(),
+        ];
+        let advice = self.advice(response, &resolved.source, permission);
+        let mut error = response.to_error(&advice, &secrets);
+        if is_expiry(&response.error_code()) && self.provider.discard_expired() {
+            error.kind = ErrorKind::Unavailable;
+        }
+        error
+    }
+
+    /// Says how to correct a refusal. `source` is the origin of the credentials.
+    fn advice(&self, response: &TextResponse<'_>, source: &str, permission: &str) -> String {
         let bucket = self.signer.name();
-        let source = &resolved.source;
         let code = response.error_code();
         let other_region = response
             .region()
             .filter(|region| region != self.signer.region());
-        let advice = match (response.status(), code.as_str(), other_region) {
+        match (response.status(), code.as_str(), other_region) {
             (_, "NoSuchBucket", _) => {
                 format!("the bucket {bucket} does not exist; create it, or correct the URL")
             }
-            (_, "ExpiredToken" | "TokenRefreshRequired", _) => {
-                // Discarding the cached credentials makes the next request load them again.
-                self.provider.discard_expired();
+            (_, code, _) if is_expiry(code) => {
                 format!("the session token has expired; renew the credentials from {source}")
             }
             (
@@ -280,9 +375,7 @@ impl Bucket {
             ) => {
                 format!("the credentials are not accepted; check {source}")
             }
-            (status, code, _) if status == 507 || code.contains("Quota") => {
-                "the store is full; free some space, or raise the quota".to_owned()
-            }
+            (507, ..) => FULL.to_owned(),
             (300..=400, _, Some(region)) => {
                 format!("the bucket is in the region {region}; set AWS_REGION={region}")
             }
@@ -295,13 +388,61 @@ impl Bucket {
             (_, "", _) => "this is not an answer of the S3 API; check that AWS_ENDPOINT_URL names \
                            the API, and not a console or a proxy"
                 .to_owned(),
-            (401 | 403, ..) => {
-                format!("check {source}, and allow {permission} on the bucket {bucket}")
-            }
-            _ => format!("check the URL, AWS_REGION, AWS_ENDPOINT_URL and {source}"),
-        };
-        response.to_error(&advice)
+            (status, code, _) => match advice_on_feature(code, &response.message()) {
+                Some(advice) => advice.to_owned(),
+                None if matches!(status, 401 | 403) => {
+                    format!("check {source}, and allow {permission} on the bucket {bucket}")
+                }
+                None => "check the bucket's settings, the URL, AWS_REGION and AWS_ENDPOINT_URL"
+                    .to_owned(),
+            },
+        }
     }
+}
+
+/// Recognises a refusal that a feature of the bucket causes. Stores use general codes such as
+/// `AccessDenied` for most of these, so the message is searched too.
+fn advice_on_feature(code: &str, message: &str) -> Option<&'static str> {
+    let text = format!("{code} {message}").to_ascii_lowercase();
+    let mentions = |terms: &[&str]| terms.iter().any(|term| text.contains(term));
+    let advice = if code == "InvalidObjectState" {
+        "the object is in an archive storage class; restore it in the store, and remove the \
+         lifecycle rule that archives the backup"
+    } else if code.starts_with("KMS")
+        || mentions(&["kms:", "kms ", "side encryption", "side-encryption"])
+    {
+        "check AWS_SERVER_SIDE_ENCRYPTION and AWS_SSE_KMS_KEY_ID, and that the KMS key is enabled \
+         and allows kms:GenerateDataKey and kms:Decrypt"
+    } else if mentions(&[
+        "object lock",
+        "objectlock",
+        "worm ",
+        "retention policy",
+        "legal hold",
+    ]) {
+        "the bucket locks its objects; keep backups for at least as long as the lock lasts"
+    } else if code.contains("Quota") || mentions(&[" quota", "cap exceeded", "storage cap"]) {
+        FULL
+    } else if mentions(&[
+        "virtual host",
+        "virtual-host",
+        "secondleveldomain",
+        "pathstyle",
+    ]) {
+        "set AWS_S3_ADDRESSING_STYLE=virtual"
+    } else {
+        return None;
+    };
+    Some(advice)
+}
+
+/// The checksum with which the store verifies a body. Buckets with Object Lock require it.
+fn content_md5(bytes: &[u8]) -> String {
+    Base64::encode_string(&Md5::digest(bytes))
+}
+
+fn is_expiry(code: &str) -> bool {
+    matches!(code, "ExpiredToken" | "TokenRefreshRequired")
 }
 
 fn is_missing(response: &TextResponse<'_>) -> bool {
@@ -311,11 +452,8 @@ fn is_missing(response: &TextResponse<'_>) -> bool {
 /// Whether the store's clock differs too much from this machine's. S3 reports a URL that was signed
 /// with a wrong clock only as `AccessDenied`.
 fn is_clock_skewed(response: &TextResponse<'_>) -> bool {
-    let date = response
-        .header("date")
-        .and_then(|date| jiff::fmt::rfc2822::parse(date).ok());
-    date.is_some_and(|date| {
-        let skew = Timestamp::now().duration_since(date.timestamp());
+    response.time("date").is_some_and(|date| {
+        let skew = Timestamp::now().duration_since(date);
         skew.as_secs().abs() > CLOCK_SKEW_SECONDS_MAX
     })
 }

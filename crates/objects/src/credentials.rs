@@ -14,13 +14,13 @@ use ureq::http::Method;
 use url::{Url, form_urlencoded};
 
 use crate::environment::{Environment, Profile, read_error, regional_endpoint};
-use crate::http::Client;
+use crate::http::{Client, Content};
 use crate::{Error, xml};
 
 /// The time between attempts to renew credentials that are still valid.
 const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
-const NO_CREDENTIALS: &str =
-    "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+const NO_CREDENTIALS: &str = "no credentials were found (container credentials, as on ECS or with EKS Pod Identity, and \
+     instance metadata are not used); set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 
 pub(crate) struct CredentialsProvider {
     environment: Environment,
@@ -121,11 +121,14 @@ impl CredentialsProvider {
         })
     }
 
-    /// Discards temporary credentials that the store has reported as expired.
-    pub(crate) fn discard_expired(&self) {
-        if let Some(web_identity) = &self.web_identity {
-            *web_identity.session.lock() = None;
-        }
+    /// Discards temporary credentials that the store has reported as expired. Returns whether the
+    /// next request gets new ones.
+    pub(crate) fn discard_expired(&self) -> bool {
+        let Some(web_identity) = &self.web_identity else {
+            return false;
+        };
+        *web_identity.session.lock() = None;
+        self.environment.get("AWS_ACCESS_KEY_ID").is_none()
     }
 
     /// Returns the access keys in `profile`, which was read from `file`, or `None` if it has none.
@@ -182,29 +185,32 @@ impl WebIdentity {
         })?;
         let token = std::fs::read_to_string(&self.token_file)
             .map_err(|error| read_error(&self.token_file, "AWS_WEB_IDENTITY_TOKEN_FILE", &error))?;
+        // Some editors begin a file with a byte order mark.
+        let token = token.trim_start_matches('\u{feff}').trim();
         let name = environment.get("AWS_ROLE_SESSION_NAME").unwrap_or("menzil");
         let form = form_urlencoded::Serializer::new(String::new())
             .append_pair("Action", "AssumeRoleWithWebIdentity")
             .append_pair("Version", "2011-06-15")
             .append_pair("RoleArn", role)
             .append_pair("RoleSessionName", name)
-            .append_pair(
-                "WebIdentityToken",
-                // Some editors begin a file with a byte order mark.
-                token.trim_start_matches('\u{feff}').trim(),
-            )
+            .append_pair("WebIdentityToken", token)
             .finish();
-        let content = ("application/x-www-form-urlencoded", form.as_bytes());
+        let content = Content {
+            media_type: "application/x-www-form-urlencoded",
+            headers: &[],
+            bytes: form.as_bytes(),
+        };
         let response = self
             .client
             .send(&Method::POST, &self.endpoint, Some(content), timeout)?;
         let response = self.client.read_text(response)?;
         parse_session(&response.text).ok_or_else(|| {
-            response.to_error(&format!(
+            let advice = format!(
                 "no credentials were issued for the web identity; check the token in {}, \
                  AWS_ROLE_ARN, the role's trust policy and AWS_ENDPOINT_URL_STS",
                 self.token_file.display()
-            ))
+            );
+            response.to_error(&advice, &[token])
         })
     }
 }

@@ -1,12 +1,17 @@
 //! The error type. Invariant: its text contains no control characters.
 
 use std::fmt;
+use std::time::Duration;
 
 /// A failed operation. The text names the store and the fix, and never contains a secret.
 #[derive(Clone, Debug)]
 pub struct Error {
     /// What the caller can do about it.
     pub kind: ErrorKind,
+    /// How long the store has asked the client to wait, or zero.
+    pub retry_after: Duration,
+    /// Whether the endpoint has never answered this process.
+    pub(crate) is_first_contact: bool,
     text: String,
 }
 
@@ -26,7 +31,12 @@ pub enum ErrorKind {
 impl Error {
     pub(crate) fn new(kind: ErrorKind, text: impl AsRef<str>) -> Self {
         let text = text.as_ref().replace(char::is_control, "");
-        Self { kind, text }
+        Self {
+            kind,
+            retry_after: Duration::ZERO,
+            is_first_contact: false,
+            text,
+        }
     }
 
     pub(crate) fn refused(text: impl AsRef<str>) -> Self {
@@ -40,7 +50,8 @@ impl Error {
 
     /// Puts `context` in front of the text.
     pub(crate) fn with_context(self, context: &str) -> Self {
-        Self::new(self.kind, format!("{context}: {self}"))
+        let text = format!("{context}: {self}").replace(char::is_control, "");
+        Self { text, ..self }
     }
 }
 

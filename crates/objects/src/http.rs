@@ -1,13 +1,15 @@
 //! A blocking HTTP client for one endpoint of S3 or of the AWS Security Token Service (STS).
 //!
-//! Invariant: an error never contains the request URL, and quotes only the status and short
-//! identifiers from a response. The URLs contain signatures, which a store may repeat in its
-//! messages.
+//! Invariant: an error never contains the request URL, and quotes only the status, short
+//! identifiers and the redacted message of a response. The URLs contain signatures, which a store
+//! may repeat in its messages.
 
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use menzil_parse::proxy::ProxyRule;
 use menzil_tls::{Authorities, CaValidityError, ServerVerifier, Trust, https_agent};
 use rustls::ClientConfig;
@@ -19,7 +21,7 @@ use ureq::{Agent, AsSendBody, Body, Proxy};
 use url::Url;
 
 use crate::environment::{Environment, read_error};
-use crate::{Error, ErrorKind, read_limited, xml};
+use crate::{Error, ErrorKind, message, read_limited, xml};
 
 /// How long an endpoint may take to connect, or to send or accept the next bytes.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
@@ -29,11 +31,36 @@ const SILENCE_MAX: Duration = Duration::from_secs(12);
 const UPLOAD_BYTES_PER_SECOND: u64 = 256 << 10;
 /// The size limit of an XML response. It allows a listing of 1,000 keys of 1,024 escaped bytes.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
-const IDLE_CONNECTIONS_MAX: usize = 8;
+const IDLE_CONNECTIONS_MAX: usize = 16;
 const NO_HOST: &str = "the host name was not found";
 /// The longest error code or region that is quoted from a response. Signatures and tokens are
 /// longer, so they cannot reach an error message.
 const IDENTIFIER_BYTES_MAX: usize = 40;
+/// An object of up to this size is examined for being an error document.
+const ERROR_BYTES_MAX: usize = 64 << 10;
+/// The error codes of S3 and STS after which a request may succeed, whatever the status is.
+const TEMPORARY_CODES: &[&str] = &[
+    "BadDigest",
+    "IDPCommunicationError",
+    "IncompleteBody",
+    "InternalError",
+    "KMS.ThrottlingException",
+    "OperationAborted",
+    "RequestLimitExceeded",
+    "RequestTimeout",
+    "ServiceUnavailable",
+    "SlowDown",
+    "Throttling",
+    "ThrottlingException",
+];
+
+/// The body of a request, and the headers that describe it.
+#[derive(Clone, Copy)]
+pub(crate) struct Content<'a> {
+    pub(crate) media_type: &'a str,
+    pub(crate) headers: &'a [(&'a str, &'a str)],
+    pub(crate) bytes: &'a [u8],
+}
 
 pub(crate) struct Client {
     agent: Agent,
@@ -41,6 +68,7 @@ pub(crate) struct Client {
     origin: String,
     /// The names of the environment variables that error messages advise the user to check.
     variables: String,
+    has_answered: AtomicBool,
 }
 
 /// A response that has been read as text, such as a listing or an error document.
@@ -66,6 +94,7 @@ impl Client {
             .max_redirects(0)
             .proxy(None)
             .user_agent(concat!("menzil/", env!("CARGO_PKG_VERSION")))
+            .max_idle_connections(IDLE_CONNECTIONS_MAX)
             .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
             .timeout_resolve(Some(SILENCE_MAX))
             .timeout_connect(Some(SILENCE_MAX))
@@ -83,24 +112,33 @@ impl Client {
             agent,
             origin: url.origin().ascii_serialization(),
             variables,
+            has_answered: AtomicBool::new(false),
         })
     }
 
-    /// Sends a request that is safe to repeat. `content` is a media type and a body.
+    /// Sends a request that is safe to repeat.
     pub(crate) fn send(
         &self,
         method: &Method,
         url: &Url,
-        content: Option<(&str, &[u8])>,
+        content: Option<Content<'_>>,
         timeout: Duration,
     ) -> Result<Response<Body>, Error> {
         let send_once = |attempt: Attempt| {
             let mut request = Request::builder().method(method).uri(url.as_str());
-            let Some((media_type, bytes)) = content else {
+            let Some(Content {
+                media_type,
+                headers,
+                bytes,
+            }) = content
+            else {
                 return self.run(request.body(())?, Duration::ZERO, timeout, attempt);
             };
             if matches!(attempt, Attempt::AfterDisconnection) && !bytes.is_empty() {
                 request = request.header("expect", "100-continue");
+            }
+            for &(name, value) in headers {
+                request = request.header(name, value);
             }
             let request = request.header("content-type", media_type).body(bytes)?;
             let upload_time = Duration::from_secs(bytes.len() as u64 / UPLOAD_BYTES_PER_SECOND);
@@ -116,6 +154,7 @@ impl Client {
             }
             result => result,
         }
+        .inspect(|_| self.has_answered.store(true, Ordering::Relaxed))
         .map_err(|error| self.convert_error(&error))
     }
 
@@ -139,12 +178,29 @@ impl Client {
         self.agent.run(config.build())
     }
 
-    pub(crate) fn read_body(
+    /// Reads an object. If the body is an error document instead, the response is returned.
+    pub(crate) fn read_object(
         &self,
-        body: Body,
+        response: Response<Body>,
         bytes_max: u64,
         into: &mut Vec<u8>,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<TextResponse<'_>>, Error> {
+        let (head, body) = response.into_parts();
+        self.read_body(body, bytes_max, into)?;
+        if into.len() <= ERROR_BYTES_MAX
+            && let Ok(text) = str::from_utf8(into)
+            && xml::root(text) == "Error"
+        {
+            return Ok(Some(TextResponse {
+                origin: &self.origin,
+                head,
+                text: text.to_owned(),
+            }));
+        }
+        Ok(None)
+    }
+
+    fn read_body(&self, body: Body, bytes_max: u64, into: &mut Vec<u8>) -> Result<(), Error> {
         let length = body.content_length().unwrap_or(0);
         read_limited(body.into_reader(), length, bytes_max, into).map_err(|error| {
             if error.kind() == io::ErrorKind::FileTooLarge {
@@ -206,7 +262,9 @@ impl Client {
             _ => "the connection failed".to_owned(),
         };
         let text = format!("{origin} is unavailable: {reason}; check {variables} and the network");
-        Error::new(ErrorKind::Unavailable, text)
+        let mut error = Error::new(ErrorKind::Unavailable, text);
+        error.is_first_contact = !self.has_answered.load(Ordering::Relaxed);
+        error
     }
 }
 
@@ -234,38 +292,72 @@ impl TextResponse<'_> {
             .filter(|name| is_identifier(name))
     }
 
-    /// Converts this response to an error. `advice` is included unless the failure is temporary.
-    pub(crate) fn to_error(&self, advice: &str) -> Error {
-        let status = self.status();
-        let code = self.error_code();
-        let (kind, advice) = match (status, code.as_str()) {
-            // Unlike other server errors, 507 Insufficient Storage is not solved by a retry.
-            (507, _) => (ErrorKind::Refused, advice),
-            (408 | 429 | 500.., _)
-            | (
-                _,
-                "RequestTimeout"
-                | "IncompleteBody"
-                | "OperationAborted"
-                | "SlowDown"
-                | "Throttling"
-                | "IDPCommunicationError",
-            ) => (
+    /// The store's explanation, which may contain secrets.
+    pub(crate) fn message(&self) -> String {
+        xml::text(&self.text, "Message").unwrap_or_default()
+    }
+
+    /// The time in a header such as `Date`.
+    pub(crate) fn time(&self, header: &str) -> Option<Timestamp> {
+        Some(
+            jiff::fmt::rfc2822::parse(self.header(header)?)
+                .ok()?
+                .timestamp(),
+        )
+    }
+
+    /// Converts this response to an error that contains none of `secrets`. `advice` is included
+    /// unless the failure is temporary.
+    pub(crate) fn to_error(&self, advice: &str, secrets: &[&str]) -> Error {
+        let (kind, advice) = if self.is_temporary() {
+            (
                 ErrorKind::Unavailable,
                 "the service is failing or overloaded; check its status",
-            ),
-            _ => (ErrorKind::Refused, advice),
+            )
+        } else {
+            (ErrorKind::Refused, advice)
         };
+        let answer = format!(
+            "{} answered {} {}",
+            self.origin,
+            self.status(),
+            self.error_code()
+        );
+        let answer = answer.trim_end();
+        let message = message::redact(&self.message(), secrets);
+        let text = if message.contains(char::is_alphanumeric) {
+            format!("{answer} ({message}): {advice}")
+        } else {
+            format!("{answer}: {advice}")
+        };
+        let mut error = Error::new(kind, text);
+        error.retry_after = self.retry_after().unwrap_or_default();
+        error
+    }
 
-        let status_and_code = format!("{status} {code}");
-        Error::new(
-            kind,
-            format!(
-                "{} answered {}: {advice}",
-                self.origin,
-                status_and_code.trim_end()
-            ),
-        )
+    fn is_temporary(&self) -> bool {
+        match (self.status(), xml::root(&self.text)) {
+            // A retry does not solve 501 Not Implemented or 507 Insufficient Storage.
+            (501 | 507, _) => false,
+            // A store can fail after it has sent the status 200.
+            (408 | 429 | 500.., _) | (200, "Error" | "ErrorResponse") => true,
+            (200, "ListBucketResult" | "DeleteResult" | "AssumeRoleWithWebIdentityResponse") => {
+                !xml::is_complete(&self.text)
+            }
+            _ => TEMPORARY_CODES.contains(&self.error_code().as_str()),
+        }
+    }
+
+    /// Parses `Retry-After`, which has a number of seconds or a time.
+    fn retry_after(&self) -> Option<Duration> {
+        if let Ok(seconds) = self.header("retry-after")?.parse() {
+            return Some(Duration::from_secs(seconds));
+        }
+        let now = self.time("date").unwrap_or_else(Timestamp::now);
+        self.time("retry-after")?
+            .duration_since(now)
+            .try_into()
+            .ok()
     }
 }
 

@@ -5,11 +5,15 @@
 
 mod bucket;
 mod credentials;
+mod deletion;
 mod directory;
 mod environment;
 mod error;
 mod http;
 mod location;
+mod message;
+mod options;
+mod retry;
 #[cfg(test)]
 mod tests;
 mod xml;
@@ -25,12 +29,12 @@ use directory::Directory;
 use environment::Environment;
 pub use error::{Error, ErrorKind};
 use location::Location;
+use retry::Policy;
+pub use retry::{Backoff, Retries};
 
 /// The default time limit of a request. It is long enough for eight concurrent transfers of 8 MiB
 /// on a link of 1 Mbit/s. The HTTP client has a much shorter limit for a store that sends nothing.
 const TIMEOUT: Duration = Duration::from_mins(10);
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// A bucket with a prefix, or a directory. Clones share their connections and credentials.
 ///
@@ -40,7 +44,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 pub struct Store {
     name: Arc<str>,
     backend: Backend,
-    retries: u32,
+    policy: Policy,
     timeout: Duration,
 }
 
@@ -60,6 +64,7 @@ impl Store {
     fn open_in(location: &str, environment: Environment) -> Result<Self, Error> {
         let location = Location::parse(location)?;
         let name = location.to_string();
+        let policy = Policy::new(&environment)?;
         let backend = match location {
             Location::Directory(root) => Backend::Directory(Arc::new(Directory::new(root))),
             Location::Bucket { bucket, prefix } => {
@@ -70,7 +75,7 @@ impl Store {
         Ok(Self {
             name: name.into(),
             backend,
-            retries: 0,
+            policy,
             timeout: TIMEOUT,
         })
     }
@@ -83,10 +88,30 @@ impl Store {
         }
     }
 
-    /// Sets how often a request is repeated after [`ErrorKind::Unavailable`]. The default is 0.
+    /// Sets how long a request is retried after [`ErrorKind::Unavailable`].
     #[must_use]
-    pub fn with_retries(self, retries: u32) -> Self {
-        Self { retries, ..self }
+    pub fn with_patience(mut self, patience: Duration) -> Self {
+        self.policy.patience = patience;
+        self
+    }
+
+    /// Adds a condition that ends the retries. The request then returns its last error.
+    #[must_use]
+    pub fn with_cancel(mut self, is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        self.policy.cancellations.push(Arc::new(is_cancelled));
+        self
+    }
+
+    /// Sets the function that is told from time to time why a request is being retried.
+    #[must_use]
+    pub fn with_observer(mut self, observer: impl Fn(&str) + Send + Sync + 'static) -> Self {
+        self.policy.observer = Some(Arc::new(observer));
+        self
+    }
+
+    /// The retries of this store and its clones.
+    pub fn retries(&self) -> &Arc<Retries> {
+        &self.policy.retries
     }
 
     /// Limits the time of each request to a bucket.
@@ -200,21 +225,10 @@ impl Store {
         key: &str,
         mut attempt: impl FnMut() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let mut retries = self.retries;
-        let mut backoff = BACKOFF_MIN;
-        loop {
-            match attempt() {
-                Ok(value) => return Ok(value),
-                Err(error) if error.kind == ErrorKind::Unavailable && retries > 0 => {}
-                Err(error) => {
-                    let root = self.name.trim_end_matches('/');
-                    return Err(error.with_context(&format!("cannot {verb} {root}/{key}")));
-                }
-            }
-            std::thread::sleep(backoff);
-            retries -= 1;
-            backoff = BACKOFF_MAX.min(backoff * 2);
-        }
+        let root = self.name.trim_end_matches('/');
+        self.policy.run(|| {
+            attempt().map_err(|error| error.with_context(&format!("cannot {verb} {root}/{key}")))
+        })
     }
 }
 

@@ -25,6 +25,33 @@ pub(crate) fn text(document: &str, name: &str) -> Option<String> {
     Some(text)
 }
 
+pub(crate) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+}
+
+/// The name of the root element, or an empty string if the text does not start like XML.
+pub(crate) fn root(document: &str) -> &str {
+    let document = document.trim_start();
+    let rest = match document.strip_prefix("<?xml") {
+        Some(rest) => rest.split_once("?>").unwrap_or_default().1,
+        None => document,
+    };
+    let tag = rest.trim_start().strip_prefix('<').unwrap_or_default();
+    tag.split(['>', '/', ' ', '\r', '\n'])
+        .next()
+        .unwrap_or_default()
+}
+
+/// Whether the document reaches the end of its root element.
+pub(crate) fn is_complete(document: &str) -> bool {
+    let document = document.trim_end();
+    let is_empty_root = document.ends_with("/>")
+        && document.matches('<').count() == 1 + document.matches("<?").count();
+    is_empty_root || document.ends_with(&format!("</{}>", root(document)))
+}
+
 fn decode_entity(entity: &str) -> Option<char> {
     match entity {
         "amp" => Some('&'),

@@ -157,7 +157,7 @@ fn a_web_identity_is_cached_and_renewed() {
     );
 
     mock.answer(400, &error("ExpiredToken"));
-    assert_fails(store.delete("x"), Refused, "AWS_ROLE_ARN");
+    assert_fails(store.delete("x"), Unavailable, "AWS_ROLE_ARN");
     issue(&sts, "third", 3600);
     assert_eq!(signed_with(&mock, &store), "third us-east-1");
 }

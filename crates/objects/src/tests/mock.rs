@@ -43,11 +43,17 @@ impl Mock {
     }
 
     pub(super) fn store(&self) -> Store {
-        self.store_with(&[
+        self.signed_store(&[])
+    }
+
+    /// A store with access keys and further variables.
+    pub(super) fn signed_store(&self, variables: &[(&str, &str)]) -> Store {
+        let keys = [
             ("AWS_ACCESS_KEY_ID", "key"),
             ("AWS_SECRET_ACCESS_KEY", "hidden-secret"),
             ("AWS_SESSION_TOKEN", "hidden-token"),
-        ])
+        ];
+        self.store_with(&[&keys, variables].concat())
     }
 
     pub(super) fn store_with(&self, variables: &[(&str, &str)]) -> Store {

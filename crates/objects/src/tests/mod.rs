@@ -5,6 +5,8 @@ mod credentials;
 mod directory;
 mod location;
 mod mock;
+mod requests;
+mod retry;
 
 use crate::environment::Environment;
 use crate::{Error, ErrorKind, Store};
@@ -17,8 +19,10 @@ fn environment(variables: &[(&str, &str)]) -> Environment {
     Environment(variables.collect())
 }
 
+/// Opens a store that makes one attempt, unless the variables say otherwise.
 fn open(location: &str, variables: &[(&str, &str)]) -> Result<Store, Error> {
-    Store::open_in(location, environment(variables))
+    let variables = [&[("AWS_MAX_ATTEMPTS", "1")], variables].concat();
+    Store::open_in(location, environment(&variables))
 }
 
 fn keys(store: &Store, prefix: &str, after: &str) -> Result<Vec<String>, Error> {
