@@ -1,6 +1,7 @@
 //! The error type of backups and restores.
 
 use std::path::Path;
+use std::time::Duration;
 use std::{fmt, io};
 
 use menzil_journal::backup::BackupError;
@@ -13,16 +14,40 @@ pub enum Error {
     /// A backup needs another key or release, or has no base (full copy). Other backups may still
     /// be of use.
     Unreadable(String),
+    /// A restore would lose records, so it needs the option `--partial`.
+    Incomplete(String),
+    /// Several backups have clients' writes, so a restore needs the option `--from`.
+    Ambiguous(String),
+    /// The server has no key, although its earlier backup or another one in the store is encrypted.
+    EncryptionRemoved,
     /// The backup does not cover the restore point.
     PointNotCovered,
     /// The upload cannot continue from its position, because the journal has discarded data that
     /// was not uploaded, or the store has changed unexpectedly. A cancelled job also returns this.
     CannotResume,
-    /// Any other failure, such as an I/O error or an unavailable store.
+    /// The backup's directory shares a file system with the data, which needs the remaining space.
+    DataDiskShort,
+    /// The store has refused a request, or has stayed unavailable while the request was retried.
+    Store(menzil_objects::Error),
+    /// Any other failure, such as an I/O error.
     Other(String),
 }
 
 impl Error {
+    /// Whether the store was unavailable, so that the same request may succeed later.
+    pub fn is_temporary(&self) -> bool {
+        matches!(self, Self::Store(error) if error.kind == menzil_objects::ErrorKind::Unavailable)
+    }
+
+    /// How long the store has asked its clients to wait, or zero.
+    pub(crate) fn retry_after(&self) -> Duration {
+        if let Self::Store(error) = self {
+            error.retry_after
+        } else {
+            Duration::ZERO
+        }
+    }
+
     /// Returns a function for `map_err` that adds `path` to an error.
     pub(crate) fn with_path<E: fmt::Display>(path: &Path) -> impl Fn(E) -> Self {
         move |error| Self::Other(format!("{}: {error}", path.display()))
@@ -33,13 +58,23 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Damaged { key, what } => write!(f, "object {key} {what}"),
+            Self::DataDiskShort => f.write_str(
+                "uploads are paused, because the backup shares a file system with the data \
+                 directory and would raise the disk alarm; free some space, or move the backup",
+            ),
+            Self::Store(error) => error.fmt(f),
             Self::PointNotCovered => {
                 f.write_str("the restore point is outside the range of the backup")
             }
             Self::CannotResume => f.write_str(
                 "the journal reclaimed segments that were not uploaded yet, or received a snapshot",
             ),
-            Self::Unreadable(text) | Self::Other(text) => f.write_str(text),
+            Self::EncryptionRemoved => f.write_str(
+"nothing is uploaded, because earlier backups are encrypted and this server has no key: \
+                 set backup_key_file, or set backup_allow_unencrypted=true to upload in plain text"),
+Self::Unreadable(text) | Self::Ambiguous(text) | Self::Incomplete(text) | Self::Other(text) => {
+                f.write_str(text)
+            }
         }
     }
 }
@@ -48,7 +83,7 @@ impl std::error::Error for Error {}
 
 impl From<menzil_objects::Error> for Error {
     fn from(error: menzil_objects::Error) -> Self {
-        Self::Other(error.to_string())
+        Self::Store(error)
     }
 }
 

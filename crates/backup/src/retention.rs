@@ -35,13 +35,10 @@ pub(crate) fn delete_before(
     oldest_retained: &BaseName,
     is_cancelled: &AtomicBool,
 ) -> Result<(), Error> {
-    let delete = |key: String| {
-        if is_cancelled.load(Ordering::Relaxed) {
-            // The uploader uses this error for a cancelled job.
-            return Err(Error::CannotResume);
-        }
-        archive.delete(&key)
-    };
+    if is_cancelled.load(Ordering::Relaxed) {
+        // The uploader uses this error for a cancelled job.
+        return Err(Error::CannotResume);
+    }
     let bases = archive.list_bases(id, None)?;
     let manifest = read_merged_manifest(archive, id, oldest_retained, &bases)?;
     let expired: Vec<_> = bases
@@ -57,26 +54,41 @@ pub(crate) fn delete_before(
         )));
     }
 
+    let sizes = archive.list_blocks(id, 0..=oldest_retained.number)?;
+    let mut blocks = manifest.blocks.iter();
+    if let Some(block) =
+        blocks.find(|block| sizes.get(&block.name) != Some(&archive.stored_bytes(block)))
+    {
+        let key = block_key(id, &block.name);
+        let what = "is missing or has the wrong size, so older bases are kept";
+        return Err(Error::Damaged { key, what });
+    }
     let needed: BTreeSet<String> = manifest
         .blocks
         .into_iter()
         .map(|block| block.name)
         .collect();
-    let listed = BTreeSet::from_iter(archive.list_blocks(id, 0..=oldest_retained.number)?);
-    if let Some(name) = needed.difference(&listed).next() {
-        let key = block_key(id, name);
-        let what = "is missing, so older bases are kept";
-        return Err(Error::Damaged { key, what });
-    }
+    let listed: BTreeSet<String> = sizes.into_keys().collect();
 
-    expired.iter().try_for_each(|base| delete(base.key(id)))?;
-    listed
+    for (index, base) in expired.iter().enumerate() {
+        if let Err(error) = archive.delete(&base.key(id)) {
+            // This base stays, for example because it is locked, and so must everything that it
+            // needs. The bases before it are gone, so their objects can still be deleted.
+            if index > 0 && !error.is_temporary() {
+                delete_before(archive, id, base, is_cancelled)?;
+            }
+            return Err(error);
+        }
+    }
+    let unused: Vec<_> = listed
         .difference(&needed)
-        .try_for_each(|name| delete(block_key(id, name)))?;
+        .map(|name| block_key(id, name))
+        .collect();
+    let deleted_blocks = archive.delete_all(&unused);
     // The last log object before the base stays, because it may be the end of the log, from which
     // the upload resumes after a restart.
     let end = oldest_retained.log_start().saturating_previous();
-    delete_log_before(archive, id, end, &delete)
+    deleted_blocks.and(delete_log_before(archive, id, end))
 }
 
 /// Reads the manifest of `base`, and adds the blocks of any other base with the same number. An
@@ -98,29 +110,27 @@ fn read_merged_manifest(
     Ok(manifest)
 }
 
-/// Calls `delete` with the key of each log object before `end`.
-fn delete_log_before(
-    archive: &Archive,
-    id: &str,
-    end: LogPosition,
-    delete: &dyn Fn(String) -> Result<(), Error>,
-) -> Result<(), Error> {
-    let mut from = LogPosition::default();
-
-    loop {
-        let mut logs = Vec::new();
-        archive.for_each_log(id, from, &mut |log, _| {
+/// Deletes the log objects before `end`. It continues after a refusal, and returns the first one.
+fn delete_log_before(archive: &Archive, id: &str, end: LogPosition) -> Result<(), Error> {
+    let mut next_page = Some(LogPosition::default());
+    let mut result = Ok(());
+    while let Some(from) = next_page.take() {
+        let mut keys = Vec::new();
+        archive.for_each_log_key(id, from, &mut |log, key, _| {
             if log.position() >= end {
                 return false;
             }
-            logs.push(log);
-            logs.len() < PAGE_KEYS_MAX
+            if keys.len() >= PAGE_KEYS_MAX && log.position() > from {
+                next_page = Some(log.position());
+                return false;
+            }
+            keys.push(key.to_owned());
+            true
         })?;
-        logs.iter().try_for_each(|log| delete(log.key(id)))?;
-        // A full page means that the store may have more expired objects.
-        match logs.get(PAGE_KEYS_MAX - 1) {
-            Some(last) => from = last.position(),
-            None => return Ok(()),
+        match archive.delete_all(&keys) {
+            Err(error) if error.is_temporary() => return Err(error),
+            deleted => result = result.and(deleted),
         }
     }
+    result
 }
