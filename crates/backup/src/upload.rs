@@ -11,7 +11,7 @@
 //! |---|---|---|
 //! | Connecting | Finds where the store's log ends ([`resume`]) | Following, or Waiting after an error |
 //! | Following | Uploads batches ([`log`]) and starts jobs ([`jobs`]) | Finishing, or Waiting if the log cannot continue |
-//! | Waiting | Sleeps for at most [`PAUSE_MAX`] | Connecting |
+//! | Waiting | Backs off ([`attempts`]) | Connecting |
 //! | Finishing | Commits and uploads the rest, because the server is stopping | The thread ends |
 //!
 //! A failed upload of a log object is repeated without leaving Following. A new generation cannot
@@ -28,21 +28,26 @@
 //!   overlap, because committed bytes never change.
 //! - An interrupted base is never restored, because its manifest is uploaded last.
 //! - Retention cannot delete a block that a new base reuses, because the two jobs never run at the
-//!   same time, and retention always keeps the newest base.
+//!   same time, and retention always keeps the newest base, and one that [`crate::verify`] has
+//!   found intact.
 //! - Two processes do not overwrite each other's log objects or manifests, whose keys contain a
 //!   random number of the process. A process that finds an unknown number takes a new backup ID.
 
+mod attempts;
 mod base;
+mod counter;
 mod jobs;
 mod log;
 mod observe;
+mod pause;
 mod reporter;
 mod resume;
+mod tracker;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use menzil_ingest::Ingest;
 use menzil_journal::OsDisk;
@@ -51,19 +56,26 @@ use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 
 use crate::archive::Archive;
+use crate::data_disk::{self, DataDisk};
 use crate::error::Error;
 use crate::identity::Identity;
 use crate::names::new_run_id;
+use crate::rivals::Rivals;
 use crate::status::Monitor;
+use crate::verify::Verifier;
+use attempts::Attempts;
+pub use counter::Start;
 use jobs::{JobThread, Jobs};
 use log::LogUploader;
+use pause::Pause;
 use reporter::Reporter;
+pub use tracker::{DirectoryContents, VANISHED_FILE, has_used_store, record_start};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 const POLL_WHILE_FINISHING_EVERY: Duration = Duration::from_millis(10);
-/// The limit of the backoff's exponent, which prevents an overflow.
-const PAUSE_DOUBLINGS_MAX: u32 = 8;
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// How long a request of this thread is retried before the thread gets its error. The thread then
+/// stores the lag and adjusts what the journal retains, and tries again.
+const LOG_PATIENCE: Duration = Duration::from_secs(2);
 /// The maximum bytes that the journal retains for the upload of the log. Beyond that, a new base is
 /// quicker to upload.
 const LOG_BYTES_MAX: u64 = 1 << 30;
@@ -94,6 +106,7 @@ pub fn commit_all(node: &Node) {
 impl Uploader<'_> {
     /// Sets the first status, so that the backup never looks turned off.
     pub fn set_initial_status(archive: &Archive, monitor: &Monitor) {
+        *monitor.retries.lock() = Arc::clone(archive.store.retries());
         monitor.update(|status| {
             status.url = archive.to_string();
             status.is_encrypted = archive.envelope.is_encrypted();
@@ -102,8 +115,16 @@ impl Uploader<'_> {
     }
 
     /// Runs the backup. Returns once the server is stopping and the store has everything or has
-    /// failed.
+    /// refused it.
     pub fn run(&self) {
+        if DataDisk::shared_with(self.archive, self.node).is_some() {
+            menzil_base::log::warn(
+                "backup_url is on the file system of the data directory: it would be lost with that disk, and pauses when space is short",
+                &[],
+            );
+        }
+        let archive = &self.archive.with_patience(LOG_PATIENCE);
+        let log_uploader = Uploader { archive, ..*self };
         let mut tail = self.node.journal.tail();
         let member = self.node.cluster.as_ref().map(Cluster::local_id);
         // The stored backup ID is valid only for the same encryption key and cluster member.
@@ -115,10 +136,14 @@ impl Uploader<'_> {
         let identity = Identity::load(&self.node.settings.data_dir, &key_and_member);
         let mut reporter = Reporter::new(self, identity);
         let run = new_run_id();
-        for failures in 0.. {
+        let survey_interval = Duration::from_secs(self.node.settings.backup_verify_seconds);
+        Rivals::start(self.archive, &self.monitor.histories, survey_interval);
+        Verifier::start(self.archive, &self.monitor.inventory, &self.node.settings);
+        let mut attempts = Attempts::new(self);
+        loop {
             let is_last_attempt = self.is_stopping();
             tail.set_retained_bytes_max(self.log_pin_bytes_max());
-            let result = resume::resume_upload(self, &mut tail, &mut reporter, run)
+            let result = resume::resume_upload(&log_uploader, &mut tail, &mut reporter, run)
                 .and_then(|(log, jobs)| self.follow(log, jobs, &mut tail, &mut reporter));
             match result {
                 Ok(()) => break,
@@ -127,13 +152,14 @@ impl Uploader<'_> {
                 Err(Error::CannotResume) if !is_last_attempt => thread::sleep(POLL_EVERY),
                 Err(error) => {
                     reporter.record_log_error(&error);
-                    if is_last_attempt {
+                    if attempts.wait_after(error).is_err() {
                         break;
                     }
-                    self.pause(failures);
                 }
             }
         }
+        self.monitor.inventory.lock().is_closed = true;
+        reporter.history.finish();
         // Dropping the tail would release its pin, and the last checkpoint could then free segments
         // that the next start has yet to upload.
         std::mem::forget(tail);
@@ -147,21 +173,27 @@ impl Uploader<'_> {
         tail: &mut Tail<'_>,
         reporter: &mut Reporter<'_>,
     ) -> Result<(), Error> {
-        let is_cancelled = AtomicBool::new(false);
+        let is_cancelled = Arc::new(AtomicBool::new(false));
+        let archive = &self.job_archive(Arc::clone(&is_cancelled));
+        let job_uploader = Uploader { archive, ..*self };
         thread::scope(|scope| {
             let mut job_thread = JobThread::new(scope, &is_cancelled);
             let mut is_finishing = false;
+            let mut pause = Pause::default();
             let mut follow = || loop {
                 if self.is_stopping() && !is_finishing {
                     is_finishing = true;
+                    jobs.forget_failures();
                     commit_all(self.node);
                 }
-                let is_caught_up = log.advance(tail, reporter, &mut jobs, is_finishing)?;
-                jobs.advance(self, &mut job_thread, &log, reporter)?;
-                if is_finishing && is_caught_up && jobs.can_stop() {
+                let is_paused = pause.update(&job_uploader, tail, reporter);
+                let is_caught_up =
+                    !is_paused && log.advance(tail, reporter, &mut jobs, is_finishing)?;
+                jobs.advance(&job_uploader, &mut job_thread, &log, reporter)?;
+                if is_finishing && is_caught_up && jobs.can_stop(self) {
                     return Ok(());
                 }
-                if is_caught_up || !log.is_due(tail) {
+                if is_paused || is_caught_up || !log.is_due(tail) {
                     thread::sleep(if is_finishing {
                         POLL_WHILE_FINISHING_EVERY
                     } else {
@@ -170,10 +202,20 @@ impl Uploader<'_> {
                 }
             };
             let result = follow();
+            self.monitor.inventory.lock().is_connected = false;
             // The scope waits for the job's thread, so a running job is told to stop.
             is_cancelled.store(true, Ordering::Relaxed);
             result
         })
+    }
+
+    /// Returns the archive for jobs, whose retries end when the job is cancelled.
+    fn job_archive(&self, is_cancelled: Arc<AtomicBool>) -> Archive {
+        let mut archive = self.archive.clone();
+        archive.data_disk = DataDisk::shared_with(self.archive, self.node);
+        archive
+            .with_logged_retries()
+            .with_cancel(move || is_cancelled.load(Ordering::Relaxed))
     }
 
     fn is_stopping(&self) -> bool {
@@ -183,22 +225,11 @@ impl Uploader<'_> {
     /// Returns how many bytes one pin may keep in the journal: a quarter of the disk space that is
     /// left before the disk alarm.
     fn pin_bytes_max(&self) -> u64 {
-        let usage = self.node.alarms.usage();
-        let free = self.node.journal.free_bytes().unwrap_or(usage.disk_free);
-        free.saturating_sub(usage.disk_free_limit) / 4
+        data_disk::spare_bytes(self.node) / 4
     }
 
     /// Returns how many bytes the journal may keep for the log.
     fn log_pin_bytes_max(&self) -> u64 {
         self.pin_bytes_max().min(LOG_BYTES_MAX)
-    }
-
-    /// Waits after a failure with exponential backoff, unless the server is stopping.
-    fn pause(&self, failures: u32) {
-        let backoff = POLL_EVERY * 2_u32.pow(failures.min(PAUSE_DOUBLINGS_MAX));
-        let until = Instant::now() + backoff.min(PAUSE_MAX);
-        while Instant::now() < until && !self.is_stopping() {
-            thread::sleep(POLL_EVERY / 2);
-        }
     }
 }

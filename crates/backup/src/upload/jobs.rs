@@ -3,7 +3,7 @@
 //! while another thread uploads the *log* of changes. A *generation* is a part of that log without
 //! a gap.
 //!
-//! Invariant: only an upload makes a job due, so an idle server makes no requests.
+//! Invariant: only an upload, damage or an operator's request makes a job due.
 
 use std::sync::atomic::AtomicBool;
 use std::thread::{Builder, Scope, ScopedJoinHandle};
@@ -16,10 +16,12 @@ use super::Uploader;
 use super::base::BaseUpload;
 use super::log::LogUploader;
 use super::reporter::Reporter;
+use crate::data_disk::DataDisk;
 use crate::error::Error;
 use crate::format::Manifest;
 use crate::names::BaseName;
 use crate::retention;
+use crate::verify::Inventory;
 
 /// A new base is due when the log since the last base reaches this size or this number of objects.
 /// That limits how much a restore has to replay.
@@ -29,9 +31,8 @@ const LOG_OBJECTS_PER_BASE: u64 = 10_000;
 /// take `BASES_PER_RETENTION_PERIOD` bases.
 const BASE_AGE_MS_MAX: u64 = 24 * 3600 * 1000;
 const BASES_PER_RETENTION_PERIOD: u64 = 4;
-/// A base reuses the unchanged data objects (*blocks*) of the previous base. This is the interval
-/// between checks that the object store still has those blocks.
-const CHECK_BLOCKS_EVERY: Duration = Duration::from_hours(1);
+/// The wait before a repair doubles this often, to about an hour, while each repair is damaged too.
+const REPAIR_DOUBLINGS_MAX: u32 = 13;
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DOUBLINGS_MAX: u32 = 8;
 const RETRY_MAX: Duration = Duration::from_mins(1);
@@ -51,10 +52,10 @@ pub(super) struct Jobs {
     /// The number of consecutive bases that have failed.
     failures: u32,
     retry_at: Instant,
-    /// When a base last verified that the store still has the blocks that it reuses.
-    blocks_checked_at: Option<Instant>,
-    /// Whether the running base checks that the store still has the blocks that it reuses.
-    is_checking_blocks: bool,
+    /// The earliest time for a base that repairs damage.
+    repair_at: Instant,
+    /// Whether the running base reuses nothing of its predecessor.
+    is_base_full: bool,
     is_retention_due: bool,
     /// The oldest base that the last retention job was told to keep.
     last_retention_base: Option<BaseName>,
@@ -94,8 +95,8 @@ impl Jobs {
             is_base_due: false,
             failures: 0,
             retry_at: Instant::now(),
-            blocks_checked_at: None,
-            is_checking_blocks: false,
+            repair_at: Instant::now(),
+            is_base_full: false,
             is_retention_due: false,
             last_retention_base: None,
         }
@@ -113,9 +114,15 @@ impl Jobs {
     }
 
     /// Returns whether the uploader can stop without waiting for a base: either the generation has
-    /// a base, or an attempt to upload one has failed.
-    pub(super) fn can_stop(&self) -> bool {
-        self.has_base() || self.failures > 0
+    /// an undamaged base, or an attempt to upload one has failed.
+    pub(super) fn can_stop(&self, uploader: &Uploader<'_>) -> bool {
+        (self.has_base() && !uploader.monitor.inventory.lock().is_damaged()) || self.failures > 0
+    }
+
+    /// Allows another base at once. A shutdown makes one more attempt, whatever has failed before.
+    pub(super) fn forget_failures(&mut self) {
+        self.failures = 0;
+        self.retry_at = Instant::now();
     }
 
     /// Records that the log has grown by `bytes` to `object_count` objects, which can make jobs
@@ -129,7 +136,8 @@ impl Jobs {
         let log_bytes_max = LOG_BYTES_PER_BASE.max(2 * self.reread_bytes);
         let is_log_long =
             self.log_bytes >= log_bytes_max || object_count >= first_log + LOG_OBJECTS_PER_BASE;
-        self.is_base_due |= is_log_long || system_ms() >= self.base_completed_ms + age_ms_max;
+        self.is_base_due |=
+            is_log_long || system_ms().abs_diff(self.base_completed_ms) >= age_ms_max;
         self.is_retention_due = true;
     }
 
@@ -146,6 +154,15 @@ impl Jobs {
                 |_| Error::Other("a thread failed: this is a bug, please report it".into());
             self.record_outcome(uploader, job.join().map_err(panicked)?, reporter);
         }
+        {
+            let mut inventory = uploader.monitor.inventory.lock();
+            if inventory.is_log_end_lost && self.may_repair(&inventory) {
+                return Err(Error::CannotResume);
+            }
+            inventory.uploaded_until_ms = reporter
+                .log_behind_since_ms
+                .unwrap_or(reporter.caught_up_at_ms);
+        }
         if job_thread.running.is_some() {
             return Ok(());
         }
@@ -153,7 +170,10 @@ impl Jobs {
         let thread = Builder::new().name("backup-base".to_owned());
         let id = log.id.clone();
         let is_cancelled = job_thread.is_cancelled;
-        let needs_base = !self.has_base() || (self.is_base_due && !uploader.is_stopping());
+        if let Some(disk) = &uploader.archive.data_disk {
+            self.is_base_due |= disk.needs_base(self.log_bytes);
+        }
+        let needs_base = self.needs_base(uploader);
 
         if let Some(oldest_kept) = self.take_due_retention(uploader) {
             job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
@@ -177,21 +197,56 @@ impl Jobs {
         Ok(())
     }
 
+    fn may_repair(&self, inventory: &Inventory) -> bool {
+        inventory.consecutive_repairs == 0 || Instant::now() >= self.repair_at
+    }
+
+    fn needs_base(&self, uploader: &Uploader<'_>) -> bool {
+        let inventory = uploader.monitor.inventory.lock();
+        if !self.has_base() {
+            return true;
+        }
+        if uploader.is_stopping() {
+            return inventory.is_damaged();
+        }
+        let is_repair_due = inventory.is_damaged() && self.may_repair(&inventory);
+        self.is_base_due || is_repair_due || inventory.needs_full_base()
+    }
+
     /// Clears the request for retention. If a retention job has to run, returns the oldest base
     /// that it must keep.
     fn take_due_retention(&mut self, uploader: &Uploader<'_>) -> Option<BaseName> {
-        let expired_count = retention::count_expired_bases(
-            &self.bases,
-            system_ms().saturating_sub(retention_ms(uploader)),
-        );
-        let is_retention_due = std::mem::take(&mut self.is_retention_due);
+        let is_disk_short = uploader
+            .archive
+            .data_disk
+            .as_ref()
+            .is_some_and(DataDisk::is_short);
+        let cutoff_ms = if is_disk_short {
+            u64::MAX
+        } else {
+            system_ms().saturating_sub(retention_ms(uploader))
+        };
+        let expired_count = retention::count_expired_bases(&self.bases, cutoff_ms);
+        self.is_retention_due |= is_disk_short;
+        let mut inventory = uploader.monitor.inventory.lock();
+        // Damaged restore points expire on an idle server too, which ends their report.
+        let is_retention_due =
+            std::mem::take(&mut self.is_retention_due) || inventory.has_older_damage();
         if !is_retention_due || !self.has_base() {
             return None;
         }
 
-        let oldest_kept = *self.bases.get(expired_count)?;
+        let wanted = *self.bases.get(expired_count)?;
+        let oldest_kept = inventory.oldest_base_to_keep(&wanted);
+        // The request remains until the verification has caught up.
+        self.is_retention_due = oldest_kept != Some(wanted);
+        let oldest_kept = oldest_kept?;
         let has_already_run = self.last_retention_base == Some(oldest_kept);
-        (!has_already_run).then_some(oldest_kept)
+        if has_already_run {
+            return None;
+        }
+        inventory.expire_before(&oldest_kept);
+        Some(oldest_kept)
     }
 
     fn begin_base<'a>(
@@ -205,14 +260,19 @@ impl Jobs {
             "a base belongs to the generation of its log"
         );
 
-        let previous = self.bases.last().copied();
+        let inventory = uploader.monitor.inventory.lock();
+        self.is_base_full = inventory.needs_full_base();
+        let previous = if self.is_base_full {
+            None
+        } else {
+            self.newest_base()
+        };
         self.log_bytes = 0;
-        self.is_checking_blocks = self.is_block_check_due();
         BaseUpload {
             uploader,
             id: log.id.clone(),
             name: BaseName {
-                number: previous.map_or(1, |base| base.number + 1),
+                number: inventory.next_base_number(),
                 generation: self.generation,
                 first_log: log.position.number,
                 // The upload sets the time when it fixes the end of the base.
@@ -221,21 +281,8 @@ impl Jobs {
             },
             state: log.state.clone(),
             previous,
-            check_blocks: self.is_checking_blocks,
-            is_optional: self.has_base(),
+            is_optional: self.has_base() && !inventory.is_damaged(),
             is_cancelled,
-        }
-    }
-
-    fn is_block_check_due(&self) -> bool {
-        self.blocks_checked_at
-            .is_none_or(|at| at.elapsed() >= CHECK_BLOCKS_EVERY)
-    }
-
-    /// Restarts the interval between block checks, if the completed base made one.
-    fn record_block_check(&mut self) {
-        if self.is_checking_blocks {
-            self.blocks_checked_at = Some(Instant::now());
         }
     }
 
@@ -249,16 +296,17 @@ impl Jobs {
         (RETRY_MIN * (1 << self.failures.min(RETRY_DOUBLINGS_MAX))).min(delay_max)
     }
 
-    fn record_new_base(&mut self, name: BaseName, manifest: &Manifest) {
+    fn record_new_base(&mut self, uploader: &Uploader<'_>, name: BaseName, manifest: &Manifest) {
         log::debug("backup base uploaded", &[("number", &name.number)]);
         // A salt identifies a file's contents. Data with the salt 0 has no such identity, so every
         // base has to read it again.
         let reread = manifest.pieces().filter(|piece| piece.salt == 0);
         self.reread_bytes = reread.map(|piece| piece.bytes).sum();
 
-        debug_assert_eq!(
-            name.number,
-            self.bases.last().map_or(1, |previous| previous.number + 1),
+        debug_assert!(
+            self.bases
+                .last()
+                .is_none_or(|previous| previous.number < name.number),
             "no other job changes the bases during an upload"
         );
         self.bases.push(name);
@@ -267,7 +315,14 @@ impl Jobs {
         self.failures = 0;
         self.is_base_due = false;
         self.is_retention_due = true;
-        self.record_block_check();
+
+        let mut inventory = uploader.monitor.inventory.lock();
+        inventory.add_base(uploader.archive, name, manifest);
+        if self.is_base_full {
+            inventory.set_needs_full_base(false);
+        }
+        let doublings = inventory.consecutive_repairs.min(REPAIR_DOUBLINGS_MAX);
+        self.repair_at = Instant::now() + RETRY_MIN * (1 << doublings);
     }
 
     fn record_outcome(
@@ -278,7 +333,7 @@ impl Jobs {
     ) {
         match outcome {
             Outcome::Base(Ok((name, manifest))) => {
-                self.record_new_base(name, &manifest);
+                self.record_new_base(uploader, name, &manifest);
                 reporter.record_base_result(None);
             }
             Outcome::Base(Err(error)) => {
@@ -313,20 +368,4 @@ fn retention_ms(uploader: &Uploader<'_>) -> u64 {
         .settings
         .backup_retention_seconds
         .saturating_mul(1000)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_block_check_stays_due_until_a_base_has_made_it() {
-        let mut jobs = Jobs::new(Vec::new(), 1, 0);
-        jobs.record_block_check();
-        assert!(jobs.is_block_check_due());
-
-        jobs.is_checking_blocks = true;
-        jobs.record_block_check();
-        assert!(!jobs.is_block_check_due());
-    }
 }
