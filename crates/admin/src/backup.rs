@@ -2,8 +2,8 @@
 //! store. A *streamed* backup is sent to a client at that client's pace (ADR 0023), in *rounds*
 //! that each contain everything that has not been sent yet.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -26,6 +26,8 @@ pub struct Backups {
     is_finishing: AtomicBool,
     /// The state of the continuous backup.
     pub monitor: Arc<menzil_backup::Monitor>,
+    /// The links that were enabled at the start, if it was the first after a restore.
+    pub restored_links: OnceLock<Vec<String>>,
 }
 
 impl Backups {
@@ -35,6 +37,7 @@ impl Backups {
             continuous_permit: Arc::new(Semaphore::new(1)),
             is_finishing: AtomicBool::new(false),
             monitor: Arc::default(),
+            restored_links: OnceLock::new(),
         }
     }
 

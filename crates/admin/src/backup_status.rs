@@ -3,7 +3,7 @@
 //! The continuous backup uploads the journal to an object store, called the *store* here. The
 //! *doctor* is the node's periodic check for problems.
 
-use menzil_backup::{LAG_SECONDS_MAX, Monitor};
+use menzil_backup::{LAG_SECONDS_MAX, Monitor, Rival};
 use serde::Serialize;
 
 /// The continuous backup of one node.
@@ -12,28 +12,54 @@ use serde::Serialize;
 pub(crate) struct BackupStatus {
     /// Whether `backup_url` is set.
     enabled: bool,
+    /// Whether the server is a trial restore, which ignores `backup_url`.
+    trial: bool,
+    /// The links that started, if this is the first start after a restore or a promotion. Only
+    /// `/api/backup/status` has this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restored_links: Option<Vec<String>>,
     pub(crate) state: BackupState,
     pub(crate) url: Option<String>,
     /// The backup's ID in `menzil restore --list`. Null until the store has answered.
-    id: Option<String>,
+    pub(crate) id: Option<String>,
     pub(crate) encrypted: bool,
     /// The age of the oldest record that is not in the store; 0 if there is none. Null if the
     /// backup is off.
-    lag_seconds: Option<f64>,
-    /// Why the last request failed, until it succeeds.
+    pub(crate) lag_seconds: Option<f64>,
+    /// Why the last request failed, until it succeeds, or else the `damage`.
     pub(crate) error: Option<String>,
     /// Why expired objects could not be deleted. The backup itself continues.
     pub(crate) retention_error: Option<String>,
+    /// The newest point that was found to be restorable, in milliseconds since 1970. Null before
+    /// the first verification, without a base, and while there is `damage`.
+    pub(crate) restorable_until: Option<u64>,
+    /// When the store's listing showed that, in milliseconds since 1970.
+    verified_at: Option<u64>,
+    /// The newest point whose objects have all been read back, in milliseconds since 1970.
+    read_back_until: Option<u64>,
+    /// The damage in the newest base or its log, until a new base has repaired it.
+    pub(crate) damage: Option<String>,
+    /// The damage that affects only earlier restore points, until those expire.
+    pub(crate) older_damage: Option<String>,
+    /// The number of repairs since the node started.
+    repairs: u64,
+    /// Whether a full base is waiting or being uploaded.
+    full_base_pending: bool,
     /// The bytes uploaded since the node started.
     uploaded_bytes: u64,
     /// Requests and reads that failed since the node started.
     failures: u64,
     /// Whether `restore_if_empty` found no backup, so that the node started without data.
     pub(crate) started_empty: bool,
+    /// Why a restore would not take this backup by default. Null if it would.
+    history_problem: Option<String>,
+    #[serde(skip)]
+    pub(crate) rival: Option<Rival>,
 }
 
-/// `starting`: the store has not answered yet. `behind`: the lag is above 60 seconds. `failing`:
-/// the last request failed, whatever the lag.
+/// `starting`: the store has not answered yet, or the backup has no complete base. `behind`: the
+/// lag is above 60 seconds. `failing`: the last request failed or the backup is damaged, whatever
+/// the lag.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -49,30 +75,47 @@ pub(crate) enum BackupState {
 impl BackupStatus {
     pub(crate) fn from_monitor(monitor: &Monitor) -> Self {
         let Some(status) = monitor.status() else {
-            return Self::default();
+            return Self {
+                trial: menzil_base::trial::is_active(),
+                ..Self::default()
+            };
         };
         let lag_seconds = status.lag_seconds();
-        let state = if status.error.is_some() {
+        let rival = monitor.histories.rival();
+        let state = if status.error.is_some() || status.verification.damage.is_some() {
             BackupState::Failing
         } else if lag_seconds > LAG_SECONDS_MAX {
             BackupState::Behind
-        } else if status.id.is_empty() {
+        } else if status.id.is_empty() || status.verification.lacks_base {
             BackupState::Starting
         } else {
             BackupState::Current
         };
         Self {
             enabled: true,
+            trial: false,
+            restored_links: None,
             state,
             url: Some(status.url),
             id: Some(status.id).filter(|id| !id.is_empty()),
             encrypted: status.is_encrypted,
             lag_seconds: Some(lag_seconds),
-            error: status.error,
+            error: status.error.or_else(|| status.verification.damage.clone()),
+            restorable_until: status.verification.restorable_ms,
+            verified_at: status.verification.verified_ms,
+            read_back_until: status.verification.read_back_ms,
+            damage: status.verification.damage,
+            older_damage: status.verification.older_damage,
+            repairs: status.verification.repairs,
+            full_base_pending: status.verification.is_full_base_pending,
             retention_error: status.retention_error,
             uploaded_bytes: status.uploaded_bytes,
             failures: status.failures,
             started_empty: status.started_empty,
+            history_problem: rival
+                .as_ref()
+                .map(|rival| rival.relation.describe().to_owned()),
+            rival,
         }
     }
 

@@ -8,6 +8,7 @@
 
 mod alarms;
 mod backup;
+mod backup_history;
 mod bridges;
 mod certificates;
 mod churn;
@@ -30,6 +31,7 @@ mod remedies;
 mod report;
 mod transient_loss;
 mod trend;
+mod trial;
 mod unroutable;
 mod words;
 
@@ -211,6 +213,7 @@ impl Examination<'_> {
         state.transient_losses.examine(node, now, &mut report);
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
+        trial::examine(&mut report);
         backup.examine(node, now, &mut report);
         *self.doctor.consumers.write() = consumers;
         self.doctor.report.send_replace(Some(Arc::new(report)));

@@ -35,3 +35,4 @@ pub use transport::serve::{Peer, Service};
 pub use transport::slots::Slot;
 pub use transport::socket::{Socket, stats_socket};
 pub(crate) use transport::system_user;
+pub use transport::system_user::restoring_actor;

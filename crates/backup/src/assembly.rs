@@ -13,17 +13,21 @@ use menzil_ingest::backup::{self as collections, Saved};
 use menzil_journal::backup::{self, BackupError, Until};
 use menzil_journal::{Journal, Options, OsDisk};
 
+use crate::continuation::Continuation;
 use crate::error::Error;
+use crate::history::HistoryFile;
 use crate::mirror::Mirror;
 use crate::survey::restore_point_ms;
 use crate::target::{TargetDirectory, remove_directory};
 
-/// Completes the restored directory of a cluster member, before it is installed.
-pub type PrepareMemberFn<'a> = &'a dyn Fn(&Path) -> Result<(), String>;
+/// Completes the restored directory, before it is installed.
+pub type PrepareFn<'a> = &'a dyn Fn(&Path, &RestoreOutcome) -> Result<(), String>;
 
 /// The result of a restore or a promotion.
 #[derive(Debug, Default)]
 pub struct RestoreOutcome {
+    /// The ID of the backup. It is empty for a plain directory.
+    pub backup: String,
     /// The time of the restored state, in milliseconds since 1970.
     pub time_ms: u64,
     /// Whether the backup was taken of a cluster member.
@@ -38,6 +42,8 @@ pub(crate) struct StagedRestore<'a> {
     pub(crate) outcome: RestoreOutcome,
     /// The directory's journal and replicas, which the first import opens.
     replicas: Option<(Journal<OsDisk>, OfflineReplicas)>,
+    /// The point of the backup at which the restored server's log can begin.
+    continuation: Option<Continuation>,
 }
 
 impl<'a> StagedRestore<'a> {
@@ -47,10 +53,8 @@ impl<'a> StagedRestore<'a> {
         mirror: &Mirror,
         until: Until,
     ) -> Result<Self, Error> {
-        let directory = mirror
-            .directory(&target.download_dir)
-            .with_extension("restored");
-        remove_directory(&directory).map_err(Error::with_path(&directory))?;
+        let mut staged = Self::empty(target, mirror)?;
+        let directory = staged.directory.clone();
         // Sealing turns the downloaded files into a backup that the journal can restore.
         let source = mirror.seal(&target.download_dir)?;
         let disk = OsDisk::new(&directory).map_err(Error::with_path(&directory))?;
@@ -67,6 +71,7 @@ impl<'a> StagedRestore<'a> {
             restore_truncated(mirror, &source, &disk, until, &mut restore_collections)?;
         let needs_whole_journal = truncated_at_seconds.is_none();
         if needs_whole_journal {
+            staged.continuation = mirror.continuation();
             let journal_end = &mirror.state.mark;
             backup::restore_downloaded(&source, &disk, journal_end, &mut restore_collections)
                 .map_err(Error::with_path(&directory))?;
@@ -76,16 +81,30 @@ impl<'a> StagedRestore<'a> {
             .state
             .time_ms
             .min(restore_point_ms(until).unwrap_or(u64::MAX));
+        staged.outcome.time_ms =
+            truncated_at_seconds.map_or(end_ms, |seconds| u64::from(seconds) * 1000);
+        staged.outcome.warnings = warnings;
+        Ok(staged)
+    }
+
+    /// Chooses the staging directory for `mirror`, which the caller then creates and fills.
+    pub(crate) fn empty(target: &'a TargetDirectory, mirror: &Mirror) -> Result<Self, Error> {
+        let directory = mirror
+            .directory(&target.download_dir)
+            .with_extension("restored");
+        remove_directory(&directory).map_err(Error::with_path(&directory))?;
         let outcome = RestoreOutcome {
-            time_ms: truncated_at_seconds.map_or(end_ms, |seconds| u64::from(seconds) * 1000),
+            backup: mirror.id.clone(),
+            time_ms: mirror.state.time_ms,
             is_member: mirror.state.is_member,
-            warnings,
+            warnings: Vec::new(),
         };
         Ok(Self {
             target,
             directory,
             outcome,
             replicas: None,
+            continuation: None,
         })
     }
 
@@ -124,15 +143,17 @@ impl<'a> StagedRestore<'a> {
     }
 
     /// Completes the staging directory and moves its files into the data directory.
-    pub(crate) fn install(mut self, prepare: PrepareMemberFn<'_>) -> Result<RestoreOutcome, Error> {
+    pub(crate) fn install(mut self, prepare: PrepareFn<'_>) -> Result<RestoreOutcome, Error> {
         if let Some((journal, _)) = self.replicas.take() {
             journal
                 .finish()
                 .map_err(Error::with_path(&self.directory))?;
         }
-        if self.outcome.is_member {
-            prepare(&self.directory).map_err(Error::Other)?;
+        if let Some(mut file) = HistoryFile::load(&self.directory) {
+            file.state.continues = self.continuation;
+            file.store(&self.directory)?;
         }
+        prepare(&self.directory, &self.outcome).map_err(Error::Other)?;
         self.target.install(&self.directory)?;
         Ok(self.outcome)
     }

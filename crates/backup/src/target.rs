@@ -118,7 +118,7 @@ impl TargetDirectory {
     }
 
     /// Deletes the files that an interrupted installation has left.
-    fn remove_earlier_files(&self) -> io::Result<()> {
+    pub(crate) fn remove_earlier_files(&self) -> io::Result<()> {
         for name in list_file_names(&self.path)? {
             let path = self.path.join(&name);
             match name.as_str() {
@@ -134,7 +134,7 @@ impl TargetDirectory {
 }
 
 /// Fails unless the directory is empty or has this marker.
-fn check_empty_or_marked(path: &Path, marker: &str) -> Result<(), Error> {
+pub(crate) fn check_empty_or_marked(path: &Path, marker: &str) -> Result<(), Error> {
     let Some(name) = find_data_file(path).map_err(Error::with_path(path))? else {
         return Ok(());
     };

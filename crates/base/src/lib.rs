@@ -29,6 +29,7 @@ pub mod text_file;
 pub mod tls;
 pub mod topic_pattern;
 pub mod transport;
+pub mod trial;
 pub mod trunk;
 pub mod websocket;
 

@@ -242,6 +242,14 @@ impl Store {
         Ok(Self::new(Database::Postgres(Arc::new(server))))
     }
 
+    /// Like [`Store::postgres`], but it never connects, and is unavailable for `reason`.
+    #[doc(hidden)]
+    pub fn postgres_unavailable(url: &str, reason: &'static str) -> Result<Self, Error> {
+        let mut server = postgres::Server::from_url(url)?;
+        server.refusal = Some(reason);
+        Ok(Self::new(Database::Postgres(Arc::new(server))))
+    }
+
     /// The sink of a virtual host. It does no I/O.
     pub fn sink(&self, vhost: &str) -> Arc<dyn Sink> {
         self.get_or_create_sink(vhost)

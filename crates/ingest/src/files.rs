@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use menzil_base::log;
+use menzil_base::{log, trial};
 use menzil_core::{BacklogView, Shard};
 use menzil_documents::Error;
 use menzil_documents::sink::{CollectionFile, Store};
@@ -227,7 +227,11 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
     let data_dir = &node.settings.data_dir;
     let url = &node.settings.ingest_url;
     if !url.is_empty() {
-        let store = Store::postgres_with_identity(url, identity::load(data_dir)?);
+        let store = if trial::is_active() {
+            Store::postgres_unavailable(url, trial::REFUSAL)
+        } else {
+            Store::postgres_with_identity(url, identity::load(data_dir)?)
+        };
         return store.map_err(|error| format!("ingest_url: {error}"));
     }
 

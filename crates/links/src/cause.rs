@@ -17,6 +17,8 @@ pub enum ErrorCause {
     UserIdMismatch,
     /// The source has cancelled the link's consumer.
     ConsumerCancelled,
+    /// The link does not run, because the server is a trial restore.
+    Trial,
     #[default]
     Other,
 }

@@ -35,6 +35,7 @@ mod shovel;
 mod sources;
 mod spec;
 mod status;
+mod summary;
 mod supervisor;
 mod task;
 mod upstream;
@@ -53,6 +54,7 @@ pub use pump::LOCK_QUEUE_PREFIX;
 pub use settings::{StaticLink, static_links};
 pub use shovel::is_protected;
 pub use status::{Family, Kind, Link, LinkKey, State, Status};
+pub use summary::describe_link_record;
 pub use supervisor::Links;
 pub use upstream::upstream_uri;
 

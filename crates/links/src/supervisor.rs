@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_base::trial;
 use menzil_model::Name;
 use menzil_model::fact::PolicyDefinition;
 use menzil_node::auth::sessions::TopicRules;
@@ -212,6 +213,11 @@ impl Links {
             .iter()
             .map(|link| (&link.vhost, &link.name));
         names.filter(|(vhost, _)| !self.node.has_vhost(vhost.as_bytes()))
+    }
+
+    /// Describes the defined links that are not paused, on whichever node they run.
+    pub fn describe_enabled(&self) -> Vec<String> {
+        crate::summary::describe_enabled(&self.node.catalog.read(), &self.static_links)
     }
 
     /// Returns once the links reflect all earlier changes.
@@ -486,6 +492,7 @@ fn set_initial_status(link: &Link, plan: &Plan) {
     }
     match (&plan.task_kind, &plan.suspension_reason) {
         _ if plan.is_paused => link.set_state(State::Paused),
+        _ if trial::is_active() => link.fail(ErrorCause::Trial, trial::REFUSAL),
         (Err(reason), _) => link.fail(ErrorCause::Other, reason),
         (Ok(_), Some(reason)) => link.fail(ErrorCause::Suspended, reason),
         (Ok(_), None) => link.set_state(State::Starting),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use menzil_base::log;
+use menzil_base::{log, trial};
 use menzil_core::Request;
 use menzil_model::{Name, text_of};
 use menzil_node::driver::shard_driver::ShardDriver;
@@ -183,6 +183,10 @@ pub(crate) async fn run(
     mut command: watch::Receiver<TaskCommand>,
     bindings: watch::Receiver<Bindings>,
 ) {
+    // A trial also skips the cleanup, which would delete the original server's queue at the source.
+    if trial::is_active() {
+        return;
+    }
     let spec = match &plan.task_kind {
         Ok(TaskKind::Forward(spec)) => spec,
         Ok(TaskKind::Bridge(bridge)) => {

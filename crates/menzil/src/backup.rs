@@ -5,6 +5,8 @@
 //! complete copy, and with `--follow` each later round adds the new writes.
 
 mod archive;
+mod completion;
+mod removal;
 
 use std::fmt::{Display, Write as _};
 use std::io;
@@ -13,6 +15,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use clap::builder::Resettable;
+use menzil_backup::RestoreOutcome;
 use menzil_cluster::Logs;
 use menzil_ctl::{Client, Target};
 use menzil_ingest::backup::{self as collections, Saved};
@@ -47,6 +50,8 @@ pub(crate) struct BackupArguments {
     backup_key_file: Option<PathBuf>,
     #[command(flatten)]
     server: Target,
+    #[command(flatten)]
+    removal: removal::RemovalArguments,
 }
 
 #[derive(Debug, Args)]
@@ -54,6 +59,7 @@ pub(crate) struct BackupArguments {
     after_help = "`menzil journal dump BACKUP` shows the position of each record.\n\
                         Every restore covers all virtual hosts."
 )]
+#[expect(clippy::struct_excessive_bools, reason = "command line flags")]
 pub(crate) struct RestoreArguments {
     #[arg(help = "s3://BUCKET/PREFIX, or a backup directory; it is not modified")]
     #[arg(value_name = "BACKUP")]
@@ -79,6 +85,9 @@ pub(crate) struct RestoreArguments {
     /// Restore the intact part of a damaged backup
     #[arg(long, conflicts_with_all = ["list", "verify"])]
     partial: bool,
+    /// Make a test copy, which connects to nothing
+    #[arg(long, conflicts_with_all = ["list", "verify"])]
+    trial: bool,
     #[command(flatten)]
     access: Access,
 }
@@ -100,10 +109,14 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         partial,
         backup_key_file,
         server,
+        removal,
     } = arguments;
     let key_file = backup_key_file
         .as_deref()
         .or_else(|| server.key_file_without_cert());
+    if let Some(id) = &removal.remove {
+        return removal::remove(folder, key_file, id, removal);
+    }
     let archive = archive::open_destination(folder, key_file, *follow)?;
     let client = server
         .client(Duration::from_mins(1))
@@ -120,6 +133,14 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         return Err(failure_at(
             folder,
             "a backup inside the server's data directory would be lost with it; choose a directory outside",
+        ));
+    }
+
+    if archive.is_some() && is_trial(&client) {
+        return Err(failure_at(
+            folder,
+            "the server is a trial restore, and a later restore could take its backup for the \
+             original's: run `menzil backup DIRECTORY` with a new directory and no key",
         ));
     }
 
@@ -146,6 +167,12 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         return archive::backup(&archive, &client, &mut stream, &cluster);
     }
     copy_to_directory(folder, &client, stream, *follow)
+}
+
+/// Releases before 0.3.0 lack this route, and have no trials.
+fn is_trial(client: &Client) -> bool {
+    let status = client.get(&["backup", "status"]).unwrap_or_default();
+    status.get("trial") == Some(&Value::Bool(true))
 }
 
 /// Stores a backup stream in a plain directory. With `follow`, continues until the server stops.
@@ -244,6 +271,11 @@ fn is_inside(folder: &Path, other: &Path) -> bool {
 
 pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     let folder = &arguments.folder;
+    if let Some(data_dir) = &arguments.data_dir
+        && arguments.trial
+    {
+        menzil_backup::trial::begin(data_dir).map_err(Failure::new)?;
+    }
     if arguments.access.is_archive(folder) {
         return archive::restore(arguments);
     }
@@ -287,10 +319,12 @@ fn restore_into(
     let mut warnings = Vec::new();
     let restored = backup::restore_with(source, &target, until, &mut || {
         warnings = collections::restore(source, saved_collections.as_ref(), &target)?;
-        if logs.is_replicated() {
-            menzil_server::refounding::mark_restored(data_dir)?;
-        }
-        Ok(())
+        let outcome = RestoreOutcome {
+            is_member: logs.is_replicated(),
+            warnings: warnings.clone(),
+            ..RestoreOutcome::default()
+        };
+        completion::prepare(arguments, data_dir, data_dir, &outcome)
     });
 
     let last_write = match restored {
@@ -319,6 +353,7 @@ fn restore_into(
     for warning in warnings {
         print(&format!("warning: {warning}\n"));
     }
+    completion::print_links(data_dir);
     if logs.is_replicated() {
         print_cluster_step(data_dir);
     }

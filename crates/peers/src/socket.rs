@@ -94,6 +94,7 @@ fn bind_name(host: &str, port: u16) -> io::Result<TcpListener> {
 
 /// Tries each resolved address in turn. Returns the first connection, or the last error.
 pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
+    menzil_base::trial::check_outgoing()?;
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     for target in lookup_host(address).await? {
         result = with_timeout(CONNECT_TIMEOUT, connect_to(target)).await;

@@ -10,7 +10,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use menzil_backup::{
-    Archive, Progress, Restore, RestoreMessage, Until, format_time, needs_restore,
+    Archive, DirectoryContents, Error, Progress, Receipt, Restore, RestoreCause, RestoreMessage,
+    Until, format_time, has_used_store, needs_restore,
 };
 use menzil_base::config::Settings;
 use menzil_base::log;
@@ -45,9 +46,11 @@ pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
                 "backup_url: {archive} is inside the data directory and would be lost with it: choose a directory outside"
             ));
         }
-        // Create the directory, unless `restore_if_empty` is set. A missing directory may then be a
-        // volume that is not mounted, and must not pass for an empty backup.
-        Some(directory) if !settings.restore_if_empty => {
+        // Create the directory, unless it is expected to have a backup. A missing directory may
+        // then be a volume that is not mounted, and must not pass for an empty backup.
+        Some(directory)
+            if !settings.restore_if_empty && !has_used_store(&settings.data_dir, &archive) =>
+        {
             // A failure is ignored here, because the running backup reports a directory that it
             // cannot use.
             let _ = DirBuilder::new()
@@ -78,14 +81,14 @@ pub(crate) fn restore_if_empty(
     if !settings.restore_if_empty || !needs_restore(data_dir) {
         return Ok(false);
     }
-    restore_newest_backup(settings, archive)
+    restore_default_backup(settings, archive)
 }
 
-/// Restores the newest backup into the data directory. Returns true if there is no backup.
-fn restore_newest_backup(settings: &Settings, archive: &Archive) -> Result<bool, String> {
+/// Restores the default backup into the data directory. Returns true if there is no backup.
+fn restore_default_backup(settings: &Settings, archive: &Archive) -> Result<bool, String> {
     let data_dir = &settings.data_dir;
     let restore = Restore {
-        archive: &archive.with_retries(),
+        archive: &archive.with_logged_retries(),
         until: Until::End,
         allows_partial: false,
         progress: &Progress::default(),
@@ -97,8 +100,11 @@ fn restore_newest_backup(settings: &Settings, archive: &Archive) -> Result<bool,
         },
     };
     let to_error = |reason: &dyn Display| restore_error(settings, archive, reason);
-    // No particular backup is requested, so the newest one is selected.
-    let Some(selection) = restore.select(None).map_err(|error| to_error(&error))? else {
+    let selection = match restore.select(None, &restore_command(settings, archive)) {
+        Err(Error::Ambiguous(choices)) => return Err(format!("restore_if_empty: {choices}")),
+        selection => selection.map_err(|error| to_error(&error))?,
+    };
+    let Some(selection) = selection else {
         log::warn(
             "restore_if_empty found no backup; starting empty",
             &[("url", &archive.to_string())],
@@ -106,12 +112,20 @@ fn restore_newest_backup(settings: &Settings, archive: &Archive) -> Result<bool,
         return Ok(true);
     };
     if selection.is_cluster() {
-        return Err(to_error(&"the newest backup is of a cluster"));
+        return Err(to_error(&"the backup is of a cluster"));
     }
 
-    // The last argument can add files to the restored directory. A single server needs none.
+    let receipt = Receipt {
+        actor: menzil_admin::http::restoring_actor(),
+        cause: RestoreCause::EmptyDirectory,
+        source: &archive.to_string(),
+    };
     let restored = restore
-        .into_directory(&selection, data_dir, &|_| Ok(()))
+        .into_directory(&selection, data_dir, &|staged, outcome| {
+            receipt
+                .write(staged, outcome)
+                .map_err(|error| error.to_string())
+        })
         .map_err(|error| to_error(&error))?;
     for warning in &restored.warnings {
         log::warn("restore_if_empty", &[("warning", warning)]);
@@ -123,12 +137,31 @@ fn restore_newest_backup(settings: &Settings, archive: &Archive) -> Result<bool,
     Ok(false)
 }
 
+/// Examines the data directory. Call it before the server joins a cluster or opens its journal.
+pub(crate) fn directory_contents(data_dir: &Path) -> DirectoryContents {
+    if !needs_restore(data_dir) {
+        DirectoryContents::Journal
+    } else if belongs_to_cluster(data_dir) {
+        DirectoryContents::Credentials
+    } else {
+        DirectoryContents::Nothing
+    }
+}
+
 fn belongs_to_cluster(data_dir: &Path) -> bool {
     crate::refounding::is_member(data_dir) && data_dir.join("cluster").exists()
 }
 
 /// Explains a failed restore, with the command that restores by hand.
 fn restore_error(settings: &Settings, archive: &Archive, reason: &dyn Display) -> String {
+    format!(
+        "restore_if_empty: {reason}; the server does not start empty: correct that, or add \
+         --from or --partial to `{}`",
+        restore_command(settings, archive)
+    )
+}
+
+fn restore_command(settings: &Settings, archive: &Archive) -> String {
     let key_file = &settings.backup_key_file;
     let key_option = if key_file == Path::new("") {
         String::new()
@@ -136,8 +169,7 @@ fn restore_error(settings: &Settings, archive: &Archive, reason: &dyn Display) -
         format!(" --key-file {}", key_file.display())
     };
     format!(
-        "restore_if_empty: {reason}; the server does not start empty: correct that, or add \
-         --from or --partial to `menzil restore {archive} --data-dir {}{key_option}`",
+        "menzil restore {archive} --data-dir {}{key_option}",
         settings.data_dir.display()
     )
 }

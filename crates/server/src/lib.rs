@@ -13,9 +13,11 @@ pub mod member;
 mod recovery;
 pub mod refounding;
 mod reload;
+mod restored;
 mod server;
 mod signals;
 mod standby;
+mod trial;
 
 pub use menzil_admin::http::stats_socket;
 pub use menzil_admin::salvage::{Salvaged, salvage};

@@ -11,6 +11,9 @@ use menzil_base::otlp;
 
 /// Installs the server's subscriber for the process, unless it already has one.
 pub fn init(settings: &Settings) -> Result<(), String> {
+    // A trial must not send its log to the collectors of the original server.
+    let settings = &mut settings.clone();
+    crate::trial::restrict(settings);
     if !settings.trace_otlp_url.is_empty() {
         #[cfg(feature = "otlp")]
         otlp::start_span_exporter(settings)?;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use menzil_base::config::{self, Settings, Sources};
-use menzil_base::log;
+use menzil_base::{log, trial};
 use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
 use toml::{Table, Value};
@@ -24,7 +24,10 @@ pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
 }
 
 fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(), String> {
-    let settings = config::load(sources).map_err(|error| error.to_string())?;
+    let mut settings = config::load(sources).map_err(|error| error.to_string())?;
+    if trial::is_active() {
+        crate::trial::restrict(&mut settings);
+    }
     let listeners = settings.listeners()?;
     // An MQTT listener can have its own users and topic rules, which are stored under a name called
     // its scope. Running listeners keep their scopes, so after a change they would get the wrong

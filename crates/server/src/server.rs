@@ -20,7 +20,6 @@ use menzil_ingest::Ingest;
 use menzil_links::{Links, StaticLink};
 use menzil_node::cluster::moves;
 use menzil_node::driver::Node;
-use menzil_node::metadata::catalog::audit::Record;
 use menzil_node::startup::{self, Startup, Threads};
 use menzil_node::tasks::spawn_tasks;
 use tokio::runtime::Runtime;
@@ -31,7 +30,7 @@ use crate::listeners::Listeners;
 use crate::recovery::{finish_single_server_recovery, recover_node};
 use crate::reload::reload;
 use crate::signals::Signals;
-use crate::{backup, member, standby};
+use crate::{backup, member, restored, standby, trial};
 
 /// Why a server did not start.
 #[derive(Debug)]
@@ -89,8 +88,8 @@ pub struct Server {
     archive: Option<menzil_backup::Archive>,
     /// Whether `restore_if_empty` found no backup.
     started_empty: bool,
-    /// Whether this is a single server whose data directory was created at this start.
-    is_new_data_dir: bool,
+    /// What the start has written, which the backup does not count as clients' writes.
+    backup_start: menzil_backup::Start,
 }
 
 impl Server {
@@ -159,12 +158,7 @@ impl Server {
         // Release the memory that recovery has used, and recheck the stored sessions' permissions.
         startup::finish(&node, prepared.listeners.topic_rules());
         warn_about_users(&node);
-        if let Some(record) = prepared.promotion
-            && node.is_auditing()
-        {
-            // The promotion is recorded only now, because a standby has no audit trail.
-            menzil_node::audit::collector::append(&node, None, &record);
-        }
+        let backup_start = menzil_backup::record_start(&node, prepared.directory_contents);
         Ok(Self {
             ingest: Ingest::new(&node, store),
             links: Links::new(&node, prepared.static_links),
@@ -176,7 +170,7 @@ impl Server {
             cluster_definitions,
             archive: prepared.archive,
             started_empty: prepared.started_empty,
-            is_new_data_dir: prepared.is_new_data_dir,
+            backup_start,
         })
     }
 
@@ -194,7 +188,7 @@ impl Server {
             cluster_definitions,
             archive,
             started_empty,
-            is_new_data_dir,
+            backup_start,
         } = self;
         // The block returns the path of the control socket, which is removed after the stop.
         let socket_path = runtime.block_on(async {
@@ -216,11 +210,12 @@ impl Server {
                 cluster_definitions,
             )));
             let admin = Admin::new(&node, &ingest, &links);
+            restored::report(&admin);
             if let Some(archive) = archive {
                 admin.backups.monitor.update(|status| {
                     status.started_empty = started_empty;
-                    status.is_new_data_dir = is_new_data_dir;
                 });
+                admin.backups.monitor.histories.set_start(backup_start);
                 start_backup(&admin, &ingest, archive)?;
             }
             tasks.push(tokio::spawn(admin.clone().sample_history()));
@@ -256,18 +251,17 @@ struct PreparedStart {
     /// The shovels and bridges that the settings define.
     static_links: Vec<StaticLink>,
     archive: Option<menzil_backup::Archive>,
-    /// The audit record of the promotion, if the server has started as a standby.
-    promotion: Option<Record>,
     started_empty: bool,
-    is_new_data_dir: bool,
+    directory_contents: menzil_backup::DirectoryContents,
 }
 
 /// Validates the settings and binds the listeners. Depending on the settings, it also waits for a
 /// promotion, restores a backup or joins a cluster.
 fn prepare_start(
-    settings: Settings,
+    mut settings: Settings,
     on_standby_ready: &dyn Fn(Option<SocketAddr>),
 ) -> Result<PreparedStart, StartErrorKind> {
+    trial::prepare(&mut settings)?;
     let mut startup = Startup::new(settings)?;
     let archive = backup::open(&startup.settings)?;
     let settings = &startup.settings;
@@ -280,9 +274,8 @@ fn prepare_start(
     let runtime = build_runtime()?;
 
     let mut signals = None;
-    let mut promotion = None;
     if !settings.standby.is_empty() {
-        promotion = runtime.block_on(standby::run(settings, &mut signals, on_standby_ready))?;
+        runtime.block_on(standby::run(settings, &mut signals, on_standby_ready))?;
         // A standby may have waited for a long time, so the files that the settings name are
         // read again.
         startup = Startup::new(startup.settings)?;
@@ -295,7 +288,7 @@ fn prepare_start(
     warn_about_platform();
 
     let started_empty = backup::restore_if_empty(settings, archive.as_ref())?;
-    let is_new_data_dir = is_new_single_server(settings);
+    let directory_contents = backup::directory_contents(&settings.data_dir);
     // If the directory was restored from a cluster's backup, it becomes a new cluster now.
     crate::refounding::complete(settings)?;
     let peers = match member::connect(settings, &runtime, &mut signals) {
@@ -316,9 +309,8 @@ fn prepare_start(
         definitions,
         static_links,
         archive,
-        promotion,
         started_empty,
-        is_new_data_dir,
+        directory_contents,
     })
 }
 
@@ -328,11 +320,6 @@ fn build_runtime() -> Result<Runtime, String> {
         .thread_name("menzil")
         .build()
         .map_err(|error| format!("cannot start threads: {error}"))
-}
-
-/// Whether the server is not in a cluster, and its data directory has no data yet.
-fn is_new_single_server(settings: &Settings) -> bool {
-    settings.cluster.is_empty() && menzil_backup::needs_restore(&settings.data_dir)
 }
 
 fn start_backup(

@@ -5,13 +5,16 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use menzil_admin::http::Socket;
 use menzil_admin::standby::{PromotionRequest, serve_metrics, serve_socket};
-use menzil_backup::{Archive, RestoreOutcome, Standby, delete_downloads, format_time, is_promoted};
+use menzil_backup::{
+    Archive, PromotionOptions, Receipt, RestoreCause, RestoreOutcome, Standby, StandbyOptions,
+    delete_downloads, format_time, is_promoted,
+};
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::{log, systemd};
-use menzil_node::metadata::catalog::audit::Record;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -21,8 +24,8 @@ use crate::error::StartErrorKind;
 use crate::listeners::is_optional;
 use crate::signals::Signals;
 
-/// Keeps the copy of the backup up to date until the standby is promoted, and returns the audit
-/// record of the promotion. Returns `None` at once if the standby was promoted before this start.
+/// Keeps the copy of the backup up to date until the standby is promoted. Returns at once if it
+/// was promoted before this start.
 ///
 /// `ready` receives the address of the metrics listener. The signal handlers that this function
 /// installs are left in `signals` for the server to reuse.
@@ -30,7 +33,7 @@ pub(crate) async fn run(
     settings: &Settings,
     signals: &mut Option<Signals>,
     ready: &dyn Fn(Option<SocketAddr>),
-) -> Result<Option<Record>, StartErrorKind> {
+) -> Result<(), StartErrorKind> {
     let data_dir = settings.data_dir.clone();
     if is_promoted(&data_dir) {
         delete_downloads(&data_dir);
@@ -38,7 +41,7 @@ pub(crate) async fn run(
             "this standby has been promoted, and starts as a normal server: remove the setting standby",
             &[],
         );
-        return Ok(None);
+        return Ok(());
     }
 
     let standby = Arc::new(open_standby(settings)?);
@@ -87,16 +90,13 @@ pub(crate) async fn run(
 }
 
 fn open_standby(settings: &Settings) -> Result<Standby, String> {
-    let has_cluster_address = !settings.cluster.is_empty();
+    let options = StandbyOptions {
+        from: Some(settings.standby_from.clone()).filter(|id| !id.is_empty()),
+        has_cluster_address: !settings.cluster.is_empty(),
+        poll_max: Duration::from_millis(settings.standby_poll_ms_max),
+    };
     Archive::open(&settings.standby, &settings.backup_key_file)
-        .and_then(|archive| {
-            Standby::open(
-                archive,
-                &settings.data_dir,
-                &settings.standby_from,
-                has_cluster_address,
-            )
-        })
+        .and_then(|archive| Standby::open(&archive, &settings.data_dir, options))
         .map_err(|error| format!("standby: {error}"))
 }
 
@@ -130,15 +130,20 @@ async fn wait_for_promotion(
     server_listeners: &[Listener],
     promotions: &mut mpsc::Receiver<PromotionRequest>,
     signals: &mut Signals,
-) -> Result<Option<Record>, StartErrorKind> {
+) -> Result<(), StartErrorKind> {
     loop {
         let promotion = tokio::select! {
             Some(promotion) = promotions.recv() => promotion,
             _ = signals.wait_for_stop() => return Err(StartErrorKind::StoppedAsStandby),
         };
+        let receipt = Receipt {
+            actor: promotion.requested_by,
+            cause: RestoreCause::Promotion,
+            source: &settings.standby,
+        };
         let promoted = check_ports(server_listeners)
             .await
-            .and_then(|()| promote(standby, &settings.cluster))
+            .and_then(|()| promote(standby, &promotion.options, &receipt, &settings.cluster))
             .inspect_err(|reason| log::warn("the promotion failed", &[("why", reason)]));
         let is_promoted = promoted.is_ok();
         // The promotion stands even if the requesting command has disconnected.
@@ -147,10 +152,7 @@ async fn wait_for_promotion(
             // The downloaded files are deleted in the background, so that the start is not delayed.
             let data_dir = settings.data_dir.clone();
             let _ = thread::Builder::new().spawn(move || delete_downloads(&data_dir));
-            // The audit record names the requester, and has no virtual host or object.
-            return Ok(promotion
-                .requested_by
-                .new_record("standby.promoted", None, b""));
+            return Ok(());
         }
     }
 }
@@ -168,13 +170,24 @@ async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
 
 /// Promotes the standby, blocking the thread. If the backup was taken from a cluster, this node
 /// creates a new cluster at `address`.
-fn promote(standby: &Standby, address: &str) -> Result<RestoreOutcome, String> {
-    let create_cluster = |directory: &Path| {
+fn promote(
+    standby: &Standby,
+    options: &PromotionOptions,
+    receipt: &Receipt<'_>,
+    address: &str,
+) -> Result<RestoreOutcome, String> {
+    let prepare = |directory: &Path, outcome: &RestoreOutcome| {
+        receipt
+            .write(directory, outcome)
+            .map_err(|error| error.to_string())?;
+        if !outcome.is_member {
+            return Ok(());
+        }
         crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;
         crate::member::init(directory, address)
     };
     let restored = standby
-        .promote(&create_cluster)
+        .promote(options, &prepare)
         .map_err(|error| error.to_string())?;
     for warning in &restored.warnings {
         log::warn("promotion", &[("warning", warning)]);

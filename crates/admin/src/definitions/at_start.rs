@@ -250,7 +250,7 @@ fn format_file_error(file: &Path, error: &dyn std::fmt::Display) -> String {
     format!("{without_login}: {error}")
 }
 
-fn is_url(path: &Path) -> bool {
+pub fn is_url(path: &Path) -> bool {
     path.to_str()
         .is_some_and(|text| text.starts_with("https://") || text.starts_with("http://"))
 }

@@ -58,6 +58,8 @@ fn link_finding(link: &Link) -> Option<Finding> {
                  deletes the messages in its own queue, if it has one."
             ),
         ),
+        // One finding about the trial covers all links.
+        (State::Failed, ..) if cause == ErrorCause::Trial => return None,
         (State::Failed, Some((reason, _)), _) if cause == ErrorCause::Suspended => (
             Kind::Suspended,
             format!("{subject} moves no messages, because {reason}."),

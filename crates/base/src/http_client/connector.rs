@@ -87,6 +87,7 @@ impl Connection for Box<dyn Stream> {
 }
 
 async fn open_socket(url: &Uri) -> Result<TcpStream, RequestError> {
+    crate::trial::check_outgoing()?;
     let socket = TcpStream::connect((host(url), port(url))).await?;
     socket.set_nodelay(true)?;
     Ok(socket)

@@ -26,7 +26,17 @@ pub(crate) enum Verb {
     /// Stop the original server first. Does not work with --url.
     ///
     /// Exits when the new server responds; --timeout limits only that last wait.
-    Promote,
+    Promote {
+        /// Proceed if the standby may be behind its backup
+        #[arg(long = "allow-lag")]
+        allows_lag: bool,
+        /// Proceed if virtual hosts are missing; they start empty
+        #[arg(long)]
+        partial: bool,
+        /// Use the copy with this ID, and give up all other backups
+        #[arg(long, value_name = "ID")]
+        from: Option<String>,
+    },
 }
 
 impl Verb {
@@ -37,7 +47,19 @@ impl Verb {
                 context.output.print_result(&status, &status_lines(&status));
                 Ok(())
             }
-            Self::Promote => promote(context),
+            Self::Promote {
+                allows_lag,
+                partial,
+                from,
+            } => {
+                // Unused options are left out, because a standby of release 0.3.0 accepts none.
+                let options = [
+                    allows_lag.then_some(("allow_lag", json!(true))),
+                    partial.then_some(("partial", json!(true))),
+                    from.map(|id| ("from", json!(id))),
+                ];
+                promote(context, &options.into_iter().flatten().collect())
+            }
         }
     }
 }
@@ -57,10 +79,18 @@ fn status_lines(status: &Value) -> Vec<String> {
         ("Error", non_empty_field("error")),
     ];
     let line = |(label, value): (&str, Option<String>)| Some(format!("{label}: {}", value?));
-    rows.into_iter().filter_map(line).collect()
+    let mut lines: Vec<_> = rows.into_iter().filter_map(line).collect();
+    for warning in array_items(field(status, "warnings")) {
+        lines.push(format!("Warning: {}", value_text(warning)));
+    }
+    lines
+        .iter()
+        .flat_map(|text| text.lines())
+        .map(str::to_owned)
+        .collect()
 }
 
-fn promote(context: &Context) -> Result<(), Error> {
+fn promote(context: &Context, options: &Value) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.print_banner("Promoting the standby");
     let promotion_client = client
@@ -69,7 +99,7 @@ fn promote(context: &Context) -> Result<(), Error> {
     let response = promotion_client
         .as_ref()
         .unwrap_or(client)
-        .post(&["standby", "promote"], &json!({}))?;
+        .post(&["standby", "promote"], options)?;
     let until = value_text(field(&response, "restored_until"));
     output.print_result(&response, &[format!("Restored until: {until}")]);
     for message in array_items(field(&response, "warnings")) {
@@ -89,6 +119,10 @@ fn wait_for_promoted_server(context: &Context) -> Result<(), Error> {
             "the standby was promoted, but the server has not started yet; see its log, or wait \
              with `menzil ctl await_startup`",
         ));
+    }
+    let status = client.get(&["backup", "status"]).unwrap_or_default();
+    for link in array_items(field(&status, "restored_links")) {
+        output.print_info(&format!("Starting {}", value_text(link)));
     }
     output.print_info("The server is running");
     Ok(())

@@ -12,12 +12,13 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use menzil_backup::{
-    Archive, Error, Progress, Restore, RestoreMessage, Selection, Until, format_time,
+    Archive, Error, Progress, Restore, RestoreMessage, RestoreOutcome, Selection, Until,
+    format_time,
 };
 use menzil_ctl::Client;
 use serde_json::Value;
 
-use super::{RestoreArguments, failure_at, print_cluster_step};
+use super::{RestoreArguments, completion, failure_at, print_cluster_step};
 use crate::{Failure, print};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,7 +29,7 @@ pub(crate) struct Access {
     /// File with the key of an encrypted backup
     #[arg(long, value_name = "FILE", alias = "backup-key-file")]
     key_file: Option<PathBuf>,
-    /// ID of the backup to use [default: the newest]
+    /// ID of the backup to use [default: the one that has replaced all others]
     #[arg(long, value_name = "ID")]
     from: Option<String>,
 }
@@ -66,7 +67,7 @@ impl Access {
 
     fn select(&self, restore: &Restore<'_>) -> Result<Selection, Error> {
         restore
-            .select(self.from.as_deref())?
+            .select(self.from.as_deref(), &command_line())?
             .ok_or_else(|| no_backup_error(restore.archive))
     }
 }
@@ -159,11 +160,22 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         print("no damage was found\n");
         return Ok(());
     };
-    let mark_restored = |directory: &Path| {
-        menzil_server::refounding::mark_restored(directory).map_err(|reason| reason.to_string())
+    let prepare = |staged: &Path, outcome: &RestoreOutcome| {
+        completion::prepare(arguments, data_dir, staged, outcome)
+            .map_err(|reason| reason.to_string())
     };
     let restored = run_restore(&archive, until, arguments.partial, &on_message, |restore| {
-        restore.into_directory(&access.select(restore)?, data_dir, &mark_restored)
+        let repair = &crate::journal::repair_restored;
+        let restored = access.select(restore).and_then(|selection| {
+            restore.into_directory_with(&selection, data_dir, &prepare, Some(repair))
+        });
+        if let Err(Error::Incomplete(reason)) = restored {
+            return Err(Error::Incomplete(format!(
+                "{reason}:\n  {} --partial",
+                command_line()
+            )));
+        }
+        restored
     })?;
     print(&format!(
         "{}: restored; the last write was at {}\n",
@@ -173,10 +185,30 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     for warning in &restored.warnings {
         print(&format!("warning: {warning}\n"));
     }
+    completion::print_links(data_dir);
     if restored.is_member {
         print_cluster_step(data_dir);
     }
     Ok(())
+}
+
+/// Returns this process's command line, quoted for a shell.
+fn command_line() -> String {
+    let mut words = vec!["menzil".to_owned()];
+    words.extend(
+        std::env::args_os()
+            .skip(1)
+            .map(|word| shell_quote(&word.to_string_lossy())),
+    );
+    words.join(" ")
+}
+
+pub(super) fn shell_quote(word: &str) -> String {
+    let is_plain = |character: char| character.is_alphanumeric() || "-_./:=@+".contains(character);
+    if word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Calls `work` with a directory. If `location` is an archive, the selected backup is first
@@ -209,12 +241,14 @@ pub(crate) fn with_directory(
 }
 
 /// Opens an archive. `Archive::open` takes an empty path to mean that there is no key.
-fn open(location: &Path, key_file: Option<&Path>) -> Result<Archive, Failure> {
+pub(super) fn open(location: &Path, key_file: Option<&Path>) -> Result<Archive, Failure> {
     let archive = Archive::open(
         &location.to_string_lossy(),
         key_file.unwrap_or_else(|| Path::new("")),
     );
-    Ok(archive.map_err(Failure::new)?.with_retries())
+    Ok(archive.map_err(Failure::new)?.with_observer(|reason| {
+        let _ = writeln!(std::io::stderr(), "Waiting for the store: {reason}.");
+    }))
 }
 
 /// Runs `work` on a restore from `archive`, with a progress bar. With `allows_partial`, the intact
@@ -254,7 +288,7 @@ fn describe_restore_points(archive: &Archive) -> Result<String, Failure> {
         return Err(Failure::new(no_backup_error(archive)));
     }
     Ok(format!(
-        "{}\nA restore takes the newest backup, unless `--from ID` selects another.\n--before takes the same positions, and excludes the record there.",
+        "{}\n--before takes the same positions, and excludes the record there.",
         lines.join("\n")
     ))
 }
@@ -266,7 +300,7 @@ fn no_backup_error(archive: &Archive) -> Error {
 }
 
 /// Runs `work` with a progress bar, which is drawn only on a terminal.
-fn with_progress_bar<T>(
+pub(super) fn with_progress_bar<T>(
     template: &str,
     work: impl FnOnce(&Progress, &ProgressBar) -> Result<T, Error>,
 ) -> Result<T, Error> {

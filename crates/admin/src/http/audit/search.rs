@@ -28,7 +28,8 @@ struct AuditRecord {
     object: String,
     /// Who performed the action.
     user: String,
-    /// `http`, `local-socket`, `definitions` for the import at startup, or the client's protocol.
+    /// `http`, `local-socket`, `restore`, `definitions` for the import at startup, or the client's
+    /// protocol.
     protocol: String,
     /// The client's IP address and port.
     address: Option<String>,

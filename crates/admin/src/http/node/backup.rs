@@ -28,5 +28,25 @@ pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Qu
 #[cfg_attr(test, utoipa::path(get, path = "/api/backup/status", tag = "service",
     responses((status = 200, body = BackupStatus))))]
 pub(crate) async fn status(State(admin): State<Admin>) -> Reply {
-    ok(&BackupStatus::from_monitor(&admin.backups.monitor))
+    let mut status = BackupStatus::from_monitor(&admin.backups.monitor);
+    status.restored_links = admin.backups.restored_links.get().cloned();
+    ok(&status)
+}
+
+/// Starts a base of this node's continuous backup that uploads all data again.
+///
+/// `full_base_pending` in `/api/backup/status` is true until the base is complete. The answer is 409
+/// if `backup_url` is not set.
+#[cfg_attr(test, utoipa::path(post, path = "/api/backup/base", tag = "service"))]
+pub(crate) async fn start_full_base(State(admin): State<Admin>) -> Reply {
+    let monitor = &admin.backups.monitor;
+    if monitor.status().is_none() {
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            "no_backup",
+            "there is no continuous backup: backup_url is not set",
+        ));
+    }
+    monitor.request_full_base();
+    no_content()
 }

@@ -1,8 +1,10 @@
-//! Finds the system user at the other end of the socket in the data directory.
+//! Finds the system user at the other end of the socket in the data directory, or of this process.
 
 use std::fs;
 
-use menzil_node::metadata::catalog::audit::SystemUser;
+use menzil_model::Name;
+use menzil_node::metadata::catalog::audit::{Actor, RESTORE, SystemUser};
+use rustix::process::{geteuid, getpid};
 use tokio::net::UnixStream;
 
 /// The login UID of a process that no login has started.
@@ -10,18 +12,30 @@ const NO_LOGIN: u32 = u32::MAX;
 
 pub(crate) async fn from_socket(stream: &UnixStream) -> Option<SystemUser> {
     let peer = stream.peer_cred().ok()?;
-    let lookup = tokio::task::spawn_blocking(move || {
-        let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
-        let login = peer
-            .pid()
-            .and_then(login_uid)
-            .filter(|uid| *uid != NO_LOGIN && *uid != peer.uid());
-        SystemUser {
-            name: name_of(&accounts, peer.uid()),
-            login: login.map(|uid| name_of(&accounts, uid)),
-        }
-    });
+    let lookup = tokio::task::spawn_blocking(move || look_up(peer.uid(), peer.pid()));
     lookup.await.ok()
+}
+
+/// This process, as the author of a restore in the audit trail.
+pub fn restoring_actor() -> Actor {
+    let pid = getpid().as_raw_nonzero().get();
+    Actor {
+        user: Name::from("menzil"),
+        protocol: Some(RESTORE),
+        address: None,
+        system_user: Some(look_up(geteuid().as_raw(), Some(pid))),
+    }
+}
+
+fn look_up(uid: u32, pid: Option<i32>) -> SystemUser {
+    let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let login = pid
+        .and_then(login_uid)
+        .filter(|login| *login != NO_LOGIN && *login != uid);
+    SystemUser {
+        name: name_of(&accounts, uid),
+        login: login.map(|uid| name_of(&accounts, uid)),
+    }
 }
 
 /// Returns the user who logged in. Linux keeps this UID across `sudo` and `su`.

@@ -28,6 +28,9 @@ impl Connection {
                 "cannot connect to PostgreSQL at {address}: {reason}"
             ))
         };
+        if let Some(reason) = server.refusal {
+            return Err(connect_error(reason.to_owned()));
+        }
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()

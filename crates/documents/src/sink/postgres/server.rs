@@ -26,6 +26,8 @@ pub(in crate::sink) struct Server {
     /// The broker's identity as an owner of schemas, or `None` if another program uses this
     /// library.
     pub(in crate::sink) identity: Option<Identity>,
+    /// If this is set, every attempt to connect fails with this reason.
+    pub(in crate::sink) refusal: Option<&'static str>,
 }
 
 impl Server {
@@ -84,6 +86,7 @@ impl Server {
             fallback,
             tls,
             identity: None,
+            refusal: None,
         })
     }
 

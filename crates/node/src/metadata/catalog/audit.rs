@@ -17,6 +17,7 @@ pub use trail::{AuditTrail, Counts};
 /// The protocols of requests that are not from a messaging client.
 pub const HTTP: &str = "http";
 pub const LOCAL_SOCKET: &str = "local-socket";
+pub const RESTORE: &str = "restore";
 const DEFINITIONS: &str = "definitions";
 
 /// The actions that applications may repeat through the API in a loop. They belong to
@@ -172,7 +173,7 @@ impl Record {
 
     pub fn category(&self) -> Category {
         let is_messaging_client =
-            ![HTTP, LOCAL_SOCKET, DEFINITIONS].contains(&self.protocol.as_str());
+            ![HTTP, LOCAL_SOCKET, RESTORE, DEFINITIONS].contains(&self.protocol.as_str());
         if is_messaging_client || CLIENT_ACTIONS.contains(&self.action.as_str()) {
             return Category::Client;
         }

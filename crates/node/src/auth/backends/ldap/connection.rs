@@ -34,6 +34,7 @@ impl Connection {
         use_starttls: bool,
         tls: Arc<ClientConfig>,
     ) -> Result<Self, RequestError> {
+        menzil_base::trial::check_outgoing()?;
         let options = LdapConnSettings::new()
             .set_starttls(use_starttls)
             .set_config(tls);
