@@ -4,31 +4,41 @@
 //! *bases*, which are full copies, and *log objects*, which hold the changes since a base. The data
 //! of a base is stored in *blocks*, which its *manifest* lists.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use menzil_journal::backup::MANIFEST;
 use menzil_objects::{ErrorKind, Store};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::data_disk::DataDisk;
 use crate::envelope::Envelope;
 use crate::error::Error;
-use crate::format::{LogEntry, Manifest, VERSION};
+use crate::format::{Block, LogEntry, Manifest, VERSION};
+use crate::format_choice::Format;
 use crate::names::{self, BaseName, LogName, LogPosition};
+use crate::packing::{self, Effort, Layout};
+use crate::parts;
 
 /// The largest object that is read. The manifest of a base of several terabytes fits.
 const OBJECT_BYTES_MAX: u64 = 256 << 20;
-const RETRIES: u32 = 5;
+/// The largest body that is compressed or expanded.
+pub(crate) const EXPANDED_BYTES_MAX: usize = 16 << 20;
 
 /// An object store with an optional encryption key. It is cheap to clone.
 #[derive(Clone)]
 pub struct Archive {
-    store: Store,
+    pub(crate) store: Store,
+    /// Limits the uploads of a server's jobs if the store is on its data disk.
+    pub(crate) data_disk: Option<DataDisk>,
     /// Adds and verifies the checksum or the encryption of each object.
     pub(crate) envelope: Envelope,
+    /// The format of new objects, once it has been chosen.
+    pub(crate) format: Arc<OnceLock<Format>>,
     reads: Arc<ReadCounters>,
 }
 
@@ -78,18 +88,11 @@ impl Archive {
     pub fn open(location: &str, key_file: &Path) -> Result<Self, Error> {
         Ok(Self {
             store: Store::open(location)?,
+            data_disk: None,
             envelope: Envelope::from_key_file(key_file)?,
+            format: Arc::default(),
             reads: Arc::default(),
         })
-    }
-
-    /// Returns a clone that repeats a request for some seconds if the store is unavailable.
-    #[must_use]
-    pub fn with_retries(&self) -> Self {
-        Self {
-            store: self.store.clone().with_retries(RETRIES),
-            ..self.clone()
-        }
     }
 
     /// Returns the store's root directory, or `None` for a bucket.
@@ -109,20 +112,78 @@ impl Archive {
 
     /// Uploads an object that [`Envelope::seal`] has made.
     pub(crate) fn put_sealed(&self, key: &str, object: &[u8]) -> Result<(), Error> {
+        if let Some(disk) = &self.data_disk {
+            disk.check_base_write(object.len() as u64)?;
+        }
         Ok(self.store.put(key, object)?)
     }
 
-    /// Adds a checksum to `body` or encrypts it, in place, and uploads the result.
+    /// Packs `body` if the format is 2, and then adds a checksum or encrypts it, in place.
+    pub(crate) fn seal(&self, key: &str, body: &mut Vec<u8>, effort: Effort) -> Result<(), Error> {
+        match self.format() {
+            Format::Plain => {}
+            Format::Packed if body.len() > EXPANDED_BYTES_MAX => {
+                packing::pack(key, body, Effort::Store)
+            }
+            Format::Packed => packing::pack(key, body, effort),
+        }
+        self.envelope.seal(key, body)
+    }
+
+    /// Seals `body` in place, and uploads the result.
     pub(crate) fn put(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
-        self.envelope.seal(key, body)?;
+        self.seal(key, body, Effort::Compress)?;
         self.put_sealed(key, body)
     }
 
-    /// Downloads and verifies an object.
+    /// Downloads, verifies and expands an object of either format.
     pub(crate) fn get(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
+        let damaged = |what| Error::Damaged {
+            key: key.to_owned(),
+            what,
+        };
+        let mut layout = self.get_opened(key, body)?;
+        if let Some(Layout::Head {
+            sealed_bytes,
+            parts,
+        }) = layout
+            && u64::from(sealed_bytes) <= OBJECT_BYTES_MAX
+        {
+            parts::download(self, key, parts, sealed_bytes as usize, body)?;
+            layout = Layout::take(key, body);
+        }
+        let body_bytes = match layout {
+            Some(Layout::Plain) => return Ok(()),
+            Some(Layout::Packed { body_bytes }) => body_bytes as usize,
+            Some(Layout::Head { .. }) | None => return Err(damaged("is altered")),
+        };
+        if body_bytes > EXPANDED_BYTES_MAX.max(body.len()) {
+            return Err(damaged("would expand to more than 16 MiB"));
+        }
+        packing::unpack(body, body_bytes).ok_or_else(|| damaged("has invalid compressed data"))
+    }
+
+    /// Downloads an object, and returns its format.
+    pub(crate) fn get_format(&self, key: &str) -> Result<Format, Error> {
+        let is_plain = self.get_opened(key, &mut Vec::new())? == Some(Layout::Plain);
+        Ok(if is_plain {
+            Format::Plain
+        } else {
+            Format::Packed
+        })
+    }
+
+    fn get_opened(&self, key: &str, body: &mut Vec<u8>) -> Result<Option<Layout>, Error> {
+        self.get_sealed(key, body)?;
+        self.envelope.open(key, body)?;
+        Ok(Layout::take(key, body))
+    }
+
+    /// Downloads an object as it is stored.
+    pub(crate) fn get_sealed(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
         let download = || self.store.get(key, OBJECT_BYTES_MAX, body);
         let Err(error) = self.reads.count(download) else {
-            return self.envelope.open(key, body);
+            return Ok(());
         };
         let what = match error.kind {
             ErrorKind::NotFound => "is missing",
@@ -137,6 +198,18 @@ impl Archive {
 
     pub(crate) fn delete(&self, key: &str) -> Result<(), Error> {
         Ok(self.store.delete(key)?)
+    }
+
+    /// Deletes objects in any order. It continues after a refusal, and returns the first one.
+    pub(crate) fn delete_all(&self, keys: &[String]) -> Result<(), Error> {
+        Ok(self.store.delete_all(keys)?)
+    }
+
+    /// Downloads an object to see whether it is encrypted.
+    pub(crate) fn is_object_encrypted(&self, key: &str) -> Result<bool, Error> {
+        let mut object = Vec::new();
+        self.store.get(key, OBJECT_BYTES_MAX, &mut object)?;
+        Ok(Envelope::has_encrypted_trailer(&object))
     }
 
     pub(crate) fn get_manifest(&self, writer_id: &str, base: &BaseName) -> Result<Manifest, Error> {
@@ -168,11 +241,35 @@ impl Archive {
         Ok(entry)
     }
 
-    /// Lists the IDs of the writers in the store.
+    /// Lists the IDs of the writers in the store, except for those that are being removed.
     pub(crate) fn list_writer_ids(&self) -> Result<Vec<String>, Error> {
         let mut ids = self.reads.count(|| self.store.list_directories())?;
+        crate::removal::hide_removed(self, &mut ids)?;
         ids.retain(|writer_id| names::is_writer_id(writer_id));
         Ok(ids)
+    }
+
+    /// Lists the names of the objects in a directory that belongs to no writer.
+    pub(crate) fn list_names(&self, directory: &str) -> Result<Vec<String>, Error> {
+        let prefix = format!("{directory}/");
+        let mut names = Vec::new();
+        self.reads.count(|| {
+            self.store.list(&prefix, "", &mut |key, _| {
+                names.extend(key.strip_prefix(&prefix).map(str::to_owned));
+                true
+            })
+        })?;
+        Ok(names)
+    }
+
+    /// Returns whether the writer has a log object at or after position `from`.
+    pub(crate) fn has_log_from(&self, writer_id: &str, from: LogPosition) -> Result<bool, Error> {
+        let mut has_log = false;
+        self.for_each_log(writer_id, from, &mut |_, _| {
+            has_log = true;
+            false
+        })?;
+        Ok(has_log)
     }
 
     /// Lists a writer's bases that sort after `after`, oldest first.
@@ -196,42 +293,81 @@ impl Archive {
     }
 
     /// Calls `visit` with the name and size of every log object from position `from` on, until it
-    /// returns false.
+    /// returns false. The size includes the object's parts.
     pub(crate) fn for_each_log(
         &self,
         writer_id: &str,
         from: LogPosition,
         visit: &mut dyn FnMut(LogName, u64) -> bool,
     ) -> Result<(), Error> {
+        // An object is reported only when the listing has passed its parts.
+        let mut pending = None;
+        self.for_each_log_key(writer_id, from, &mut |log, key, bytes| {
+            if let Some((object, total)) = &mut pending
+                && *object == log
+            {
+                *total += bytes;
+                return true;
+            }
+            let continues = pending.take().is_none_or(|(log, total)| visit(log, total));
+            if continues && key == log.key(writer_id) {
+                pending = Some((log, bytes));
+            }
+            continues
+        })?;
+        if let Some((log, total)) = pending {
+            visit(log, total);
+        }
+        Ok(())
+    }
+
+    /// Calls `visit` with every key of the log from position `from` on, until it returns false.
+    /// This includes parts, even those of an object whose upload was interrupted.
+    pub(crate) fn for_each_log_key(
+        &self,
+        writer_id: &str,
+        from: LogPosition,
+        visit: &mut dyn FnMut(LogName, &str, u64) -> bool,
+    ) -> Result<(), Error> {
+        let parse = |key: &str| {
+            LogName::parse(writer_id, key).or_else(|| LogName::parse_part(writer_id, key))
+        };
         self.list(
             writer_id,
             "log",
             &LogName::key_prefix(writer_id, from),
-            &mut |key, bytes| match LogName::parse(writer_id, key) {
-                Some(log) => visit(log, bytes),
+            &mut |key, bytes| match parse(key) {
+                Some(log) => visit(log, key, bytes),
                 // The key is not a log object's, so the listing skips it and continues.
                 None => true,
             },
         )
     }
 
-    /// Lists the names of the blocks that were uploaded for the bases whose numbers are in `bases`.
+    /// Returns the size with which the store should list a block.
+    pub(crate) fn stored_bytes(&self, block: &Block) -> u64 {
+        block
+            .stored_bytes
+            .unwrap_or_else(|| block.bytes() + self.envelope.trailer_bytes())
+    }
+
+    /// Lists the sizes, by name, of the blocks that the bases with these numbers have uploaded.
     pub(crate) fn list_blocks(
         &self,
         writer_id: &str,
         bases: std::ops::RangeInclusive<u64>,
-    ) -> Result<Vec<String>, Error> {
+    ) -> Result<BTreeMap<String, u64>, Error> {
         // A name with an empty hash sorts just before all blocks of the first base.
         let after = names::block_key(writer_id, &names::block_name(*bases.start(), ""));
         let prefix = names::block_key(writer_id, "");
-        let mut blocks = Vec::new();
-        self.list(writer_id, "block", &after, &mut |key, _| {
+        let mut blocks = BTreeMap::new();
+        self.list(writer_id, "block", &after, &mut |key, bytes| {
             let name = key.strip_prefix(&prefix).unwrap_or_default();
             let Some((base, _)) = names::parse_block_name(name) else {
                 return true;
             };
             if bases.contains(&base) {
-                blocks.push(name.to_owned());
+                blocks.insert(name.to_owned(), bytes);
             }
             // Blocks are listed in the order of their bases, so the listing can end after `bases`.
             base <= *bases.end()
@@ -241,7 +377,7 @@ impl Archive {
 
     /// Calls `visit` with the key and size of every object in `ID/KIND/` whose key sorts after
     /// `after`. The listing continues as long as `visit` returns true.
-    fn list(
+    pub(crate) fn list(
         &self,
         writer_id: &str,
         kind: &str,

@@ -32,6 +32,10 @@ const DAMAGED: &str = "is truncated or altered";
 pub(crate) struct Envelope(Option<[u8; 32]>);
 
 impl Envelope {
+    pub(crate) fn has_encrypted_trailer(object: &[u8]) -> bool {
+        object.ends_with(ENCRYPTED_MAGIC)
+    }
+
     /// Reads the key from a file. An empty path means no encryption.
     pub(crate) fn from_key_file(key_file: &Path) -> Result<Self, Error> {
         if key_file.as_os_str().is_empty() {
@@ -55,6 +59,11 @@ impl Envelope {
 
     pub(crate) fn is_encrypted(&self) -> bool {
         self.0.is_some()
+    }
+
+    /// Returns the size that sealing adds to a body. `docs/internals/backup-format.md` has the fields.
+    pub(crate) fn trailer_bytes(&self) -> u64 {
+        if self.is_encrypted() { 60 } else { 12 }
     }
 
     /// Returns a text that identifies the key without revealing it, or an empty one without a key.
@@ -168,7 +177,7 @@ fn parse_key(text: &str) -> Option<[u8; 32]> {
 }
 
 /// Removes and returns the last `N` bytes.
-fn pop_last_bytes<const N: usize>(object: &mut Vec<u8>) -> Option<[u8; N]> {
+pub(crate) fn pop_last_bytes<const N: usize>(object: &mut Vec<u8>) -> Option<[u8; N]> {
     let last = *object.last_chunk()?;
     object.truncate(object.len() - N);
     Some(last)

@@ -17,9 +17,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use menzil_journal::backup::TailPosition;
 use serde::{Deserialize, Serialize};
 
+use crate::history::History;
+
 /// The maximum size of the file data in one object.
 pub(crate) const DATA_BYTES_MAX: usize = 8 << 20;
-/// The format version. It is raised when the meaning of an object changes, but not for new fields.
+/// The version of the JSON. It is raised when its meaning changes, but not for new fields.
 pub(crate) const VERSION: u32 = 1;
 
 /// The description of a base, which is a full copy of a node's data.
@@ -41,6 +43,9 @@ pub(crate) struct Manifest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Block {
     pub(crate) name: String,
+    /// The size of the object. Release 0.3.0 does not record it.
+    #[serde(default)]
+    pub(crate) stored_bytes: Option<u64>,
     pub(crate) pieces: Vec<Piece>,
 }
 
@@ -91,6 +96,12 @@ pub(crate) struct State {
     /// The node's view of its cluster. It is absent if `is_single` is true, because such a backup
     /// is never combined with the backups of other members.
     pub(crate) cluster: Option<ClusterState>,
+    /// The point of another backup at which the log begins. It is omitted once there is a base.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) continues: Option<crate::continuation::Continuation>,
+    /// The descent of the backup. Release 0.3.0 and `menzil backup` record none.
+    #[serde(default)]
+    pub(crate) history: Option<History>,
 }
 
 /// The members and Raft groups of a cluster, as one member knows them.
@@ -111,7 +122,7 @@ pub(crate) struct ClusterState {
 /// Repeats the fields of the journal's [`TailPosition`], so that serde can serialize that type.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "TailPosition")]
-struct TailPositionFields {
+pub(crate) struct TailPositionFields {
     segment: u64,
     #[serde(rename = "floor")]
     first_batch: u64,
@@ -160,6 +171,11 @@ impl Piece {
     pub(crate) fn end(&self) -> u64 {
         self.offset.saturating_add(self.bytes)
     }
+}
+
+/// Returns the name of the journal file that has this position.
+pub(crate) fn segment_name(mark: &TailPosition) -> String {
+    format!("segment-{:010}", mark.segment)
 }
 
 /// Formats milliseconds since 1970 as `--to-time` accepts them, rounded down to a second.

@@ -16,6 +16,7 @@ use std::time::UNIX_EPOCH;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::history::HistoryFile;
 use crate::names::{is_writer_id, new_writer_id};
 use crate::target::write_json;
 
@@ -37,11 +38,32 @@ pub(crate) struct Identity {
     pub(crate) behind_since_ms: Option<u64>,
     #[serde(skip)]
     path: PathBuf,
+    /// The identity that this one replaces. It stays in the file until the first upload.
+    #[serde(skip)]
+    pub(crate) previous: Option<PreviousIdentity>,
+}
+
+/// A stored identity that belongs to another directory, encryption key or cluster member.
+pub(crate) struct PreviousIdentity {
+    pub(crate) id: String,
+    pub(crate) is_same_directory: bool,
+    pub(crate) is_encrypted: bool,
 }
 
 /// Makes the next start begin a new backup, and keep the old one. Call it before a repair, after
 /// which the journal no longer continues that backup.
 pub fn reset_identity(data_dir: &Path) -> io::Result<()> {
+    if let Some(identity) = Identity::read(data_dir) {
+        let previous = identity.into_previous(data_dir);
+        let file = HistoryFile {
+            id: previous.id,
+            is_encrypted: previous.is_encrypted,
+            is_repaired: true,
+            ..HistoryFile::load(data_dir).unwrap_or_default()
+        };
+        // A full disk must not prevent the repair. The new backup then counts as a copy.
+        let _ = file.store(data_dir);
+    }
     match fs::remove_file(data_dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| fs::File::open(data_dir)?.sync_all()),
@@ -57,14 +79,33 @@ impl Identity {
         let stored = fs::read(&path)
             .ok()
             .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        match stored.filter(|stored| stored.owner == owner && is_writer_id(&stored.id)) {
-            Some(stored) => Self { path, ..stored },
-            None => Self {
+        match stored.filter(|stored| is_writer_id(&stored.id)) {
+            Some(stored) if stored.owner == owner => Self { path, ..stored },
+            other => Self {
+                previous: other.map(|stored| stored.into_previous(data_dir)),
                 id: new_writer_id(),
                 owner,
                 path,
                 ..Self::default()
             },
+        }
+    }
+
+    /// Reads the stored identity, whoever it belongs to.
+    pub(crate) fn read(data_dir: &Path) -> Option<Self> {
+        let path = Some(data_dir.join(FILE)).filter(|path| path.is_file())?;
+        serde_json::from_slice(&fs::read(path).ok()?).ok()
+    }
+
+    fn into_previous(self, data_dir: &Path) -> PreviousIdentity {
+        // The owner consists of the directory's stamp, the key's fingerprint and the member ID.
+        let mut parts = self.owner.split('-');
+        PreviousIdentity {
+            is_same_directory: parts.next() == Some(&directory_stamp(data_dir).to_string()),
+            is_encrypted: parts
+                .next()
+                .is_some_and(|fingerprint| !fingerprint.is_empty()),
+            id: self.id,
         }
     }
 
@@ -91,11 +132,15 @@ impl Identity {
             .retain(|known| *known != run && Some(*known) != newest_object_run);
         self.runs.extend(newest_object_run.into_iter().chain([run]));
         self.runs.drain(..self.runs.len().saturating_sub(RUNS_MAX));
+        self.previous = None;
         self.store()
     }
 
     /// Replaces the file atomically, or overwrites it in place if that fails.
     pub(crate) fn store(&self) -> Result<(), Error> {
+        if self.previous.is_some() {
+            return Ok(());
+        }
         write_json(&self.path, self).or_else(|error| self.overwrite().map_err(|_| error))
     }
 

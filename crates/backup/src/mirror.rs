@@ -5,7 +5,8 @@
 //!
 //! A mirror's *state* is the point to which it can be restored, and `state.mark` is the position in
 //! the journal at that point. Invariant: the files are complete and durable up to that position.
-//! They may have later bytes, which are never restored.
+//! They may have later bytes, which are never restored. An interrupted download is resumed: see
+//! [`crate::leftovers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -24,8 +25,10 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, unknown_format_error};
+use crate::continuation::{Continuation, LOG_START};
 use crate::error::Error;
-use crate::format::{Block, Manifest, Piece, State};
+use crate::format::{Block, DATA_BYTES_MAX, LogEntry, Manifest, Piece, State, segment_name};
+use crate::leftovers::{Leftovers, Receipts, is_backup_file};
 use crate::names::{BaseName, LogName, LogPosition, block_key};
 use crate::parallel;
 use crate::survey::Logs;
@@ -59,6 +62,19 @@ pub(crate) struct Mirror {
     changes: Vec<String>,
     /// The downloaded files, by name.
     files: BTreeMap<String, SaltAndEnd>,
+    /// Whether this process has reached the end of the log. Later objects need no receipts, because
+    /// a standby saves its mirror after each round.
+    #[serde(skip)]
+    is_following: bool,
+    /// The writer of `base`, if it is a predecessor. See [`crate::continuation`].
+    #[serde(skip)]
+    base_writer: Option<String>,
+}
+
+/// A damaged block that a download has left out.
+pub(crate) struct LostBlock {
+    pub(crate) error: Error,
+    pub(crate) pieces: Vec<Piece>,
 }
 
 /// A file's salt, and the offset at which its downloaded data ends. The *salt* distinguishes files
@@ -92,8 +108,64 @@ impl Mirror {
     pub(crate) fn directory(&self, root: &Path) -> PathBuf {
         root.join(format!(
             "{}-{}-{}",
-            self.id, self.base.number, self.base.time_ms
+            self.base_writer.as_ref().unwrap_or(&self.id),
+            self.base.number,
+            self.base.time_ms
         ))
+    }
+
+    /// Returns the point at which the log of a server that is restored from the whole mirror can
+    /// begin. The restore of a cluster changes the journal, so it has no such point.
+    pub(crate) fn continuation(&self) -> Option<Continuation> {
+        (!self.state.is_member && !self.state.is_single).then(|| Continuation {
+            id: self.id.clone(),
+            base: self.base_writer.is_none().then_some(self.base),
+            next_log: self.next_log,
+            mark: self.state.mark.clone(),
+        })
+    }
+
+    /// Makes the mirror continue with the log of the writer `successor`.
+    pub(crate) fn pass_to(&mut self, successor: &str) {
+        let predecessor = std::mem::replace(&mut self.id, successor.to_owned());
+        self.base_writer.get_or_insert(predecessor);
+        self.next_log = LOG_START.number;
+        self.is_following = false;
+    }
+
+    /// Fills the last segment with zeros after the mirror's state.
+    pub(crate) fn erase_after_state(&self, root: &Path) -> io::Result<()> {
+        let name = segment_name(&self.state.mark);
+        if !self.files.contains_key(&name) {
+            return Ok(());
+        }
+        let file = File::options()
+            .write(true)
+            .open(self.directory(root).join(name))?;
+        let length = file.metadata()?.len();
+        file.set_len(self.state.mark.offset)?;
+        allocate(&file, length)?;
+        file.sync_data()
+    }
+
+    /// Deletes the directories of this writer's other bases.
+    pub(crate) fn remove_other_directories(&self, root: &Path) -> Result<(), Error> {
+        let mut others = directories_of(root, &self.id).map_err(Error::with_path(root))?;
+        others.retain(|other| *other != self.directory(root));
+        let remove = |other: &PathBuf| remove_directory(other).map_err(Error::with_path(other));
+        others.iter().try_for_each(remove)
+    }
+
+    /// Deletes the files that a download to a later point has left, which have not been checked.
+    pub(crate) fn remove_later_files(&self, root: &Path) -> io::Result<()> {
+        for entry in fs::read_dir(self.directory(root))? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if is_backup_file(&name) && !self.files.contains_key(&name) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes the directory a complete local backup that ends at the mirror's state, so that the
@@ -115,6 +187,11 @@ impl Mirror {
             return false;
         };
         !self.state.ends_before(position.shard.0, position.index)
+    }
+
+    /// Returns the offset at which the data of a file ends.
+    pub(crate) fn file_end(&self, name: &str) -> Option<u64> {
+        self.files.get(name).map(|(_, end)| *end)
     }
 
     /// Whether the piece has been downloaded.
@@ -164,23 +241,40 @@ impl Mirror {
         let has_collections = self.state.has_collections || state.has_collections;
         // The log overlaps the base, so its first objects may end before the base does.
         if state.mark.last_batch >= self.state.mark.last_batch {
-            self.state = State {
-                time_ms: state.time_ms.max(self.state.time_ms),
-                ..state
+            let is_clock_corrected =
+                state.time_ms + crate::survey::CLOCK_JUMP_MS < self.state.time_ms;
+            let time_ms = if is_clock_corrected {
+                state.time_ms
+            } else {
+                state.time_ms.max(self.state.time_ms)
             };
+            self.state = State { time_ms, ..state };
         }
         self.state.has_collections = has_collections;
     }
 }
 
 impl Download<'_> {
-    /// Downloads a base into a new directory. Files that `previous` already has are hard-linked.
+    /// Downloads a base. Files that `previous` already has are hard-linked. Any other directory of
+    /// the same writer counts as an unfinished download, and may be taken over.
     pub(crate) fn fetch_base(
         &self,
         id: &str,
         name: &BaseName,
         manifest: &Manifest,
         previous: Option<&Mirror>,
+    ) -> Result<Mirror, Error> {
+        self.fetch_base_with(id, name, manifest, previous, None)
+    }
+
+    /// As [`Self::fetch_base`]. With `lost`, damaged blocks are listed there and replaced by zeros.
+    pub(crate) fn fetch_base_with(
+        &self,
+        id: &str,
+        name: &BaseName,
+        manifest: &Manifest,
+        previous: Option<&Mirror>,
+        lost: Option<&mut Vec<LostBlock>>,
     ) -> Result<Mirror, Error> {
         let mut mirror = Mirror {
             id: id.to_owned(),
@@ -189,18 +283,24 @@ impl Download<'_> {
             state: manifest.state.clone(),
             changes: manifest.changes.clone(),
             files: BTreeMap::new(),
+            is_following: false,
+            base_writer: None,
         };
         let directory = self.root.map(|root| mirror.directory(root));
-        if let Some(directory) = &directory {
-            let prepare = || self.prepare_directory(directory, manifest, previous);
-            mirror.files = self
-                .progress
-                .modify_files(|| prepare().map_err(Error::with_path(directory)))?;
+        let mut leftovers = None;
+        if let Some(root) = self.root {
+            leftovers = Some(self.progress.modify_files(|| {
+                prepare_directory(root, &mut mirror, manifest, previous)
+                    .map_err(Error::with_path(root))
+            })?);
         }
 
         let is_needed = |block: &&Block| !block.pieces.iter().all(|piece| mirror.has_piece(piece));
         let blocks: Vec<&Block> = manifest.blocks.iter().filter(is_needed).collect();
-        self.fetch_blocks(id, &blocks, directory.as_deref())?;
+        self.fetch_blocks(id, &blocks, directory.as_deref(), leftovers.as_ref(), lost)?;
+        if let Some(leftovers) = leftovers {
+            leftovers.finish();
+        }
 
         // Adding the pieces in the order of their offsets verifies that no file has a gap.
         let mut pieces: Vec<&Piece> = manifest.pieces().collect();
@@ -224,20 +324,56 @@ impl Download<'_> {
         id: &str,
         blocks: &[&Block],
         directory: Option<&Path>,
+        leftovers: Option<&Leftovers>,
+        mut lost: Option<&mut Vec<LostBlock>>,
     ) -> Result<(), Error> {
         self.add_to_total(blocks.iter().map(|block| block.bytes()));
+        let allows_loss = lost.is_some();
         let fetch = |block: &&Block, bytes: &mut Vec<u8>| {
             let key = block_key(id, &block.name);
-            self.archive.get(&key, bytes)?;
+            let mut damage = None;
+            if !leftovers.is_some_and(|leftovers| leftovers.read(self.archive, block, bytes)) {
+                match self.archive.get(&key, bytes) {
+                    Err(error @ Error::Damaged { .. }) if allows_loss => {
+                        damage = Some(error);
+                        *bytes = vec![0; DATA_BYTES_MAX];
+                    }
+                    result => result?,
+                }
+            }
             self.write_pieces(directory, &key, &block.pieces, bytes)?;
             self.progress
                 .transferred_bytes
                 .fetch_add(block.bytes(), Ordering::Relaxed);
-            Ok(())
+            Ok(damage)
         };
-        parallel::map_ordered(blocks, THREADS, fetch, |_, ()| {
+        parallel::map_ordered(blocks, THREADS, fetch, |block, damage| {
+            if let (Some(lost), Some(error)) = (&mut lost, damage) {
+                let pieces = block.pieces.clone();
+                lost.push(LostBlock { error, pieces });
+            }
             Ok(ControlFlow::Continue(()))
         })
+    }
+
+    /// Reads a log object from the mirror's files if they have it, and otherwise from the store.
+    fn read_log(
+        &self,
+        id: &str,
+        log: &LogName,
+        receipts: Option<&Receipts>,
+        bytes: &mut Vec<u8>,
+    ) -> Result<LogEntry, Error> {
+        let key = log.key(id);
+        if let Some(entry) = receipts.and_then(|receipts| receipts.read(&key, bytes)) {
+            return Ok(entry);
+        }
+        let entry = self.archive.get_log(id, log, bytes)?;
+        if let Some(receipts) = receipts {
+            // Without its receipt, the object is only downloaded again.
+            let _ = receipts.add(&key, &entry, bytes);
+        }
+        Ok(entry)
     }
 
     /// Downloads log objects into a mirror, until the mirror has the record that `until` names.
@@ -251,8 +387,12 @@ impl Download<'_> {
         let id = mirror.id.clone();
         let mut written_files = BTreeSet::new();
         let directory = self.root.map(|root| mirror.directory(root));
+        let receipts = match &directory {
+            Some(directory) if !mirror.is_following => Receipts::open(directory).ok(),
+            _ => None,
+        };
         let fetch = |(log, size): &(LogName, u64), bytes: &mut Vec<u8>| {
-            let entry = self.archive.get_log(&id, log, bytes)?;
+            let entry = self.read_log(&id, log, receipts.as_ref(), bytes)?;
             self.write_pieces(directory.as_deref(), &log.key(&id), &entry.pieces, bytes)?;
             self.progress
                 .transferred_bytes
@@ -281,6 +421,7 @@ impl Download<'_> {
         // The objects before a failure are kept, so the error is returned only after the sync.
         sync_files(directory.as_deref(), &written_files)?;
         *mirror = updated;
+        mirror.is_following = downloaded.is_ok();
         downloaded
     }
 
@@ -289,43 +430,6 @@ impl Download<'_> {
         self.progress
             .total_bytes
             .fetch_add(sizes.sum(), Ordering::Relaxed);
-    }
-
-    /// Creates a mirror's directory, and hard-links the files that `previous` already has. Returns
-    /// the salt and end offset of each linked file.
-    fn prepare_directory(
-        &self,
-        directory: &Path,
-        manifest: &Manifest,
-        previous: Option<&Mirror>,
-    ) -> io::Result<BTreeMap<String, SaltAndEnd>> {
-        remove_directory(directory)?;
-        create_directory(directory)?;
-        if manifest.pieces().any(|piece| piece.file == DOCUMENTS_PATH) {
-            create_directory(&menzil_ingest::sqlite_directory(directory))?;
-        }
-
-        let mut linked = BTreeMap::new();
-        let (Some(previous), Some(root)) = (previous, self.root) else {
-            return Ok(linked);
-        };
-        // Only a salt shows that a file is unchanged. The first piece represents each such file.
-        for piece in manifest
-            .pieces()
-            .filter(|piece| piece.salt != 0 && piece.offset == 0)
-        {
-            let Some(&(salt, end)) = previous.files.get(&piece.file) else {
-                continue;
-            };
-            if salt != piece.salt {
-                continue;
-            }
-            let source = previous.directory(root).join(&piece.file);
-            if fs::hard_link(source, directory.join(&piece.file)).is_ok() {
-                linked.insert(piece.file.clone(), (salt, end));
-            }
-        }
-        Ok(linked)
     }
 
     /// Splits an object's bytes into its pieces, and writes them if there is a directory.
@@ -337,8 +441,7 @@ impl Download<'_> {
         mut bytes: &[u8],
     ) -> Result<(), Error> {
         for piece in pieces {
-            // The name comes from the store, and must not lead to a file outside the backup.
-            if piece.file != DOCUMENTS_PATH && !backup::is_file_name(&piece.file) {
+            if !is_backup_file(&piece.file) {
                 return Err(unknown_format_error(key));
             }
             let data = usize::try_from(piece.bytes)
@@ -353,6 +456,64 @@ impl Download<'_> {
         }
         Ok(())
     }
+}
+
+/// Lists the directories of a writer's mirrors, in the order of their bases.
+pub(crate) fn directories_of(root: &Path, id: &str) -> io::Result<Vec<PathBuf>> {
+    let base_number = |name: &str| {
+        let (number, time_ms) = name.strip_prefix(id)?.strip_prefix('-')?.split_once('-')?;
+        time_ms.parse::<u64>().and(number.parse::<u64>()).ok()
+    };
+    let mut found = BTreeSet::new();
+    for entry in fs::read_dir(root)? {
+        let entry = entry?;
+        if let Some(number) = entry.file_name().to_str().and_then(base_number)
+            && entry.file_type()?.is_dir()
+        {
+            found.insert((number, entry.path()));
+        }
+    }
+    Ok(found.into_iter().map(|(_, path)| path).collect())
+}
+
+/// Creates a mirror's directory, and hard-links the files that `previous` already has.
+fn prepare_directory(
+    root: &Path,
+    mirror: &mut Mirror,
+    manifest: &Manifest,
+    previous: Option<&Mirror>,
+) -> io::Result<Leftovers> {
+    let directory = mirror.directory(root);
+    let mut unfinished = directories_of(root, &mirror.id)?;
+    unfinished.retain(|other| previous.is_none_or(|previous| previous.directory(root) != *other));
+    let unfinished = unfinished.iter().max_by_key(|other| **other == directory);
+    let log_start = LogName::key_prefix(&mirror.id, mirror.base.log_start());
+    let leftovers = Leftovers::adopt(
+        &directory,
+        unfinished.map(PathBuf::as_path),
+        manifest,
+        &log_start,
+    )?;
+    if manifest.pieces().any(|piece| piece.file == DOCUMENTS_PATH) {
+        create_directory(&menzil_ingest::sqlite_directory(&directory))?;
+    }
+    sync_directory(root)?;
+
+    // Only a salt shows that a file is unchanged. The first piece represents each such file.
+    for piece in manifest
+        .pieces()
+        .filter(|piece| piece.salt != 0 && piece.offset == 0)
+    {
+        if let Some(previous) = previous
+            && let Some(&(salt, end)) = previous.files.get(&piece.file)
+            && salt == piece.salt
+            && let source = previous.directory(root).join(&piece.file)
+            && fs::hard_link(source, directory.join(&piece.file)).is_ok()
+        {
+            mirror.files.insert(piece.file.clone(), (salt, end));
+        }
+    }
+    Ok(leftovers)
 }
 
 fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), Error> {
@@ -374,6 +535,18 @@ fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), 
     sync().map_err(Error::with_path(directory))
 }
 
+/// Gives a file its full size, because the restored server reuses its journal files and expects
+/// their space to be allocated.
+fn allocate(file: &File, length: u64) -> io::Result<()> {
+    if file.metadata()?.len() >= length {
+        return Ok(());
+    }
+    match fallocate(file, FallocateFlags::empty(), 0, length) {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => file.set_len(length),
+        allocated => Ok(allocated?),
+    }
+}
+
 fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {
     let file = File::options()
         .write(true)
@@ -381,14 +554,7 @@ fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {
         .truncate(false)
         .mode(0o600)
         .open(path)?;
-    // The file gets its full size now, because the restored server reuses its journal files and
-    // expects their space to be allocated.
-    if file.metadata()?.len() < piece.length {
-        match fallocate(&file, FallocateFlags::empty(), 0, piece.length) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => file.set_len(piece.length)?,
-            allocated => allocated?,
-        }
-    }
+    allocate(&file, piece.length)?;
     file.write_all_at(data, piece.offset)?;
     // Syncing now keeps the disk busy while other threads download.
     if piece.bytes >= SMALL_OBJECT_BYTES {

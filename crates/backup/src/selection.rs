@@ -1,8 +1,14 @@
-//! Chooses the backup that a restore uses.
+//! Selects the backup that a restore uses, and records that choice in the restored directory.
 
+use menzil_journal::backup::Until;
+
+use crate::assembly::StagedRestore;
+use crate::continuation::admit_successors;
 use crate::error::Error;
-use crate::restore::{Restore, RestoreMessage};
-use crate::survey::{Writer, read_writers};
+use crate::history::{Choice, Descent, Origin, Summary, choose, describe_conflict};
+use crate::mirror::Mirror;
+use crate::restore::Restore;
+use crate::survey::{Writer, read_writers, restore_point_ms};
 
 /// The maximum number of unused backups that are mentioned to the user.
 const UNUSED_BACKUPS_REPORTED_MAX: usize = 3;
@@ -13,15 +19,15 @@ pub struct Selection {
     pub(crate) writers: Vec<Writer>,
     /// The index in `writers` of the member that the user has named.
     pub(crate) named_index: Option<usize>,
+    /// The histories that the user's options have decided against.
+    given_up: Vec<Summary>,
 }
 
 impl Selection {
     pub(crate) fn named_or_newest(&self) -> Result<&Writer, Error> {
-        let writer = match self.named_index {
-            Some(index) => self.writers.get(index),
-            None => self.writers.first(),
-        };
-        writer.ok_or(Error::PointNotCovered)
+        self.writers
+            .get(self.named_index.unwrap_or(0))
+            .ok_or(Error::PointNotCovered)
     }
 
     /// Whether the backup was taken of a cluster.
@@ -32,73 +38,206 @@ impl Selection {
 }
 
 impl Restore<'_> {
-    /// Selects the backup of the writer or cluster with the ID `from`, or else the newest. Returns
-    /// `None` if the store has no complete backup.
-    pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
-        let writers = read_writers(self.archive, &self.archive.list_writer_ids()?)?;
-        let (writers, unfinished): (Vec<_>, Vec<_>) =
+    /// Selects the backup of the writer or cluster with the ID `from`, or else the default. Returns
+    /// `None` if the store has no complete backup. `command` is the user's command line, to which
+    /// a refusal adds the option for each choice.
+    pub fn select(&self, from: Option<&str>, command: &str) -> Result<Option<Selection>, Error> {
+        let mut writers = read_writers(self.archive, &self.archive.list_writer_ids()?)?;
+        admit_successors(self.archive, &mut writers)?;
+        let (mut writers, unfinished): (Vec<_>, Vec<_>) =
             writers.into_iter().partition(Writer::has_uploaded_base);
-        let is_named =
-            |writer: &&Writer| from.is_none_or(|id| id == writer.id || id == writer.source_id());
-        let chosen = writers.iter().find(is_named);
-        let time_ms = chosen.map_or(0, |chosen| chosen.time_ms);
-        self.report_unfinished_backups(&unfinished, time_ms);
-
-        let Some(chosen) = chosen else {
-            let Some(id) = from else {
-                return Ok(None);
-            };
-            return Err(Error::Other(format!(
-                "{} has no complete backup {id:?}: see `menzil restore {0} --list`",
-                self.archive
-            )));
+        let all = Summary::of_writers(&writers);
+        let head = match from {
+            Some(id) => Some(self.find_named(&all, &writers, id)?),
+            None => self.find_default(&all, command)?,
         };
-        if let Err(error) = &chosen.state {
-            return Err(Error::Other(format!(
-                "{}: cannot read {}: {error}. `--list` shows all backups, and `--from ID` selects one",
+        let mut given_up = self.check_unfinished(&unfinished, head, from.is_some())?;
+        let Some(head) = head else {
+            return Ok(None);
+        };
+        if head.error.is_some() {
+            return Err(Error::Unreadable(format!(
+                "{}: cannot use {}. `--list` shows all backups, and `--from ID` selects one",
                 self.archive,
-                chosen.description()
+                head.describe()
             )));
         }
+        self.report_others(head, &all, from.is_some());
 
-        let source = chosen.source_id().to_owned();
-        let (writers, others): (Vec<_>, Vec<_>) = writers
-            .into_iter()
-            .partition(|writer| writer.source_id() == source);
-        if from.is_none() {
-            self.report_older_backups(&others);
+        let chosen = self.follow_descent(head, &all, &writers);
+        if from.is_some() {
+            given_up.extend_from_slice(&all);
+        } else if self.until != Until::End || self.allows_partial {
+            given_up.push(head.clone());
         }
+        writers.retain(|writer| writer.source_id() == chosen.id);
         let named_index = writers.iter().position(|writer| Some(&*writer.id) == from);
         Ok(Some(Selection {
             writers,
             named_index,
+            given_up,
         }))
     }
 
-    /// Warns of the backups without a base that were written to at or after `since_ms`.
-    fn report_unfinished_backups(&self, unfinished: &[Writer], since_ms: u64) {
-        for writer in unfinished
+    /// Writes the history of a directory that was restored from `mirrors`.
+    pub(crate) fn record_descent(
+        &self,
+        selection: &Selection,
+        mirrors: &[Mirror],
+        staged: &StagedRestore<'_>,
+    ) -> Result<(), Error> {
+        let mut states: Vec<_> = mirrors
             .iter()
-            .filter(|writer| writer.written_ms >= since_ms)
-        {
-            (self.on_message)(RestoreMessage::Warning(format!(
-                "backup {id} cannot be restored: {id}/base/ has no manifest, because its \
-                 first upload was not finished or the object is missing",
-                id = writer.id
-            )));
+            .map(|mirror| (&*mirror.id, &mirror.state))
+            .collect();
+        // The other members of a cluster have no replica that is more recent than the mirrors'.
+        let unused = selection
+            .writers
+            .iter()
+            .filter(|writer| mirrors.iter().all(|mirror| mirror.id != writer.id));
+        states.extend(unused.filter_map(|writer| Some((&*writer.id, writer.state.as_ref().ok()?))));
+        let mut descent = Descent::new(Origin::Restore, &Summary::of_states(states));
+        let is_one_member = selection.named_index.is_some() && selection.writers.len() > 1;
+        if self.until != Until::End || self.allows_partial || is_one_member {
+            descent = descent.cut(staged.outcome.time_ms);
+        }
+        descent
+            .give_up(&selection.given_up)
+            .write(&staged.directory, self.archive)
+    }
+
+    fn find_named<'h>(
+        &self,
+        all: &'h [Summary],
+        writers: &[Writer],
+        id: &str,
+    ) -> Result<&'h Summary, Error> {
+        let source = writers
+            .iter()
+            .find(|writer| writer.id == id)
+            .map_or(id, Writer::source_id);
+        all.iter()
+            .find(|history| history.id == source)
+            .ok_or_else(|| {
+                Error::Other(format!(
+                    "{} has no complete backup {id:?}: see `menzil restore {0} --list`",
+                    self.archive
+                ))
+            })
+    }
+
+    fn find_default<'h>(
+        &self,
+        all: &'h [Summary],
+        command: &str,
+    ) -> Result<Option<&'h Summary>, Error> {
+        match choose(all) {
+            Choice::Nothing => Ok(None),
+            Choice::One(history) => Ok(Some(history)),
+            Choice::Conflict(histories) => Err(Error::Ambiguous(format!(
+                "{}: {}",
+                self.archive,
+                describe_conflict(&histories, &|id| format!("{command} --from {id}"))
+            ))),
         }
     }
 
-    fn report_older_backups(&self, others: &[Writer]) {
-        for writer in others.iter().take(UNUSED_BACKUPS_REPORTED_MAX) {
-            let title = writer.description();
-            let reason = match &writer.state {
-                Ok(_) => String::new(),
-                Err(error) => format!(" ({error})"),
-            };
-            (self.on_message)(RestoreMessage::Progress(format!(
-                "not using the older {title}{reason}; `--from ID` selects a backup"
-            )));
+    /// Reports the writers that have no base. Fails if one of them continues `head` with clients'
+    /// writes, unless the user has accepted their loss; those writers are then returned.
+    fn check_unfinished(
+        &self,
+        unfinished: &[Writer],
+        head: Option<&Summary>,
+        is_named: bool,
+    ) -> Result<Vec<Summary>, Error> {
+        let mut given_up = Vec::new();
+        for writer in unfinished {
+            let id = &*writer.id;
+            let history = Summary::of_states(writer.unfinished.iter().map(|state| (id, state)));
+            let problem = format!(
+                "backup {id} cannot be restored: {id}/base/ has no manifest, because its first upload was not finished or the object is missing"
+            );
+            match head {
+                Some(head) if head.outranks(&history) => continue,
+                Some(head) if head.id != history.id && history.succeeds(head) => {
+                    let is_after_head = self.until == Until::End
+                        || restore_point_ms(self.until) > Some(head.time_ms.next_multiple_of(1000));
+                    if !is_named && !self.allows_partial && is_after_head {
+                        return Err(Error::Incomplete(format!(
+                            "{problem}. It is the successor of backup {} ({}). Use --partial to restore without these writes",
+                            head.id,
+                            history.describe_descent()
+                        )));
+                    }
+                    given_up.push(history);
+                }
+                Some(_) | None => {}
+            }
+            self.warn(problem);
         }
+        Ok(given_up)
+    }
+
+    fn report_others(&self, head: &Summary, all: &[Summary], is_named: bool) {
+        let mut others: Vec<_> = all.iter().filter(|other| other.id != head.id).collect();
+        others.sort_by_key(|other| std::cmp::Reverse((other.depth, other.time_ms)));
+        if is_named {
+            others.retain(|other| !other.is_single && !head.outranks(other));
+        }
+        for other in others.iter().take(UNUSED_BACKUPS_REPORTED_MAX) {
+            self.inform(format!("not using {}", other.describe()));
+        }
+        let warnings = if is_named {
+            Vec::from_iter(head.clock_warning())
+        } else {
+            head.warnings(all)
+        };
+        for warning in warnings {
+            self.warn(warning);
+        }
+    }
+
+    /// Returns the ancestor of `head` that has the restore point, if that is before `head` began.
+    fn follow_descent<'h>(
+        &self,
+        head: &'h Summary,
+        all: &'h [Summary],
+        writers: &[Writer],
+    ) -> &'h Summary {
+        let Some(time_ms) = restore_point_ms(self.until) else {
+            return head;
+        };
+        let has_begun = |history: &Summary| {
+            let mut own = writers
+                .iter()
+                .filter(|writer| writer.source_id() == history.id);
+            let fork = history.predecessor.as_ref();
+            let is_after_fork = fork.is_some_and(|fork| fork.time_ms < time_ms);
+            own.any(|writer| {
+                (is_after_fork && writer.continuation().is_some())
+                    || writer.bases.iter().any(|base| base.time_ms < time_ms)
+            })
+        };
+        let mut history = head;
+        while !has_begun(history)
+            && let Some(fork) = &history.predecessor
+            && let Some(earlier) = all.iter().find(|other| {
+                other.id == fork.id && other.depth < history.depth && other.error.is_none()
+            })
+        {
+            if time_ms > fork.time_ms.next_multiple_of(1000) {
+                self.inform(format!(
+                    "backup {} has no base before that time; `--from {}` selects its predecessor",
+                    history.id, earlier.id
+                ));
+                break;
+            }
+            self.inform(format!(
+                "that time is before backup {} began, so its predecessor is used",
+                history.id
+            ));
+            history = earlier;
+        }
+        history
     }
 }

@@ -35,6 +35,7 @@ pub fn upload_stream(
     progress: &Progress,
 ) -> Result<UploadedBackup, Error> {
     let id = new_writer_id();
+    archive.choose_format(0, &id)?;
     let time_ms = system_ms();
     let report = |bytes| {
         progress
@@ -63,7 +64,9 @@ pub fn upload_stream(
         is_single: true,
         is_member,
         has_collections: true,
+        continues: None,
         cluster: None,
+        history: None,
     };
     let damage = builder.finish(&name, state, BTreeMap::new())?.damage;
     Ok(UploadedBackup {

@@ -1,10 +1,13 @@
 //! The state of a server's continuous backup, for metrics, health checks and diagnostics.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use menzil_base::clock::system_ms;
 use menzil_node::driver::Node;
 use parking_lot::Mutex;
+
+use crate::rivals::Histories;
+use crate::verify::{Inventory, Verification};
 
 /// The lag above which the backup counts as behind.
 pub const LAG_SECONDS_MAX: f64 = 60.0;
@@ -24,17 +27,15 @@ pub struct Status {
     pub error: Option<String>,
     /// Why expired objects could not be deleted. The backup itself continues.
     pub retention_error: Option<String>,
+    /// Whether the store is a directory on the data disk, and is giving up space to the data.
+    pub is_data_disk_short: bool,
+    pub verification: Verification,
     /// The bytes uploaded since the process started.
     pub uploaded_bytes: u64,
     /// Requests and reads that failed since the process started.
     pub failures: u64,
     /// Whether `restore_if_empty` found no backup, so that this process started without data.
     pub started_empty: bool,
-    /// Whether this process has created the data directory of a single server.
-    pub is_new_data_dir: bool,
-    /// Whether this process has created the data directory although the store had other backups.
-    /// Its backup is then the newest, so a restore would choose it by default.
-    pub supersedes_other_backups: bool,
 }
 
 impl Status {
@@ -51,7 +52,11 @@ impl Status {
 /// The status, shared between the backup's threads and its readers.
 #[derive(Default)]
 pub struct Monitor {
+    /// The requests that are being retried, whose errors the uploader has not received.
+    pub(crate) retries: Mutex<Arc<menzil_objects::Retries>>,
     status: Mutex<Option<Status>>,
+    pub(crate) inventory: Arc<Mutex<Inventory>>,
+    pub histories: Arc<Histories>,
     pub(crate) uploaded: Mutex<Option<UploadPosition>>,
 }
 
@@ -79,12 +84,38 @@ impl Monitor {
         // A commit starts the lag at once, although the uploader notices it only later.
         let uploaded = self.uploaded.lock().clone();
         let mut status = self.status.lock().clone()?;
+        let retries = self.retries.lock().clone();
+        status.error = retries.error().or(status.error);
+        status.failures += retries.count();
         if let Some(position) = uploaded
             && position.is_behind_journal()
         {
             status.behind_since_ms.get_or_insert(position.time_ms);
         }
+        status.verification = self.inventory.lock().describe();
+        status.error = status.error.or_else(|| status.verification.error.clone());
+        // Damage counts as lag, so that the alerts on the lag and the warning at a stop cover it.
+        let damaged_since_ms = status.verification.damaged_since_ms;
+        status.behind_since_ms = damaged_since_ms
+            .into_iter()
+            .chain(status.behind_since_ms)
+            .min();
         Some(status)
+    }
+
+    /// Requests a comparison with the store. The returned function tells whether one has begun and
+    /// ended since.
+    pub fn request_check(&self) -> impl Fn() -> bool {
+        let mut inventory = self.inventory.lock();
+        inventory.requested_check += 1;
+        let check = inventory.requested_check;
+        let is_surveyed = self.histories.request_survey();
+        move || self.inventory.lock().answered_check >= check && is_surveyed()
+    }
+
+    /// Requests a base that reuses no block of an earlier one, unless one is already pending.
+    pub fn request_full_base(&self) {
+        self.inventory.lock().set_needs_full_base(true);
     }
 
     pub fn update(&self, change: impl FnOnce(&mut Status)) {

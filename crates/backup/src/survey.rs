@@ -7,6 +7,7 @@
 
 use std::ops::ControlFlow;
 
+use menzil_base::clock::system_ms;
 use menzil_journal::backup::Until;
 
 use crate::archive::Archive;
@@ -18,6 +19,10 @@ use crate::parallel;
 /// The maximum number of damaged objects that are tried in the search for a writer's last state.
 const DAMAGED_OBJECTS_MAX: usize = 16;
 const SURVEY_THREADS: usize = 8;
+/// A time that is further ahead than this comes from a wrong clock.
+pub(crate) const CLOCK_JUMP_MS: u64 = 60_000;
+/// The number of log objects in which a restore to a time looks for the correction of a clock.
+const CORRECTION_OBJECTS_MAX: u64 = 20_000;
 
 /// Log objects with their sizes.
 pub(crate) type Logs = Vec<(LogName, u64)>;
@@ -35,6 +40,9 @@ pub(crate) struct Writer {
     pub(crate) written_ms: u64,
     /// The writer's state at or shortly before `time_ms`.
     pub(crate) state: Result<State, Error>,
+    /// The state at the end of the log, if the first base has not been uploaded.
+    pub(crate) unfinished: Option<State>,
+    last_log: Option<LogName>,
 }
 
 /// Reads the writers with these IDs from the store, and returns them newest first.
@@ -51,32 +59,45 @@ pub(crate) fn read_writers(archive: &Archive, ids: &[String]) -> Result<Vec<Writ
     Ok(writers)
 }
 
-/// Lists a generation's log from position `from` up to the first object that reaches `until`.
+/// Lists a generation's log from position `from` up to the object that reaches `until`.
 pub(crate) fn list_log_from(
     archive: &Archive,
     id: &str,
     from: LogPosition,
     until: Until,
 ) -> Result<Logs, Error> {
+    let time_ms = restore_point_ms(until).unwrap_or(u64::MAX);
     let mut logs = Logs::new();
+    let mut reached_by = None::<LogName>;
     archive.for_each_log(id, from, &mut |log, bytes| {
-        // The listing ends only when the object number increases. If the last position is a fork,
-        // `without_forks` needs both of its objects to choose between them.
-        let is_reached = |(last, _): &(LogName, u64)| {
-            last.number < log.number
-                && restore_point_ms(until).is_some_and(|time| last.time_ms >= time)
+        // An object long after the time may come from a wrong clock, so the listing looks for a
+        // correction. It always includes both objects of a fork.
+        let is_past = |last: LogName| {
+            let look_ahead = if last.time_ms - time_ms > CLOCK_JUMP_MS {
+                CORRECTION_OBJECTS_MAX
+            } else {
+                1
+            };
+            log.number > last.number + look_ahead
         };
-        let is_wanted = log.generation == from.generation && !logs.last().is_some_and(is_reached);
-        if is_wanted {
-            logs.push((log, bytes));
+        if log.generation != from.generation || reached_by.is_some_and(is_past) {
+            return false;
         }
-        is_wanted
+        reached_by = if log.time_ms < time_ms {
+            None
+        } else {
+            reached_by.or(Some(log))
+        };
+        logs.push((log, bytes));
+        true
     })?;
-    Ok(without_forks(logs))
+    let mut logs = without_forks(logs);
+    logs.retain(|(log, _)| reached_by.is_none_or(|last| log.number <= last.number));
+    Ok(logs)
 }
 
-/// Where two runs have continued one log, keeps the objects of the run that wrote last, and removes
-/// the other run's objects from the fork on.
+/// Where two runs have continued one log, keeps the objects of the run that got further, and
+/// removes the other run's objects from the fork on.
 pub(crate) fn without_forks(mut logs: Logs) -> Logs {
     while let Some((first, second)) = first_fork(&logs) {
         let abandoned = if end_of_run(&logs, first.run) > end_of_run(&logs, second.run) {
@@ -101,11 +122,12 @@ fn first_fork(logs: &Logs) -> Option<(LogName, LogName)> {
     })
 }
 
-/// Returns the time and number of the last object that a run wrote.
-fn end_of_run(logs: &Logs, run: u64) -> Option<(u64, u64)> {
+/// Returns the position and size of the last object that a run wrote. If a restarted server repeats
+/// a position, its object has at least the batches of the earlier one.
+fn end_of_run(logs: &Logs, run: u64) -> Option<(LogPosition, u64)> {
     logs.iter()
         .filter(|(log, _)| log.run == run)
-        .map(|(log, _)| (log.time_ms, log.number))
+        .map(|(log, bytes)| (log.position(), *bytes))
         .max()
 }
 
@@ -119,8 +141,11 @@ pub(crate) fn restore_point_ms(until: Until) -> Option<u64> {
 
 /// The time of the last state of a base with its log.
 pub(crate) fn end_time_ms(base: &BaseName, logs: &Logs) -> u64 {
-    logs.last()
-        .map_or(base.time_ms, |(log, _)| log.time_ms.max(base.time_ms))
+    match logs.last() {
+        Some((log, _)) if is_set_back(logs, base) => log.time_ms,
+        Some((log, _)) => log.time_ms.max(base.time_ms),
+        None => base.time_ms,
+    }
 }
 
 impl Writer {
@@ -131,7 +156,7 @@ impl Writer {
         let mut written_ms = 0;
         let mut last = None;
         archive.for_each_log(id, from, &mut |log, bytes| {
-            written_ms = log.time_ms.max(written_ms);
+            written_ms = log.time_ms;
             last = Some(log);
             if log.generation == from.generation {
                 logs.push((log, bytes));
@@ -143,14 +168,18 @@ impl Writer {
         let state = match last_state(archive, id, &bases, &logs) {
             // The store has failed. The writer cannot be skipped, because it may be the member with
             // the newest data.
-            Err(error @ Error::Other(_)) => return Err(error),
+            Err(error @ (Error::Store(_) | Error::Other(_))) => return Err(error),
             state => state,
         };
+        let mut unfinished = None;
         let time_ms = match (bases.last(), last) {
             (Some(base), _) => end_time_ms(base, &logs),
             (None, Some(last)) => match archive.get_log(id, &last, &mut Vec::new()) {
-                Ok(entry) if !entry.has_base => 0,
-                Err(error @ Error::Other(_)) => return Err(error),
+                Ok(entry) if !entry.has_base => {
+                    unfinished = Some(entry.state);
+                    0
+                }
+                Err(error @ (Error::Store(_) | Error::Other(_))) => return Err(error),
                 // The writer's manifests are lost. The writer still gets a nonzero time, so that a
                 // restore reports the loss instead of choosing an older backup.
                 Ok(_) | Err(_) => written_ms,
@@ -161,9 +190,51 @@ impl Writer {
             id: id.to_owned(),
             time_ms,
             written_ms,
-            state,
+            state: state.map(|state| State { time_ms, ..state }),
             bases,
+            unfinished,
+            last_log: last,
         })
+    }
+
+    /// Updates the state and the times, but not always the bases. It takes one request if the writer
+    /// has stopped.
+    pub(crate) fn refresh(&mut self, archive: &Archive) -> Result<(), Error> {
+        let start = self.bases.last().map(BaseName::log_start);
+        let from = self
+            .last_log
+            .map(|log| log.position())
+            .or(start)
+            .unwrap_or_default();
+        let mut last = None;
+        archive.for_each_log(&self.id, from, &mut |log, _| {
+            last = Some(log);
+            true
+        })?;
+        let is_continued =
+            start.is_some_and(|start| last.is_none_or(|log| log.generation == start.generation));
+        if is_continued && last == self.last_log {
+            return Ok(());
+        }
+        if is_continued
+            && let Some(log) = last
+            && let Ok(entry) = archive.get_log(&self.id, &log, &mut Vec::new())
+        {
+            self.state = Ok(entry.state);
+            self.time_ms = log.time_ms;
+            self.written_ms = log.time_ms;
+            self.last_log = last;
+        } else {
+            *self = Self::read(archive, &self.id)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the position after the newest log object.
+    pub(crate) fn log_end(&self) -> LogPosition {
+        let start = self.bases.last().map(BaseName::log_start);
+        let end = self.last_log.map(|log| log.position().next());
+        end.or(start).unwrap_or_default()
     }
 
     pub(crate) fn has_uploaded_base(&self) -> bool {
@@ -201,10 +272,7 @@ impl Writer {
     ) -> Result<&[BaseName], Error> {
         let count = match until {
             Until::End => self.bases.len(),
-            Until::Time(_) => {
-                let is_earlier = |base: &&BaseName| Some(base.time_ms) < restore_point_ms(until);
-                self.bases.iter().take_while(is_earlier).count()
-            }
+            Until::Time(seconds) => self.count_bases_until(archive, u64::from(seconds) * 1000)?,
             Until::Position(position) | Until::Before(position) => {
                 let count = self.count_bases_before(archive, position.shard.0, position.index)?;
                 // The first base is always a candidate, because it may contain the record itself.
@@ -212,6 +280,47 @@ impl Writer {
             }
         };
         Ok(self.bases.get(..count).unwrap_or_default())
+    }
+
+    /// Counts the bases up to the one that is closest before a time. After a clock has jumped, the
+    /// times of the bases are not in order.
+    fn count_bases_until(&self, archive: &Archive, time_ms: u64) -> Result<usize, Error> {
+        let earlier = self
+            .bases
+            .iter()
+            .zip(1..)
+            .filter(|(base, _)| base.time_ms < time_ms);
+        let (mut closest_ms, mut count) = earlier
+            .map(|(base, count)| (base.time_ms, count))
+            .max()
+            .unwrap_or_default();
+        let following_times = self
+            .bases
+            .iter()
+            .skip(1)
+            .map(|base| base.time_ms)
+            .chain([self.written_ms]);
+        for (index, (base, following_ms)) in self
+            .bases
+            .iter()
+            .zip(following_times)
+            .enumerate()
+            .skip(count)
+        {
+            // The clock went back after this base, so its log may have earlier times.
+            if following_ms + CLOCK_JUMP_MS < base.time_ms {
+                let logs = list_log_from(archive, &self.id, base.log_start(), Until::End)?;
+                if let Some((log, _)) = logs
+                    .iter()
+                    .find(|(log, _)| (closest_ms..time_ms).contains(&log.time_ms))
+                    && is_set_back(&logs, base)
+                {
+                    closest_ms = log.time_ms;
+                    count = index + 1;
+                }
+            }
+        }
+        Ok(count)
     }
 
     /// Counts the bases that end before the journal record with this shard number and index.
@@ -225,17 +334,15 @@ impl Writer {
         let ends_before = |base: &BaseName| match archive.get_manifest(&self.id, base) {
             Ok(manifest) => manifest.state.ends_before(shard, index),
             // The search continues among the earlier bases, which can replace a damaged one.
+            Err(Error::Damaged { .. }) => false,
             Err(error) => {
-                failure = Some(error);
+                failure.get_or_insert(error);
                 false
             }
         };
         let count = self.bases.partition_point(ends_before);
 
-        if let Some(error @ (Error::Other(_) | Error::Unreadable(_))) = failure {
-            return Err(error);
-        }
-        Ok(count)
+        failure.map_or(Ok(count), Err)
     }
 
     /// Returns the writer's cluster state at `until`, and whether the backup reaches that time. The
@@ -264,6 +371,12 @@ impl Writer {
         state.merge(after);
         Ok(Some((state, is_reached)))
     }
+}
+
+/// Whether the clock went back during a base's log. A log that only lags also has early times.
+fn is_set_back(logs: &Logs, base: &BaseName) -> bool {
+    let goes_back = |pair: &[(LogName, u64)]| matches!(pair, [(first, _), (second, _)] if second.time_ms + CLOCK_JUMP_MS < first.time_ms);
+    logs.windows(2).any(goes_back) || base.time_ms > system_ms() + CLOCK_JUMP_MS
 }
 
 /// Whether a base with its log reaches a time, to within the second that times are given in.
@@ -304,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_a_fork_only_the_run_that_wrote_last_counts() {
+    fn after_a_fork_only_the_run_that_got_further_counts() {
         let log = |(number, time_ms, run)| {
             let name = LogName {
                 generation: 1,
@@ -322,7 +435,7 @@ mod tests {
             (2, 9, 8),
             (3, 5, 7),
         ];
-        let kept = [(0, 1, 7), (1, 3, 8), (2, 9, 8)];
+        let kept = [(0, 1, 7), (1, 2, 7), (2, 4, 7), (3, 5, 7)];
         assert_eq!(without_forks(all.map(log).to_vec()), kept.map(log));
     }
 }

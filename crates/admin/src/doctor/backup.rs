@@ -12,21 +12,18 @@ use menzil_node::driver::Node;
 
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
-use super::words::{format_duration, quoted, shell_quote};
+use super::words::{format_duration, quoted};
 use crate::backup_status::{BackupState, BackupStatus};
 use crate::cluster_status::{PeerReports, Reports};
-
-/// How long the doctor reports that the server has started without data.
-const STARTED_EMPTY_SECONDS: u64 = 86_400;
 
 /// The status of this node's backup at one examination.
 pub(crate) struct BackupSample {
     status: BackupStatus,
-    /// Whether the server started empty although the store had other backups, so that a restore
-    /// would now choose this server's backup.
-    supersedes_other_backups: bool,
+    is_data_disk_short: bool,
     /// The reports of the other cluster nodes. They are collected only if this node has a backup.
     peer_reports: Reports,
+    /// The IDs of the replaced backups that are older than the retention.
+    removable: Vec<String>,
 }
 
 impl BackupSample {
@@ -40,13 +37,15 @@ impl BackupSample {
             Some(_) => peers.recent(node).await,
             None => Reports::new(),
         };
-        let supersedes_other_backups = monitor
-            .status()
-            .is_some_and(|status| status.supersedes_other_backups);
         Self {
+            is_data_disk_short: monitor
+                .status()
+                .is_some_and(|status| status.is_data_disk_short),
             status,
-            supersedes_other_backups,
             peer_reports,
+            removable: monitor
+                .histories
+                .removable(node.settings.backup_retention_seconds),
         }
     }
 
@@ -60,18 +59,20 @@ impl BackupSample {
             Some(_) => format!("backup of node {} to {}", host::node_name(), quoted(url)),
             None => format!("backup to {}", quoted(url)),
         };
-        let is_empty_start =
-            (status.started_empty || self.supersedes_other_backups) && now < STARTED_EMPTY_SECONDS;
         let findings = [
             lag_finding(status, &backup_name),
+            damage_finding(status, &backup_name),
             status
                 .retention_error
                 .as_ref()
                 .map(|error| retention_finding(error, &backup_name)),
-            is_empty_start.then(|| empty_start_finding(node, status, url, now)),
+            self.is_data_disk_short
+                .then(|| data_disk_finding(&backup_name)),
             url_mismatch_finding(url, &self.peer_reports),
         ];
-        for finding in findings.into_iter().flatten() {
+        let history_findings =
+            super::backup_history::examine(node, status, url, &self.removable, now);
+        for finding in findings.into_iter().flatten().chain(history_findings) {
             report.add(Audience::MonitoringUsers, finding);
         }
     }
@@ -88,6 +89,8 @@ fn lag_finding(status: &BackupStatus, backup_name: &str) -> Option<Finding> {
         ),
     };
     let (text, fix) = match &status.error {
+        // Damage has its own finding.
+        Some(_) if status.error == status.damage => return None,
         Some(error) => (
             format!(
                 "The {backup_name} is failing: {}.{missing}",
@@ -112,6 +115,36 @@ fn lag_finding(status: &BackupStatus, backup_name: &str) -> Option<Finding> {
     ))
 }
 
+fn damage_finding(status: &BackupStatus, backup_name: &str) -> Option<Finding> {
+    let (text, outlook) = if let Some(damage) = &status.damage {
+        (
+            format!("The {backup_name} is damaged: {damage}."),
+            "Keep the server running: it repairs the backup by uploading a new base.",
+        )
+    } else {
+        let damage = status.older_damage.as_ref()?;
+        (
+            format!("Some earlier points of the {backup_name} may not be restorable: {damage}."),
+            "The newest base is not affected, and this finding ends when those points expire.",
+        )
+    };
+    let fix = format!(
+        "{outlook} Find what deletes or changes objects in the store, such as an expiry rule or a \
+         failing disk. To upload all data again, run `menzil ctl start_full_backup`."
+    );
+    Some(Finding::new(Kind::BackupDamaged, "backup_url", text, fix))
+}
+
+fn data_disk_finding(backup_name: &str) -> Finding {
+    let text = format!(
+        "The {backup_name} shares a file system with the data directory, and space is short. Its \
+         older restore points expire early, and it pauses before it would raise the disk alarm."
+    );
+    let fix = "Free some space on that file system, or set `backup_url` to a bucket or to a \
+               directory on another disk and restart the server.";
+    Finding::new(Kind::BackupOnDataDisk, "backup_url", text, fix.to_owned())
+}
+
 fn retention_finding(error: &str, backup_name: &str) -> Finding {
     let text = format!(
         "Expired objects of the {backup_name} cannot be deleted, so it grows: {}.",
@@ -126,50 +159,6 @@ fn retention_finding(error: &str, backup_name: &str) -> Finding {
         text,
         fix.to_owned(),
     )
-}
-
-fn empty_start_finding(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Finding {
-    let key_option = if status.encrypted {
-        let file = node.settings.backup_key_file.as_os_str();
-        format!(" --key-file {}", shell_quote(file.as_encoded_bytes()))
-    } else {
-        String::new()
-    };
-    let list_command = format!("`menzil restore {} --list{key_option}`", shell_quote(url));
-    let (setting, cause, fix) = if status.started_empty {
-        (
-            "restore_if_empty",
-            format!(
-                "because restore_if_empty found no backup at {}",
-                quoted(url)
-            ),
-            format!(
-                "check `backup_url`; {list_command} shows the backups there. To restore from another URL, \
-                 stop the server, move its data directory away, correct `backup_url` and start it"
-            ),
-        )
-    } else {
-        (
-            "backup_url",
-            format!(
-                "although {} has other backups. A restore now takes this server's backup instead",
-                quoted(url)
-            ),
-            format!(
-                "stop the server, move its data directory away, and restore with `--from ID`; \
-                 {list_command} shows the IDs"
-            ),
-        )
-    };
-    let text = format!(
-        "The server started without data {} ago, {cause}.",
-        format_duration(now)
-    );
-    let fix = format!(
-        "For a new server this is expected, and the finding ends after a day or a restart. \
-         Otherwise {fix}. What it has received since stays in the moved directory."
-    );
-    Finding::new(Kind::StartedEmpty, setting, text, fix)
 }
 
 /// Reports nodes with different URLs. The text is the same on every node, so it is listed once.

@@ -1,6 +1,6 @@
 //! Uploads the journal's new batches of records to the object store. Each *round* uploads the new
-//! batches of one segment file as numbered objects. There is one round a second, or more under
-//! load.
+//! batches of one segment file as numbered objects. There is one round per `backup_interval_ms`, or
+//! more under load.
 //!
 //! These objects form the *log*, which continues a *base* (a full copy of the data). A *generation*
 //! is a part of the log without a gap. The *tail* is the reader of the journal, and a *mark* is a
@@ -20,6 +20,7 @@ use menzil_ingest::backup::parts::FrameKind;
 use menzil_journal::OsFile;
 use menzil_journal::backup::Extent;
 
+use super::attempts::Attempts;
 use super::jobs::Jobs;
 use super::observe::ReplicaObservation;
 use super::reporter::Reporter;
@@ -28,8 +29,9 @@ use crate::builder::TRAILER_RESERVE_BYTES;
 use crate::error::Error;
 use crate::format::{DATA_BYTES_MAX, LogEntry, Piece, State, VERSION};
 use crate::names::{BaseName, LogName, LogPosition};
+use crate::packing::Effort;
+use crate::parts::{ConnectionSpeed, PartedUpload};
 
-const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// A round begins early at this size, so that it usually fits into one object.
 const ROUND_BYTES: u64 = 5 << 20;
 /// Before an upload that follows a pause of this length, the store is checked for lost objects and
@@ -37,6 +39,10 @@ const ROUND_BYTES: u64 = 5 << 20;
 const CHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
 /// The interval of the same check while the uploads continue without a pause.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
+/// With a long `backup_interval_ms`, the two times above are at least this many intervals, so that
+/// the checks add at most a tenth to the requests of a server that uploads in every interval.
+const CHECK_AFTER_PAUSE_INTERVALS: u32 = 2;
+const CHECK_EVERY_INTERVALS: u32 = 10;
 const OBSERVATIONS_MAX: usize = 16;
 
 /// The uploader of one generation's log.
@@ -55,6 +61,7 @@ pub(super) struct LogUploader<'a> {
     /// Reports changes to the document collections, which are stored outside the journal.
     collections: Sender<'a>,
     buffer: Vec<u8>,
+    speed: ConnectionSpeed,
     /// When the last round that uploaded something began.
     last_uploading_round_at: Option<Instant>,
     /// When the last round began.
@@ -66,9 +73,8 @@ pub(super) struct LogUploader<'a> {
     checked_at: Instant,
     /// When the upload of the last object ended.
     written_at: Instant,
-    /// The newest base, and when it was last seen in the store.
+    /// The newest base.
     base: Option<BaseName>,
-    base_seen_at: Instant,
     /// The state of this node's Raft replicas as the last rounds observed it, oldest first. On a
     /// slow disk, the journal reaches an observed state only in a later round.
     observations: VecDeque<ReplicaObservation>,
@@ -92,6 +98,7 @@ impl<'a> LogUploader<'a> {
             last_object,
             collections: Sender::changes_only(uploader.ingest),
             buffer: Vec::new(),
+            speed: ConnectionSpeed::default(),
             last_uploading_round_at: None,
             last_round_at: None,
             is_behind: false,
@@ -99,7 +106,6 @@ impl<'a> LogUploader<'a> {
             checked_at: Instant::now(),
             written_at: Instant::now(),
             base: None,
-            base_seen_at: Instant::now(),
             observations: VecDeque::new(),
         }
     }
@@ -108,7 +114,29 @@ impl<'a> LogUploader<'a> {
     pub(super) fn is_due(&self, tail: &Tail<'_>) -> bool {
         let bytes = tail.bytes_behind();
         bytes >= ROUND_BYTES
-            || (bytes > 0 && (self.is_behind || is_interval_over(self.last_uploading_round_at)))
+            || (bytes > 0
+                && (self.is_behind || self.is_interval_over(self.last_uploading_round_at)))
+    }
+
+    fn interval(&self) -> Duration {
+        Duration::from_millis(self.uploader.node.settings.backup_interval_ms)
+    }
+
+    fn is_interval_over(&self, started_at: Option<Instant>) -> bool {
+        started_at.is_none_or(|at| at.elapsed() >= self.interval())
+    }
+
+    /// Skips compression if it would delay a shutdown, or if the journal is outrunning the upload.
+    fn effort(&self, tail: &Tail<'_>) -> Effort {
+        let behind_bytes_max = if self.uploader.is_stopping() {
+            ROUND_BYTES
+        } else {
+            self.uploader.log_pin_bytes_max() / 4
+        };
+        if tail.bytes_behind() > behind_bytes_max && !self.speed.is_slow() {
+            return Effort::Store;
+        }
+        Effort::Compress
     }
 
     /// Runs one round if it is due or the server is stopping. Returns whether the store has
@@ -122,11 +150,14 @@ impl<'a> LogUploader<'a> {
     ) -> Result<bool, Error> {
         // How much the journal may retain for the backup depends on the current free disk space.
         tail.set_retained_bytes_max(self.uploader.log_pin_bytes_max());
-        let is_periodic_round_due =
-            is_interval_over(self.last_round_at) && is_interval_over(self.last_uploading_round_at);
+        let is_periodic_round_due = self.is_interval_over(self.last_round_at)
+            && self.is_interval_over(self.last_uploading_round_at);
         if is_stopping || is_periodic_round_due || self.is_due(tail) {
             self.last_round_at = Some(Instant::now());
             self.base = jobs.newest_base();
+            if self.base.is_some() {
+                self.state.continues = None;
+            }
             let before = self.position;
             let bytes = self.run_round(tail, reporter)?;
             if self.position != before {
@@ -214,9 +245,13 @@ impl<'a> LogUploader<'a> {
             let end = range.end.min(start + DATA_BYTES_MAX as u64);
             let is_last_object = end == range.end;
             let pieces = self.fill_buffer(tail, extent, start..end)?;
+            if let Some(extent) = extent {
+                reporter.history.counter.scan(extent, start, &self.buffer);
+            }
             // Only the last object of a round carries the new state.
             if is_last_object {
                 tail.advance(next_state.mark.clone());
+                next_state.history = Some(reporter.history.advance(&next_state.mark));
                 // If batches remain, the backup is complete only up to the time of the next one.
                 if self.is_behind {
                     let seconds = tail.next_batch_seconds().ok().flatten().unwrap_or_default();
@@ -320,16 +355,14 @@ impl<'a> LogUploader<'a> {
         let length = u32::try_from(json.len()).map_err(std::io::Error::other)?;
         self.buffer.extend_from_slice(&json);
         self.buffer.extend_from_slice(&length.to_be_bytes());
-        self.uploader
-            .archive
-            .envelope
-            .seal(&key, &mut self.buffer)?;
-        self.put_with_retries(&key, tail, reporter)?;
+        let effort = self.effort(tail);
+        self.uploader.archive.seal(&key, &mut self.buffer, effort)?;
+        let bytes = self.put_with_retries(&key, tail, reporter)?;
 
-        let bytes = self.buffer.len() as u64;
         self.uploader
             .monitor
             .update(|status| status.uploaded_bytes += bytes);
+        self.uploader.monitor.inventory.lock().add_log(name, bytes);
         self.last_object = Some(name);
         self.written_at = Instant::now();
         self.position.number += 1;
@@ -338,61 +371,37 @@ impl<'a> LogUploader<'a> {
     }
 
     /// Writes the buffer to the store. A failed request is repeated until the server stops or the
-    /// log cannot continue.
+    /// log cannot continue. Returns the stored size.
     fn put_with_retries(
         &mut self,
         key: &str,
         tail: &Tail<'_>,
         reporter: &mut Reporter<'_>,
-    ) -> Result<(), Error> {
+    ) -> Result<u64, Error> {
         let archive = self.uploader.archive;
-        for failures in 0.. {
-            let is_last_attempt = self.uploader.is_stopping();
-            match self
+        let mut upload = PartedUpload::new(key, self.speed.parts_for(archive, self.buffer.len()));
+        let mut attempts = Attempts::new(self.uploader);
+        loop {
+            let result = self
                 .check_store(reporter)
-                .and_then(|()| archive.put_sealed(key, &self.buffer))
-            {
-                Ok(()) => break,
-                Err(error) if is_last_attempt || matches!(error, Error::CannotResume) => {
-                    return Err(error);
-                }
-                Err(error) => reporter.record_log_error(&error),
-            }
+                .and_then(|()| upload.attempt(archive, &self.buffer, &mut self.speed));
+            let error = match result {
+                Ok(_) | Err(Error::CannotResume) => return result,
+                Err(error) => error,
+            };
+            reporter.record_log_error(&error);
             tail.set_retained_bytes_max(self.uploader.log_pin_bytes_max());
-            self.uploader.pause(failures);
+            attempts.wait_after(error)?;
         }
-        Ok(())
     }
 
     /// Fails with [`Error::CannotResume`] if the store has lost objects, or if a snapshot of this
     /// data directory runs elsewhere and has continued the log.
     fn check_store(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
-        self.check_base_if_due()?;
-        self.check_log_if_due(reporter)
-    }
-
-    fn check_base_if_due(&mut self) -> Result<(), Error> {
-        if let Some(base) = self.base
-            && self.base_seen_at.elapsed() >= CHECK_EVERY
-        {
-            // This name sorts just before the base, so the listing starts with the base.
-            let before = BaseName { time_ms: 0, ..base };
-            if !self
-                .uploader
-                .archive
-                .list_bases(&self.id, Some(&before))?
-                .contains(&base)
-            {
-                return Err(Error::CannotResume);
-            }
-            self.base_seen_at = Instant::now();
-        }
-        Ok(())
-    }
-
-    fn check_log_if_due(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
         let idle_time = self.written_at.max(self.checked_at).elapsed();
-        if idle_time < CHECK_AFTER_PAUSE && self.checked_at.elapsed() < CHECK_EVERY {
+        let pause = CHECK_AFTER_PAUSE.max(self.interval() * CHECK_AFTER_PAUSE_INTERVALS);
+        let period = CHECK_EVERY.max(self.interval() * CHECK_EVERY_INTERVALS);
+        if idle_time < pause && self.checked_at.elapsed() < period {
             return Ok(());
         }
         let archive = self.uploader.archive;
@@ -416,8 +425,4 @@ impl<'a> LogUploader<'a> {
         self.checked_at = Instant::now();
         Ok(())
     }
-}
-
-fn is_interval_over(started_at: Option<Instant>) -> bool {
-    started_at.is_none_or(|at| at.elapsed() >= ROUND_EVERY)
 }

@@ -13,6 +13,7 @@ use menzil_base::clock::system_ms;
 use menzil_base::log;
 
 use super::Uploader;
+use super::tracker::HistoryTracker;
 use crate::error::Error;
 use crate::identity::Identity;
 use crate::status::UploadPosition;
@@ -25,6 +26,7 @@ pub(super) struct Reporter<'a> {
     uploader: &'a Uploader<'a>,
     /// The file in the data directory that keeps the ID and the lag of the backup across restarts.
     pub(super) identity: Identity,
+    pub(super) history: HistoryTracker<'a>,
     /// The time of the oldest record that the log lacks.
     pub(super) log_behind_since_ms: Option<u64>,
     /// The time from which records cannot be restored because the log has no base yet.
@@ -45,6 +47,7 @@ impl<'a> Reporter<'a> {
             .and_then(|status| status.behind_since_ms);
         let mut reporter = Self {
             uploader,
+            history: HistoryTracker::new(uploader, &identity),
             log_behind_since_ms: identity.behind_since_ms.or(reported_lag_start_ms),
             base_behind_since_ms: None,
             caught_up_at_ms: 0,
@@ -62,6 +65,7 @@ impl<'a> Reporter<'a> {
     pub(super) fn record_caught_up(&mut self, batch: u64, time_ms: u64) {
         self.log_behind_since_ms = None;
         self.caught_up_at_ms = time_ms;
+        self.uploader.monitor.inventory.lock().uploaded_until_ms = time_ms;
         let node = Arc::downgrade(self.uploader.node);
         *self.uploader.monitor.uploaded.lock() = Some(UploadPosition {
             node,

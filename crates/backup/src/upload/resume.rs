@@ -7,7 +7,8 @@
 //! | The store has | The backup continues with |
 //! |---|---|
 //! | A log that the journal continues | Its next object |
-//! | A log whose continuation was reclaimed, or a damaged last object | A new generation and base |
+//! | Only the backup from which the directory was restored | A log that begins at that point, and a base |
+//! | A log whose continuation was reclaimed, or a lost or damaged end | A new generation and base |
 //! | No base any more, objects of an unknown run, or a log that the journal lacks | A new ID |
 
 use menzil_base::clock::system_ms;
@@ -19,9 +20,11 @@ use super::log::LogUploader;
 use super::observe::ReplicaObservation;
 use super::reporter::Reporter;
 use super::{Tail, Uploader};
+use crate::continuation::LOG_START;
 use crate::error::Error;
 use crate::format::State;
-use crate::names::{BaseName, LogPosition};
+use crate::identity::Identity;
+use crate::names::{BaseName, LogName, LogPosition};
 use crate::survey::{Logs, without_forks};
 
 /// A backup's newest objects.
@@ -39,9 +42,13 @@ pub(super) fn resume_upload<'a>(
     reporter: &mut Reporter<'_>,
     run: u64,
 ) -> Result<(LogUploader<'a>, Jobs), Error> {
+    reporter.history.check_encryption(&reporter.identity)?;
+    let setting = uploader.node.settings.backup_format;
+    uploader
+        .archive
+        .choose_format(setting, &reporter.identity.id)?;
     let mut newest = read_or_replace_backup(uploader, reporter)?;
 
-    warn_about_other_backups(uploader, &reporter.identity.id)?;
     let last_state = newest.last_state(uploader, &reporter.identity.id)?;
     // The journal may have reclaimed segments that the previous tail needed.
     *tail = uploader.node.journal.tail();
@@ -49,20 +56,34 @@ pub(super) fn resume_upload<'a>(
 
     let matches_directory = resume_tail(tail, &newest, last_state.as_ref(), reporter)?;
     if !matches_directory {
+        let shared = newest.last_undisputed_state(uploader, &reporter.identity);
+        reporter.history.record_divergence(shared.as_ref());
         start_separate_backup(reporter);
         newest = NewestObjects::default();
     }
 
+    // The positions of lost objects are not used again, because a standby may have passed them.
+    let inventory = &uploader.monitor.inventory;
+    let known_end = inventory.lock().known_log_end(&reporter.identity.id);
     // `Overtaken` means that the journal has already reclaimed the data that follows the log.
     let continues_log = matches_directory
         && last_state.is_some()
+        && newest.next_position() >= known_end
         && !matches!(tail.next_step(), Err(BackupError::Overtaken));
     let last_log = newest.logs.last().map(|(log, _)| *log);
-    reporter.identity.record_run(run, newest.last_run())?;
+    if matches_directory && let Some(state) = &last_state {
+        reporter
+            .history
+            .resume(&reporter.identity.id, state, continues_log);
+    }
 
-    let next = newest.next_position();
-    let (position, state) = if continues_log && let Some(last_state) = last_state {
+    let next = newest.next_position().max(known_end);
+    let (position, mut state) = if continues_log && let Some(last_state) = last_state {
         (next, last_state)
+    } else if next < LOG_START
+        && let Some(state) = continue_predecessor(uploader, tail, reporter)?
+    {
+        (LOG_START, state)
     } else {
         // A new generation does not start at the resumed position, so it needs a new tail.
         *tail = uploader.node.journal.tail();
@@ -73,7 +94,10 @@ pub(super) fn resume_upload<'a>(
     };
 
     let id = reporter.identity.id.clone();
+    state.history = Some(reporter.history.connect(&id, &state.mark)?);
+    reporter.identity.record_run(run, newest.last_run())?;
     let bytes_since_base = newest.logs.iter().map(|(_, bytes)| bytes).sum();
+    inventory.lock().connect(&id, &newest.bases, position);
     let jobs = Jobs::new(newest.bases, position.generation, bytes_since_base);
     record_missing_base(&jobs, reporter);
 
@@ -105,6 +129,9 @@ fn read_or_replace_backup(
             "the store does not have this server's backup: starting a new one",
             fields,
         );
+        reporter
+            .history
+            .record_missing_backup(&reporter.identity.id);
         reporter.identity.assign_new_id();
         newest = NewestObjects::default();
     }
@@ -142,7 +169,11 @@ fn start_separate_backup(reporter: &mut Reporter<'_>) {
 fn report_start(uploader: &Uploader<'_>, id: &str, message: &str) {
     log::info(
         message,
-        &[("url", &uploader.archive.to_string()), ("backup", &id)],
+        &[
+            ("url", &uploader.archive.to_string()),
+            ("backup", &id),
+            ("format", &(uploader.archive.format() as u64)),
+        ],
     );
     uploader
         .monitor
@@ -158,35 +189,27 @@ fn record_missing_base(jobs: &Jobs, reporter: &mut Reporter<'_>) {
     }
 }
 
-/// Warns if a new, empty server finds other backups in the store. A server that was started before
-/// its restore would otherwise silently become the newest backup.
-fn warn_about_other_backups(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
-    if !uploader
-        .monitor
-        .status()
-        .is_some_and(|status| status.is_new_data_dir)
+/// Moves `tail` to the point from which the directory was restored, and returns the first state of
+/// a log that begins there. Returns `None` if the journal cannot be read from that point.
+fn continue_predecessor(
+    uploader: &Uploader<'_>,
+    tail: &mut Tail<'_>,
+    reporter: &mut Reporter<'_>,
+) -> Result<Option<State>, Error> {
+    let Some(point) = reporter.history.restored_point().cloned() else {
+        return Ok(None);
+    };
+    if uploader.node.cluster.is_some()
+        || !tail.resume(point.mark.clone())?
+        || matches!(tail.next_step(), Err(BackupError::Overtaken))
     {
-        return Ok(());
+        return Ok(None);
     }
-
-    let has_other_backups = uploader
-        .archive
-        .list_writer_ids()?
-        .iter()
-        .any(|other| other != id);
-    if has_other_backups {
-        log::warn(
-            "this server starts empty, but backup_url has other backups: to restore one of them, \
-             see `menzil restore --list` and name it with --from, because this one is now the newest",
-            &[("url", &uploader.archive.to_string())],
-        );
-    }
-
-    uploader.monitor.update(|status| {
-        status.is_new_data_dir = false;
-        status.supersedes_other_backups = has_other_backups;
-    });
-    Ok(())
+    reporter.history.counter.advance(&point.mark);
+    Ok(Some(State {
+        continues: Some(point),
+        ..first_state(uploader, tail)
+    }))
 }
 
 /// Returns the state with which a new generation begins.
@@ -199,6 +222,8 @@ fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {
         is_single: false,
         is_member: observed.is_some(),
         has_collections: false,
+        history: None,
+        continues: None,
         cluster: ReplicaObservation::cluster_state_at(
             &observed.into_iter().collect(),
             tail.position(),
@@ -249,11 +274,24 @@ impl NewestObjects {
             runs.push(log.run);
         }
         if let Some(base) = self.bases.last()
-            && last_log.is_none_or(|log| log.time_ms <= base.time_ms)
+            && last_log.is_none_or(|log| log.position() < base.log_start())
         {
             runs.push(base.run);
         }
         runs
+    }
+
+    /// The state of this directory's last object before another process continued the log.
+    fn last_undisputed_state(&self, uploader: &Uploader<'_>, identity: &Identity) -> Option<State> {
+        let names = || self.logs.iter().map(|(log, _)| log);
+        let is_foreign = |log: &&LogName| !identity.contains_run(log.run);
+        // The identity has forgotten the runs of the oldest objects.
+        let foreign = names().skip_while(is_foreign).find(is_foreign)?;
+        let last = names().rfind(|log| log.position() < foreign.position())?;
+        let entry = uploader
+            .archive
+            .get_log(&identity.id, last, &mut Vec::new());
+        Some(entry.ok()?.state)
     }
 
     /// The state at the end of the log. `None` if the log is empty, damaged or has a gap.
@@ -292,7 +330,7 @@ impl NewestObjects {
             (None, _) => return Ok(None),
         };
         match state {
-            Err(Error::Damaged { .. }) => Ok(None),
+            Err(error) if crate::verify::is_damage(&error) => Ok(None),
             state => state.map(Some),
         }
     }

@@ -19,6 +19,9 @@ use crate::layout::{to_u32, to_usize};
 use crate::recovery::listing::{DirectoryListing, check_format, list_files};
 use crate::recovery::scan::{ScanEvent, ScannedRecord};
 
+/// A clock that goes back by more than this was wrong, either before or after the change.
+const CLOCK_JUMP_SECONDS: u32 = 60;
+
 /// The point up to which a backup is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
@@ -61,7 +64,9 @@ pub(super) struct RestorePointSearch {
     last_valid_point: Option<BatchHeader>,
     /// The restore point that `until` selects, once the scan has reached it.
     selected_point: Option<BatchHeader>,
-    /// The latest batch timestamp so far. It is a maximum because the clock may have been set back.
+    /// The time between the batches before and after `selected_point`, for [`Until::Time`].
+    selected_pause_seconds: u32,
+    /// The latest batch timestamp since the clock last jumped back.
     seconds: u32,
     span: Span,
 }
@@ -81,6 +86,7 @@ pub(super) fn search_restore_points<D: Disk>(
         last_batch: None,
         last_valid_point: None,
         selected_point: None,
+        selected_pause_seconds: 0,
         seconds: 0,
         span: Span::default(),
     };
@@ -126,9 +132,22 @@ impl RestorePointSearch {
     pub(super) fn into_restore_point(self) -> Result<Option<BatchHeader>, BackupError> {
         match (self.until, self.selected_point) {
             (Until::End, _) => Ok(self.last_batch),
+            // The clock passed the time only while it was wrong.
+            (Until::Time(time), _)
+                if time > self.seconds && self.is_closer(time - self.seconds) =>
+            {
+                Err(BackupError::Outside(self.span))
+            }
             (_, Some(point)) => Ok(Some(point)),
             (_, None) => Err(BackupError::Outside(self.span)),
         }
+    }
+
+    /// Whether a pause of this length around the requested time locates it better than the selected
+    /// point does. A clock that jumps ahead and is corrected passes the same time twice.
+    fn is_closer(&self, pause_seconds: u32) -> bool {
+        self.selected_point.is_none()
+            || pause_seconds.saturating_add(CLOCK_JUMP_SECONDS) < self.selected_pause_seconds
     }
 
     fn visit_batch(&mut self, header: &BatchHeader) {
@@ -141,14 +160,22 @@ impl RestorePointSearch {
         } else if has_time_advanced {
             // For any time between the two batches, the restored log ends with the earlier batch.
             let between = self.seconds + 1..=header.seconds;
-            if matches!(self.until, Until::Time(time) if between.contains(&time)) {
+            let pause_seconds = header.seconds - self.seconds;
+            if matches!(self.until, Until::Time(time) if between.contains(&time))
+                && self.is_closer(pause_seconds)
+            {
+                self.selected_pause_seconds = pause_seconds;
                 self.selected_point = self.last_batch;
             }
             let first = *self.span.seconds.as_ref().unwrap_or(&between).start();
-            self.span.seconds = Some(first..=header.seconds);
+            self.span.seconds = Some(first.min(*between.start())..=header.seconds);
         }
 
-        self.seconds = self.seconds.max(header.seconds);
+        let has_jumped_back =
+            header.seconds > 0 && header.seconds.saturating_add(CLOCK_JUMP_SECONDS) < self.seconds;
+        if has_jumped_back || header.seconds > self.seconds {
+            self.seconds = header.seconds;
+        }
         self.last_batch = Some(*header);
         let length = to_u32(to_usize(batch::HEADER_BYTES));
         self.current_point = Some(BatchHeader {

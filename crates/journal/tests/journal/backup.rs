@@ -9,7 +9,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use menzil_journal::backup::{BackupError, Extent, LogTail, Next, Receiver, Sender, Until};
-use menzil_journal::backup::{finalize_download, restore, restore_downloaded, span};
+use menzil_journal::backup::{
+    RecordSplitter, finalize_download, restore, restore_downloaded, span,
+};
 use menzil_journal::testing::MemoryDisk;
 use menzil_journal::{Disk, Journal, Options, OsDisk, Space, verify};
 use menzil_model::{Position, ShardId};
@@ -111,6 +113,71 @@ impl<'a> Load<'a> {
         for position in &self.history.get(count - 1).unwrap().2 {
             assert_eq!(journal.read(*position).unwrap(), payload(*position));
         }
+    }
+}
+
+#[test]
+fn the_records_of_an_extent_are_found_however_it_is_divided() {
+    let (journal, _) = open_with(&MemoryDisk::new(1), options()).unwrap();
+    let mut tail = journal.tail();
+    let payloads: Vec<_> = (0..40)
+        .map(|byte| vec![byte; usize::from(byte) * 13])
+        .collect();
+    for batch in payloads.chunks(7) {
+        for payload in batch {
+            append(&journal, 1, payload);
+        }
+        journal.step().unwrap();
+    }
+    let extent = tail.next_step().unwrap().unwrap().extent;
+    let mut bytes = Vec::new();
+    tail.read(&extent, extent.range.clone(), &mut bytes)
+        .unwrap();
+    for size in (1..100).chain([bytes.len()]) {
+        let mut splitter = RecordSplitter::new(&extent);
+        let mut found = Vec::new();
+        for (start, part) in extent.range.clone().step_by(size).zip(bytes.chunks(size)) {
+            splitter.split(start, part, &mut |record| {
+                found.push(record.payload.unwrap().to_vec())
+            });
+        }
+        assert!(
+            found == payloads && !splitter.is_damaged(),
+            "parts of {size} bytes"
+        );
+    }
+}
+
+#[test]
+fn a_time_that_a_wrong_clock_has_skipped_is_found_where_the_clock_was_right() {
+    for (times, count) in [
+        ([5000, 9000, 5001, 5002, 5003], 3),
+        ([5000, 5001, 5002, 100, 5003], 2),
+    ] {
+        let (journal, _) = open_with(&MemoryDisk::new(1), options()).unwrap();
+        let mut load = Load::new(&journal, 1);
+        for seconds in times {
+            SECONDS.set(seconds);
+            load.append();
+            journal.step().unwrap();
+        }
+        let mut sender = journal.backup().unwrap();
+        let mut stream = Vec::new();
+        loop {
+            match sender.read().unwrap() {
+                Next::Part(bytes) => stream.extend(bytes),
+                Next::Last(bytes) => {
+                    stream.extend(bytes);
+                    break;
+                }
+            }
+        }
+        let backup = MemoryDisk::new(1);
+        Receiver::new(&backup)
+            .unwrap()
+            .round(&mut stream.as_slice())
+            .unwrap();
+        load.check(&backup, Until::Time(5002), count);
     }
 }
 

@@ -122,14 +122,16 @@ def test_a_mistyped_bucket_is_not_taken_for_a_directory(site, url):
     assert f"{url} is neither a URL nor an absolute path" in refused_start(site.new(backup_url=url))
 
 
-def test_an_empty_server_warns_that_its_backup_is_now_the_newest(site, directory):
+def test_an_empty_server_warns_of_other_backups_and_does_not_become_the_default(site, directory):
     first = site.start(directory)
     save(first, b"1")
     lose(first)
     restored, empty = site.restore(directory, backup_url=directory.url), site.start(directory)
     uploaded(restored, empty)
-    assert ["has other backups" in node.log_tail(50) for node in (first, restored, empty)] == [False, False, True]
     until(lambda: "started_empty" in findings(empty), "the finding")
+    until(lambda: "has other backups" in empty.log_tail(50), "the warning")
+    assert not any("has other backups" in node.log_tail(50) for node in (first, restored))
+    assert read(site.restore(directory)) == [b"1"]
     assert "started_empty" not in findings(restored)
 
 
@@ -156,11 +158,9 @@ def test_two_servers_and_a_copied_directory_share_one_url(site, directory, tmp_p
                 status(second)["id"]: [b"second", b"newest"]}
     assert listed(directory) == sorted(expected) and len(expected) == 3 and status(first)["id"] == writer
     lose(first, copy)
-    time.sleep(1)  # Backups are compared by whole seconds.
     save(second, b"newest")
-    newest = site.restore(directory)
-    assert f"using backup {status(second)['id']}" in newest.said and all(one in newest.said for one in expected)
-    assert read(newest) == [b"second", b"newest"]
+    said = failed_restore(site, directory)
+    assert all(f"--from {one}" in said for one in expected)
     for one, bodies in expected.items():
         assert read(site.restore(directory, "--from", one)) == bodies
     assert "0123456789abcdef" in failed_restore(site, directory, "--from", "0123456789abcdef")
@@ -195,7 +195,7 @@ def test_a_backup_that_was_deleted_is_taken_again_and_its_standby_notices(site, 
     node.start()
     save(node, b"2")
     assert status(node)["id"] != old
-    assert status(node)["id"] in until(lambda: standby.local.get("standby")["error"], "an error")
+    until(lambda: standby.local.get("standby")["backup"] == status(node)["id"], "the standby to follow the new backup")
     assert read(site.restore(directory)) == [b"1", b"2"]
 
 
@@ -307,6 +307,7 @@ def test_restore_if_empty_starts_empty_only_if_the_store_has_no_backup(site, buc
     assert status(node)["started_empty"] and "started_empty" in findings(node)
     save(node, b"1")
     lose(node)
+    os.environ["AWS_MAX_ATTEMPTS"] = "2"
     for fault, pattern in ("down", ""), ("busy", "/block/"):
         proxy.inject(fault, pattern)
         assert f"127.0.0.1:{proxy.port}" in refused_start(node)
@@ -352,20 +353,19 @@ def test_the_lag_includes_what_was_written_before_the_backup_began(site, bucket,
     assert claimed_until(node) < started
 
 
-def test_restore_if_empty_skips_a_backup_only_if_its_first_base_was_never_finished(site, bucket, proxy):
+def test_restore_if_empty_tells_an_unfinished_first_base_from_a_lost_one(site, bucket, proxy):
     node = site.start(bucket, restore_if_empty="true")
     save(node, b"1")
     lose(node)
     proxy.inject("busy", "PUT .*/base/")
     node.start()
     until(lambda: proxy.hit_by("busy"), "the upload of a manifest")
-    logs = bucket.keys("log")
-    write(node, b"not restorable")
-    until(lambda: bucket.keys("log") != logs, "a log object without a base")
+    write(node, body := os.urandom(50_000))
+    until(lambda: any("/log/" in key and size > len(body) for key, size in bucket.sizes().items()), "its log object")
     lose(node)
     proxy.inject(None)
     node.start()
-    assert read(node) == [b"1"] and "first upload was not finished" in node.log_tail(50)
+    assert read(node) == [b"1", body] and "has no base yet" in node.log_tail(50)
     uploaded(node)
     save(node, b"2")
     writer = status(node)["id"]

@@ -1,20 +1,43 @@
 //! The health check of the continuous backup. No other check depends on the backup.
 
+use std::time::Duration;
+
+use menzil_backup::{Monitor, Relation};
 use menzil_node::auth::users::Tag;
 
 use super::{failed, passed};
 use crate::backup_status::{BackupState, BackupStatus};
 use crate::http::prelude::*;
 
-/// Fails unless this node's continuous backup is set up, works, and lags by at most 60 seconds.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_EVERY: Duration = Duration::from_millis(10);
+
+/// Fails unless this node's continuous backup can be restored, and lags by at most 60 seconds.
 ///
+/// It compares the store's listing with the uploaded objects, and waits up to 10 seconds for that.
 /// The reason includes the store's error only for a user with the `monitoring` tag.
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/backup", tag = "health",
     responses((status = 200, body = schemas::HealthCheck), (status = 503, body = schemas::HealthCheck))))]
 pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, ask_store(&admin.backups.monitor)).await;
     let status = BackupStatus::from_monitor(&admin.backups.monitor);
     let reason = match status.state {
-        BackupState::Current => return passed(),
+        BackupState::Current if answer != Ok(true) => {
+            "the backup's store has not answered".to_owned()
+        }
+        BackupState::Current if status.restorable_until.is_none() => {
+            "the backup has not been verified yet".to_owned()
+        }
+        BackupState::Current => match status.rival.map(|rival| rival.relation) {
+            Some(relation @ (Relation::Replaced | Relation::Diverged)) => {
+                relation.describe().to_owned()
+            }
+            // Unrelated servers may share a store.
+            Some(Relation::StartedEmpty | Relation::Unrelated) | None => return passed(),
+        },
+        BackupState::Starting if status.id.is_some() => {
+            "the backup cannot be restored yet, because its base is still being uploaded".to_owned()
+        }
         BackupState::Off => "there is no continuous backup: backup_url is not set".to_owned(),
         BackupState::Starting => "the backup's store has not answered yet".to_owned(),
         BackupState::Behind => {
@@ -30,4 +53,19 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
         },
     };
     failed(&json!({"status": "failed", "reason": reason}))
+}
+
+/// Waits for a comparison with the store. Returns false without waiting if the backup is already
+/// known to be unhealthy.
+async fn ask_store(monitor: &Monitor) -> bool {
+    let is_answered = monitor.request_check();
+    let status = BackupStatus::from_monitor(monitor);
+    // An error without a lag may be that of the last comparison, which this one replaces.
+    if status.state != BackupState::Current && status.lag_seconds != Some(0.0) {
+        return false;
+    }
+    while !is_answered() {
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+    true
 }
