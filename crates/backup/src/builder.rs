@@ -10,11 +10,12 @@
 //! upload of the same base has left. A block that one base has stopped using is therefore never
 //! needed by a later base, and can be deleted when the earlier bases expire.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use menzil_ingest::backup::parts::{DOCUMENTS_PATH, FrameKind};
 
 use crate::archive::Archive;
+use crate::block_uploads::BlockUploads;
 use crate::error::Error;
 use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State, VERSION};
 use crate::names::{BaseName, block_key, block_name, parse_block_name};
@@ -26,6 +27,9 @@ const SHARED_BLOCK_BYTES: usize = 1 << 20;
 /// buffer does not have to grow.
 pub(crate) const TRAILER_RESERVE_BYTES: usize = 4096;
 
+/// Returns the stored size of the block with this name, if an interrupted upload has left it intact.
+type FindLeftover<'a> = &'a dyn Fn(&str) -> Result<Option<u64>, Error>;
+
 /// A base that is being uploaded.
 pub(crate) struct BaseBuilder<'a> {
     archive: &'a Archive,
@@ -33,15 +37,17 @@ pub(crate) struct BaseBuilder<'a> {
     backup_id: &'a str,
     /// The sequence number of the base.
     base_number: u64,
-    /// The progress callback. The callback receives the uploaded size of each block, which is 0 for
-    /// a reused block, and can cancel the upload by returning an error.
+    /// The progress callback. After each block, it receives the size of the uploads that have
+    /// ended, and can cancel the upload by returning an error.
     report_progress: &'a dyn Fn(u64) -> Result<(), Error>,
-    /// The names of the blocks in the store, by the hash of their contents.
-    by_hash: BTreeMap<String, String>,
-    /// The names of the stored blocks that consist of one piece with a salt. A salt is a nonzero
+    find_leftover: FindLeftover<'a>,
+    /// The names and sizes of the blocks in the store, by the hash of their contents.
+    by_hash: BTreeMap<String, (String, u64)>,
+    /// The stored blocks that consist of one piece with a salt. A salt is a nonzero
     /// number that identifies a file's contents, so such a piece is recognised without being read.
-    by_piece: BTreeMap<Piece, String>,
+    by_piece: BTreeMap<Piece, (String, u64)>,
     blocks: Vec<Block>,
+    uploads: BlockUploads,
     /// The piece that is being collected, and its bytes.
     current_piece: Piece,
     current_bytes: Vec<u8>,
@@ -50,8 +56,6 @@ pub(crate) struct BaseBuilder<'a> {
     shared_bytes: Vec<u8>,
     /// The offset of the next frame in the file of the collections.
     collections_file_end: u64,
-    /// Whether the last frame of the collections contained rows.
-    is_in_rows: bool,
     /// The change records of the document collections, which are stored in the manifest.
     changes: Vec<String>,
     /// Descriptions of the collections' files that were missing or damaged on the server.
@@ -70,61 +74,35 @@ impl<'a> BaseBuilder<'a> {
             backup_id,
             base_number,
             report_progress,
+            find_leftover: &|_| Ok(None),
             by_hash: BTreeMap::new(),
             by_piece: BTreeMap::new(),
             blocks: Vec::new(),
+            uploads: BlockUploads::default(),
             current_piece: Piece::default(),
             current_bytes: Vec::with_capacity(DATA_BYTES_MAX + TRAILER_RESERVE_BYTES),
             shared_pieces: Vec::new(),
             shared_bytes: Vec::new(),
             collections_file_end: 0,
-            is_in_rows: false,
             changes: Vec::new(),
             damaged_files: Vec::new(),
         }
     }
 
-    /// Records the blocks that need no upload. With `check_blocks`, a block of `previous` is reused
-    /// only if the store still lists it.
-    pub(crate) fn reuse_blocks(
-        &mut self,
-        previous: &[Block],
-        check_blocks: bool,
-    ) -> Result<(), Error> {
-        // A block's name has the number of the base that uploaded it. The check needs the blocks of
-        // all bases; otherwise only the blocks of this base are listed.
-        let first_base = if check_blocks { 0 } else { self.base_number };
-        let listed: BTreeSet<String> = self
-            .archive
-            .list_blocks(self.backup_id, first_base..=self.base_number)?
-            .into_iter()
-            .collect();
-        let previous: Vec<_> = previous
-            .iter()
-            .filter(|block| !check_blocks || listed.contains(&block.name))
-            .collect();
-        let from_interrupted_attempt = listed.iter().filter(|name| {
-            parse_block_name(name).is_some_and(|(base, _)| base == self.base_number)
-        });
-
-        for name in previous
-            .iter()
-            .map(|block| &block.name)
-            .chain(from_interrupted_attempt)
-        {
-            if let Some((_, hash)) = parse_block_name(name) {
-                self.by_hash.insert(hash.to_owned(), name.clone());
-            }
-        }
-
+    /// Records the blocks that need no upload. The caller has checked those in `previous`.
+    pub(crate) fn reuse_blocks(&mut self, previous: &[Block], find_leftover: FindLeftover<'a>) {
+        self.find_leftover = find_leftover;
         for block in previous {
+            let stored = (block.name.clone(), self.archive.stored_bytes(block));
+            if let Some((_, hash)) = parse_block_name(&block.name) {
+                self.by_hash.insert(hash.to_owned(), stored.clone());
+            }
             if let [piece] = block.pieces.as_slice()
                 && piece.salt != 0
             {
-                self.by_piece.insert(piece.clone(), block.name.clone());
+                self.by_piece.insert(piece.clone(), stored);
             }
         }
-        Ok(())
     }
 
     /// Adds a piece of at most [`DATA_BYTES_MAX`]. `read` appends its bytes, if they are needed.
@@ -134,9 +112,10 @@ impl<'a> BaseBuilder<'a> {
         read: impl FnOnce(&mut Vec<u8>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         self.end_piece()?;
-        if let Some(name) = self.by_piece.get(&piece).cloned() {
+        if let Some((name, stored_bytes)) = self.by_piece.get(&piece).cloned() {
             self.blocks.push(Block {
                 name,
+                stored_bytes: Some(stored_bytes),
                 pieces: vec![piece],
             });
             return Ok(());
@@ -174,12 +153,10 @@ impl<'a> BaseBuilder<'a> {
         self.add(start, data)
     }
 
-    /// Adds one frame of the backup stream of the document collections. Each collection's rows
-    /// begin a new piece, so their blocks stay the same when another collection changes.
+    /// Adds one frame of the backup stream of the document collections. Each frame begins a new
+    /// piece, so its block stays the same when other frames change.
     pub(crate) fn add_frame(&mut self, frame: &[u8]) -> Result<(), Error> {
-        let kind = FrameKind::classify(frame)?;
-        let is_rows = matches!(kind, FrameKind::Rows);
-        match kind {
+        match FrameKind::classify(frame)? {
             FrameKind::Change(change) => {
                 self.changes.push(change);
                 return Ok(());
@@ -187,10 +164,7 @@ impl<'a> BaseBuilder<'a> {
             FrameKind::End(damage) => self.damaged_files = damage,
             FrameKind::Rows | FrameKind::Other => {}
         }
-        if self.is_in_rows != is_rows {
-            self.is_in_rows = is_rows;
-            self.end_piece()?;
-        }
+        self.end_piece()?;
 
         let start = Piece {
             file: DOCUMENTS_PATH.to_owned(),
@@ -210,6 +184,7 @@ impl<'a> BaseBuilder<'a> {
     ) -> Result<Manifest, Error> {
         self.end_piece()?;
         self.end_shared_block()?;
+        (self.report_progress)(self.uploads.finish()?)?;
         let manifest = Manifest {
             version: VERSION,
             state,
@@ -262,14 +237,23 @@ impl<'a> BaseBuilder<'a> {
     /// Adds a block to the manifest, and uploads it unless the store has the same contents.
     fn store_block(&mut self, pieces: Vec<Piece>, bytes: &mut Vec<u8>) -> Result<(), Error> {
         let hash = self.archive.envelope.content_hash(bytes);
-        let (name, uploaded) = if let Some(name) = self.by_hash.get(&hash) {
-            (name.clone(), 0)
+        let new_name = block_name(self.base_number, &hash);
+        let mut uploaded = 0;
+        let (name, stored_bytes) = if let Some(stored) = self.by_hash.get(&hash) {
+            stored.clone()
+        } else if let Some(stored_bytes) = (self.find_leftover)(&new_name)? {
+            (new_name, stored_bytes)
         } else {
-            let name = block_name(self.base_number, &hash);
-            self.archive.put(&block_key(self.backup_id, &name), bytes)?;
-            (name, bytes.len() as u64)
+            let key = block_key(self.backup_id, &new_name);
+            uploaded = self.uploads.start(self.archive, key, bytes)?;
+            (new_name, self.uploads.last_stored_bytes)
         };
-        self.blocks.push(Block { name, pieces });
+        self.by_hash.insert(hash, (name.clone(), stored_bytes));
+        self.blocks.push(Block {
+            name,
+            stored_bytes: Some(stored_bytes),
+            pieces,
+        });
         (self.report_progress)(uploaded)
     }
 }

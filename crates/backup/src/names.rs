@@ -8,6 +8,7 @@
 //! ID/base/NUMBER-GENERATION-FIRST_LOG-TIME-RUN
 //! ID/block/NUMBER-HASH
 //! ID/log/GENERATION-THOUSANDS/REST-TIME-RUN
+//! ID/log/GENERATION-THOUSANDS/REST-TIME-RUN-PART
 //! ```
 //! Invariant: a key belongs to a backup only if it has exactly one of these forms.
 
@@ -42,7 +43,7 @@ pub(crate) struct LogName {
 }
 
 /// The position of an object in a writer's log. Positions sort in the order of the log.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct LogPosition {
     pub(crate) generation: u64,
     pub(crate) number: u64,
@@ -134,6 +135,18 @@ impl LogName {
         };
         (name.key(id) == key).then_some(name)
     }
+
+    /// Returns the log object of which `key` names a part.
+    pub(crate) fn parse_part(id: &str, key: &str) -> Option<Self> {
+        let (object, index) = key.rsplit_once('-')?;
+        let name = Self::parse(id, object)?;
+        (part_key(object, index.parse().ok()?) == key).then_some(name)
+    }
+}
+
+/// Returns the key of a part of the log object `key`. The parts sort directly after the object.
+pub(crate) fn part_key(key: &str, index: u8) -> String {
+    format!("{key}-{index}")
 }
 
 /// The name of a block that the base with this number uploads.
