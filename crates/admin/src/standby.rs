@@ -15,10 +15,10 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use menzil_backup::{RestoreOutcome, Standby, format_time};
+use menzil_backup::{PromotionOptions, RestoreOutcome, Standby, format_time};
 use menzil_node::auth::access::Identity;
 use menzil_node::metadata::catalog::audit::{Actor, LOCAL_SOCKET, SystemUser};
-use serde_json::{Map, json};
+use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -36,6 +36,7 @@ const METRICS_HEADERS: [(&str, &str); 1] = [("content-type", "text/plain; versio
 pub struct PromotionRequest {
     /// The user who requests the promotion, for the audit trail.
     pub requested_by: Actor,
+    pub options: PromotionOptions,
     pub outcome: oneshot::Sender<Result<RestoreOutcome, String>>,
 }
 
@@ -129,16 +130,19 @@ async fn answer(
             "lag_seconds": (status.lag.as_secs_f64() * 1000.0).round() / 1000.0,
             "restored_until": status.time_ms.map(format_time),
             "error": status.error,
+            "warnings": status.warnings,
         }))
         .into_response(),
         (Access::ControlSocket(promotions, user), Method::POST, "/api/standby/promote") => {
-            let is_body_empty = parse::<Map<_, _>>(&body).is_ok_and(|fields| fields.is_empty());
             let is_query_empty = head.uri.query().is_none_or(str::is_empty);
-            if !is_body_empty || !is_query_empty {
-                let reason = "a promotion has no options: send no query, and no body or {}";
-                return Ok(refusal(StatusCode::BAD_REQUEST, reason));
+            match parse(&body) {
+                Ok(options) if is_query_empty => promote(&promotions, options, user).await,
+                Ok(_) | Err(_) => refusal(
+                    StatusCode::BAD_REQUEST,
+                    "a promotion has no options other than these fields of its body: allow_lag \
+                     and partial (true or false), and from (a backup's ID)",
+                ),
             }
-            promote(&promotions, user).await
         }
         _ => refusal(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -161,6 +165,7 @@ fn metrics_response(lag: Duration, is_ready: bool) -> Response {
 
 async fn promote(
     promotions: &mpsc::Sender<PromotionRequest>,
+    options: PromotionOptions,
     system_user: Option<SystemUser>,
 ) -> Response {
     let requested_by = Actor {
@@ -172,6 +177,7 @@ async fn promote(
     let (sender, outcome) = oneshot::channel();
     let promotion = PromotionRequest {
         requested_by,
+        options,
         outcome: sender,
     };
     // If sending fails, `sender` is dropped, which the last arm below reports.

@@ -512,7 +512,7 @@ declare_settings! {
     /// backup that a restore would choose.
     standby_from: String = String::new(), Rule::Text;
     /// The longest wait, in milliseconds, between two requests of a standby whose backup is idle.
-    standby_poll_ms_max: u64 = 10_000, Rule::Number(100, 600_000);
+    standby_poll_ms_max: u64 = 10_000, Rule::Number(100, 60_000);
     /// Seconds that a query waits for acknowledged messages to reach their collection.
     ingest_wait_seconds: u64 = 5, Rule::Number(1, 600);
 

@@ -122,31 +122,34 @@ def test_a_promotion_does_not_take_its_own_slow_disk_for_a_silent_store(site, di
     assert read(standby) == [b"1", b"2", b"3"]
 
 
-def test_an_outdated_standby_is_promoted_only_with_standby_from(site, directory):
+def test_a_standby_remembers_a_conflict_until_standby_from_settles_it(site, directory):
     node = site.start(directory)
     save(node, b"1")
     old, outdated = status(node)["id"], site.standby().follow(directory.url)
     outdated.catch_up()
-    lose(node)
+    outdated.kill()
     successor = site.restore(directory, backup_url=directory.url)
     save(successor, b"2")
+    save(node, b"3")
     new = status(successor)["id"]
-    lose(successor)
+    lose(node, successor)
+    outdated.follow(directory.url)
 
     def is_refused():
-        answer = outdated.local.request("POST", "standby/promote", {})
-        return answer.status == 409 and f"newer backup {new}" in answer.json["reason"] and old in answer.json["reason"]
+        answer = outdated.local.request("POST", "standby/promote", {"allow_lag": True})
+        return answer.status == 409 and new in answer.json["reason"] and old in answer.json["reason"]
 
     assert is_refused() and metric(outdated, "menzil_standby_ready") == 0
     outdated.kill()
     directory.path.rename(directory.path.with_name("away"))
     outdated.follow(directory.url)
-    assert is_refused(), "it must remember the newer backup without the store"
+    assert is_refused(), "it must remember the other backup without the store"
     outdated.kill()
-    assert read(outdated.follow(directory.url, "--set", f"standby_from={old}").promote()) == [b"1"]
+    outdated.follow(directory.url, "--set", f"standby_from={old}")
+    assert read(outdated.promote("--allow-lag")) == [b"1", b"3"]
 
 
-def test_a_promotion_with_options_is_refused(site, directory):
+def test_a_promotion_with_unknown_options_is_refused(site, directory):
     save(site.start(directory), b"1")
     standby = site.standby().follow(directory.url)
     standby.catch_up()
@@ -247,7 +250,7 @@ def test_a_standby_is_promoted_while_the_store_is_down(site, bucket, proxy):
     until(lambda: metric(standby, "menzil_standby_lag_seconds") > 1, "the lag to grow")
     standby.kill()
     standby.follow(bucket.url)
-    answer = standby.local.post("standby/promote")
+    answer = standby.local.post("standby/promote", {"allow_lag": True})
     assert answer["restored_until"] and answer["warnings"]
     standby.ctl("await_startup")
     assert read(standby) == [b"1", b"2"]

@@ -179,8 +179,8 @@ class Standby(Node):
         now = time.time()
         until(has_caught_up, "the standby to catch up")
 
-    def promote(self):
-        self.ctl("promote")
+    def promote(self, *options):
+        self.ctl("promote", *options)
         assert self._ready_line(time.monotonic() + WAIT_SECONDS), self.log
         return self
 

@@ -8,7 +8,7 @@ use crate::http::prelude::*;
 /// Returns the state of a standby. A normal server answers 409.
 ///
 /// A standby answers only on the socket in its data directory, with `url`, `backup`, `is_ready`,
-/// `lag_seconds`, `restored_until` and `error`.
+/// `lag_seconds`, `restored_until`, `error` and `warnings`.
 #[cfg_attr(test, utoipa::path(get, path = "/api/standby", tag = "service"))]
 pub(crate) async fn show() -> Reply {
     Err(not_a_standby())
@@ -17,7 +17,10 @@ pub(crate) async fn show() -> Reply {
 /// Turns a standby into a normal server. A normal server answers 409.
 ///
 /// A standby answers only on the socket in its data directory. It returns `restored_until` and
-/// `warnings` once its data is final, or 409 if it has no complete copy yet.
+/// `warnings` once its data is final, or 409 if it has no complete copy yet or could lose data.
+/// The body accepts such a loss with `"allow_lag": true` if the copy may be behind, with
+/// `"partial": true` if it lacks virtual hosts, and with the copy's ID in `from` if another backup
+/// has other writes.
 #[cfg_attr(
     test,
     utoipa::path(post, path = "/api/standby/promote", tag = "service")
