@@ -1,0 +1,93 @@
+//! The object `removals/ID`, which hides a history from the start of its removal to the end.
+//!
+//! Invariant: a marker hides only what existed when it was written. If a server continues the
+//! history, the history is visible again.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::names::{BaseName, LogPosition, is_writer_id};
+use crate::survey::Writer;
+
+const DIRECTORY: &str = "removals";
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Marker {
+    pub(super) writers: BTreeMap<String, End>,
+}
+
+/// A writer's last base, and the position after its last log object.
+#[derive(Serialize, Deserialize)]
+pub(super) struct End {
+    base: Option<BaseName>,
+    generation: u64,
+    next_log: u64,
+}
+
+/// Takes the writers that are being removed out of the list of a store's directories.
+pub(crate) fn hide_removed(archive: &Archive, directories: &mut Vec<String>) -> Result<(), Error> {
+    if !directories.iter().any(|name| name == DIRECTORY) {
+        return Ok(());
+    }
+    for marker in Marker::read_all(archive)?.values() {
+        directories.retain(|id| !marker.writers.contains_key(id));
+    }
+    Ok(())
+}
+
+impl Marker {
+    pub(super) fn of_writers(writers: &[Writer]) -> Self {
+        let entry = |writer: &Writer| {
+            let end = End {
+                base: writer.bases.last().copied(),
+                generation: writer.log_end().generation,
+                next_log: writer.log_end().number,
+            };
+            (writer.id.clone(), end)
+        };
+        Self {
+            writers: writers.iter().map(entry).collect(),
+        }
+    }
+
+    pub(super) fn key(id: &str) -> String {
+        format!("{DIRECTORY}/{id}")
+    }
+
+    /// Reads the markers that are in effect, by the ID of their history.
+    pub(super) fn read_all(archive: &Archive) -> Result<BTreeMap<String, Self>, Error> {
+        let mut markers = BTreeMap::new();
+        for id in archive.list_names(DIRECTORY)? {
+            let mut body = Vec::new();
+            match archive.get(&Self::key(&id), &mut body) {
+                Err(Error::Damaged { .. } | Error::Unreadable(_)) => continue,
+                read => read?,
+            }
+            if let Ok(marker) = serde_json::from_slice::<Self>(&body)
+                && marker.writers.keys().all(|id| is_writer_id(id))
+                && !marker.has_later_objects(archive)?
+            {
+                markers.insert(id, marker);
+            }
+        }
+        Ok(markers)
+    }
+
+    pub(super) fn has_later_objects(&self, archive: &Archive) -> Result<bool, Error> {
+        for (id, end) in &self.writers {
+            let next = LogPosition {
+                generation: end.generation,
+                number: end.next_log,
+            };
+            if archive.has_log_from(id, next)?
+                || !archive.list_bases(id, end.base.as_ref())?.is_empty()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
