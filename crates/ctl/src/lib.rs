@@ -166,6 +166,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Settings(_)
         | Verb::Objects(_)
         | Verb::Node(_)
+        | Verb::Backup(_)
         | Verb::Standby(_)
         | Verb::Mqtt(_)
         | Verb::MqttTopics(_)

@@ -2,6 +2,7 @@
 
 mod absent;
 mod admin;
+mod backup;
 mod bulk;
 mod checks;
 mod cluster;
@@ -71,6 +72,8 @@ pub(crate) enum Verb {
     Links(links::Verb),
     #[command(flatten)]
     Node(node::Verb),
+    #[command(flatten)]
+    Backup(backup::Verb),
     #[command(flatten)]
     Standby(standby::Verb),
     #[command(flatten)]
@@ -190,6 +193,7 @@ impl Verb {
             Self::Streams(verb) => verb.run(context),
             Self::Links(verb) => verb.run(context),
             Self::Node(verb) => verb.run(context),
+            Self::Backup(verb) => verb.run(context),
             Self::Standby(verb) => verb.run(context),
             Self::Checks(verb) => verb.run(context),
             Self::Admin(verb) => verb.run(context),

@@ -7,6 +7,7 @@
 //! *blocks*, and a *manifest* lists the blocks of the base.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +21,8 @@ use super::{Uploader, observe};
 use crate::builder::BaseBuilder;
 use crate::error::Error;
 use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State};
-use crate::names::BaseName;
+use crate::names::{BaseName, block_key};
+use crate::verify::is_damage;
 
 pub(super) struct BaseUpload<'a> {
     pub(super) uploader: &'a Uploader<'a>,
@@ -30,9 +32,8 @@ pub(super) struct BaseUpload<'a> {
     pub(super) name: BaseName,
     /// The log's state when the base began.
     pub(super) state: State,
+    /// The base whose blocks may be reused.
     pub(super) previous: Option<BaseName>,
-    /// Whether to check that the store still has the previous base's blocks.
-    pub(super) check_blocks: bool,
     /// Whether an earlier base already makes the log restorable. If so, this base is abandoned when
     /// a collection's file is damaged, because the earlier base still has those documents.
     pub(super) is_optional: bool,
@@ -58,8 +59,13 @@ impl BaseUpload<'_> {
             Ok(())
         };
         base.tail.set_retained_bytes_max(uploader.pin_bytes_max());
+        let listed = archive.list_blocks(&self.id, 0..=self.name.number)?;
+        let find_leftover = |name: &str| match listed.get(name) {
+            Some(&bytes) => Ok(self.is_leftover_intact(name, bytes)?.then_some(bytes)),
+            None => Ok(None),
+        };
         let mut builder = BaseBuilder::new(archive, &self.id, self.name.number, &report_progress);
-        builder.reuse_blocks(&self.previous_blocks()?, self.check_blocks)?;
+        builder.reuse_blocks(&self.reusable_blocks(&listed)?, &find_leftover);
         while let Some((file, data)) = base.next_checkpoint()? {
             builder.add_file(file, &data)?;
         }
@@ -112,16 +118,42 @@ impl BaseUpload<'_> {
         Ok(collections)
     }
 
-    /// Returns the blocks of the previous base, or none if its manifest is damaged.
-    fn previous_blocks(&self) -> Result<Vec<Block>, Error> {
+    /// Returns the blocks of the previous base that have the right size and no known damage.
+    fn reusable_blocks(&self, listed: &BTreeMap<String, u64>) -> Result<Vec<Block>, Error> {
+        let archive = self.uploader.archive;
         let Some(previous) = &self.previous else {
             return Ok(Vec::new());
         };
-        match self.uploader.archive.get_manifest(&self.id, previous) {
-            Ok(manifest) => Ok(manifest.blocks),
-            Err(Error::Damaged { .. }) => Ok(Vec::new()),
-            Err(error) => Err(error),
+        let mut blocks = match archive.get_manifest(&self.id, previous) {
+            Err(error) if is_damage(&error) => Vec::new(),
+            manifest => manifest?.blocks,
+        };
+        let damaged = self.uploader.monitor.inventory.lock().damaged_blocks();
+        blocks.retain(|block| {
+            !damaged.contains(&block.name)
+                && listed.get(&block.name) == Some(&archive.stored_bytes(block))
+        });
+        Ok(blocks)
+    }
+
+    /// Reads a block of an interrupted upload, unless an earlier attempt has read it. No manifest
+    /// records the size that it should have.
+    fn is_leftover_intact(&self, name: &str, bytes: u64) -> Result<bool, Error> {
+        let inventory = &self.uploader.monitor.inventory;
+        let leftover = (name.to_owned(), bytes);
+        if inventory.lock().intact_leftovers.contains(&leftover) {
+            return Ok(true);
         }
+        match self
+            .uploader
+            .archive
+            .get(&block_key(&self.id, name), &mut Vec::new())
+        {
+            Err(error) if is_damage(&error) => return Ok(false),
+            result => result?,
+        }
+        inventory.lock().intact_leftovers.insert(leftover);
+        Ok(true)
     }
 }
 

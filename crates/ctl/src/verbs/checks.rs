@@ -26,7 +26,7 @@ pub(crate) enum Verb {
     CheckAlarms,
     /// Check that no alarm is active on this node
     CheckLocalAlarms,
-    /// Check that this node's backup is up to date
+    /// Check that this node's backup is up to date and complete in its store
     CheckBackup,
     /// Check that all virtual hosts are running
     CheckVirtualHosts,

@@ -265,6 +265,7 @@ NEEDS = {
         POST rebalance/queues
         DELETE reset
         DELETE reset/{node}
+        POST backup/base
         POST standby/promote
         GET stats
         GET stats/queues/{vhost}/{name}

@@ -124,6 +124,7 @@ REQUESTS = {
     "PUT log-level": Request({"level": "warn"}),
     "POST message-traces/{vhost}": Request({"kind": "queue", "name": "target"}),
     "DELETE message-traces/{vhost}": Request(query={"kind": "queue", "name": "ready"}),
+    "POST backup/base": Request(status=409),
     "POST standby/promote": Request(status=409),
     "POST cluster/tokens": Request(status=400),
     "POST cluster/rebalance/leaders": Request({"vhosts": ["/"]}),

@@ -542,6 +542,8 @@ routes! {
         GET "/api/backup" => backup::stream, Administrator, Local,
             Exports(audit("backup.exported").with_fields(fields::BACKUP)), Plain, 1;
         GET "/api/backup/status" => backup::status, Monitoring, Local, Reads, Plain, 1, diagnostic;
+        POST "/api/backup/base" => backup::start_full_base, Administrator, Local,
+            Changes(audit("backup.base.requested")), Plain, 1;
         GET "/api/standby" => standby::show, Monitoring, Local, Reads, Plain, 1, diagnostic;
         POST "/api/standby/promote" => standby::promote, Administrator, Local,
             Changes(delegated_audit("standby.promoted")), Plain, 1, diagnostic;
