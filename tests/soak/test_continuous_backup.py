@@ -10,7 +10,7 @@ from object_stores import Minio
 from support.backup_load import Load
 from support.backups import bucket, is_healthy, key_file, lose, metric, proxy, site, status, write  # noqa: F401
 from support.bucket_cases import (  # noqa: F401
-    test_a_cluster_is_lost_after_a_failover, test_a_restart_continues_the_log_and_an_idle_server_makes_no_requests,
+    test_a_cluster_is_lost_after_a_failover, test_a_restart_continues_the_log_and_an_idle_server_makes_few_requests,
     test_a_server_is_lost_after_outages_of_the_store, test_a_server_is_lost_after_restarts_in_the_middle_of_uploads,
     test_a_server_is_lost_under_load, test_a_single_backup_goes_into_a_bucket,
     test_a_wrong_bucket_or_credential_is_named_without_secrets,

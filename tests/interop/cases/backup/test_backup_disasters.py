@@ -117,7 +117,7 @@ def test_a_restore_has_the_messages_of_amqp_1_0_stomp_and_redis(site, directory)
     assert subscriber.message().payload == b"redis"
 
 
-def test_an_idle_cluster_makes_no_requests(site, bucket, proxy):
+def test_an_idle_cluster_makes_few_requests(site, bucket, proxy):
     cluster = site.cluster(3, bucket)
     write(cluster.leader(), b"1")
     uploaded(*cluster)
@@ -127,7 +127,7 @@ def test_an_idle_cluster_makes_no_requests(site, bucket, proxy):
 
 # These tests need the bucket, so they come last. The store starts while the others run.
 from support.bucket_cases import (  # noqa: E402, F401
-    test_a_cluster_is_lost_after_a_failover, test_a_restart_continues_the_log_and_an_idle_server_makes_no_requests,
+    test_a_cluster_is_lost_after_a_failover, test_a_restart_continues_the_log_and_an_idle_server_makes_few_requests,
     test_a_server_is_lost_after_outages_of_the_store, test_a_server_is_lost_after_restarts_in_the_middle_of_uploads,
     test_a_server_is_lost_under_load,
 )

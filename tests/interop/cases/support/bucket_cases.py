@@ -109,7 +109,7 @@ def test_a_server_is_lost_after_restarts_in_the_middle_of_uploads(site, bucket, 
     load.check(site.restore(bucket), cutoff)
 
 
-def test_a_restart_continues_the_log_and_an_idle_server_makes_no_requests(site, bucket, proxy):
+def test_a_restart_continues_the_log_and_an_idle_server_makes_few_requests(site, bucket, proxy):
     node = site.start(bucket)
     save(node, b"1")
     writer, before = status(node)["id"], len(proxy.requests)
