@@ -18,8 +18,10 @@
 mod backlogs;
 mod copies;
 mod frame;
+mod history;
 mod receiver;
 mod restore;
+mod salvage;
 mod saved;
 mod sender;
 mod staging;
@@ -34,6 +36,8 @@ pub use sender::Sender;
 pub mod parts;
 #[doc(hidden)]
 pub use restore::move_file;
+#[doc(hidden)]
+pub use salvage::salvage;
 
 const DOCUMENTS: &str = "documents";
 const INDEXES: &str = "indexes";

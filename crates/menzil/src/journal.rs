@@ -44,7 +44,7 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
             );
             Ok(())
         }
-        JournalCommand::Repair { dir } => repair(dir, &open_disk(dir)?),
+        JournalCommand::Repair { dir } => repair(dir, collections::repair),
         JournalCommand::Dump {
             dir,
             access,
@@ -94,8 +94,26 @@ fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, RecoveredState), Failure
     Ok((report, state))
 }
 
+/// Repairs a journal from a damaged backup, before its collections are restored.
+pub(crate) fn repair_restored(dir: &Path) -> std::io::Result<()> {
+    // A repair also fails if messages stay missing, which a partial restore accepts.
+    let repaired = repair(dir, |_, _| Ok(false)).or_else(|failure| {
+        let (report, _) = verify(dir, &open_disk(dir)?)?;
+        if report.refusals.is_empty() {
+            Ok(())
+        } else {
+            Err(failure)
+        }
+    });
+    repaired.map_err(|failure| std::io::Error::other(failure.text))
+}
+
 /// Repairs, then verifies the result.
-fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
+fn repair(
+    dir: &Path,
+    repair_collections: fn(&Path, &RecoveredState) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
+    let disk = &open_disk(dir)?;
     // Damaged records are described first, because the repair makes them unreadable. A directory
     // that cannot be verified may still be repaired.
     let mut lost = LostRecordDescriptions::new();
@@ -113,7 +131,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         }
         if before.is_sound() {
             print(&describe(&before, &missing, &state.virtual_hosts(), &lost));
-            if !collections::repair(dir, &state)? {
+            if !repair_collections(dir, &state)? {
                 print("nothing to repair; nothing was changed\n");
             }
             return require_intact(dir, &before, missing.len());
@@ -145,7 +163,7 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         print(&format!("effect: {summary}\n"));
     }
     if after.refusals.is_empty() {
-        collections::repair(dir, &state)?;
+        repair_collections(dir, &state)?;
     }
     report_repair_outcome(dir, &report, &after)
 }

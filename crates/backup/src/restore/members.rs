@@ -1,0 +1,281 @@
+//! Downloads the backups of the members that a cluster's restore needs.
+//!
+//! The members are chosen again whenever one turns out to be damaged. Invariant: unless the caller
+//! accepts a partial restore, a damaged backup is left out only if intact ones have replicas that
+//! are at least as recent as all of its own.
+
+use std::path::Path;
+
+use menzil_cluster::GroupId;
+use menzil_journal::backup::Until;
+
+use super::Restore;
+use super::retrieval::Retrieved;
+use crate::error::Error;
+use crate::format::{ClusterState, format_time};
+use crate::mirror::Mirror;
+use crate::replicas::{newest_catalog, plan};
+use crate::selection::Selection;
+use crate::survey::Writer;
+
+/// The mirrors from which a cluster is restored.
+pub(super) struct Sources {
+    /// The mirror that is restored whole.
+    pub(super) primary: Mirror,
+    /// The other mirrors, each with the Raft groups that it provides.
+    pub(super) imports: Vec<(Mirror, Vec<u64>)>,
+}
+
+struct Member<'a> {
+    writer: &'a Writer,
+    /// The replicas that the member is known to have had at the restore point.
+    known: ClusterState,
+    /// The replicas that its backup can provide, or `None` if every base is damaged.
+    available: Option<ClusterState>,
+    reaches_point: bool,
+    is_named: bool,
+    mirror: Option<Mirror>,
+    /// The reason why the backup ends early.
+    damage: Option<String>,
+}
+
+impl Restore<'_> {
+    /// Chooses and downloads the mirrors. `given` is one that the caller has already restored.
+    pub(super) fn gather(
+        &self,
+        selection: &Selection,
+        until: Until,
+        root: &Path,
+        given: Option<&Mirror>,
+    ) -> Result<Sources, Error> {
+        let mut members = self.read_members(selection, until, given)?;
+        loop {
+            let loss = describe_loss(&members, until);
+            if let Some(loss) = &loss
+                && !self.allows_partial
+            {
+                return Err(self.loss_error(&members, loss));
+            }
+            let is_usable = |member: &&mut Member<'_>| {
+                member.available.is_some() && (member.damage.is_none() || loss.is_some())
+            };
+            let mut usable: Vec<_> = members.iter_mut().filter(is_usable).collect();
+            if usable.is_empty() {
+                return Err(Error::Other(format!(
+                    "{}: {}. No member's backup has a complete base, and a cluster's records cannot be salvaged",
+                    self.archive,
+                    list_damage(&members)
+                )));
+            }
+            let states: Vec<_> = usable
+                .iter()
+                .filter_map(|member| member.available.as_ref())
+                .collect();
+            let plan = plan(&states, usable.iter().position(|member| member.is_named));
+            let missing = self.check_vhosts(&plan.missing_vhosts)?;
+
+            let next = usable.iter_mut().enumerate().find(|(index, member)| {
+                member.mirror.is_none()
+                    && (*index == plan.primary || plan.imports.contains_key(index))
+            });
+            if let Some((_, member)) = next {
+                let retrieved = self.retrieve(member.writer, until, Some(root))?;
+                self.record(member, retrieved)?;
+                continue;
+            }
+
+            let mirror = |index: usize| {
+                let mirror = usable.get(index).and_then(|member| member.mirror.clone());
+                mirror.ok_or(Error::PointNotCovered)
+            };
+            let imports = plan
+                .imports
+                .into_iter()
+                .map(|(index, groups)| Ok((mirror(index)?, groups)));
+            let sources = Sources {
+                primary: mirror(plan.primary)?,
+                imports: imports.collect::<Result<_, Error>>()?,
+            };
+            if let Some(missing) = missing {
+                self.warn(format!("{missing}, which start empty"));
+            }
+            let damage = list_damage(&members);
+            if let Some(loss) = loss {
+                self.warn(format!("{damage}; {loss}, which are not restored"));
+            } else if !damage.is_empty() {
+                self.warn(format!(
+                    "{damage}; the backups of other members were used instead"
+                ));
+            }
+            return Ok(sources);
+        }
+    }
+
+    /// Returns the members whose backups began before `until`. Fails if they lack a virtual host.
+    pub(super) fn check_members<'s>(
+        &self,
+        selection: &'s Selection,
+        until: Until,
+    ) -> Result<Vec<&'s Writer>, Error> {
+        let members = self.read_members(selection, until, None)?;
+        let states: Vec<_> = members.iter().map(|member| &member.known).collect();
+        let named = members.iter().position(|member| member.is_named);
+        self.check_vhosts(&plan(&states, named).missing_vhosts)?;
+        Ok(members.iter().map(|member| member.writer).collect())
+    }
+
+    /// Describes the `missing` virtual hosts, or fails if the user accepts no partial restore.
+    fn check_vhosts(&self, missing: &[String]) -> Result<Option<String>, Error> {
+        if missing.is_empty() {
+            return Ok(None);
+        }
+        let problem = format!("no member's backup has the virtual hosts {missing:?}");
+        if self.allows_partial {
+            return Ok(Some(problem));
+        }
+        Err(Error::Incomplete(format!(
+            "{problem}: add --partial to restore the others, and set backup_url on every member"
+        )))
+    }
+
+    /// Reads the state of each member at `until`. The backups that begin later are omitted.
+    fn read_members<'s>(
+        &self,
+        selection: &'s Selection,
+        until: Until,
+        given: Option<&Mirror>,
+    ) -> Result<Vec<Member<'s>>, Error> {
+        let mut members = Vec::new();
+        for (index, writer) in selection.writers.iter().enumerate() {
+            let mirror = given.filter(|mirror| mirror.id == writer.id).cloned();
+            let mut found = match writer.cluster_at(self.archive, until) {
+                // The download finds and reports the damage.
+                Err(Error::Damaged { .. }) => writer.cluster().map(|state| (state.clone(), false)),
+                found => found?,
+            };
+            if let Some(mirror) = &mirror {
+                let (state, reaches_point) = found.get_or_insert_default();
+                state.merge(mirror.state.cluster.clone().unwrap_or_default());
+                *reaches_point = true;
+            }
+            let Some((known, reaches_point)) = found else {
+                continue;
+            };
+            let mut member = Member {
+                writer,
+                available: Some(known.clone()),
+                known,
+                reaches_point,
+                is_named: mirror.is_some() || selection.named_index == Some(index),
+                mirror,
+                damage: None,
+            };
+            if let (Until::End, Some(base), Ok(end)) = (until, writer.bases.last(), &writer.state)
+                && let Some(log) = self.unfinished_log(&writer.id, base, end)?
+            {
+                member.known = log
+                    .state
+                    .and_then(|state| state.cluster)
+                    .unwrap_or(member.known);
+                member.damage = Some(log.description);
+            }
+            members.push(member);
+        }
+
+        // At least one backup must extend to the restore point: the named one, if there is one.
+        let is_eligible = |member: &&Member<'_>| member.is_named || selection.named_index.is_none();
+        if !members
+            .iter()
+            .filter(is_eligible)
+            .any(|member| member.reaches_point)
+        {
+            return Err(Error::PointNotCovered);
+        }
+        Ok(members)
+    }
+
+    fn record(&self, member: &mut Member<'_>, retrieved: Retrieved) -> Result<(), Error> {
+        if retrieved.is_complete {
+            member.damage = None;
+            member.mirror = Some(self.accept(member.writer, retrieved)?);
+            return Ok(());
+        }
+        let state = retrieved.mirror.as_ref().map(|mirror| &mirror.state);
+        let end = state.map(|state| {
+            format!(
+                " (that backup is complete until {})",
+                format_time(state.time_ms)
+            )
+        });
+        member.damage = Some(retrieved.damage.join(", and ") + &end.unwrap_or_default());
+        member.available = state.and_then(|state| state.cluster.clone());
+        member.mirror = retrieved.mirror;
+        Ok(())
+    }
+
+    fn loss_error(&self, members: &[Member<'_>], loss: &str) -> Error {
+        let named = members
+            .iter()
+            .find(|member| member.is_named && member.damage.is_some());
+        let others = named.map(|member| {
+            format!(
+                "`--from {}` to restore from all members of the cluster, or ",
+                member.known.id
+            )
+        });
+        Error::Incomplete(format!(
+            "{}: {}; {loss}. Use {}--partial to restore the most recent complete copy of each virtual host",
+            self.archive,
+            list_damage(members),
+            others.unwrap_or_default()
+        ))
+    }
+}
+
+fn list_damage(members: &[Member<'_>]) -> String {
+    let damage: Vec<_> = members
+        .iter()
+        .filter_map(|member| member.damage.as_deref())
+        .collect();
+    damage.join(", and ")
+}
+
+/// Names the Raft groups whose last records only a damaged backup has, if there are any.
+fn describe_loss(members: &[Member<'_>], until: Until) -> Option<String> {
+    let (damaged, intact): (Vec<_>, Vec<_>) =
+        members.iter().partition(|member| member.damage.is_some());
+    if damaged.iter().any(|member| member.is_named) {
+        return Some("the named backup lacks its last records".to_owned());
+    }
+    let states: Vec<_> = members.iter().map(|member| &member.known).collect();
+    let catalog = newest_catalog(&states)?;
+    let is_lost = |group: u64| {
+        damaged.iter().any(|member| {
+            let Some(last) = member.known.replicas.get(&group) else {
+                return false;
+            };
+            let is_removed = !catalog.members.contains(&member.known.member);
+            !intact.iter().any(|other| {
+                // At a time, the states include some later entries, so their indexes may differ.
+                let has_passed_time = until != Until::End && other.reaches_point;
+                other.known.replicas.get(&group).is_some_and(|replica| {
+                    replica >= last || has_passed_time || other.is_named || is_removed
+                })
+            })
+        })
+    };
+
+    let vhosts = catalog.groups.iter().filter(|(group, _)| is_lost(**group));
+    let mut lost: Vec<_> = vhosts
+        .map(|(_, name)| format!("virtual host {name:?}"))
+        .collect();
+    if is_lost(GroupId::CATALOG.0) {
+        lost.push("the users and permissions".to_owned());
+    }
+    (!lost.is_empty()).then(|| {
+        format!(
+            "no intact backup has the last records of {}",
+            lost.join(", ")
+        )
+    })
+}

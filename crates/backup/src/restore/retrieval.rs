@@ -1,0 +1,285 @@
+//! Downloads as much of one writer's backup as is whole, and says what is not.
+
+use std::path::Path;
+
+use menzil_journal::backup::Until;
+
+use super::Restore;
+use crate::continuation::{Ancestry, Continuation, LOG_START};
+use crate::error::Error;
+use crate::format::{State, format_time};
+use crate::mirror::{Download, Mirror};
+use crate::names::{BaseName, LogPosition, block_key, parse_block_name};
+use crate::survey::{Writer, covers_time, list_log_from, restore_point_ms};
+
+/// How long before a base a restore point may be. A base contains the journal since the last
+/// checkpoint, so it can be restored to a slightly earlier time.
+const BEFORE_BASE_MS_MAX: u64 = 600_000;
+/// How often a download moves to a base that has appeared since it began.
+const NEWER_BASES_MAX: usize = 3;
+
+/// The result of downloading one writer's backup.
+#[derive(Default)]
+pub(super) struct Retrieved {
+    /// The last complete point, or `None` if every base is damaged.
+    pub(super) mirror: Option<Mirror>,
+    pub(super) damage: Vec<String>,
+    /// Whether the mirror has everything up to the restore point, despite any damage.
+    pub(super) is_complete: bool,
+}
+
+/// The end of a log that has no base.
+pub(super) struct UnfinishedLog {
+    /// The state of its last object, unless that is damaged.
+    pub(super) state: Option<State>,
+    pub(super) description: String,
+}
+
+impl Restore<'_> {
+    /// Downloads a writer's backup up to `until`, from another base if the best one is damaged.
+    /// The mirror is created below `root`. If `root` is `None`, the objects are only verified.
+    pub(super) fn retrieve(
+        &self,
+        writer: &Writer,
+        until: Until,
+        root: Option<&Path>,
+    ) -> Result<Retrieved, Error> {
+        self.inform(format!("using {}", writer.description()));
+        let download = self.download_into(root);
+        let mut bases = Vec::new();
+        let mut retrieved = if let Some(start) = writer.continuation() {
+            self.try_predecessor(&download, writer, start, until)?
+        } else {
+            bases.extend(self.bases_for(writer, until)?);
+            self.try_bases(&download, &writer.id, &bases, until)?
+        };
+        // A running server deletes expired objects, and repairs damage with a new base.
+        for _ in 0..NEWER_BASES_MAX {
+            if retrieved.is_complete || until != Until::End {
+                break;
+            }
+            let current = self.archive.list_bases(&writer.id, None)?;
+            if current.last() == bases.last() || current.is_empty() {
+                break;
+            }
+            bases = current;
+            retrieved = self.try_bases(&download, &writer.id, &bases, until)?;
+        }
+        if let (Some(mirror), Some(root)) = (&retrieved.mirror, root) {
+            mirror
+                .remove_later_files(root)
+                .map_err(Error::with_path(root))?;
+        }
+        Ok(retrieved)
+    }
+
+    /// Returns the mirror. Fails if something is lost, unless the user accepts a partial restore.
+    pub(super) fn accept(&self, writer: &Writer, retrieved: Retrieved) -> Result<Mirror, Error> {
+        let damage = retrieved.damage.join(", and ");
+        let archive = self.archive;
+        let Some(mirror) = retrieved.mirror else {
+            let problem = format!(
+                "{archive}: {damage}, and backup {} has no earlier complete point. `--list` shows all \
+                 backups, and `--from ID` selects one",
+                writer.id
+            );
+            if self.can_salvage(writer) && !self.allows_partial {
+                return Err(Error::Incomplete(format!(
+                    "{problem}. Use --partial to salvage the records that are whole"
+                )));
+            }
+            return Err(Error::Other(problem));
+        };
+
+        let time = format_time(mirror.state.time_ms);
+        if retrieved.is_complete {
+            if !damage.is_empty() {
+                self.warn(format!(
+                    "{damage}; an older base was used, and nothing is lost"
+                ));
+            }
+        } else if self.allows_partial {
+            self.warn(format!("{damage}; what came after {time} is not restored"));
+        } else {
+            let other = writer
+                .cluster()
+                .map(|_| ", or `--from ID` to use another member's backup");
+            return Err(Error::Incomplete(format!(
+                "{archive}: {damage}. The last complete point is {time}: use --partial to restore that{}",
+                other.unwrap_or_default()
+            )));
+        }
+        Ok(mirror)
+    }
+
+    /// Looks for records after `end` in the generations that follow the writer's `newest` base.
+    pub(super) fn unfinished_log(
+        &self,
+        id: &str,
+        newest: &BaseName,
+        end: &State,
+    ) -> Result<Option<UnfinishedLog>, Error> {
+        let mut last = None;
+        let from = LogPosition::generation_start(newest.generation + 1);
+        self.archive.for_each_log(id, from, &mut |log, _| {
+            last = Some(log);
+            true
+        })?;
+        let Some(last) = last else {
+            return Ok(None);
+        };
+        let state = match self.archive.get_log(id, &last, &mut Vec::new()) {
+            Ok(entry) if entry.state.mark.last_batch <= end.mark.last_batch => return Ok(None),
+            Err(Error::Damaged { .. }) => None,
+            entry => Some(entry?.state),
+        };
+        let description = format!(
+            "the records of backup {id} from {} to {} cannot be restored, because the upload of \
+             their base was not finished or its manifest is missing",
+            format_time(end.time_ms),
+            format_time(last.time_ms)
+        );
+        Ok(Some(UnfinishedLog { state, description }))
+    }
+
+    /// Downloads a writer that has no base: its predecessor up to `start`, and then its own log.
+    fn try_predecessor(
+        &self,
+        download: &Download<'_>,
+        writer: &Writer,
+        start: &Continuation,
+        until: Until,
+    ) -> Result<Retrieved, Error> {
+        if restore_point_ms(until) > Some(writer.time_ms.next_multiple_of(1000)) {
+            return Err(Error::PointNotCovered);
+        }
+        self.inform(format!(
+            "it has no base yet, so its log is added to backup {}",
+            start.id
+        ));
+        let mut retrieved = Retrieved::default();
+        let fetched = Ancestry::read(self.archive, start).and_then(|ancestry| {
+            let mirror = retrieved
+                .mirror
+                .insert(ancestry.fetch(download, &writer.id)?);
+            let logs = list_log_from(self.archive, &writer.id, LOG_START, until)?;
+            download.add_to_total(logs.iter().map(|(_, bytes)| *bytes));
+            download.fetch_log(mirror, &logs, until)
+        });
+        match fetched {
+            Ok(()) => retrieved.is_complete = true,
+            Err(error @ Error::Damaged { .. }) => retrieved.damage.push(format!(
+                "{error} (`--from {}` selects the predecessor, without the later writes)",
+                start.id
+            )),
+            Err(error) => return Err(error),
+        }
+        // Without any of the writer's objects, the mirror still has the predecessor's history.
+        retrieved
+            .mirror
+            .take_if(|mirror| mirror.next_log == LOG_START.number);
+        Ok(retrieved)
+    }
+
+    /// Downloads the last of `bases` that is whole, with its log.
+    fn try_bases(
+        &self,
+        download: &Download<'_>,
+        id: &str,
+        bases: &[BaseName],
+        until: Until,
+    ) -> Result<Retrieved, Error> {
+        let mut retrieved = Retrieved::default();
+        let Some(best) = bases.last() else {
+            retrieved.damage.push(format!("{id}/base/ has no manifest"));
+            return Ok(retrieved);
+        };
+        let mut first_damaged_base = u64::MAX;
+        let mut last_batch_in_bases = 0;
+        for base in bases.iter().rev() {
+            if base.number >= first_damaged_base {
+                continue;
+            }
+            let fetched = self.archive.get_manifest(id, base).and_then(|manifest| {
+                last_batch_in_bases = manifest.state.mark.last_batch.max(last_batch_in_bases);
+                download.fetch_base(id, base, &manifest, None)
+            });
+            let mut mirror = match fetched {
+                Err(Error::Damaged { key, what }) => {
+                    // Later bases reuse the data blocks of earlier ones, so all bases from the one
+                    // that uploaded a damaged block are skipped.
+                    first_damaged_base = uploading_base(id, &key).unwrap_or(first_damaged_base);
+                    retrieved
+                        .damage
+                        .push(Error::Damaged { key, what }.to_string());
+                    continue;
+                }
+                mirror => mirror?,
+            };
+            let loss = self.add_log(download, &mut mirror, best, until)?;
+            retrieved.is_complete = loss.is_none()
+                && has_reached_base(&mirror, best)
+                && mirror.state.mark.last_batch >= last_batch_in_bases;
+            retrieved.damage.extend(loss);
+            retrieved.mirror = Some(mirror);
+            break;
+        }
+        Ok(retrieved)
+    }
+
+    /// Downloads the log of a mirror's base. Returns the reason if later records are lost. `best`
+    /// is the last base before the restore point.
+    pub(super) fn add_log(
+        &self,
+        download: &Download<'_>,
+        mirror: &mut Mirror,
+        best: &BaseName,
+        until: Until,
+    ) -> Result<Option<String>, Error> {
+        let logs = list_log_from(self.archive, &mirror.id, mirror.base.log_start(), until)?;
+        download.add_to_total(logs.iter().map(|(_, bytes)| *bytes));
+        match download.fetch_log(mirror, &logs, until) {
+            Err(error @ Error::Damaged { .. }) => return Ok(Some(error.to_string())),
+            fetched => fetched?,
+        }
+        if until != Until::End {
+            return Ok(None);
+        }
+        let unfinished = self.unfinished_log(&mirror.id, best, &mirror.state)?;
+        Ok(unfinished.map(|log| log.description))
+    }
+
+    /// Returns the bases from which `until` can be restored, with the best one last.
+    fn bases_for<'w>(&self, writer: &'w Writer, until: Until) -> Result<&'w [BaseName], Error> {
+        let bases = writer.candidate_bases(self.archive, until)?;
+        let Some(time_ms) = restore_point_ms(until) else {
+            return Ok(bases);
+        };
+        if let Some(base) = bases.last() {
+            let logs = list_log_from(self.archive, &writer.id, base.log_start(), until)?;
+            // A cluster member's backup may end earlier, because other members have the later data.
+            if covers_time(base, &logs, until) || writer.cluster().is_some() {
+                return Ok(bases);
+            }
+        }
+        // No earlier base reaches the time, but the next base may still contain it.
+        writer
+            .bases
+            .get(bases.len())
+            .filter(|next| next.time_ms <= time_ms + BEFORE_BASE_MS_MAX)
+            .map(std::slice::from_ref)
+            .ok_or(Error::PointNotCovered)
+    }
+}
+
+/// Returns the number of the base that uploaded the object `key`, if that object is a data block.
+fn uploading_base(id: &str, key: &str) -> Option<u64> {
+    let block_name = key.strip_prefix(&block_key(id, ""))?;
+    let (base_number, _hash) = parse_block_name(block_name)?;
+    Some(base_number)
+}
+
+/// Whether the mirror's log extends without a gap to the point at which `base` was taken.
+fn has_reached_base(mirror: &Mirror, base: &BaseName) -> bool {
+    mirror.base.generation == base.generation && mirror.next_log >= base.first_log
+}
