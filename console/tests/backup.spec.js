@@ -13,6 +13,7 @@ test('the overview shows the state of the backup to users with the monitoring ta
   await page.goto('about:blank');
   await open();
   await expect(line).toHaveText(`Backup: ${store} · up to date`);
+  await expect(page.getByText(/^Restorable until .+ · verified at /)).toBeVisible();
   await expectAccessible(page);
 
   renameSync(store, `${store}-away`);

@@ -1,14 +1,14 @@
 <!-- @component The state of the continuous backup, in one line for each node. -->
 <script lang="ts">
   import type { Schema } from '../../api';
-  import { duration, visible } from '../../lib/format';
+  import { duration, time, visible } from '../../lib/format';
 
   type Backup = Schema['BackupStatus'];
 
   let { nodes }: { nodes: Schema['AnyNode'][] } = $props();
 
   /** A node that does not answer has an unknown state. Release 0.2.0 has no continuous backup. */
-  function backupOf(node: Schema['AnyNode']): Pick<Backup, 'state' | 'url' | 'lag_seconds' | 'error'> | undefined {
+  function backupOf(node: Schema['AnyNode']): (Partial<Backup> & Pick<Backup, 'state'>) | undefined {
     return 'uptime' in node ? (node.backup ?? { state: 'off' }) : undefined;
   }
 
@@ -16,7 +16,10 @@
     if (!backup) return { text: 'unknown', tone: 'warn' };
     return {
       off: { text: 'off' },
-      starting: { text: 'waiting for the store', tone: 'warn' },
+      starting: {
+        text: backup.id ? 'not restorable until its base is uploaded' : 'waiting for the store',
+        tone: 'warn',
+      },
       current: { text: 'up to date', tone: 'ok' },
       behind: { text: `${duration((backup.lag_seconds ?? 0) * 1000)} behind`, tone: 'warn' },
       failing: { text: `failing: ${visible(backup.error ?? '')}`, tone: 'lost' },
@@ -35,6 +38,9 @@
       {#if backup?.url}<bdi>{visible(backup.url)}</bdi> ·{/if}
       <span class={tone}>{text}</span>
     </p>
+    {#if backup?.restorable_until && backup.verified_at}
+      <p>Restorable until {time(backup.restorable_until)} · verified at {time(backup.verified_at)}</p>
+    {/if}
   {/each}
 </div>
 
