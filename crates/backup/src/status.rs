@@ -113,6 +113,11 @@ impl Monitor {
         move || self.inventory.lock().answered_check >= check && is_surveyed()
     }
 
+    /// Returns a number that grows while the store answers a comparison's requests.
+    pub fn check_progress(&self) -> u64 {
+        self.inventory.lock().listed_objects
+    }
+
     /// Requests a base that reuses no block of an earlier one, unless one is already pending.
     pub fn request_full_base(&self) {
         self.inventory.lock().set_needs_full_base(true);

@@ -127,6 +127,7 @@ impl Connection<'_> {
         let mut sizes = BTreeMap::new();
         self.archive
             .list(&self.id, kind, &after, &mut |key, bytes| {
+                self.inventory.lock().listed_objects += 1;
                 sizes.insert(key.to_owned(), bytes);
                 sizes.len() < count_max
             })?;
@@ -140,6 +141,7 @@ impl Connection<'_> {
                 .for_each_log(&self.id, range.start, &mut |log, bytes| {
                     let is_wanted = log.position() < range.end && logs.len() < count_max;
                     if is_wanted {
+                        self.inventory.lock().listed_objects += 1;
                         logs.push((log, bytes));
                     }
                     is_wanted

@@ -46,6 +46,8 @@ pub(crate) struct Inventory {
     /// The numbers of the last explicit check that was requested, and that was answered.
     pub(crate) requested_check: u64,
     pub(crate) answered_check: u64,
+    /// The number of objects that comparisons have listed, which shows that the store responds.
+    pub(crate) listed_objects: u64,
     /// The last comparison that found no damage in the newest base and its log.
     pub(super) verified: Option<Verified>,
     pub(super) read_back_ms: Option<u64>,

@@ -127,7 +127,7 @@ ADMINISTRATORS = re.compile(
     r"(PUT|PATCH|POST|DELETE) /api/(users|vhosts|(topic-)?permissions|(user|vhost)-limits|operator-policies"
     r"|cluster-name|definitions|maintenance|watermarks|log-level|auth|control|stop|reset|rebalance|previews/permissions)"
     r"|GET /api/(users|(topic-)?permissions|definitions|backup$|auth/hash)|DELETE /api/mqtt/retained"
-    r"|\w+ /api/stats|PUT /api/feature-flags|POST /api/(cluster|standby)/")
+    r"|\w+ /api/stats|PUT /api/feature-flags|POST /api/(backup|cluster|standby)/")
 MONITORS = re.compile(r"GET /(metrics|api/(nodes|watermarks|maintenance|auth/attempts|mqtt/retained))"
                       r"|GET /api/(backup/status|standby)|POST /api/mqtt/retained")
 POLICYMAKERS = re.compile(r"(PUT|DELETE) /api/(policies|exchanges/.*/capture)|POST /api/previews/policy"

@@ -82,7 +82,9 @@ def test_a_server_is_lost_after_outages_of_the_store(site, bucket, proxy, destro
             assert time.time() - failed_at < metric(node, "menzil_backup_lag_seconds")
             proxy.inject("slow" if fault == "cut" else None)
             load.uploaded(node)
-        assert proxy.hit_by("slow") and is_healthy(node)
+        assert proxy.hit_by("slow")
+        until(lambda: status(node)["state"] == "current", "the verification to recover too")
+        assert is_healthy(node)
         proxy.inject(None)
         cutoff = destroy(load, node)
     assert "X-Amz" not in node.log

@@ -1,6 +1,6 @@
 //! The health check of the continuous backup. No other check depends on the backup.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use menzil_backup::{Monitor, Relation};
 use menzil_node::auth::users::Tag;
@@ -14,17 +14,16 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// Fails unless this node's continuous backup can be restored, and lags by at most 60 seconds.
 ///
-/// It compares the store's listing with the uploaded objects, and waits up to 10 seconds for that.
+/// It compares the store's listing with the uploaded objects, and fails if the store is silent for
+/// 10 seconds.
 /// The reason includes the store's error only for a user with the `monitoring` tag.
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/backup", tag = "health",
     responses((status = 200, body = schemas::HealthCheck), (status = 503, body = schemas::HealthCheck))))]
 pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, ask_store(&admin.backups.monitor)).await;
+    let has_answered = ask_store(&admin.backups.monitor).await;
     let status = BackupStatus::from_monitor(&admin.backups.monitor);
     let reason = match status.state {
-        BackupState::Current if answer != Ok(true) => {
-            "the backup's store has not answered".to_owned()
-        }
+        BackupState::Current if !has_answered => "the backup's store has not answered".to_owned(),
         BackupState::Current if status.restorable_until.is_none() => {
             "the backup has not been verified yet".to_owned()
         }
@@ -55,8 +54,8 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
     failed(&json!({"status": "failed", "reason": reason}))
 }
 
-/// Waits for a comparison with the store. Returns false without waiting if the backup is already
-/// known to be unhealthy.
+/// Waits for a comparison with the store. Returns false if the store is silent, or if the backup is
+/// already known to be unhealthy.
 async fn ask_store(monitor: &Monitor) -> bool {
     let is_answered = monitor.request_check();
     let status = BackupStatus::from_monitor(monitor);
@@ -64,7 +63,15 @@ async fn ask_store(monitor: &Monitor) -> bool {
     if status.state != BackupState::Current && status.lag_seconds != Some(0.0) {
         return false;
     }
+    let mut progress = monitor.check_progress();
+    let mut progress_at = Instant::now();
     while !is_answered() {
+        if monitor.check_progress() != progress {
+            progress = monitor.check_progress();
+            progress_at = Instant::now();
+        } else if progress_at.elapsed() >= ANSWER_TIMEOUT {
+            return false;
+        }
         tokio::time::sleep(POLL_EVERY).await;
     }
     true
