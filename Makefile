@@ -162,9 +162,9 @@ soak-tiny: test-clients build ## The wire suites with tiny storage settings
 	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
 	$(WIRE) --binary $(BIN) $(TINY)
 
-soak-tests: build lto ## The full-size tests in tests/soak
+soak-tests: build debug lto ## The full-size tests in tests/soak
 	scripts/checks/instructions --build release --binary $(BIN)
-	BENCH_BINARY=$(LTO) scripts/soak-tests $(BIN)
+	BENCH_BINARY=$(LTO) DEBUG_BINARY=$(DEBUG) scripts/soak-tests $(BIN)
 
 soak-console: build ## The console's long tests
 	scripts/console test $(BIN) --grep @soak

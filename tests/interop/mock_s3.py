@@ -27,6 +27,7 @@ class Request:
     operation: str
     key: str
     headers: dict[str, str]
+    access_key: str = ""
 
     def matches(self, pattern: str) -> bool:
         return bool(re.match(pattern, f"{self.operation} {self.key}"))
@@ -174,6 +175,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         key = query.get("prefix", urllib.parse.unquote(path).removeprefix(f"/{BUCKET}").lstrip("/"))
         operation = "LIST" if "list-type" in query else "BATCH" if "delete" in query else self.command
         request = Request(operation, key, {name.lower(): value for name, value in self.headers.items()})
+        request.access_key = query.get("X-Amz-Credential", "").partition("/")[0]
         with store.lock:
             store.requests.append(request)
             store.uploaded += len(body)
