@@ -16,6 +16,8 @@ pub use error::Error;
 #[doc(hidden)]
 pub mod control;
 #[doc(hidden)]
+pub mod cutter;
+#[doc(hidden)]
 pub mod series;
 #[doc(hidden)]
 pub mod time;

@@ -10,6 +10,7 @@
 //! id is higher than every id in the rollup, so counting a document again changes nothing.
 
 mod fold;
+mod progress;
 mod query;
 mod readings;
 mod state;
@@ -24,12 +25,13 @@ use menzil_model::CollectionName;
 
 use self::fold::Aggregator;
 pub use self::fold::SkippedReadings;
+pub use self::progress::Progress;
 pub use self::query::{Bucket, LatestReading, Plan, Range};
 pub use self::state::{Settings, State};
 pub use self::step::{Step, parse_duration};
 pub use self::summary::Resolution;
 use self::tables::Tables;
-pub use self::transfer::{Page, Position, Rewind};
+pub use self::transfer::{Page, Position, Rewind, StablePages};
 use crate::Error;
 use crate::control::{CHECK_INTERVAL, QueryControl};
 use crate::document::Row;

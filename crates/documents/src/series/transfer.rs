@@ -8,10 +8,13 @@
 //! and some rollups also cover later ones. The receiver counts the later documents again, and each
 //! rollup skips those that it already has.
 
+mod stable;
+
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::stable::StablePages;
 use super::Series;
 use super::state::State;
 use super::summary::{Resolution, Summary};
@@ -277,7 +280,9 @@ impl Series<'_> {
         }
         let (filled, _) = self.backfill(source.counted_id)?;
         let has_advanced = filled.counted_id > state.counted_id;
-        let has_more = has_advanced && filled.counted_id < source.counted_id;
+        // Late readings can make rollups that have already expired, which the next step deletes.
+        let can_expire = source.details.starts != [0; 3];
+        let has_more = has_advanced && (can_expire || filled.counted_id < source.counted_id);
         Ok((filled, has_more || deleted > 0))
     }
 }
