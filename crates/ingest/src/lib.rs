@@ -16,6 +16,7 @@
 //! - While time series are enabled, retention deletes a document only after the series include it.
 //!   In a cluster, that must be true on a majority of the nodes.
 
+mod applied_rules;
 pub mod backup;
 mod batch;
 mod cluster;
@@ -136,6 +137,11 @@ impl Ingest {
     }
 
     fn start_feeders(self: &Arc<Self>) {
+        // A running feeder records a change of rules at once, so that a backup soon has it.
+        self.feeders
+            .lock()
+            .values()
+            .for_each(|feeder| feeder.wake());
         if self.node.cluster.is_some() {
             for shard in self.node.shards.all() {
                 self.start_leader_feeder(shard);

@@ -11,7 +11,8 @@ use menzil_base::json_table::value_to_json;
 use menzil_core::{Receipt, TopicNotes, matches, mqtt_properties_as_amqp};
 use menzil_documents::document::description::{DocumentMapping, IncomingMessage, PayloadWarning};
 use menzil_documents::document::{Row, Source};
-use menzil_documents::series::Settings;
+use menzil_documents::series::{Resolution, Settings};
+use menzil_documents::sink::Retention;
 use menzil_model::{Message, Properties, TopicLevels, Value, text_of};
 use serde_json::{Map, Value as Json, json};
 
@@ -167,6 +168,45 @@ impl Rules {
         })
     }
 
+    /// The limits on documents at the time `now_ms`.
+    pub(crate) fn retention(&self, now_ms: u64) -> Retention {
+        let age = self.iter().find_map(|rule| rule.max_age_seconds);
+        Retention {
+            received_at_min: age.map(|seconds| time_before(now_ms, seconds)),
+            documents_max: self.iter().find_map(|rule| rule.max_documents),
+            bytes_max: self.iter().find_map(|rule| rule.max_bytes),
+        }
+    }
+
+    pub(crate) fn deletes_documents(&self) -> bool {
+        self.iter().any(has_retention)
+    }
+
+    /// For each resolution, the start of the earliest period that is kept at the time `now_ms`.
+    pub(crate) fn rollup_cutoffs(&self, now_ms: u64) -> [i64; 3] {
+        Resolution::ALL.map(|resolution| {
+            let max_age = self.iter().find_map(|rule| match resolution {
+                Resolution::QuarterHour => rule.quarter_hour_max_age_seconds,
+                Resolution::Hour => rule.hour_max_age_seconds,
+                Resolution::Day => rule.day_max_age_seconds,
+            });
+            max_age.map_or(0, |seconds| {
+                resolution.period_start(time_before(now_ms, seconds).cast_signed())
+            })
+        })
+    }
+
+    /// Returns the rules without those that only select messages. A plain exchange rule is included
+    /// if any rule shapes documents, because it can fit a message better than that rule.
+    pub(crate) fn affecting_contents(&self) -> impl Iterator<Item = &IngestRule> {
+        let has_shapes = self.rules.iter().any(Rule::shapes_documents);
+        self.iter().filter(move |rule| {
+            rule.has_sensor_options()
+                || has_retention(rule)
+                || (has_shapes && rule.exchange.is_some())
+        })
+    }
+
     /// Appends the rows of an entry to `rows`, with ids that start at `id`. Problems with the
     /// payload are appended to `flaws`.
     pub(crate) fn append_rows(
@@ -250,6 +290,17 @@ impl Rules {
             (exchange_differs, key_differs)
         })
     }
+}
+
+fn has_retention(rule: &IngestRule) -> bool {
+    rule.max_age_seconds
+        .or(rule.max_documents)
+        .or(rule.max_bytes)
+        .is_some()
+}
+
+fn time_before(now_ms: u64, seconds: u64) -> u64 {
+    now_ms.saturating_sub(seconds.saturating_mul(1000))
 }
 
 /// A binding key as an MQTT topic filter.

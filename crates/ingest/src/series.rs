@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use menzil_documents::Error;
 use menzil_documents::document::Row;
-use menzil_documents::series::{Resolution, Series, Settings, SkippedReadings, State};
+use menzil_documents::series::{Series, Settings, SkippedReadings, State};
 use menzil_documents::sink::{Cursor, Retention};
 use menzil_node::metadata::ingest_rules::supports_sensor_readings;
 
@@ -42,8 +42,14 @@ impl SeriesWriter {
                 "rollups of the collection are lost; those whose documents remain are made again",
             );
         }
+        let cutoffs = state.as_ref().map_or(KEEP_ALL, State::retention_cutoffs);
+        if cutoffs != KEEP_ALL {
+            // The previous writer may have stopped between counting late readings and deleting
+            // their expired rollups. Those must not survive a change of the rules.
+            target.series()?.trim_rollups(cutoffs)?;
+        }
         Ok(Self {
-            cutoffs: state.as_ref().map_or(KEEP_ALL, State::retention_cutoffs),
+            cutoffs,
             state,
             settings: None,
         })
@@ -118,7 +124,7 @@ impl SeriesWriter {
             deleted += series.trim_documents(retention, id_max)?;
         }
 
-        let cutoffs = Self::current_cutoffs(target);
+        let cutoffs = target.rules.rollup_cutoffs(target.now_ms());
         let have_cutoffs_changed = self.state.is_some() && cutoffs != self.cutoffs;
         let can_expire = self.state.is_some() && cutoffs != KEEP_ALL;
         if have_cutoffs_changed || can_expire {
@@ -149,20 +155,6 @@ impl SeriesWriter {
         }
     }
 
-    /// For each resolution, the start of the earliest period that is kept.
-    fn current_cutoffs(target: &Target<'_>) -> [i64; 3] {
-        Resolution::ALL.map(|resolution| {
-            let max_age = target.rules.iter().find_map(|rule| match resolution {
-                Resolution::QuarterHour => rule.quarter_hour_max_age_seconds,
-                Resolution::Hour => rule.hour_max_age_seconds,
-                Resolution::Day => rule.day_max_age_seconds,
-            });
-            max_age.map_or(0, |seconds| {
-                resolution.period_start(target.time_before(seconds).cast_signed())
-            })
-        })
-    }
-
     fn record_progress(&mut self, target: &Target<'_>, state: State, skipped: &SkippedReadings) {
         self.state = Some(state);
         target.with_flaws(|flaws| flaws.add_skipped(skipped));
@@ -170,7 +162,7 @@ impl SeriesWriter {
 }
 
 impl Target<'_> {
-    fn series(&self) -> Result<Series<'_>, Error> {
+    pub(crate) fn series(&self) -> Result<Series<'_>, Error> {
         Ok(Series::new(self.sink.database()?, &self.backlog.collection))
     }
 }

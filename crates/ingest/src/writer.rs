@@ -15,12 +15,13 @@ use std::{panic, thread};
 use menzil_base::log;
 use menzil_core::BacklogView;
 use menzil_documents::Error;
-use menzil_documents::sink::{Cursor, Retention, Sink};
+use menzil_documents::sink::{Cursor, Sink};
 use menzil_model::{Map, QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 
 use crate::Ingest;
+use crate::applied_rules::RuleRecorder;
 use crate::batch::Batch;
 use crate::cluster::Leader;
 use crate::flaws::Flaws;
@@ -61,6 +62,7 @@ pub(crate) struct Writer {
     /// When retention was last applied completely, or `None` if more may have to be deleted.
     trimmed_at: Option<Instant>,
     series: SeriesWriter,
+    recorder: RuleRecorder,
 }
 
 impl Writer {
@@ -70,6 +72,10 @@ impl Writer {
             Some(cursor) => cursor,
             None => self.open(target)?,
         };
+        if self.recorder.record(target, cursor)? {
+            // A restore assumes that recorded limits are applied at once.
+            self.trimmed_at = None;
+        }
         target.with_flaws(|flaws| flaws.set_rules(target.rules));
         self.series.configure(target)?;
 
@@ -216,7 +222,7 @@ impl Writer {
 
     /// Deletes documents and time series aggregates that exceed the retention.
     fn trim(&mut self, target: &Target<'_>) -> Result<(), Error> {
-        let retention = target.retention();
+        let retention = target.rules.retention(target.now_ms());
         self.trimmed_at = None;
         for _ in 0..DELETIONS_PER_TRIM_MAX {
             if !self.series.trim(target, retention)? {
@@ -259,26 +265,16 @@ impl Target<'_> {
         change(self.flaws.lock().entry(self.backlog.id).or_default());
     }
 
-    fn retention(&self) -> Retention {
-        let age = self.rules.iter().find_map(|rule| rule.max_age_seconds);
-        Retention {
-            received_at_min: age.map(|seconds| self.time_before(seconds)),
-            documents_max: self.rules.iter().find_map(|rule| rule.max_documents),
-            bytes_max: self.rules.iter().find_map(|rule| rule.max_bytes),
-        }
-    }
-
-    /// Returns the time `seconds` ago, in milliseconds since 1970.
-    pub(crate) fn time_before(&self, seconds: u64) -> u64 {
+    /// Returns the time in milliseconds since 1970.
+    pub(crate) fn now_ms(&self) -> u64 {
         let node = &self.ingest.node;
-        let now = match self.shard.commit_progress.leadership() {
+        match self.shard.commit_progress.leadership() {
             Some(leadership) => self
                 .shard
                 .now_ms(node)
                 .saturating_sub(leadership.clock_ahead_ms),
             None => node.clock.to_calendar_ms(node.clock.now_ms()),
-        };
-        now.saturating_sub(seconds.saturating_mul(1000))
+        }
     }
 
     pub(crate) fn warn(&self, message: &str) {

@@ -16,12 +16,14 @@ use std::ops::RangeInclusive;
 use menzil_cluster::Logs;
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::{Dumped, OsDisk, dump_unlocked};
-use menzil_model::fact::{Content, Entry};
+use menzil_model::fact::{Content, Entry, RemovalReason};
 use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, QueueId, ShardId};
 
 use super::frame::{Key, Snapshot};
+use super::history::WriterRecords;
 use super::saved::Saved;
+use crate::applied_rules::AppliedRules;
 
 /// Identifies a backlog in a journal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +56,7 @@ pub(super) struct Backlog {
     /// The sequence of the last entry that was added to the backlog.
     pub(super) last_sequence: u64,
     pub(super) after_restore_point: LaterRecords,
+    pub(super) writer: WriterRecords,
 }
 
 /// What the backup's journal has after the restore point.
@@ -130,6 +133,7 @@ impl Backlogs {
             } else if let Some((position, fact)) = backlogs.next_fact(dumped, &logs) {
                 for part in fact.parts() {
                     backlogs.apply(position, part);
+                    backlogs.apply_writer_fact(position, part, true);
                 }
             }
         });
@@ -152,9 +156,13 @@ impl Backlogs {
             if let Some((position, fact)) = self.next_fact(dumped, &logs) {
                 for part in fact.parts() {
                     self.apply_after_restore_point(position, part, saved);
+                    self.apply_writer_fact(position, part, false);
                 }
             }
         });
+        for (id, backlog) in &mut self.by_id {
+            backlog.writer.end_index = self.last_indexes.get(&id.shard).copied().unwrap_or(0);
+        }
         if is_damaged {
             // The count is unknown, so the documents' ids alone must decide which rows are later.
             for backlog in self.by_id.values_mut() {
@@ -201,14 +209,18 @@ impl Backlogs {
         }
 
         for view in state.backlogs() {
-            let backlog = Backlog {
+            let mut backlog = Backlog {
                 key: Key::new(shard, state.name(), &view.collection),
                 first_index: index,
                 checkpoint_sequences: view.head.map(|head| head.0..=view.last.0),
                 predates_journal: view.last.0 > 0,
                 last_sequence: view.last.0,
                 after_restore_point: LaterRecords::default(),
+                writer: WriterRecords::default(),
             };
+            if view.head.is_none() {
+                backlog.writer.mark_stored(view.last.0, true);
+            }
             self.by_id.insert(BacklogId::new(shard, view.id), backlog);
         }
         self.vhosts.insert(shard, state.name().clone());
@@ -233,6 +245,7 @@ impl Backlogs {
                     predates_journal: false,
                     last_sequence: 0,
                     after_restore_point: LaterRecords::default(),
+                    writer: WriterRecords::default(),
                 });
         } else if let Fact::Published(published) = fact {
             for entry in &published.entries {
@@ -243,6 +256,36 @@ impl Backlogs {
         } else if is_deletion(fact) {
             self.by_id.retain(|id, _| !id.is_deleted_by(shard, fact));
         }
+    }
+
+    /// Records a fact that says what the writer of a collection has done.
+    fn apply_writer_fact(
+        &mut self,
+        Position { shard, index }: Position,
+        fact: &Fact,
+        precedes_restore_point: bool,
+    ) {
+        if let Fact::Settled {
+            queue,
+            ranges,
+            why: RemovalReason::Acknowledged,
+        } = fact
+            && let Some(writer) = self.writer(shard, *queue)
+            && let Some(range) = ranges.last()
+        {
+            writer.mark_stored(range.last.0, precedes_restore_point);
+        } else if let Some(applied) = AppliedRules::from_fact(fact)
+            && let Some(writer) = self.writer(shard, QueueId::backlog(applied.backlog))
+        {
+            writer.add_rules(index, applied, precedes_restore_point);
+        }
+    }
+
+    /// Returns the records of a backlog's writer, unless the backlog has been deleted.
+    fn writer(&mut self, shard: ShardId, queue: QueueId) -> Option<&mut WriterRecords> {
+        let backlog = self.by_id.get_mut(&BacklogId::new(shard, queue))?;
+        let exists = backlog.after_restore_point.deletion_index.is_none();
+        exists.then_some(&mut backlog.writer)
     }
 
     /// Records a fact from after the restore point in [`Backlog::after_restore_point`].

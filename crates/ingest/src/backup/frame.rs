@@ -24,6 +24,9 @@ pub(super) const HEADER_BYTES: usize = 12;
 /// The first byte of the body of [`Frame::Rows`].
 pub(super) const ROWS_TAG: u8 = 0;
 
+/// The size of an encoded row without its topic and document.
+pub(super) const ROW_OVERHEAD_BYTES: usize = 24;
+
 /// The limit on a body. It leaves room for the largest row that SQLite can store.
 const BODY_BYTES_MAX: u32 = 1 << 30;
 
@@ -82,6 +85,10 @@ pub(super) struct Snapshot {
     /// Whether the collection has a limit on its count or size, so that new documents displace old
     /// ones.
     pub(super) is_capped: bool,
+    /// The ingest rules when the first row was read, or `None` if the journal does not record their
+    /// later changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) rules: Option<Vec<IngestRule>>,
 }
 
 /// The indexed paths of a collection.
@@ -93,11 +100,15 @@ pub(super) struct Indexes {
     pub(super) paths: Vec<String>,
 }
 
-/// The ingest rules of a collection, for the messages that arrive at or after `since_ms`.
+/// The ingest rules of a collection, which have changed at some time after `since_ms`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RuleChange {
     pub(super) key: Key,
     pub(super) since_ms: u64,
+    /// The index of the shard's last committed record before the rules were read, or `None` if the
+    /// journal does not record when they are applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) seen: Option<u64>,
     pub(super) rules: Vec<IngestRule>,
 }
 

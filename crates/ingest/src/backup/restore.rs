@@ -21,10 +21,11 @@ use menzil_node::metadata::changes;
 
 use super::backlogs::{Backlog, BacklogId, Backlogs};
 use super::frame::{Frame, Snapshot};
+use super::history::History;
 use super::receiver::{create_directory, create_private_file, sync_directory};
 use super::saved::Saved;
 use super::staging::StagingDatabase;
-use crate::rules::{Entry, Rules};
+use crate::rules::Entry;
 use crate::{identity, sqlite_directory};
 
 /// The marker file that exists from a restore until the first start.
@@ -189,10 +190,11 @@ fn restore_collection(
             .map_err(|error| Error::Unavailable(error.to_string()))?;
     }
 
+    let mut history = History::new(backlog, saved);
     let Replayed {
         last_id,
         is_damaged,
-    } = writer.replay(staging, id, snapshot, &saved.rules(&backlog.key))?;
+    } = writer.replay(staging, id, snapshot, &mut history)?;
     writer.commit(Cursor {
         sequence: backlog.last_sequence,
         // The ids of the documents after the restore point are skipped, so that they are not
@@ -204,6 +206,11 @@ fn restore_collection(
         && writer
             .copy_series(saved, backlog, last_id)
             .map_err(|error| Error::Unavailable(error.to_string()))?;
+    let precedes_snapshot = later.in_snapshot > 0;
+    history.repeat(
+        Series::new(sink.database()?, &writer.name),
+        precedes_snapshot,
+    )?;
     for path in saved.indexed_paths(&backlog.key, later.deletion_index.unwrap_or(u64::MAX)) {
         query::create_index(sink, &writer.name, path)?;
     }
@@ -300,19 +307,17 @@ impl<'a> CollectionWriter<'a> {
         })
     }
 
-    /// Adds the journal's messages that follow the snapshot. `history` has the collection's rules,
-    /// each with the time from which they apply.
+    /// Adds the journal's messages that follow the snapshot.
     fn replay(
         &mut self,
         staging: &StagingDatabase,
         backlog: BacklogId,
         snapshot: Option<&Snapshot>,
-        history: &[(u64, Rules)],
+        history: &mut History<'_>,
     ) -> Result<Replayed, Error> {
         let stored_sequence = snapshot.map_or(0, |snapshot| snapshot.sequence);
         let mut last_id = snapshot.map_or(0, |snapshot| snapshot.last_id);
         let mut is_damaged = false;
-        let no_rules = Rules::new(&[], "");
         staging.read(backlog, stored_sequence, &mut |staged| {
             let Some(message) = staged.message else {
                 is_damaged = true;
@@ -323,17 +328,17 @@ impl<'a> CollectionWriter<'a> {
                 splits_arrays: staged.splits_arrays,
                 message: &message,
             };
-            let rules = history
-                .iter()
-                .rfind(|(since_ms, _)| *since_ms <= entry.receipt.received_at)
-                .map_or(&no_rules, |(_, rules)| rules);
+            let rules = history.rules_of(staged.sequence, entry.receipt.received_at);
 
             let first_id = staged.sequence.max(last_id + 1);
             let mut rows = Vec::new();
             let mut ignored_warnings = Vec::new();
             rules.append_rows(first_id, entry, &mut rows, &mut ignored_warnings);
             last_id = rows.last().map_or(first_id, |row| row.id);
-            rows.into_iter().try_for_each(|row| self.push(row))
+            rows.into_iter().try_for_each(|row| {
+                history.add_document(staged.sequence, &row);
+                self.push(row)
+            })
         })?;
         Ok(Replayed {
             last_id,
@@ -341,9 +346,8 @@ impl<'a> CollectionWriter<'a> {
         })
     }
 
-    /// Adds the time series of a snapshot as they were at the restore point. The server adds the
-    /// replayed documents to them when it starts. Returns whether some rollups (summaries of a
-    /// period) still include values from after the restore point.
+    /// Adds the time series of a snapshot as they were at the restore point. Returns whether some
+    /// rollups (summaries of a period) still include values from after the restore point.
     fn copy_series(&self, saved: &Saved, backlog: &Backlog, last_id: u64) -> io::Result<bool> {
         let series = Series::new(self.sink.database().map_err(io::Error::other)?, &self.name);
         // Without rows, use an empty range of ids.

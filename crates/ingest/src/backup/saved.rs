@@ -11,7 +11,6 @@ use menzil_journal::backup::MANIFEST;
 
 use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot, damage_error};
 use super::{DOCUMENTS, INDEXES, RULES};
-use crate::rules::Rules;
 use crate::sqlite_directory;
 
 /// The verified collections of a backup.
@@ -118,13 +117,9 @@ impl Saved {
         Ok(())
     }
 
-    /// The ingest rules that a collection has had, each with the time from which they apply.
-    pub(super) fn rules(&self, key: &Key) -> Vec<(u64, Rules)> {
-        self.rules
-            .iter()
-            .filter(|change| change.key == *key)
-            .map(|change| (change.since_ms, Rules::new(&change.rules, &key.collection)))
-            .collect()
+    /// The ingest rules that the backup has observed for a collection, oldest first.
+    pub(super) fn rule_changes(&self, key: &Key) -> impl Iterator<Item = &RuleChange> {
+        self.rules.iter().filter(move |change| change.key == *key)
     }
 
     /// Returns the paths that were last indexed in a collection. `deletion_index` is the index of

@@ -12,14 +12,15 @@ use menzil_base::config::IngestRule;
 use menzil_cluster::GroupId;
 use menzil_core::Shard;
 use menzil_documents::Error;
+use menzil_documents::cutter::Cutter;
 use menzil_documents::document::Row;
 use menzil_documents::document::description::element_index;
-use menzil_documents::series::{Position, Series};
+use menzil_documents::series::{Position, Series, StablePages};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use menzil_node::metadata::ingest_rules;
 
 use super::copies::{POLL_INTERVAL, TIMEOUT};
-use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot};
+use super::frame::{Frame, Indexes, Key, ROW_OVERHEAD_BYTES, RuleChange, Snapshot};
 use crate::Ingest;
 use crate::rules::Rules;
 
@@ -158,13 +159,17 @@ impl<'a> Sender<'a> {
         Ok(())
     }
 
-    /// Sends the rules if they have changed. A restore needs them to make documents from the
-    /// journal's messages. The time of a change is known only to within one round.
+    /// Sends the rules if they have changed. A restore uses them for the messages whose rules the
+    /// journal does not record, and release 0.3.0 uses them for all messages.
     fn send_rules(&mut self, send: &SendFrame<'_>) -> io::Result<()> {
         let node = &self.ingest.node;
         let previous_count = self.rules.len();
         let now = node.clock.to_calendar_ms(node.clock.now_ms());
         for vhost in self.vhosts() {
+            let seen = self
+                .ingest
+                .records_applied_rules()
+                .then(|| node.journal.committed(vhost.id));
             let mut by_collection = BTreeMap::<_, Vec<_>>::new();
             for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name) {
                 by_collection
@@ -188,6 +193,7 @@ impl<'a> Sender<'a> {
                     self.rules.push(RuleChange {
                         key,
                         since_ms: self.rules_read_ms,
+                        seen,
                         rules,
                     });
                 }
@@ -198,7 +204,14 @@ impl<'a> Sender<'a> {
         if self.rules.len() == previous_count {
             return Ok(());
         }
-        send(Frame::Rules(self.rules.clone()).encode()?)
+        // The log keeps earlier frames, and each base has the rules of its time. A backup directory
+        // replaces its file, and so needs the whole list.
+        let sent_count = if self.continues_log {
+            previous_count
+        } else {
+            0
+        };
+        send(Frame::Rules(self.rules.iter().skip(sent_count).cloned().collect()).encode()?)
     }
 
     /// Sends the series of a collection, and returns whether they were sent completely.
@@ -232,13 +245,16 @@ impl<'a> Sender<'a> {
             }
         }
 
+        let mut pages = StablePages::default();
         let mut next = Some(Position::default());
         while let Some(position) = next {
             let Some(page) = self.default_if_damaged(vhost, series.read_page(position))? else {
                 return Ok(false);
             };
             next = page.next;
-            send(Frame::Series(page.into()).encode()?)?;
+            for page in pages.push(page) {
+                send(Frame::Series(page.into()).encode()?)?;
+            }
         }
         Ok(true)
     }
@@ -353,25 +369,37 @@ impl<'a> Sender<'a> {
         let vhost_rules = ingest_rules::all(&node.settings, &node.catalog.read(), &vhost.name);
         let rules = Rules::new(&vhost_rules, name.as_str());
         let mut counts = RowCounts::default();
-        // `began` and `ended` are journal indexes, by which a restore checks that the collection
-        // existed for the whole snapshot.
-        let mut ended = NEVER_ENDED;
-        while let Some((_, mut rows)) = next {
+        let mut cutter = Cutter::default();
+        let send_part =
+            |part: Option<Vec<Row>>| part.map_or(Ok(()), |rows| send(Frame::Rows(rows).encode()?));
+        let has_all_rows = loop {
+            let Some((_, mut rows)) = next else {
+                break false;
+            };
             // Rows that were stored after the snapshot began are restored from the journal.
             rows.retain(|row| row.id <= cursor.last_id);
             let Some(last_id) = rows.last().map(|row| row.id) else {
-                // The series are read last, so that they include the values of any rows that
-                // retention deleted before they could be sent.
-                let is_complete = self.send_series(vhost, name, &rules, send)?;
-                if is_complete {
-                    ended = node.journal.appended(vhost.id);
-                }
-                break;
+                break true;
             };
             counts.add(&rows);
-            send(Frame::Rows(rows).encode()?)?;
+            for row in rows {
+                let bytes = ROW_OVERHEAD_BYTES + row.topic.len() + row.doc.len();
+                send_part(cutter.push(row.id, bytes, row))?;
+            }
             next = read_page(last_id)?;
-        }
+        };
+        send_part(cutter.end_part())?;
+
+        // The series are read last, so that they include the values of any rows that retention
+        // deleted before they could be sent.
+        let is_complete = has_all_rows && self.send_series(vhost, name, &rules, send)?;
+        // `began` and `ended` are journal indexes, by which a restore checks that the collection
+        // existed for the whole snapshot.
+        let ended = if is_complete {
+            node.journal.appended(vhost.id)
+        } else {
+            NEVER_ENDED
+        };
 
         let snapshot = Snapshot {
             is_capped: rules
@@ -384,6 +412,10 @@ impl<'a> Sender<'a> {
             last_id: cursor.last_id,
             rows: counts.rows,
             continuations: counts.continuations,
+            rules: self
+                .ingest
+                .records_applied_rules()
+                .then(|| rules.affecting_contents().cloned().collect()),
         };
         send(Frame::Snapshot(snapshot).encode()?)?;
         Ok(true)

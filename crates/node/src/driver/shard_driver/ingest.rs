@@ -2,7 +2,7 @@
 //! *backlog* is the queue of messages that are not stored yet.
 
 use menzil_core::CollectionRules;
-use menzil_model::{CollectionName, QueueId, Sequence};
+use menzil_model::{CollectionName, Fact, QueueId, Sequence};
 
 use super::ShardDriver;
 use crate::driver::Node;
@@ -43,6 +43,25 @@ impl ShardDriver {
             let (shard, mut effects, log) = batch.parts(flush_list);
             shard.settle_backlog(effects.now_ms, (queue, last), damaged, log, &mut effects);
         });
+    }
+
+    /// Appends the record of the ingest rules that a collection applies, which changes no state of
+    /// the shard. Returns false if the journal has no room for `required_bytes`. Without that size,
+    /// the record may use the reserved space.
+    pub fn append_applied_rules(
+        &self,
+        node: &Node,
+        fact: &Fact,
+        required_bytes: Option<u64>,
+    ) -> bool {
+        self.with_batch(node, |batch, flush_list| {
+            let (_, _, log) = batch.parts(flush_list);
+            let has_room = required_bytes.is_none_or(|bytes| log.has_room_for_record(bytes));
+            if has_room {
+                log.append_lazy(fact);
+            }
+            has_room
+        })
     }
 
     /// Deletes a collection's backlog, unless an ingest rule still names the collection.

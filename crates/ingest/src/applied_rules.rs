@@ -1,0 +1,133 @@
+//! Records in the journal which ingest rules a collection's writer applies, so that a restore can
+//! make the same documents and rollups from the journal's messages (ADR 0023).
+//!
+//! ```text
+//! key := collection     value := JSON     of a `Catalogued` fact in the section "applied-rules"
+//! ```
+//!
+//! Only a restore reads these records, and checkpoints omit them.
+//!
+//! Invariant: unless the journal has no room for it, a record is committed before the first document
+//! of its rules is stored.
+
+use menzil_base::config::IngestRule;
+use menzil_core::feature_level;
+use menzil_documents::Error;
+use menzil_documents::series::Progress;
+use menzil_documents::sink::Cursor;
+use menzil_model::{Fact, Name};
+use serde::{Deserialize, Serialize};
+
+use crate::Ingest;
+use crate::cluster::not_leader;
+use crate::writer::Target;
+
+const SECTION: &str = "applied-rules";
+
+/// The limit on the size of a record.
+const RECORD_BYTES_MAX: usize = 1 << 20;
+/// A change of rules up to this size is recorded on a full disk too, in the reserved space.
+const RESERVED_BYTES_MAX: usize = 4096;
+
+/// The start of a writer, or a change of its rules.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AppliedRules {
+    /// The number of the collection's backlog.
+    pub(crate) backlog: u64,
+    /// The rules apply to the backlog's entries after this sequence.
+    pub(crate) sequence: u64,
+    /// The time of the record, in milliseconds since 1970.
+    pub(crate) time_ms: u64,
+    pub(crate) rules: Vec<IngestRule>,
+    /// The rules that applied until now, or `None` at the start of a writer.
+    pub(crate) previous: Option<Vec<IngestRule>>,
+    /// What the earlier rules have counted and deleted.
+    pub(crate) progress: Progress,
+}
+
+/// Writes the records of one collection.
+#[derive(Default)]
+pub(crate) struct RuleRecorder {
+    recorded: Option<Vec<IngestRule>>,
+}
+
+impl AppliedRules {
+    /// Decodes a record. Returns `None` for any other fact.
+    pub(crate) fn from_fact(fact: &Fact) -> Option<Self> {
+        if let Fact::Catalogued { section, value, .. } = fact
+            && section.as_bytes() == SECTION.as_bytes()
+        {
+            return serde_json::from_slice(value.as_ref()?).ok();
+        }
+        None
+    }
+}
+
+impl RuleRecorder {
+    /// Records the target's rules if they have changed, and returns whether it did. Call it before
+    /// applying them.
+    pub(crate) fn record(&mut self, target: &Target<'_>, cursor: Cursor) -> Result<bool, Error> {
+        let rules = || target.rules.affecting_contents();
+        let is_recorded = self
+            .recorded
+            .as_ref()
+            .is_some_and(|recorded| rules().eq(recorded));
+        if is_recorded || !target.ingest.records_applied_rules() {
+            return Ok(false);
+        }
+        let record = AppliedRules {
+            backlog: target.backlog.id.number(),
+            sequence: cursor.sequence,
+            time_ms: target.now_ms(),
+            rules: rules().cloned().collect(),
+            previous: self.recorded.clone(),
+            progress: target.series()?.progress()?,
+        };
+        let value = serde_json::to_vec(&record).unwrap_or_default();
+        if value.len() > RECORD_BYTES_MAX {
+            target.warn(
+                "the collection's ingest rules are too large to be recorded, so a restore may \
+                 apply earlier rules: take a new backup",
+            );
+        } else if !append(target, value, record.previous.is_some())? {
+            // Retention must work on a full disk, so the writer continues and tries again later.
+            return Ok(false);
+        }
+        self.recorded = Some(record.rules);
+        Ok(true)
+    }
+}
+
+impl Ingest {
+    /// Whether every node that can write a collection records its rules. Collections in PostgreSQL
+    /// are not restored from the journal, and need no records.
+    pub(crate) fn records_applied_rules(&self) -> bool {
+        self.store.is_sqlite()
+            && self.node.catalog.read().feature_level() >= feature_level::RELEASE_0_4
+    }
+}
+
+/// Appends a record, and returns false if the journal has no room. It waits for the commit only of a
+/// change, so that a start does not sync once for each collection. Reading a batch also waits.
+fn append(target: &Target<'_>, value: Vec<u8>, is_change: bool) -> Result<bool, Error> {
+    let Target { ingest, shard, .. } = target;
+    let uses_reserve = is_change && value.len() <= RESERVED_BYTES_MAX;
+    let required_bytes = (!uses_reserve).then_some((value.len() + Name::BYTES_MAX) as u64);
+    let collection = target.backlog.collection.as_str();
+    let fact = Fact::Catalogued {
+        section: Name::from(SECTION),
+        key: vec![Name::truncated_from(collection.as_bytes())],
+        value: Some(value.into()),
+    };
+    ingest.with_journal(|| {
+        let is_appended = shard.append_applied_rules(&ingest.node, &fact, required_bytes);
+        if is_appended && is_change {
+            ingest
+                .node
+                .log
+                .sync_blocking(&shard.commit_progress)
+                .map_err(|_| not_leader())?;
+        }
+        Ok(is_appended)
+    })?
+}

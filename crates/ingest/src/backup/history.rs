@@ -1,0 +1,249 @@
+//! Repeats in a restore what the ingest rules of a collection did on the server.
+//!
+//! The journal has a record for each change of the rules that the collection's writer applied. The
+//! backup also has the rules that it *observed* in each round. These are less exact, and are used
+//! only where no record applies, such as in a backup of release 0.3.0.
+
+use menzil_base::config::IngestRule;
+use menzil_documents::Error;
+use menzil_documents::document::Row;
+use menzil_documents::series::Series;
+
+use super::backlogs::Backlog;
+use super::saved::Saved;
+use crate::applied_rules::AppliedRules;
+use crate::rules::Rules;
+
+/// What the backup's journal says about the writer of one collection.
+#[derive(Default)]
+pub(super) struct WriterRecords {
+    records: Vec<Record>,
+    /// The last entry that is known to have been stored at the restore point.
+    stored_sequence: u64,
+    /// The same at the end of the backup.
+    final_stored_sequence: u64,
+    /// The index of the shard's last record in the backup.
+    pub(super) end_index: u64,
+}
+
+struct Record {
+    index: u64,
+    applied: AppliedRules,
+    precedes_restore_point: bool,
+    /// Whether the server's database had lost documents. The restore does not repeat that loss.
+    follows_loss: bool,
+}
+
+/// Rules that the backup has observed.
+struct Observed {
+    since_ms: u64,
+    /// Whether the server recorded its rules in the journal at that time.
+    has_records: bool,
+    rules: Rules,
+}
+
+/// The rules of one collection over time.
+pub(super) struct History<'a> {
+    writer: &'a WriterRecords,
+    /// The rules before the first record, if they are known exactly.
+    initial: Option<Rules>,
+    observed: Vec<Observed>,
+    /// The rules of each record.
+    recorded: Vec<Rules>,
+    /// The rules for the entries that the server had not stored when the backup ended, if they are
+    /// newer than the last record.
+    pending: Option<Rules>,
+    no_rules: Rules,
+    /// The id and the arrival time of the last document that was stored at the restore point.
+    stored_id: u64,
+    stored_at_ms: u64,
+    /// The number and the size of the restored documents that follow it.
+    waiting_documents: u64,
+    waiting_bytes: u64,
+}
+
+impl WriterRecords {
+    pub(super) fn add_rules(
+        &mut self,
+        index: u64,
+        mut applied: AppliedRules,
+        precedes_restore_point: bool,
+    ) {
+        let follows_loss = applied.sequence < self.final_stored_sequence;
+        applied.sequence = applied.sequence.max(self.final_stored_sequence);
+        self.mark_stored(applied.sequence, precedes_restore_point);
+        self.records.push(Record {
+            index,
+            applied,
+            precedes_restore_point,
+            follows_loss,
+        });
+    }
+
+    pub(super) fn mark_stored(&mut self, sequence: u64, precedes_restore_point: bool) {
+        self.final_stored_sequence = self.final_stored_sequence.max(sequence);
+        if precedes_restore_point {
+            self.stored_sequence = self.final_stored_sequence;
+        }
+    }
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(backlog: &'a Backlog, saved: &Saved) -> Self {
+        let writer = &backlog.writer;
+        let snapshot = backlog.snapshot(saved);
+        let parse = |rules: &[IngestRule]| Rules::new(rules, &backlog.key.collection);
+        let observed = || saved.rule_changes(&backlog.key);
+
+        let first_rules = writer
+            .records
+            .first()
+            .and_then(|record| record.applied.previous.as_ref())
+            .or_else(|| snapshot?.rules.as_ref());
+
+        let known_index = writer
+            .records
+            .last()
+            .map(|record| record.index)
+            .or_else(|| Some(snapshot?.began));
+        let deletion_index = backlog.after_restore_point.deletion_index;
+        let end_index = deletion_index.map_or(writer.end_index, |index| index - 1);
+        let later_indexes = known_index.unwrap_or(0)..=end_index;
+        let pending = observed()
+            .filter(|change| {
+                change
+                    .seen
+                    .is_some_and(|seen| later_indexes.contains(&seen))
+            })
+            .max_by_key(|change| change.seen);
+        Self {
+            writer,
+            initial: first_rules.map(|rules| parse(rules)),
+            observed: observed()
+                .map(|change| Observed {
+                    since_ms: change.since_ms,
+                    has_records: change.seen.is_some(),
+                    rules: parse(&change.rules),
+                })
+                .collect(),
+            recorded: writer
+                .records
+                .iter()
+                .map(|record| parse(&record.applied.rules))
+                .collect(),
+            pending: pending.map(|change| parse(&change.rules)),
+            no_rules: parse(&[]),
+            stored_id: snapshot.map_or(0, |snapshot| snapshot.last_id),
+            stored_at_ms: 0,
+            waiting_documents: 0,
+            waiting_bytes: 0,
+        }
+    }
+
+    /// Returns the rules that make the documents of an entry. Their record can follow the restore
+    /// point, if the entry was still waiting then.
+    pub(super) fn rules_of(&self, sequence: u64, received_at: u64) -> &Rules {
+        if sequence > self.writer.final_stored_sequence
+            && let Some(rules) = &self.pending
+        {
+            return rules;
+        }
+        let records = &self.writer.records;
+        let earlier = records.partition_point(|record| record.applied.sequence < sequence);
+        self.recorded_rules(earlier, received_at)
+            .unwrap_or_else(|| {
+                // The rules from the start of the backup have the time 0.
+                let applies = |observed: &&Observed| {
+                    observed.since_ms == 0
+                        || (!observed.has_records && observed.since_ms <= received_at)
+                };
+                self.observed
+                    .iter()
+                    .rfind(applies)
+                    .map_or(&self.no_rules, |observed| &observed.rules)
+            })
+    }
+
+    /// Returns the rules after the first `count` records. Returns `None` if they are unknown, or if
+    /// a release that writes no records had taken over by `time_ms`.
+    fn recorded_rules(&self, count: usize, time_ms: u64) -> Option<&Rules> {
+        let records = &self.writer.records;
+        let (rules, since_ms) = match count.checked_sub(1) {
+            Some(last) => (self.recorded.get(last)?, records.get(last)?.applied.time_ms),
+            None => (self.initial.as_ref()?, 0),
+        };
+        let has_same_writer = records
+            .get(count)
+            .is_some_and(|next| next.applied.previous.is_some());
+        let is_replaced = !has_same_writer
+            && self.observed.iter().any(|observed| {
+                !observed.has_records && (since_ms + 1..=time_ms).contains(&observed.since_ms)
+            });
+        (!is_replaced).then_some(rules)
+    }
+
+    /// Accounts for a document that was made from the entry with this sequence.
+    pub(super) fn add_document(&mut self, sequence: u64, row: &Row) {
+        if sequence <= self.writer.stored_sequence {
+            self.stored_id = row.id;
+            self.stored_at_ms = row.received_at;
+        } else {
+            self.waiting_documents += 1;
+            self.waiting_bytes += row.doc.len() as u64;
+        }
+    }
+
+    /// Counts and deletes documents as the server did up to the restore point. Call it when the
+    /// collection has all its documents and the snapshot's series.
+    pub(super) fn repeat(&self, series: Series<'_>, precedes_snapshot: bool) -> Result<(), Error> {
+        let mut count = 0;
+        let mut time_ms = self.stored_at_ms;
+        let records = self.writer.records.iter().zip(&self.recorded);
+        for (record, rules) in records.take_while(|(record, _)| record.precedes_restore_point) {
+            if !record.follows_loss {
+                series.repeat_counting(&record.applied.progress)?;
+                // Without retention, a missing document was lost to damage, and is restored.
+                let ended = self.recorded_rules(count, record.applied.time_ms);
+                if ended.is_none_or(Rules::deletes_documents) || rules.deletes_documents() {
+                    series.repeat_deletions(&record.applied.progress)?;
+                }
+            }
+            count += 1;
+            let is_after_last_document = record.applied.sequence >= self.writer.stored_sequence;
+            time_ms = if is_after_last_document {
+                record.applied.time_ms
+            } else {
+                self.stored_at_ms
+            };
+        }
+        match self.recorded_rules(count, u64::MAX) {
+            Some(rules) if !precedes_snapshot => self.apply_last_rules(series, rules, time_ms),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Applies the rules whose outcome has no record, as of `time_ms`. The restored server cannot
+    /// be left to do that, because its catalog or its settings may already have other rules.
+    fn apply_last_rules(
+        &self,
+        series: Series<'_>,
+        rules: &Rules,
+        time_ms: u64,
+    ) -> Result<(), Error> {
+        let cutoffs = rules.rollup_cutoffs(time_ms);
+        if let Some(settings) = rules.series_settings() {
+            series.configure(&settings)?;
+            series.count_all(self.stored_id, cutoffs)?;
+        } else if series.state()?.is_some() {
+            while series.trim_rollups(cutoffs)? > 0 {}
+        }
+
+        let mut retention = rules.retention(time_ms);
+        retention.documents_max = retention
+            .documents_max
+            .map(|max| max + self.waiting_documents);
+        retention.bytes_max = retention.bytes_max.map(|max| max + self.waiting_bytes);
+        while series.trim_documents(retention, self.stored_id)? > 0 {}
+        Ok(())
+    }
+}
